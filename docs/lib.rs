@@ -1,6 +1,6 @@
-//! Includes every page of this directory, so that `cargo test -p docs` compiles and runs their Rust
-//! blocks. `kv-daemon/tests/integration/docs.rs` runs their shell blocks, and `tests/pages.rs`
-//! checks their links.
+//! Includes every Markdown page of this directory, so that `cargo test -p docs` compiles and runs
+//! the Rust code blocks in the pages. `kv-daemon/tests/integration/docs.rs` runs the shell code
+//! blocks, and `tests/pages.rs` checks the links.
 
 #[doc = include_str!("README.md")]
 pub mod reading_order {}

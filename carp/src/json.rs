@@ -9,11 +9,13 @@
 //!  "slot_epochs":{"min":1,"bits":2,"above_min":"(base64: for each slot its epoch minus `min`)"}}
 //! ```
 //!
-//! A member is a cluster, and a slot is a hash bucket of keys. The epoch of a slot is the number of
-//! owners that the slot has had. As long as no slot has changed owner, `slot_epochs` is left out.
-//! `above_min` has `bits` bits for each slot, without gaps, the least significant bit first. For
-//! example, 4 bits are enough if no slot epoch is more than 15 above the smallest. For 16,384 slots
-//! that is 8 KiB, or 11 KB as base64.
+//! A member is a cluster, and a slot is a hash bucket of keys. There are 2^`slot_bits` slots.
+//! `epoch` is the version of the whole map. The epoch of a slot is a different number: how many
+//! owners the slot has had. As long as no slot has changed owner, `slot_epochs` is left out.
+//! `above_min` stores each slot's epoch minus `min` as a number that is `bits` bits wide. These
+//! numbers are packed without gaps, the least significant bit first. For example, 4 bits are enough
+//! if no slot epoch is more than 15 above the smallest. For 16,384 slots that is 8 KiB, or 11 KB as
+//! base64.
 //!
 //! While slots are planned to move, `slot_targets` has the target (the planned owner) of each slot,
 //! in the same form as `slot_owners`, and `slots_planned` says how many slots the plan moves in
@@ -22,8 +24,8 @@
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
 //! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
 //! untrusted: no input can cause a panic, or use time or memory out of proportion to its length.
-//! Slot owners are read from the JSON. They are computed only for a hand-written map that does not
-//! list them.
+//! The slot owners are normally read from the JSON, which is fast. They are computed, which takes
+//! longer, only for a hand-written map that does not list them.
 
 use std::fmt;
 
@@ -32,8 +34,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::shard_map::{
-    Epoch, MEMBERS_MAX, Member, MemberError, MemberId, MemberState, NAME_BYTES_MAX, Pace, ShardMap,
-    excerpt,
+    ClusterName, Epoch, MEMBERS_MAX, Member, MemberError, MemberState, NAME_BYTES_MAX, Pace,
+    ShardMap, excerpt,
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
 
@@ -53,17 +55,17 @@ pub enum ShardMapError {
     },
     /// The text is not JSON, or a field is missing or has the wrong type. The message says which
     /// and where.
-    Json(String),
+    InvalidJson(String),
     /// The format version is not [`VERSION`].
-    Version(u32),
+    UnsupportedVersion(u32),
     /// Keys are placed by an unknown scheme.
-    Scheme(String),
+    UnknownScheme(String),
     /// The name of the map is empty, too long or has invalid characters.
-    Name(String),
+    InvalidName(String),
     /// The name of a member is empty, too long or has invalid characters.
-    MemberName(String),
+    InvalidMemberName(String),
     /// `slot_bits` is not from 1 to 16.
-    SlotBits(u8),
+    InvalidSlotBits(u8),
     /// The epoch is 0; epochs start at 1.
     EpochZero,
     /// There are no members.
@@ -74,17 +76,17 @@ pub enum ShardMapError {
         found: usize,
     },
     /// A member is invalid.
-    Member(MemberError),
+    InvalidMember(MemberError),
     /// Two members have this name.
-    DuplicateMember(MemberId),
-    /// Every member is draining.
+    DuplicateMember(ClusterName),
+    /// Every member is draining (giving up its slots).
     NoActiveMember,
     /// This field is missing.
-    Missing(&'static str),
+    MissingField(&'static str),
     /// A field is not base64.
-    Base64(&'static str),
+    InvalidBase64(&'static str),
     /// `slot_owners` or `slot_targets` does not have two bytes for each slot.
-    WrongLength {
+    WrongTableLength {
         /// The number of bytes it should have.
         expected: usize,
         /// The number of bytes it has.
@@ -95,38 +97,38 @@ pub enum ShardMapError {
         /// The slot.
         slot: Slot,
         /// The index of its owner.
-        member: u16,
+        member_index: u16,
     },
     /// A member does not own as many slots as its `slots` field says.
-    WrongCount {
+    WrongSlotCount {
         /// The member.
-        id: MemberId,
+        id: ClusterName,
         /// The number in its `slots` field.
         listed: usize,
         /// The number of slots it owns.
         owned: usize,
     },
     /// `slot_epochs` has too few or too many bytes, or more than 32 bits for each slot.
-    SlotEpochs,
+    MalformedSlotEpochs,
     /// The epoch of a slot is larger than 32 bits allow.
     SlotEpochTooLarge(Slot),
     /// The epoch of a slot is 0; epochs start at 1.
     SlotEpochZero(Slot),
-    /// The map is older than the one it should replace.
+    /// The new map is older than the current map.
     OlderEpoch {
         /// The epoch of the current map.
         ours: Epoch,
         /// The epoch of the new map.
         theirs: Epoch,
     },
-    /// The map differs from the current map but has the same epoch.
+    /// The new map differs from the current map but has the same epoch.
     ConflictingEpoch(Epoch),
-    /// The map is newer than the current map, but this slot's epoch decreased, or its owner changed
-    /// while its epoch stayed the same.
+    /// The new map has a larger epoch than the current map, but contradicts it about this slot:
+    /// either the slot's epoch is smaller, or the slot has a new owner at the same slot epoch.
     InconsistentSlotEpoch(Slot),
     /// The new map leaves out this member, which still owns slots or is the target of some.
-    OwnerMissing(MemberId),
-    /// The map's name, seed or number of slots differs from that of the map it should replace.
+    OwnerMissing(ClusterName),
+    /// The new map has a different name, hash seed or number of slots than the current map.
     DifferentMap {
         /// The name of the current map.
         ours: String,
@@ -141,19 +143,21 @@ impl fmt::Display for ShardMapError {
             ShardMapError::TooLong { length } => {
                 write!(f, "the shard map has {length} bytes; the limit is {JSON_BYTES_MAX}")
             }
-            ShardMapError::Json(error) => write!(f, "not a shard map in JSON: {error}"),
-            ShardMapError::Version(version) => {
+            ShardMapError::InvalidJson(error) => write!(f, "not a shard map in JSON: {error}"),
+            ShardMapError::UnsupportedVersion(version) => {
                 write!(f, "format {version} is not supported; this program reads format {VERSION}")
             }
-            ShardMapError::Scheme(scheme) => {
+            ShardMapError::UnknownScheme(scheme) => {
                 write!(f, "unknown scheme \"{scheme}\"; this program supports \"{SCHEME}\"")
             }
-            ShardMapError::Name(name) | ShardMapError::MemberName(name) => write!(
+            ShardMapError::InvalidName(name) | ShardMapError::InvalidMemberName(name) => write!(
                 f,
                 "\"{name}\" is not a valid name; use 1 to {NAME_BYTES_MAX} of the characters a-z A-Z \
                  0-9 . - _ :"
             ),
-            ShardMapError::SlotBits(bits) => write!(f, "slot_bits is {bits}, but must be 1 to 16"),
+            ShardMapError::InvalidSlotBits(bits) => {
+                write!(f, "slot_bits is {bits}, but must be 1 to 16")
+            }
             ShardMapError::EpochZero => write!(f, "the epoch is 0, but epochs start at 1"),
             ShardMapError::NoMembers => {
                 write!(f, "the shard map has no members; list at least one")
@@ -161,29 +165,29 @@ impl fmt::Display for ShardMapError {
             ShardMapError::TooManyMembers { found } => {
                 write!(f, "the shard map has {found} members; the limit is {MEMBERS_MAX}")
             }
-            ShardMapError::Member(error) => error.fmt(f),
+            ShardMapError::InvalidMember(error) => error.fmt(f),
             ShardMapError::DuplicateMember(id) => write!(f, "two members have the name {id}"),
             ShardMapError::NoActiveMember => {
                 write!(f, "every member is draining; at least one must be active")
             }
-            ShardMapError::Missing(field) => write!(f, "\"{field}\" is missing"),
-            ShardMapError::Base64(field) => write!(f, "\"{field}\" is not base64"),
-            ShardMapError::WrongLength { expected, found } => {
+            ShardMapError::MissingField(field) => write!(f, "\"{field}\" is missing"),
+            ShardMapError::InvalidBase64(field) => write!(f, "\"{field}\" is not base64"),
+            ShardMapError::WrongTableLength { expected, found } => {
                 write!(
                     f,
                     "a table of slots has {found} bytes, but must have {expected}: 2 for each slot"
                 )
             }
-            ShardMapError::UnknownOwner { slot, member } => {
+            ShardMapError::UnknownOwner { slot, member_index } => {
                 write!(
                     f,
-                    "the shard map gives slot {slot} to members[{member}], which does not exist"
+                    "the shard map gives slot {slot} to members[{member_index}], which does not exist"
                 )
             }
-            ShardMapError::WrongCount { id, listed, owned } => {
+            ShardMapError::WrongSlotCount { id, listed, owned } => {
                 write!(f, "{id} is listed with {listed} slots, but owns {owned}")
             }
-            ShardMapError::SlotEpochs => {
+            ShardMapError::MalformedSlotEpochs => {
                 write!(f, "\"slot_epochs\" must have `bits` bits for each slot, at most 32")
             }
             ShardMapError::SlotEpochTooLarge(slot) => {
@@ -226,25 +230,27 @@ impl std::error::Error for ShardMapError {}
 /// The format version and scheme. They are parsed first, because the remaining fields may differ
 /// between versions.
 #[derive(Deserialize)]
-struct Head {
+struct FormatHeader {
     carp: u32,
     scheme: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct MapJson {
+    /// The format version.
     carp: u32,
     name: String,
     epoch: Option<Epoch>,
     scheme: Option<String>,
     seed: Option<u64>,
     slot_bits: Option<u8>,
+    /// How many seconds a client may cache the map.
     ttl_s: Option<u32>,
     members: Vec<MemberJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     slot_owners: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    slot_epochs: Option<SlotEpochs>,
+    slot_epochs: Option<PackedSlotEpochs>,
     #[serde(skip_serializing_if = "Option::is_none")]
     slot_targets: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -253,9 +259,9 @@ struct MapJson {
     pace: Option<Pace>,
 }
 
-/// The epoch of each slot, packed.
+/// The epoch of each slot, packed as described at the top of this file.
 #[derive(Serialize, Deserialize)]
-struct SlotEpochs {
+struct PackedSlotEpochs {
     min: u32,
     bits: u32,
     above_min: String,
@@ -270,6 +276,7 @@ struct MemberJson {
     state: MemberState,
     #[serde(default)]
     urls: Vec<String>,
+    /// The number of slots that the member owns.
     slots: Option<usize>,
 }
 
@@ -291,14 +298,14 @@ impl ShardMap {
             epoch: Some(self.epoch),
             scheme: Some(SCHEME.to_owned()),
             seed: Some(self.seed),
-            slot_bits: Some(self.slots.bits()),
+            slot_bits: Some(self.slot_bits.bits()),
             ttl_s: Some(self.ttl_s),
             members: members.collect(),
             slot_owners: Some(encode_indexes(&self.slot_owners)),
-            slot_epochs: any_slot_has_moved.then(|| SlotEpochs::pack(&self.slot_epochs)),
+            slot_epochs: any_slot_has_moved.then(|| PackedSlotEpochs::pack(&self.slot_epochs)),
             slot_targets: (self.slot_targets != self.slot_owners)
                 .then(|| encode_indexes(&self.slot_targets)),
-            slots_planned: (self.slots_planned != 0).then_some(self.slots_planned),
+            slots_planned: (self.planned_slot_count != 0).then_some(self.planned_slot_count),
             pace: (self.pace != Pace::default()).then_some(self.pace),
         };
         serde_json::to_string(&json).expect("strings and numbers always serialize")
@@ -308,38 +315,41 @@ impl ShardMap {
     /// version and scheme.
     pub fn from_json(json: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = parse_map_json(json)?;
-        parsed.scheme.ok_or(ShardMapError::Missing("scheme"))?;
-        let epoch = parsed.epoch.ok_or(ShardMapError::Missing("epoch"))?;
-        let bits = parsed.slot_bits.ok_or(ShardMapError::Missing("slot_bits"))?;
-        let slots = SlotBits::new(bits).ok_or(ShardMapError::SlotBits(bits))?;
-        let slot_owners = parsed.slot_owners.ok_or(ShardMapError::Missing("slot_owners"))?;
-        let slot_owners = decode_indexes("slot_owners", &slot_owners, slots)?;
+        parsed.scheme.ok_or(ShardMapError::MissingField("scheme"))?;
+        let epoch = parsed.epoch.ok_or(ShardMapError::MissingField("epoch"))?;
+        let bits = parsed.slot_bits.ok_or(ShardMapError::MissingField("slot_bits"))?;
+        let slot_bits = SlotBits::new(bits).ok_or(ShardMapError::InvalidSlotBits(bits))?;
+        let slot_owners = parsed.slot_owners.ok_or(ShardMapError::MissingField("slot_owners"))?;
+        let slot_owners = decode_indexes("slot_owners", &slot_owners, slot_bits)?;
         let slot_targets = match parsed.slot_targets {
-            Some(targets) => decode_indexes("slot_targets", &targets, slots)?,
+            Some(targets) => decode_indexes("slot_targets", &targets, slot_bits)?,
             None => slot_owners.clone(),
         };
         let slot_epochs = match parsed.slot_epochs {
-            Some(epochs) => epochs.unpack(slots)?,
-            None => vec![1; slots.count()],
+            Some(epochs) => epochs.unpack(slot_bits)?,
+            None => vec![1; slot_bits.slot_count()],
         };
-        let listed: Vec<Option<usize>> = parsed.members.iter().map(|member| member.slots).collect();
+        let listed_slot_counts: Vec<Option<usize>> =
+            parsed.members.iter().map(|member| member.slots).collect();
         let map = ShardMap {
             name: parsed.name,
             epoch,
-            slots,
-            seed: parsed.seed.ok_or(ShardMapError::Missing("seed"))?,
+            slot_bits,
+            seed: parsed.seed.ok_or(ShardMapError::MissingField("seed"))?,
             ttl_s: parsed.ttl_s.unwrap_or(ShardMap::DEFAULT_TTL_S),
             members: parse_members(parsed.members)?,
             slot_owners,
             slot_epochs,
             slot_targets,
-            slots_planned: parsed.slots_planned.unwrap_or(0),
+            planned_slot_count: parsed.slots_planned.unwrap_or(0),
             pace: parsed.pace.unwrap_or_default(),
         };
-        map.check()?;
-        for ((member, listed), owned) in map.members.iter().zip(listed).zip(map.slot_counts()) {
+        map.validate()?;
+        for ((member, listed), owned) in
+            map.members.iter().zip(listed_slot_counts).zip(map.slot_counts())
+        {
             if let Some(listed) = listed.filter(|listed| *listed != owned) {
-                return Err(ShardMapError::WrongCount { id: member.id.clone(), listed, owned });
+                return Err(ShardMapError::WrongSlotCount { id: member.id.clone(), listed, owned });
             }
         }
         Ok(map)
@@ -362,32 +372,35 @@ impl ShardMap {
             return ShardMap::from_json(bytes);
         }
         let bits = parsed.slot_bits.unwrap_or(SlotBits::DEFAULT.bits());
-        let slots = SlotBits::new(bits).ok_or(ShardMapError::SlotBits(bits))?;
+        let slot_bits = SlotBits::new(bits).ok_or(ShardMapError::InvalidSlotBits(bits))?;
         let members = parse_members(parsed.members)?;
         let mut map =
-            ShardMap::with_members(&parsed.name, slots, parsed.seed.unwrap_or(0), members)?;
+            ShardMap::with_members(&parsed.name, slot_bits, parsed.seed.unwrap_or(0), members)?;
         map.epoch = parsed.epoch.unwrap_or(map.epoch);
         map.ttl_s = parsed.ttl_s.unwrap_or(ShardMap::DEFAULT_TTL_S);
         map.pace = parsed.pace.unwrap_or_default();
-        map.check()?;
+        map.validate()?;
         Ok(map)
     }
 
-    /// Reads a map that should replace this one. The text sets only the targets of the slots, never
-    /// their owners, because the data has to move first. If the text is a complete map (it has
-    /// `slot_owners`), its targets are used. If the text lists only members, the targets are chosen
-    /// so that the fewest slots move. A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its
-    /// current value. A missing epoch counts as 1, so a text without an epoch is refused if this
-    /// map's epoch is above 1. The caller still has to pass the result to [`ShardMap::replace`],
-    /// which checks that the result is allowed to replace this map.
+    /// Reads a map that should replace this one. The caller still has to pass the result to
+    /// [`ShardMap::replace`], which checks that the replacement is allowed.
+    ///
+    /// The text sets only the targets of the slots, never their owners, because a slot's data has
+    /// to move before its owner can change. If the text is a complete map (it has `slot_owners`),
+    /// its targets are used. If the text lists only members, the targets are chosen so that the
+    /// fewest slots move.
+    ///
+    /// A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current value. A missing epoch
+    /// counts as 1, so a text without an epoch is refused if this map's epoch is above 1.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = parse_map_json(bytes)?;
         let complete_map = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
         let targets = complete_map.transpose()?.map(|map| map.slot_targets);
-        let is_same_map = parsed.name == self.name
-            && parsed.slot_bits.is_none_or(|bits| bits == self.slots.bits())
+        let has_same_identity = parsed.name == self.name
+            && parsed.slot_bits.is_none_or(|bits| bits == self.slot_bits.bits())
             && parsed.seed.is_none_or(|seed| seed == self.seed);
-        if !is_same_map {
+        if !has_same_identity {
             return Err(ShardMapError::DifferentMap {
                 ours: self.name.clone(),
                 theirs: excerpt(&parsed.name),
@@ -401,49 +414,53 @@ impl ShardMap {
         updated.ttl_s = parsed.ttl_s.unwrap_or(self.ttl_s);
         updated.pace = parsed.pace.unwrap_or(self.pace);
         let members = parse_members(parsed.members)?;
-        // If the text describes the current map, do not plan again: that could change the targets.
+        // Sending the current map again must change nothing, so the targets are kept in that case.
+        // Choosing them again could give other targets. `replace` would then refuse the result as a
+        // different map with the same epoch.
         let has_same_targets = targets.as_ref().is_none_or(|it| *it == self.slot_targets);
         if epoch != self.epoch || members != self.members || !has_same_targets {
             updated.set_members_and_targets(members, targets)?;
         }
         updated.epoch = epoch;
-        updated.check()?;
+        updated.validate()?;
         Ok(updated)
     }
 }
 
-impl SlotEpochs {
-    fn pack(epochs: &[u32]) -> SlotEpochs {
+impl PackedSlotEpochs {
+    fn pack(epochs: &[u32]) -> PackedSlotEpochs {
         let min = epochs.iter().min().copied().unwrap_or(1);
         let max = epochs.iter().max().copied().unwrap_or(1);
         let bits = u32::BITS - (max - min).leading_zeros();
         let mut above_min = vec![0u8; (epochs.len() * bits as usize).div_ceil(8)];
         for (slot, epoch) in epochs.iter().enumerate() {
             for bit in (0..bits).filter(|bit| (epoch - min) >> bit & 1 == 1) {
-                let at = slot * bits as usize + bit as usize;
-                above_min[at / 8] |= 1 << (at % 8);
+                let bit_index = slot * bits as usize + bit as usize;
+                above_min[bit_index / 8] |= 1 << (bit_index % 8);
             }
         }
-        SlotEpochs { min, bits, above_min: base64_of(above_min.into_iter()) }
+        PackedSlotEpochs { min, bits, above_min: base64_of(above_min.into_iter()) }
     }
 
-    fn unpack(self, slots: SlotBits) -> Result<Vec<u32>, ShardMapError> {
+    fn unpack(self, slot_bits: SlotBits) -> Result<Vec<u32>, ShardMapError> {
         let packed = STANDARD.decode(&self.above_min);
-        let packed = packed.map_err(|_| ShardMapError::Base64("slot_epochs"))?;
+        let packed = packed.map_err(|_| ShardMapError::InvalidBase64("slot_epochs"))?;
         let bits = self.bits as usize;
-        if u32::BITS < self.bits || packed.len() != (slots.count() * bits).div_ceil(8) {
-            return Err(ShardMapError::SlotEpochs);
+        if u32::BITS < self.bits || packed.len() != (slot_bits.slot_count() * bits).div_ceil(8) {
+            return Err(ShardMapError::MalformedSlotEpochs);
         }
-        let above_min = |slot: Slot| {
+        let offset_from_min = |slot: Slot| {
             (0..bits).fold(0u32, |sum, bit| {
-                let at = usize::from(slot.0) * bits + bit;
-                sum | u32::from(packed[at / 8] >> (at % 8) & 1) << bit
+                let bit_index = usize::from(slot.0) * bits + bit;
+                sum | u32::from(packed[bit_index / 8] >> (bit_index % 8) & 1) << bit
             })
         };
-        let epoch = |slot| {
-            self.min.checked_add(above_min(slot)).ok_or(ShardMapError::SlotEpochTooLarge(slot))
+        let epoch_of = |slot| {
+            self.min
+                .checked_add(offset_from_min(slot))
+                .ok_or(ShardMapError::SlotEpochTooLarge(slot))
         };
-        slots.all().map(epoch).collect()
+        slot_bits.all_slots().map(epoch_of).collect()
     }
 }
 
@@ -453,31 +470,31 @@ fn parse_map_json(bytes: &[u8]) -> Result<MapJson, ShardMapError> {
     }
     // Truncate serde's error message: it can quote the input, which may be very long.
     let json_error = |error: serde_json::Error| {
-        ShardMapError::Json(
+        ShardMapError::InvalidJson(
             error.to_string().chars().filter(|c| !c.is_control()).take(200).collect(),
         )
     };
-    let head: Head = serde_json::from_slice(bytes).map_err(json_error)?;
-    if head.carp != VERSION {
-        return Err(ShardMapError::Version(head.carp));
+    let header: FormatHeader = serde_json::from_slice(bytes).map_err(json_error)?;
+    if header.carp != VERSION {
+        return Err(ShardMapError::UnsupportedVersion(header.carp));
     }
-    if let Some(other) = head.scheme.filter(|scheme| scheme != SCHEME) {
-        return Err(ShardMapError::Scheme(excerpt(&other)));
+    if let Some(unknown_scheme) = header.scheme.filter(|scheme| scheme != SCHEME) {
+        return Err(ShardMapError::UnknownScheme(excerpt(&unknown_scheme)));
     }
     serde_json::from_slice(bytes).map_err(json_error)
 }
 
-fn parse_members(texts: Vec<MemberJson>) -> Result<Vec<Member>, ShardMapError> {
-    let member = |text: MemberJson| {
-        let MemberJson { id, weight, state, urls, slots: _ } = text;
-        Ok(Member { id: member_id(id)?, weight, urls, state })
+fn parse_members(members: Vec<MemberJson>) -> Result<Vec<Member>, ShardMapError> {
+    let parse_member = |json: MemberJson| {
+        let MemberJson { id, weight, state, urls, slots: _ } = json;
+        Ok(Member { id: parse_cluster_name(id)?, weight, urls, state })
     };
-    texts.into_iter().map(member).collect()
+    members.into_iter().map(parse_member).collect()
 }
 
-fn member_id(name: String) -> Result<MemberId, ShardMapError> {
+fn parse_cluster_name(name: String) -> Result<ClusterName, ShardMapError> {
     let excerpt = excerpt(&name);
-    MemberId::new(name).ok_or(ShardMapError::MemberName(excerpt))
+    ClusterName::new(name).ok_or(ShardMapError::InvalidMemberName(excerpt))
 }
 
 fn default_weight() -> u32 {
@@ -491,12 +508,12 @@ fn encode_indexes(indexes: &[u16]) -> String {
 fn decode_indexes(
     field: &'static str,
     text: &str,
-    slots: SlotBits,
+    slot_bits: SlotBits,
 ) -> Result<Vec<u16>, ShardMapError> {
-    let bytes = STANDARD.decode(text).map_err(|_| ShardMapError::Base64(field))?;
-    let (expected, found) = (2 * slots.count(), bytes.len());
+    let bytes = STANDARD.decode(text).map_err(|_| ShardMapError::InvalidBase64(field))?;
+    let (expected, found) = (2 * slot_bits.slot_count(), bytes.len());
     if found != expected {
-        return Err(ShardMapError::WrongLength { expected, found });
+        return Err(ShardMapError::WrongTableLength { expected, found });
     }
     Ok(bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]])).collect())
 }

@@ -16,12 +16,13 @@
 //!                                                   Released --> Dropping --> Elsewhere
 //! ```
 //!
-//! The coordinator is the cluster whose log orders all changes of the shard map.
+//! The shard map assigns each slot to a cluster. The coordinator is the cluster whose log orders
+//! all changes of that map. An [`Ownership`] is one cluster's record of who owns which slots.
 //!
 //! The log of the source decides how a move ends: `release` and `cancel` are entries of that one
-//! log, so exactly one of them takes effect. Until then the source can take the slots back without
-//! asking anyone. A destination that has all data (`Ready`) waits until the source reports how the
-//! move has ended.
+//! log, so exactly one of them takes effect. Until the source has released the slots, it can cancel
+//! the move without asking anyone. A destination that has all data (`Ready`) waits until the source
+//! reports how the move has ended.
 //!
 //! Each step takes effect only in the state that precedes it, and only for the move that it names.
 //! So it does no harm if a step is repeated or arrives late, or if two leaders drive the same move.
@@ -31,16 +32,16 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ownership::{Ownership, SlotState};
-use crate::shard_map::{Epoch, MemberId};
+use crate::shard_map::{ClusterName, Epoch};
 use crate::slots::Slot;
 
 /// Identifies a move. No two moves have the same id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MoveId {
     /// The source.
-    pub from: MemberId,
+    pub from: ClusterName,
     /// The destination.
-    pub to: MemberId,
+    pub to: ClusterName,
     /// The destination's sequence number for this import. A destination runs one import at a time.
     pub number: u64,
 }
@@ -56,7 +57,7 @@ impl fmt::Display for MoveId {
 pub struct Import {
     /// The move.
     pub id: MoveId,
-    /// The slots that the destination asks for. The source may leave out some of them.
+    /// The slots that the destination asks for. The source may agree to move only some of them.
     pub slots: Vec<Slot>,
     /// The slots that move, each with its current slot epoch (which rises with each new owner);
     /// `None` until all data has arrived.
@@ -83,8 +84,8 @@ pub struct Export {
 
 impl Export {
     /// Ends the move, and returns its slots.
-    pub(crate) fn end(&mut self, state: ExportState) -> Vec<Slot> {
-        self.state = state;
+    pub(crate) fn end(&mut self, final_state: ExportState) -> Vec<Slot> {
+        self.state = final_state;
         std::mem::take(&mut self.slots)
     }
 }
@@ -116,14 +117,14 @@ impl ExportState {
 /// Why a source has cancelled a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CancelReason {
-    /// The source's shard map does not plan the move, or the destination has begun a later one.
+    /// The source's shard map does not plan the move, or the destination has begun a later move.
     NotPlanned,
     /// The slots were frozen for too long.
     FrozenTooLong,
     /// More keys changed during the copy than the source can track.
     TooManyChanges,
-    /// The lease with this id has keys outside the slot that it was granted for. A lease cannot
-    /// span two clusters, so the slots involved cannot move.
+    /// The lease with this id belongs to one slot, but also has keys in other slots. A lease cannot
+    /// span two clusters, so none of these slots can move.
     Lease(u64),
 }
 
@@ -153,9 +154,11 @@ impl Ownership {
         self.moves.import.as_ref()
     }
 
-    /// Chooses the next import, of at most `slots_max` slots. `None` if an import is open, or no
-    /// slot can be imported now. Successive imports rotate through the sources and their slots, so
-    /// that a failing move does not block the others.
+    /// Chooses the next import, of at most `slots_max` slots. Returns `None` if an import is open
+    /// (in progress), or if no slot can be imported now.
+    ///
+    /// A move that keeps failing must not block other moves. So the sources take turns, and each
+    /// time a source has its turn, the next batch of its slots is chosen.
     pub fn next_import(&self, slots_max: usize) -> Option<(MoveId, Vec<Slot>)> {
         let number = self.moves.last_import.checked_add(1).filter(|_| self.import().is_none())?;
         let mut moves = self.map.moves();
@@ -163,12 +166,12 @@ impl Ownership {
             it.slots.retain(|slot| self.can_import(*slot, &it.from));
             !it.slots.is_empty()
         });
-        let (round, source_index) =
+        let (rotation, source_index) =
             (number.checked_div(moves.len() as u64)?, number % moves.len() as u64);
-        let chosen = moves.swap_remove(source_index as usize);
-        let batches: Vec<&[Slot]> = chosen.slots.chunks(slots_max).collect();
-        let slots = batches[(round % batches.len() as u64) as usize].to_vec();
-        Some((MoveId { from: chosen.from, to: chosen.to, number }, slots))
+        let chosen_move = moves.swap_remove(source_index as usize);
+        let batches: Vec<&[Slot]> = chosen_move.slots.chunks(slots_max).collect();
+        let slots = batches[(rotation % batches.len() as u64) as usize].to_vec();
+        Some((MoveId { from: chosen_move.from, to: chosen_move.to, number }, slots))
     }
 
     /// Begins the import that [`Ownership::next_import`] has chosen, if it is still possible.
@@ -192,7 +195,7 @@ impl Ownership {
     /// or if `received` names slots that are not being imported.
     pub fn complete_import(&mut self, received: Vec<(Slot, u32)>) -> bool {
         let is_importing = |(slot, _): &(Slot, u32)| {
-            self.map.slots().contains(*slot) && self.slot_state(*slot) == SlotState::Importing
+            self.map.slot_bits().contains(*slot) && self.slot_state(*slot) == SlotState::Importing
         };
         let is_valid = received.iter().all(is_importing);
         let import = self.moves.import.as_mut().filter(|import| is_valid && !import.is_ready());
@@ -204,7 +207,7 @@ impl Ownership {
 
     /// Starts to serve the slots of an import that is ready. Call this only after the source has
     /// reported [`ExportState::Released`] for this move. Returns whether anything has changed.
-    pub fn activate(&mut self, id: &MoveId) -> bool {
+    pub fn activate_import(&mut self, id: &MoveId) -> bool {
         let import = self.moves.import.take_if(|import| import.id == *id && import.is_ready());
         let Some(Import { received: Some(received), .. }) = import else { return false };
         for (slot, slot_epoch) in received {
@@ -217,7 +220,7 @@ impl Ownership {
 
     /// Gives up an import. If the import is ready, call this only after the source has reported
     /// [`ExportState::Cancelled`] for this move. Returns whether anything has changed.
-    pub fn discard(&mut self, id: &MoveId) -> bool {
+    pub fn discard_import(&mut self, id: &MoveId) -> bool {
         let Some(import) = self.moves.import.take_if(|import| import.id == *id) else {
             return false;
         };
@@ -232,7 +235,7 @@ impl Ownership {
         self.recompute_slot_states();
     }
 
-    fn can_import(&self, slot: Slot, from: &MemberId) -> bool {
+    fn can_import(&self, slot: Slot, from: &ClusterName) -> bool {
         self.map.target(slot).is_some_and(|target| target.id == self.cluster)
             && self.slot_state(slot) == SlotState::Elsewhere
             && self.owner(slot).0.id == *from
@@ -244,13 +247,13 @@ impl Ownership {
     /// How far a move has got. `None` if this cluster has not heard of the move. Only the last move
     /// to each destination is remembered; earlier ones count as cancelled, however they ended.
     pub fn export_state(&self, id: &MoveId) -> Option<ExportState> {
-        let last = self.moves.exports.get(&id.to).filter(|_| id.from == self.cluster)?;
+        let last_export = self.moves.exports.get(&id.to).filter(|_| id.from == self.cluster)?;
         // The destination has begun a later move, so it no longer cares about the earlier ones.
-        let earlier = ExportState::Cancelled(CancelReason::NotPlanned);
-        (id.number <= last.number).then_some(if id.number == last.number {
-            last.state
+        let superseded_state = ExportState::Cancelled(CancelReason::NotPlanned);
+        (id.number <= last_export.number).then_some(if id.number == last_export.number {
+            last_export.state
         } else {
-            earlier
+            superseded_state
         })
     }
 
@@ -264,41 +267,49 @@ impl Ownership {
 
     /// The slots of an open move, each with its slot epoch. Empty for any other move.
     pub fn exported_slots(&self, id: &MoveId) -> Vec<(Slot, u32)> {
-        let export = self.open_exports().filter(|(open, _)| open == id);
-        export.flat_map(|(_, it)| &it.slots).map(|slot| (*slot, self.owner(*slot).1)).collect()
+        let matching_exports = self.open_exports().filter(|(open_id, _)| open_id == id);
+        matching_exports
+            .flat_map(|(_, it)| &it.slots)
+            .map(|slot| (*slot, self.owner(*slot).1))
+            .collect()
     }
 
-    /// Begins to export the `wanted` slots that are allowed to move, or cancels the move if there
-    /// are none. `destination_epoch` is the epoch of the destination's map. Does nothing if this
-    /// cluster's map is older and does not plan the move yet. Also does nothing if the move is
-    /// already known, or is so old that this cluster might have forgotten it. `blocking_lease_of`
-    /// returns the id of a lease that keeps a slot from moving, if there is one.
+    /// Begins to export those of `requested_slots` that are allowed to move, or cancels the move if
+    /// there are none. `destination_epoch` is the epoch (version) of the destination's shard map.
+    /// `blocking_lease_of` returns the id of a lease that keeps a slot from moving, if any.
+    ///
+    /// Does nothing in these cases:
+    /// - This cluster's map is older than the destination's, and does not plan the move yet.
+    /// - This cluster already knows the move.
+    /// - This cluster may have ended the move and then forgotten it. A cluster forgets its moves to
+    ///   a destination when a new map removes that destination. So a request with an epoch from
+    ///   before such a removal might be a late duplicate.
     pub fn begin_export(
         &mut self,
         id: &MoveId,
-        wanted: &[Slot],
+        requested_slots: &[Slot],
         destination_epoch: Epoch,
         blocking_lease_of: impl Fn(Slot) -> Option<u64>,
     ) {
         let can_export = |slot: &Slot| {
             self.map.target(*slot).is_some_and(|target| target.id == id.to)
-                && self.slot_state(*slot).is_served()
+                && self.slot_state(*slot).serves_reads()
                 && !self.moves.unpublished.contains_key(slot)
         };
-        let mut slots: Vec<Slot> = wanted.iter().copied().filter(can_export).collect();
+        let mut slots: Vec<Slot> = requested_slots.iter().copied().filter(can_export).collect();
         let might_be_duplicate =
             self.export_state(id).is_some() || destination_epoch < self.moves.exports_known_since;
         if might_be_duplicate || (slots.is_empty() && self.map.epoch() < destination_epoch) {
             return;
         }
-        let lease = slots.iter().find_map(|slot| blocking_lease_of(*slot));
+        let blocking_lease = slots.iter().find_map(|slot| blocking_lease_of(*slot));
         slots.retain(|slot| blocking_lease_of(*slot).is_none());
         slots.sort_unstable();
         slots.dedup();
         let state = match slots.is_empty() {
-            true => {
-                ExportState::Cancelled(lease.map_or(CancelReason::NotPlanned, CancelReason::Lease))
-            }
+            true => ExportState::Cancelled(
+                blocking_lease.map_or(CancelReason::NotPlanned, CancelReason::Lease),
+            ),
             false => ExportState::Exporting,
         };
         self.record_export(id, slots, state);
@@ -316,32 +327,35 @@ impl Ownership {
     /// has reported that it is ready. `revision` is the revision of the source's store, which the
     /// destination reads from [`ExportState::Released`].
     pub fn release(&mut self, id: &MoveId, revision: u64) {
-        let exported = self.exported_slots(id);
+        let exported_slots = self.exported_slots(id);
         let frozen_export =
             self.open_export_mut(id).filter(|export| export.state == ExportState::Frozen);
         let Some(export) = frozen_export else {
-            // The slots are not frozen. If the move has ended, `cancel` does nothing. Otherwise
-            // this cluster was restored from a backup taken before the freeze, and cancels the
-            // move.
+            // The destination is ready, so the slots were frozen once. They are not frozen now,
+            // for one of two reasons:
+            // - The move has already ended. Then `cancel` does nothing.
+            // - This cluster was restored from a backup taken before the freeze. Its keys may now
+            //   differ from the destination's copy, so the move must be cancelled.
             return self.cancel(id, CancelReason::NotPlanned);
         };
         export.end(ExportState::Released { revision });
-        for (slot, slot_epoch) in exported {
+        for (slot, slot_epoch) in exported_slots {
             self.moves.unpublished.insert(slot, (id.to.clone(), slot_epoch.saturating_add(1)));
         }
         self.recompute_slot_states();
     }
 
-    /// Takes the slots of a move back, unless the move has ended.
+    /// Cancels a move, so that its slots stay with this cluster. Does nothing if it has ended.
     pub fn cancel(&mut self, id: &MoveId, reason: CancelReason) {
         if self.export_state(id).is_none_or(ExportState::is_open) {
             self.record_export(id, Vec::new(), ExportState::Cancelled(reason));
         }
     }
 
-    /// Replaces the last export to the same destination.
+    /// Records an export in place of the previous export to the same destination. Does nothing
+    /// unless the move is from this cluster to another member of the shard map.
     fn record_export(&mut self, id: &MoveId, slots: Vec<Slot>, state: ExportState) {
-        if id.from == self.cluster && self.others().any(|other| other.id == id.to) {
+        if id.from == self.cluster && self.other_clusters().any(|other| other.id == id.to) {
             self.moves.exports.insert(id.to.clone(), Export { number: id.number, slots, state });
             self.recompute_slot_states();
         }

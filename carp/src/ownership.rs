@@ -2,9 +2,10 @@
 //! in its own Raft log, and checks it whenever it applies a write or answers a read.
 //!
 //! When a slot moves, the new owner is first recorded in the logs of the source and the destination
-//! ([`crate::moves`]). The shard map is updated afterwards. Until then, these two clusters know
-//! more than the map, and remember the new owner as *unpublished*. The slot epoch, which rises with
-//! each new owner, tells which information is newer.
+//! ([`crate::moves`]). The shard map (which assigns slots to its members, the clusters) is updated
+//! afterwards. Until then, these two clusters know more than the map, and remember the new owner as
+//! *unpublished*. Each slot has a *slot epoch*, which rises with each new owner. If two records
+//! name different owners, the one with the higher slot epoch is newer.
 //!
 //! All of this is deterministic: replicas that apply the same commands have the same ownership.
 
@@ -17,44 +18,46 @@ use serde::{Deserialize, Serialize};
 use crate::json::ShardMapError;
 use crate::moves::{CancelReason, Export, ExportState, Import};
 use crate::router::Moved;
-use crate::shard_map::{Epoch, Member, MemberId, ShardMap};
+use crate::shard_map::{ClusterName, Epoch, Member, ShardMap};
 use crate::slots::{Slot, slot_hash};
 
-/// The maximum length of an [`Ownership`] as JSON, in bytes. It leaves room for a shard map with
-/// every quote escaped, and an unpublished owner for each slot.
+/// The maximum length of an [`Ownership`] as JSON, in bytes. It leaves room for an unpublished
+/// owner for each slot, and for the map's JSON, which is embedded as a string with escaped quotes.
 pub const OWNERSHIP_BYTES_MAX: usize = 32 << 20;
 
 /// The slots of a shard map that one cluster serves. A cluster that is not a member of the map (it
 /// is about to be added, or was removed) serves no slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
-    pub(crate) cluster: MemberId,
+    pub(crate) cluster: ClusterName,
     pub(crate) map: Arc<ShardMap>,
     pub(crate) moves: MoveRecords,
     /// The state of each slot, derived from the fields above.
-    slots: Vec<SlotState>,
+    slot_states: Vec<SlotState>,
     /// The number of slots in each state.
-    counts: [usize; SlotState::ALL.len()],
+    state_counts: [usize; SlotState::ALL.len()],
     /// The cached value of [`Ownership::slots_digest`].
     slots_digest: u64,
 }
 
-/// What a cluster remembers about moves.
+/// What a cluster remembers about moves. A move to this cluster is an *import*, and a move from
+/// this cluster is an *export*.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MoveRecords {
-    /// The owner and the slot epoch of each slot whose move from or to this cluster is not in the
-    /// map yet. The owner is a member of the map.
-    pub unpublished: BTreeMap<Slot, (MemberId, u32)>,
+    /// The slots that have moved from or to this cluster, but whose new owner the map does not show
+    /// yet. Holds the new owner (always a member of the map) and the slot epoch of each.
+    pub unpublished: BTreeMap<Slot, (ClusterName, u32)>,
     /// Slots in which this cluster might still have outdated keys. Those keys have to be dropped.
     pub leftovers: BTreeSet<Slot>,
-    /// The number of the last import that was begun.
+    /// The sequence number of the last import that this cluster began.
     pub last_import: u64,
+    /// The move to this cluster that is in progress, if any.
     pub import: Option<Import>,
     /// For each destination, the last export to that destination.
-    pub exports: BTreeMap<MemberId, Export>,
-    /// When a map removes a member, that member's entry in `exports` is dropped. This is the epoch
-    /// of the last map that dropped an entry. A request with an older epoch may belong to a
-    /// finished move that this cluster no longer remembers.
+    pub exports: BTreeMap<ClusterName, Export>,
+    /// The epoch (version) of the last map that made this cluster forget an export. An export is
+    /// forgotten when its destination leaves the map. A request to begin an export is ignored if it
+    /// carries an older epoch, because it might be a late duplicate for a forgotten export.
     #[serde(default)]
     pub exports_known_since: Epoch,
 }
@@ -103,7 +106,7 @@ impl SlotState {
 
     /// Whether the cluster answers reads. In all other states, any keys that it has are hidden.
     #[inline]
-    pub fn is_served(self) -> bool {
+    pub fn serves_reads(self) -> bool {
         matches!(self, SlotState::Serving | SlotState::Exporting | SlotState::Frozen)
     }
 }
@@ -115,15 +118,15 @@ pub enum MapRefused {
     Invalid(ShardMapError),
     /// The cluster name in the request differs from the name in the cluster's log.
     WrongClusterName {
-        /// The name in its log.
-        ours: MemberId,
+        /// The name in the cluster's log.
+        ours: ClusterName,
         /// The name in the request.
-        theirs: MemberId,
+        theirs: ClusterName,
     },
     /// The cluster has no map yet, and holds keys in slots that belong to other clusters.
     HoldsForeignKeys {
         /// The number of keys in those slots.
-        keys: u64,
+        key_count: u64,
     },
 }
 
@@ -136,11 +139,11 @@ impl fmt::Display for MapRefused {
                 "this cluster is called {ours} in its log, not {theirs}; start its nodes with \
                  --cluster-name {ours}"
             ),
-            MapRefused::HoldsForeignKeys { keys } => {
-                let noun = if *keys == 1 { "key" } else { "keys" };
+            MapRefused::HoldsForeignKeys { key_count } => {
+                let noun = if *key_count == 1 { "key" } else { "keys" };
                 write!(
                     f,
-                    "the receiving cluster holds {keys} {noun} in slots that the map \
+                    "the receiving cluster holds {key_count} {noun} in slots that the map \
                      assigns to other clusters; a cluster that has keys cannot join other clusters, \
                      so add empty clusters to it instead (kv carp add)"
                 )
@@ -154,36 +157,38 @@ impl std::error::Error for MapRefused {}
 impl Ownership {
     /// Returns the ownership of `cluster` after it installs `map` in place of `current`; `Ok(None)`
     /// if `map` is already in force. A cluster without a `current` map has served every slot so
-    /// far, so its first map is refused if the cluster would lose keys. Only this check calls
-    /// `count_keys`, which receives one flag per slot, and returns the number of keys in the
-    /// flagged slots.
+    /// far, so its first map is refused if the cluster would lose keys.
+    ///
+    /// `count_keys` is called only for a first map. It receives one flag per slot, which is set if
+    /// the cluster would lose the slot. It returns the number of keys in the flagged slots.
     ///
     /// # Errors
-    /// Why the map is refused.
+    /// Returns the reason if the map is refused.
     pub fn install(
         current: Option<&Ownership>,
-        cluster: &MemberId,
+        cluster: &ClusterName,
         map: ShardMap,
         count_keys: impl FnOnce(&[bool]) -> u64,
     ) -> Result<Option<Ownership>, MapRefused> {
         let Some(current) = current else {
-            let first = Ownership::new(cluster.clone(), map, MoveRecords::default());
+            let first_ownership = Ownership::new(cluster.clone(), map, MoveRecords::default());
             let is_slot_lost: Vec<bool> =
-                first.slots.iter().map(|state| !state.is_served()).collect();
-            let keys = if is_slot_lost.contains(&true) { count_keys(&is_slot_lost) } else { 0 };
-            return if keys == 0 {
-                Ok(Some(first))
+                first_ownership.slot_states.iter().map(|state| !state.serves_reads()).collect();
+            let lost_key_count =
+                if is_slot_lost.contains(&true) { count_keys(&is_slot_lost) } else { 0 };
+            return if lost_key_count == 0 {
+                Ok(Some(first_ownership))
             } else {
-                Err(MapRefused::HoldsForeignKeys { keys })
+                Err(MapRefused::HoldsForeignKeys { key_count: lost_key_count })
             };
         };
         if current.cluster != *cluster {
             let (ours, theirs) = (current.cluster.clone(), cluster.clone());
             return Err(MapRefused::WrongClusterName { ours, theirs });
         }
-        let mut newer = ShardMap::clone(&current.map);
-        let is_newer = newer.replace(map).map_err(MapRefused::Invalid)?;
-        Ok(is_newer.then(|| current.with_map(newer)))
+        let mut newer_map = ShardMap::clone(&current.map);
+        let is_newer = newer_map.replace(map).map_err(MapRefused::Invalid)?;
+        Ok(is_newer.then(|| current.with_map(newer_map)))
     }
 
     /// The ownership under a newer map.
@@ -195,8 +200,8 @@ impl Ownership {
             // A cluster that is no longer a member has nothing left to publish.
             let is_published = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
             let is_owner_gone = map.member(owner).is_none();
-            // The new owner serves the slot, or is lost for good. In both cases our keys are
-            // outdated.
+            // We gave the slot away, and the new owner may have accepted writes since. So our keys
+            // are outdated, even if the new owner has now left the map.
             if owner != me && (is_published || is_owner_gone) {
                 leftovers.insert(*slot);
             }
@@ -206,16 +211,19 @@ impl Ownership {
             }
             !is_published
         });
-        // Normally we release a slot before the map shows its new owner. There are two exceptions:
-        // this cluster was declared lost (`ShardMap::forget`), or it was restored from a backup
-        // taken before the slot moved. Then we drop our keys in the slot.
-        let is_reassigned = |slot: &Slot| self.slot_state(*slot).is_served() && !next.owns(*slot);
-        let reassigned_slots: Vec<Slot> = map.slots().all().filter(is_reassigned).collect();
+        // If the new map gives another cluster a slot that we still serve, we drop our keys in that
+        // slot. A normal move never causes this, because we release the slot before the map
+        // changes. It happens if this cluster was declared lost (`ShardMap::forget_member`), or was
+        // restored from a backup taken before the slot moved.
+        let is_taken_from_us =
+            |slot: &Slot| self.slot_state(*slot).serves_reads() && !next.owns(*slot);
+        let reassigned_slots: Vec<Slot> =
+            map.slot_bits().all_slots().filter(is_taken_from_us).collect();
         next.moves.leftovers.extend(reassigned_slots);
 
-        let is_planned = |slots: &[Slot], from: &MemberId, to: &MemberId| {
+        let is_planned = |slots: &[Slot], from: &ClusterName, to: &ClusterName| {
             let has_id =
-                |member: Option<&Member>, id: &MemberId| member.is_some_and(|it| it.id == *id);
+                |member: Option<&Member>, id: &ClusterName| member.is_some_and(|it| it.id == *id);
             slots.iter().all(|slot| has_id(map.owner(*slot), from) && has_id(map.target(*slot), to))
         };
         if next.moves.exports.keys().any(|to| map.member(to).is_none()) {
@@ -227,13 +235,14 @@ impl Ownership {
                 export.end(ExportState::Cancelled(CancelReason::NotPlanned));
             }
         }
-        // Once an import is ready, the source may have released the slots. Then only the source can
-        // say how the move ends, unless one of the two clusters has left the map.
-        let must_abandon = |import: &mut Import| match import.is_ready() {
+        // Once an import is ready (all data has arrived), the source may have released the slots,
+        // so the source decides how the move ends. We abandon a ready import only if we or the
+        // source have left the map.
+        let must_abandon_import = |import: &mut Import| match import.is_ready() {
             true => !is_member || map.member(&import.id.from).is_none(),
             false => !is_planned(&import.slots, &import.id.from, me),
         };
-        if let Some(import) = next.moves.import.take_if(must_abandon) {
+        if let Some(import) = next.moves.import.take_if(must_abandon_import) {
             next.moves.leftovers.extend(import.slots);
         }
         next.recompute_slot_states();
@@ -241,7 +250,7 @@ impl Ownership {
     }
 
     /// The name of this cluster.
-    pub fn cluster(&self) -> &MemberId {
+    pub fn cluster(&self) -> &ClusterName {
         &self.cluster
     }
 
@@ -256,19 +265,19 @@ impl Ownership {
     }
 
     /// All members of the map except this cluster.
-    pub fn others(&self) -> impl Iterator<Item = &Member> {
+    pub fn other_clusters(&self) -> impl Iterator<Item = &Member> {
         self.map.members().iter().filter(|member| member.id != self.cluster)
     }
 
     /// Whether the map has a member besides this cluster.
     pub fn has_other_clusters(&self) -> bool {
-        self.others().next().is_some()
+        self.other_clusters().next().is_some()
     }
 
     /// The state of a slot in this cluster. Panics if the slot does not exist.
     #[inline]
     pub fn slot_state(&self, slot: Slot) -> SlotState {
-        self.slots[usize::from(slot.0)]
+        self.slot_states[usize::from(slot.0)]
     }
 
     /// The state of a key's slot in this cluster.
@@ -280,45 +289,49 @@ impl Ownership {
     /// Whether this cluster answers reads of a key.
     #[inline]
     pub fn serves(&self, key: &[u8]) -> bool {
-        self.state_of_key(key).is_served()
+        self.state_of_key(key).serves_reads()
     }
 
     /// The number of slots that are in `state`.
-    pub fn count(&self, state: SlotState) -> usize {
-        self.counts[state as usize]
+    pub fn slot_count_in(&self, state: SlotState) -> usize {
+        self.state_counts[state as usize]
     }
 
     /// The number of slots for which this cluster answers reads.
     pub fn slots_serving(&self) -> usize {
-        SlotState::ALL.into_iter().filter(|it| it.is_served()).map(|it| self.count(it)).sum()
+        SlotState::ALL
+            .into_iter()
+            .filter(|it| it.serves_reads())
+            .map(|it| self.slot_count_in(it))
+            .sum()
     }
 
     /// Whether this cluster might have keys in slots that it does not serve. Clients must not see
     /// such keys.
     pub fn may_have_hidden_keys(&self) -> bool {
-        self.slots_serving() + self.count(SlotState::Elsewhere) < self.slots.len()
+        self.slots_serving() + self.slot_count_in(SlotState::Elsewhere) < self.slot_states.len()
     }
 
-    /// The wrapping sum of the hashes of the slots that this cluster serves. If the sums of several
-    /// clusters add up to [`Ownership::digest_of_all_slots`], those clusters together serve each
-    /// slot exactly once.
+    /// Identifies the set of slots that this cluster serves: the wrapping sum of the hashes of
+    /// these slots. To check that several clusters together serve each slot exactly once, add their
+    /// digests and compare the total with [`Ownership::digest_of_all_slots`].
     pub fn slots_digest(&self) -> u64 {
         self.slots_digest
     }
 
     /// The [`Ownership::slots_digest`] of a cluster that serves every slot.
     pub fn digest_of_all_slots(&self) -> u64 {
-        self.map.slots().all().map(slot_hash).fold(0, u64::wrapping_add)
+        self.map.slot_bits().all_slots().map(slot_hash).fold(0, u64::wrapping_add)
     }
 
     /// The owner of a slot and the slot epoch, as far as this cluster knows. Panics if the slot
     /// does not exist.
     pub fn owner(&self, slot: Slot) -> (&Member, u32) {
-        let known = match self.moves.unpublished.get(&slot) {
+        let owner_and_epoch = match self.moves.unpublished.get(&slot) {
             Some((owner, slot_epoch)) => self.map.member(owner).zip(Some(*slot_epoch)),
             None => self.map.owner(slot).zip(self.map.slot_epoch(slot)),
         };
-        known.expect("the slot does not exist, or its owner is not a member")
+        owner_and_epoch.expect("the slot does not exist, or its owner is not a member")
     }
 
     /// The redirect for a client that asks this cluster for a key that another cluster owns; `None`
@@ -336,51 +349,55 @@ impl Ownership {
     }
 
     /// The slots that this cluster owns although its map does not show that yet, each with its slot
-    /// epoch. The coordinator (the map's first member) passes them to [`ShardMap::publish`].
+    /// epoch. The coordinator (the map's first member) writes these slots into the map with
+    /// [`ShardMap::record_gained_slots`].
     pub fn unpublished_own_slots(&self) -> Vec<(Slot, u32)> {
-        let ours = self.moves.unpublished.iter().filter(|(_, (owner, _))| *owner == self.cluster);
-        ours.map(|(slot, (_, slot_epoch))| (*slot, *slot_epoch)).collect()
+        let own_slots =
+            self.moves.unpublished.iter().filter(|(_, (owner, _))| *owner == self.cluster);
+        own_slots.map(|(slot, (_, slot_epoch))| (*slot, *slot_epoch)).collect()
     }
 
-    /// Returns one line of JSON with the fields `cluster`, `map` (the map's JSON as a string),
-    /// `moves`. Equal ownerships give equal texts.
+    /// Returns one line of JSON with the fields `cluster`, `map` (the map's JSON as a string) and
+    /// `moves`. Equal ownerships give identical JSON.
     pub fn to_json(&self) -> String {
         let (cluster, moves) = (self.cluster.clone(), self.moves.clone());
-        let text = OwnershipText { cluster, map: self.map.to_json(), moves };
-        serde_json::to_string(&text).expect("strings and numbers always serialize")
+        let json = OwnershipJson { cluster, map: self.map.to_json(), moves };
+        serde_json::to_string(&json).expect("strings and numbers always serialize")
     }
 
     /// Reads what [`Ownership::to_json`] writes.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with the text.
+    /// Returns a sentence that says what is wrong with the text.
     pub fn from_json(text: &[u8]) -> Result<Ownership, String> {
         if OWNERSHIP_BYTES_MAX < text.len() {
             return Err(format!("{} bytes exceed the limit of {OWNERSHIP_BYTES_MAX}", text.len()));
         }
-        let OwnershipText { cluster, map, moves } =
+        let OwnershipJson { cluster, map, moves } =
             serde_json::from_slice(text).map_err(|error| error.to_string())?;
         let map = ShardMap::from_json(map.as_bytes()).map_err(|error| error.to_string())?;
-        let imported = moves.import.iter().flat_map(|import| &import.slots);
-        let received = moves.import.iter().flat_map(|it| it.received.iter().flatten());
-        let exported = moves.exports.values().flat_map(|export| &export.slots);
-        let slots = imported.chain(received.map(|(slot, _)| slot)).chain(exported);
+        let imported_slots = moves.import.iter().flat_map(|import| &import.slots);
+        let received_slots = moves.import.iter().flat_map(|it| it.received.iter().flatten());
+        let exported_slots = moves.exports.values().flat_map(|export| &export.slots);
+        let slots =
+            imported_slots.chain(received_slots.map(|(slot, _)| slot)).chain(exported_slots);
         let slots = slots.chain(&moves.leftovers).chain(moves.unpublished.keys());
-        if let Some(slot) = slots.max().filter(|slot| !map.slots().contains(**slot)) {
+        if let Some(slot) = slots.max().filter(|slot| !map.slot_bits().contains(**slot)) {
             return Err(format!("there is no slot {slot}"));
         }
         let owners = moves.unpublished.values().map(|(owner, _)| owner);
-        let importing = moves.import.iter().flat_map(|import| [&import.id.from, &cluster]);
-        let members = owners.chain(importing).chain(moves.exports.keys());
-        if let Some(id) = members.filter(|id| map.member(id).is_none()).min() {
+        let import_members = moves.import.iter().flat_map(|import| [&import.id.from, &cluster]);
+        let members_in_moves = owners.chain(import_members).chain(moves.exports.keys());
+        if let Some(id) = members_in_moves.filter(|id| map.member(id).is_none()).min() {
             return Err(format!("{id} takes part in a move, but is not a member"));
         }
         Ok(Ownership::new(cluster, map, moves))
     }
 
-    fn new(cluster: MemberId, map: ShardMap, moves: MoveRecords) -> Ownership {
-        let (map, slots, counts) = (Arc::new(map), Vec::new(), Default::default());
-        let mut ownership = Ownership { cluster, map, moves, slots, counts, slots_digest: 0 };
+    fn new(cluster: ClusterName, map: ShardMap, moves: MoveRecords) -> Ownership {
+        let (map, slot_states, state_counts) = (Arc::new(map), Vec::new(), Default::default());
+        let mut ownership =
+            Ownership { cluster, map, moves, slot_states, state_counts, slots_digest: 0 };
         ownership.recompute_slot_states();
         ownership
     }
@@ -391,15 +408,17 @@ impl Ownership {
 
     /// Computes the state of each slot. Must be called after each change of `map` or `moves`.
     pub(crate) fn recompute_slot_states(&mut self) {
-        let me = self.map.members().iter().position(|member| member.id == self.cluster);
-        let by_map = |owner: &u16| match Some(usize::from(*owner)) == me {
+        let own_index = self.map.members().iter().position(|member| member.id == self.cluster);
+        let state_from_map = |owner_index: &u16| match Some(usize::from(*owner_index)) == own_index
+        {
             true => SlotState::Serving,
             false => SlotState::Elsewhere,
         };
-        let mut slots: Vec<SlotState> = self.map.slot_owners.iter().map(by_map).collect();
-        let mut set = |slot: &Slot, state| slots[usize::from(slot.0)] = state;
+        let mut slot_states: Vec<SlotState> =
+            self.map.slot_owners.iter().map(state_from_map).collect();
+        let mut set_state = |slot: &Slot, state| slot_states[usize::from(slot.0)] = state;
         for (slot, (owner, _)) in &self.moves.unpublished {
-            set(
+            set_state(
                 slot,
                 if *owner == self.cluster { SlotState::Serving } else { SlotState::Released },
             );
@@ -407,28 +426,32 @@ impl Ownership {
         for Export { slots, state, .. } in self.moves.exports.values() {
             let is_frozen = *state == ExportState::Frozen;
             let state = if is_frozen { SlotState::Frozen } else { SlotState::Exporting };
-            slots.iter().for_each(|slot| set(slot, state));
+            slots.iter().for_each(|slot| set_state(slot, state));
         }
         if let Some(import) = &self.moves.import {
-            import.slots.iter().for_each(|slot| set(slot, SlotState::Importing));
-            import.received.iter().flatten().for_each(|(slot, _)| set(slot, SlotState::Ready));
+            import.slots.iter().for_each(|slot| set_state(slot, SlotState::Importing));
+            import
+                .received
+                .iter()
+                .flatten()
+                .for_each(|(slot, _)| set_state(slot, SlotState::Ready));
         }
-        self.moves.leftovers.iter().for_each(|slot| set(slot, SlotState::Dropping));
+        self.moves.leftovers.iter().for_each(|slot| set_state(slot, SlotState::Dropping));
 
-        (self.counts, self.slots_digest) = Default::default();
-        for (slot, state) in self.map.slots().all().zip(&slots) {
-            self.counts[*state as usize] += 1;
-            if state.is_served() {
+        (self.state_counts, self.slots_digest) = Default::default();
+        for (slot, state) in self.map.slot_bits().all_slots().zip(&slot_states) {
+            self.state_counts[*state as usize] += 1;
+            if state.serves_reads() {
                 self.slots_digest = self.slots_digest.wrapping_add(slot_hash(slot));
             }
         }
-        self.slots = slots;
+        self.slot_states = slot_states;
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct OwnershipText {
-    cluster: MemberId,
+struct OwnershipJson {
+    cluster: ClusterName,
     map: String,
     moves: MoveRecords,
 }

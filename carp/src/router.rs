@@ -2,19 +2,19 @@
 //!
 //! A client sends each request to the owner that its copy names, together with the epoch (version)
 //! of the copy. A cluster that does not own the key's slot (hash bucket) answers with a redirect
-//! ([`Moved`]). The router then changes that one slot, but only if the redirect has a higher slot
-//! epoch (the number of owners that the slot has had) than the router has recorded. So two clusters
-//! with outdated maps that point at each other cannot send a client in circles. Safety does not
-//! depend on the router: each cluster checks that it owns the requested key, so an outdated copy
-//! only costs a redirect.
+//! ([`Moved`]). The router then changes that one slot, but only if the redirect's slot epoch is
+//! higher than the router's. The slot epoch is the number of owners that the slot has had. So two
+//! clusters with outdated maps that point at each other cannot send a client in circles. Safety
+//! does not depend on the router: each cluster checks that it owns the requested key, so an
+//! outdated copy only costs a redirect.
 //!
 //! The router uses no clock and no socket. The caller fetches the map; [`Router::needs_refresh`]
-//! returns whether an answer has shown that a newer map exists.
+//! returns whether a server's answer has shown that a newer map exists.
 
 use serde::{Deserialize, Serialize};
 
 use crate::json::ShardMapError;
-use crate::shard_map::{Epoch, MEMBERS_MAX, MemberId, ShardMap, URLS_MAX, is_valid_url};
+use crate::shard_map::{ClusterName, Epoch, MEMBERS_MAX, ShardMap, URLS_MAX, is_valid_url};
 use crate::slots::Slot;
 
 /// The maximum length of a redirect as JSON, in bytes.
@@ -26,10 +26,10 @@ pub struct Moved {
     /// The slot of the request.
     pub slot: Slot,
     /// The owner of the slot.
-    pub owner: MemberId,
+    pub owner: ClusterName,
     /// How many owners the slot has had, this one included.
     pub slot_epoch: u32,
-    /// The epoch of the shard map that the answer is based on.
+    /// The epoch of the shard map of the cluster that sent the redirect.
     pub epoch: Epoch,
     /// The URLs of the owner's nodes.
     pub urls: Vec<String>,
@@ -44,7 +44,7 @@ impl Moved {
     /// ```
     pub fn from_json(text: &[u8]) -> Option<Moved> {
         #[derive(Deserialize)]
-        struct Text {
+        struct RawRedirect {
             slot: Slot,
             owner: String,
             slot_epoch: u32,
@@ -54,9 +54,10 @@ impl Moved {
         if REDIRECT_BYTES_MAX < text.len() {
             return None;
         }
-        let Text { slot, owner, slot_epoch, epoch, urls } = serde_json::from_slice(text).ok()?;
+        let RawRedirect { slot, owner, slot_epoch, epoch, urls } =
+            serde_json::from_slice(text).ok()?;
         let urls_are_valid = urls.len() <= URLS_MAX && urls.iter().all(|url| is_valid_url(url));
-        let owner = MemberId::new(owner).filter(|_| urls_are_valid)?;
+        let owner = ClusterName::new(owner).filter(|_| urls_are_valid)?;
         Some(Moved { slot, owner, slot_epoch, epoch, urls })
     }
 
@@ -68,11 +69,11 @@ impl Moved {
 
 /// Where to send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target<'a> {
+pub struct RequestRoute<'a> {
     /// The key's slot.
     pub slot: Slot,
-    /// Its owner, as far as the client knows.
-    pub owner: &'a MemberId,
+    /// The cluster that owns the slot, as far as the client knows.
+    pub owner: &'a ClusterName,
     /// The URLs of the owner's nodes.
     pub urls: &'a [String],
     /// How many owners the slot has had, this one included.
@@ -91,13 +92,13 @@ pub struct Router {
     /// The owner of each slot, as an index into `owners`.
     slot_owners: Vec<u16>,
     slot_epochs: Vec<u32>,
-    /// The largest map epoch seen in a server's answer.
-    newest_epoch: Epoch,
+    /// The largest map epoch that a server has reported since the last fetch of the map.
+    newest_server_epoch: Epoch,
 }
 
 #[derive(Clone, Debug)]
 struct Owner {
-    id: MemberId,
+    id: ClusterName,
     urls: Vec<String>,
 }
 
@@ -112,50 +113,57 @@ impl Router {
             owners: owners.collect(),
             slot_owners: map.slot_owners.clone(),
             slot_epochs: map.slot_epochs.clone(),
-            newest_epoch: map.epoch,
+            newest_server_epoch: map.epoch,
             map,
         }
     }
 
     /// Where to send a request for this key.
     #[inline]
-    pub fn route(&self, key: &[u8]) -> Target<'_> {
+    pub fn route(&self, key: &[u8]) -> RequestRoute<'_> {
         let slot = self.map.slot(key);
-        let at = usize::from(slot.0);
-        let owner = &self.owners[usize::from(self.slot_owners[at])];
-        Target {
+        let slot_index = usize::from(slot.0);
+        let owner = &self.owners[usize::from(self.slot_owners[slot_index])];
+        RequestRoute {
             slot,
             owner: &owner.id,
             urls: &owner.urls,
-            slot_epoch: self.slot_epochs[at],
+            slot_epoch: self.slot_epochs[slot_index],
             epoch: self.map.epoch,
         }
     }
 
-    /// Corrects the owner of one slot. Returns true if the slot has a new owner now: send the
-    /// request there. Returns false if the redirect is not newer than the copy, or its slot does
-    /// not exist: fetch the map before trying again.
+    /// Corrects the owner of one slot. Returns true if the slot has a new owner now; the caller
+    /// should then send the request there. Returns false if the redirect is not newer than the
+    /// copy, names an unknown slot, or would add too many owners; the caller should then fetch the
+    /// map before trying again.
     pub fn on_redirect(&mut self, moved: &Moved) -> bool {
         self.note_server_epoch(moved.epoch);
-        let at = usize::from(moved.slot.0);
-        if self.slot_epochs.get(at).is_none_or(|ours| moved.slot_epoch <= *ours) {
+        let slot_index = usize::from(moved.slot.0);
+        if self
+            .slot_epochs
+            .get(slot_index)
+            .is_none_or(|known_epoch| moved.slot_epoch <= *known_epoch)
+        {
             return false;
         }
-        let Some(index) = self.find_or_add_owner(&moved.owner, &moved.urls) else { return false };
-        self.slot_owners[at] = index;
-        self.slot_epochs[at] = moved.slot_epoch;
+        let Some(owner_index) = self.find_or_add_owner(&moved.owner, &moved.urls) else {
+            return false;
+        };
+        self.slot_owners[slot_index] = owner_index;
+        self.slot_epochs[slot_index] = moved.slot_epoch;
         true
     }
 
     /// Records the map epoch from a server's answer.
     pub fn note_server_epoch(&mut self, epoch: Epoch) {
-        self.newest_epoch = self.newest_epoch.max(epoch);
+        self.newest_server_epoch = self.newest_server_epoch.max(epoch);
     }
 
     /// Whether a server has reported a newer epoch than the copy has. The caller must also
-    /// refresh the copy after [`Router::ttl_s`].
+    /// refresh the copy once it is [`Router::ttl_s`] seconds old.
     pub fn needs_refresh(&self) -> bool {
-        self.map.epoch < self.newest_epoch
+        self.map.epoch < self.newest_server_epoch
     }
 
     /// How long to use the copy before asking for a newer one, in seconds.
@@ -170,23 +178,27 @@ impl Router {
 
     /// Replaces the copy with a freshly fetched map, but keeps redirects that are newer than that
     /// map. Returns false if the fetched map equals the copy. An error leaves the copy as it is.
-    /// Every call forgets the largest epoch seen in answers (see [`Router::needs_refresh`]), so
-    /// that one wrong epoch in an answer cannot make the client fetch the map forever.
-    pub fn update(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
-        self.newest_epoch = self.map.epoch;
-        if !self.map.replace(newer)? {
+    ///
+    /// Every call resets [`Router::needs_refresh`] to false. Otherwise, if a server wrongly
+    /// reported an epoch that no map has, the client would keep fetching the map forever.
+    pub fn update(&mut self, fetched_map: ShardMap) -> Result<bool, ShardMapError> {
+        self.newest_server_epoch = self.map.epoch;
+        if !self.map.replace(fetched_map)? {
             return Ok(false);
         }
-        let old = std::mem::replace(self, Router::new(self.map.clone()));
-        for slot in self.map.slots.all() {
-            let at = usize::from(slot.0);
-            if old.slot_epochs[at] <= self.slot_epochs[at] {
+        let old_router = std::mem::replace(self, Router::new(self.map.clone()));
+        for slot in self.map.slot_bits.all_slots() {
+            let slot_index = usize::from(slot.0);
+            if old_router.slot_epochs[slot_index] <= self.slot_epochs[slot_index] {
                 continue;
             }
-            let redirect_owner = &old.owners[usize::from(old.slot_owners[at])];
-            if let Some(index) = self.find_or_add_owner(&redirect_owner.id, &redirect_owner.urls) {
-                self.slot_owners[at] = index;
-                self.slot_epochs[at] = old.slot_epochs[at];
+            let redirect_owner =
+                &old_router.owners[usize::from(old_router.slot_owners[slot_index])];
+            if let Some(owner_index) =
+                self.find_or_add_owner(&redirect_owner.id, &redirect_owner.urls)
+            {
+                self.slot_owners[slot_index] = owner_index;
+                self.slot_epochs[slot_index] = old_router.slot_epochs[slot_index];
             }
         }
         Ok(true)
@@ -194,7 +206,7 @@ impl Router {
 
     /// Records that the answer to a request for a newer copy was "304 Not Modified".
     pub fn on_not_modified(&mut self) {
-        self.newest_epoch = self.map.epoch;
+        self.newest_server_epoch = self.map.epoch;
     }
 
     /// The copy as it was fetched.
@@ -202,13 +214,13 @@ impl Router {
         &self.map
     }
 
-    /// Returns the index of cluster `id` in `owners`, adding the cluster if it is new. The map's
-    /// own members keep the URLs listed in the map, if it lists any; other owners get the URLs of
-    /// the latest redirect. `None` if there are too many owners: the caller must then fetch a newer
+    /// Returns the index of cluster `id` in `owners`, adding the cluster if it is new. Members of
+    /// the map keep the URLs listed in the map, if it lists any; other owners get the URLs of the
+    /// latest redirect. `None` if there are too many owners: the caller must then fetch a newer
     /// map.
-    fn find_or_add_owner(&mut self, id: &MemberId, urls: &[String]) -> Option<u16> {
-        let known = self.owners.iter().position(|owner| owner.id == *id);
-        let index = match known {
+    fn find_or_add_owner(&mut self, id: &ClusterName, urls: &[String]) -> Option<u16> {
+        let existing_index = self.owners.iter().position(|owner| owner.id == *id);
+        let index = match existing_index {
             Some(index) => index,
             None if self.owners.len() < 2 * MEMBERS_MAX => {
                 self.owners.push(Owner { id: id.clone(), urls: Vec::new() });
@@ -216,11 +228,11 @@ impl Router {
             }
             None => return None,
         };
-        let is_not_a_member = self.map.members.len() <= index;
-        if is_not_a_member || self.owners[index].urls.is_empty() {
+        let is_only_from_redirect = self.map.members.len() <= index;
+        if is_only_from_redirect || self.owners[index].urls.is_empty() {
             self.owners[index].urls = urls.to_vec();
         }
-        // The cast is safe: there are at most 2048 owners.
+        // The cast is safe: `2 * MEMBERS_MAX` is only 2048.
         Some(index as u16)
     }
 }

@@ -1,10 +1,12 @@
-//! Maps a key to its slot, and ranks the members for a slot, using only integer arithmetic.
+//! Maps a key to its slot, and ranks the members (clusters) of a shard map for a slot.
 //!
 //! A key is hashed to one of 2^bits slots. For each slot every member has a pseudo-random *draw*,
 //! made from the hashes of the slot and the member; the weighted draws rank the members for the
-//! slot (weighted rendezvous hashing, CARP's idea). There is no floating point here, so every
-//! language and every machine computes the same ranking. The owner of a slot is chosen in
-//! [`crate::plan`], because the ranking alone would load the members unevenly.
+//! slot. This is weighted rendezvous hashing, as in the Cache Array Routing Protocol (CARP). All
+//! arithmetic uses integers, so every language and every machine computes the same ranking.
+//!
+//! The first member in the ranking does not always own the slot, because that would load the
+//! members unevenly. [`crate::plan`] chooses the owners.
 //!
 //! XXH64 is fast and mixes well, but it uses no secret: whoever can choose keys can put all of them
 //! into one slot. Each shard map names its placement algorithm ([`SCHEME`]), so a later scheme can
@@ -16,9 +18,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-/// Identifies the placement algorithm: the hashing in this file and the quotas in [`crate::plan`].
-/// Each shard map stores this name. A reader that does not know the scheme must not route by the
-/// map.
+/// Identifies the placement algorithm: the hashing in this file, and the quotas (each member's
+/// share of the slots) in [`crate::plan`]. Each shard map stores this name. A reader that does not
+/// know the scheme must not route by the map.
 pub const SCHEME: &str = "xxh64-log-quota-1";
 
 /// The largest weight of a member. Any result of `neg_log2` times this weight fits into 64 bits.
@@ -60,18 +62,18 @@ impl SlotBits {
     }
 
     /// The number of slots, from 2 to 65,536.
-    pub const fn count(self) -> usize {
+    pub const fn slot_count(self) -> usize {
         1 << self.0
     }
 
     /// Every slot, in ascending order.
-    pub fn all(self) -> impl Iterator<Item = Slot> {
+    pub fn all_slots(self) -> impl Iterator<Item = Slot> {
         (0..=u16::MAX >> (16 - self.0)).map(Slot)
     }
 
     /// Whether there is such a slot.
     pub const fn contains(self, slot: Slot) -> bool {
-        (slot.0 as usize) < self.count()
+        (slot.0 as usize) < self.slot_count()
     }
 
     /// The slot of a key. Keys with the same [`hashed_part`] share a slot.
@@ -102,14 +104,14 @@ impl SlotBits {
 pub fn hashed_part(key: &[u8]) -> &[u8] {
     // Fast path, since few keys contain a brace. Unlike `any`, `fold` never stops early, which lets
     // the compiler vectorize it.
-    if !key.iter().fold(false, |found, byte| found | (*byte == b'{')) {
+    if !key.iter().fold(false, |has_brace, byte| has_brace | (*byte == b'{')) {
         return key;
     }
-    let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
-    let after_brace = &key[open + 1..];
+    let Some(open_index) = key.iter().position(|byte| *byte == b'{') else { return key };
+    let after_brace = &key[open_index + 1..];
     match after_brace.iter().position(|byte| *byte == b'}') {
         None | Some(0) => key,
-        Some(close) => &after_brace[..close],
+        Some(tag_length) => &after_brace[..tag_length],
     }
 }
 
@@ -132,9 +134,9 @@ pub fn draw(slot: Slot, member_hash: u64) -> u64 {
 /// Computes -log2(`draw` / 2^64) as a fixed-point number with 32 fractional bits, rounded up. The
 /// result is from 1 to 2^38. A `draw` of 0 counts as 1.
 ///
-/// The member with the smallest -log(u) / w wins a slot, where u is its draw (scaled to between 0
-/// and 1) and w is its weight. That quotient is exponentially distributed with rate w, so each
-/// member wins slots in proportion to its weight.
+/// The member with the smallest -log(u) / w ranks first for a slot, where u is its draw (scaled to
+/// between 0 and 1) and w is its weight. That quotient is exponentially distributed with rate w, so
+/// a member's chance of ranking first is proportional to its weight.
 pub fn neg_log2(draw: u64) -> u64 {
     let draw = draw.max(1);
     let exponent = 63 - draw.leading_zeros();
@@ -151,9 +153,11 @@ pub fn neg_log2(draw: u64) -> u64 {
     (64 << FRACTION_BITS) - (u64::from(exponent) << FRACTION_BITS | fraction)
 }
 
-/// A lower bound of [`neg_log2`], at most 0.0863 below the exact value. This function is fast,
-/// because it approximates the logarithm of the mantissa by a straight line, and subtracts the
-/// largest error of that line.
+/// A fast lower bound of [`neg_log2`], which lets [`best_contender`] rule out most members cheaply.
+///
+/// For the mantissa x (`draw` scaled to between 1 and 2), the straight line x - 1 stands in for
+/// log2(x). The largest error of the line is then subtracted from the result. So the result is
+/// never above the exact value, and at most 0.0863 below it.
 fn neg_log2_lower_bound(draw: u64) -> u64 {
     // max(log2(x) - (x - 1)) for 1 <= x <= 2 is 0.08607.
     const LINE_ERROR_MAX: u64 = (863 << FRACTION_BITS) / 10_000;
@@ -163,7 +167,7 @@ fn neg_log2_lower_bound(draw: u64) -> u64 {
     (u64::from(zeros + 1) << FRACTION_BITS).saturating_sub(linear_estimate + LINE_ERROR_MAX)
 }
 
-/// A member that competes for a slot.
+/// A member of a shard map, reduced to what decides its rank for a slot: its name and its weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contender<'a> {
     /// Its name. If two contenders are equally good, the lower name wins.
@@ -195,39 +199,39 @@ pub fn compare(a: (&Contender<'_>, u64), b: (&Contender<'_>, u64)) -> Ordering {
     left.cmp(&right).then_with(|| a.0.id.cmp(b.0.id))
 }
 
-/// The best contender among `candidates` (indexes into `contenders`), in the order of [`rank`];
+/// The best contender among `candidate_indexes` (indexes into `contenders`), in the order of [`rank`];
 /// `None` if there are no candidates. Faster than `rank`: it skips the exact logarithm for
 /// candidates that cannot win.
-pub fn best(
+pub fn best_contender(
     slot: Slot,
     contenders: &[Contender<'_>],
-    candidates: impl Iterator<Item = usize>,
+    candidate_indexes: impl Iterator<Item = usize>,
 ) -> Option<usize> {
     let mut best: Option<(usize, u64)> = None;
-    for at in candidates {
-        let candidate = &contenders[at];
+    for index in candidate_indexes {
+        let candidate = &contenders[index];
         let draw = draw(slot, candidate.hash);
         match best {
-            None => best = Some((at, neg_log2(draw))),
-            Some((best_at, best_cost)) => {
-                let best_so_far = (&contenders[best_at], best_cost);
-                let lowest_cost = neg_log2_lower_bound(draw);
-                let cannot_win = compare(best_so_far, (candidate, lowest_cost)).is_lt();
+            None => best = Some((index, neg_log2(draw))),
+            Some((best_index, best_cost)) => {
+                let best_so_far = (&contenders[best_index], best_cost);
+                let cost_lower_bound = neg_log2_lower_bound(draw);
+                let cannot_win = compare(best_so_far, (candidate, cost_lower_bound)).is_lt();
                 if !cannot_win {
                     let cost = neg_log2(draw);
                     if compare((candidate, cost), best_so_far).is_lt() {
-                        best = Some((at, cost));
+                        best = Some((index, cost));
                     }
                 }
             }
         }
     }
-    best.map(|(at, _)| at)
+    best.map(|(index, _)| index)
 }
 
 /// The indexes of `contenders`, ranked for `slot`, best first.
 pub fn rank(slot: Slot, contenders: &[Contender<'_>]) -> Vec<usize> {
-    let costs: Vec<u64> = contenders.iter().map(|one| one.cost(slot)).collect();
+    let costs: Vec<u64> = contenders.iter().map(|contender| contender.cost(slot)).collect();
     let mut order: Vec<usize> = (0..contenders.len()).collect();
     order.sort_by(|a, b| compare((&contenders[*a], costs[*a]), (&contenders[*b], costs[*b])));
     order
@@ -250,12 +254,15 @@ mod tests {
     #[test]
     fn the_first_and_the_last_slot_exist_for_every_number_of_bits() {
         for bits in 1..=16 {
-            let slots = SlotBits::new(bits).unwrap();
-            assert_eq!(slots.all().count(), slots.count());
-            assert_eq!(slots.all().last(), Some(Slot((slots.count() - 1) as u16)));
-            assert!(slots.all().all(|slot| slots.contains(slot)));
+            let slot_bits = SlotBits::new(bits).unwrap();
+            assert_eq!(slot_bits.all_slots().count(), slot_bits.slot_count());
+            assert_eq!(
+                slot_bits.all_slots().last(),
+                Some(Slot((slot_bits.slot_count() - 1) as u16))
+            );
+            assert!(slot_bits.all_slots().all(|slot| slot_bits.contains(slot)));
             for key in 0..200u32 {
-                assert!(slots.contains(slots.slot_of(&key.to_le_bytes(), 0)));
+                assert!(slot_bits.contains(slot_bits.slot_of(&key.to_le_bytes(), 0)));
             }
         }
         assert_eq!((SlotBits::new(0), SlotBits::new(17)), (None, None));
@@ -286,8 +293,8 @@ mod tests {
             x = next;
         }
         for x in [3u64, 0x1234_5678_9abc_def0, 0xc000_0000_0000_0000] {
-            let real = (64.0 - (x as f64).log2()) * (1u64 << 32) as f64;
-            assert!((neg_log2(x) as f64 - real).abs() < 16.0, "{x}");
+            let expected = (64.0 - (x as f64).log2()) * (1u64 << 32) as f64;
+            assert!((neg_log2(x) as f64 - expected).abs() < 16.0, "{x}");
         }
     }
 
@@ -306,19 +313,20 @@ mod tests {
     }
 
     #[test]
-    fn best_returns_the_contender_that_rank_puts_first() {
+    fn the_best_contender_is_the_first_in_the_ranking() {
         let names: Vec<String> = (0..20).map(|number| format!("cluster-{number}")).collect();
         let weights = [1, 1, 2, 7, 0, WEIGHT_MAX, 1000];
         for weight_count in 1..=7 {
-            let contender = |at: usize| Contender::new(&names[at], weights[at % weight_count]);
+            let contender =
+                |index: usize| Contender::new(&names[index], weights[index % weight_count]);
             let contenders: Vec<Contender<'_>> = (0..20).map(contender).collect();
-            for slot in SlotBits::new(9).unwrap().all() {
+            for slot in SlotBits::new(9).unwrap().all_slots() {
                 let first = rank(slot, &contenders)[0];
-                assert_eq!(best(slot, &contenders, 0..20), Some(first));
-                assert_eq!(best(slot, &contenders, (0..20).rev()), Some(first));
+                assert_eq!(best_contender(slot, &contenders, 0..20), Some(first));
+                assert_eq!(best_contender(slot, &contenders, (0..20).rev()), Some(first));
             }
         }
-        assert_eq!(best(Slot(0), &[], 0..0), None);
+        assert_eq!(best_contender(Slot(0), &[], 0..0), None);
     }
 
     #[test]
@@ -330,13 +338,13 @@ mod tests {
     }
 
     #[test]
-    fn without_weight_a_member_comes_last_and_ties_go_to_the_lower_name() {
+    fn a_member_of_weight_zero_ranks_last_and_ties_go_to_the_lower_name() {
         let weightless_a = Contender::new("a", 0);
         let weightless_b = Contender::new("b", 0);
         let weighted = Contender::new("c", 1);
         assert_eq!(compare((&weighted, 1 << 38), (&weightless_a, 1)), Ordering::Less);
         assert_eq!(compare((&weightless_a, 9), (&weightless_b, 1)), Ordering::Less);
-        for slot in SlotBits::new(6).unwrap().all() {
+        for slot in SlotBits::new(6).unwrap().all_slots() {
             assert_eq!(rank(slot, &[weightless_b, weighted, weightless_a]), [1, 2, 0]);
         }
     }

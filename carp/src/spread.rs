@@ -4,20 +4,21 @@
 //!
 //! For tests, reports and charts. Routing does not use this module, so floating point is fine here.
 
-/// How the number of keys of each member compares with the number expected from its weight.
+/// How the number of keys of each member (a cluster in the shard map) compares with the number
+/// expected from its weight.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// The largest ratio of count to expected count, 1 or more: the load of the busiest member.
+    /// The largest ratio of count to expected count (1 or more): the load of the busiest member.
     pub max_over_expected: f64,
     /// The smallest ratio of count to expected count, from 0 to 1.
     pub min_over_expected: f64,
     /// The coefficient of variation: the standard deviation of these ratios, 0 if all are equal.
-    pub cv: f64,
+    pub coefficient_of_variation: f64,
     /// Pearson's chi-square statistic against the expected counts.
     pub chi2: f64,
     /// The p-value: the probability of a chi-square at least this large if keys are placed at
     /// random in proportion to the weights.
-    pub p: f64,
+    pub p_value: f64,
 }
 
 impl Spread {
@@ -29,45 +30,50 @@ impl Spread {
     /// assert_eq!((spread.max_over_expected, spread.chi2), (1.5, 10.0));
     /// ```
     pub fn of(counts: &[u64], weights: &[u64]) -> Option<Spread> {
-        let pairs: Vec<(f64, f64)> = counts
+        let counts_and_weights: Vec<(f64, f64)> = counts
             .iter()
             .zip(weights)
             .filter(|(_, weight)| 0 < **weight)
             .map(|(count, weight)| (*count as f64, *weight as f64))
             .collect();
-        let total: f64 = pairs.iter().map(|(count, _)| count).sum();
-        if counts.len() != weights.len() || total == 0.0 {
+        let total_count: f64 = counts_and_weights.iter().map(|(count, _)| count).sum();
+        if counts.len() != weights.len() || total_count == 0.0 {
             return None;
         }
-        let total_weight: f64 = pairs.iter().map(|(_, weight)| weight).sum();
-        let expected = |weight: f64| total * weight / total_weight;
-        let ratios: Vec<f64> =
-            pairs.iter().map(|(count, weight)| count / expected(*weight)).collect();
-        let chi2 = pairs
+        let total_weight: f64 = counts_and_weights.iter().map(|(_, weight)| weight).sum();
+        let expected_count = |weight: f64| total_count * weight / total_weight;
+        let ratios: Vec<f64> = counts_and_weights
             .iter()
-            .map(|(count, weight)| (count - expected(*weight)).powi(2) / expected(*weight))
+            .map(|(count, weight)| count / expected_count(*weight))
+            .collect();
+        let chi2 = counts_and_weights
+            .iter()
+            .map(|(count, weight)| {
+                (count - expected_count(*weight)).powi(2) / expected_count(*weight)
+            })
             .sum();
         let sum_of_squares = ratios.iter().map(|ratio| (ratio - 1.0).powi(2)).sum::<f64>();
         Some(Spread {
             max_over_expected: ratios.iter().copied().fold(0.0, f64::max),
             min_over_expected: ratios.iter().copied().fold(f64::INFINITY, f64::min),
-            cv: (sum_of_squares / ratios.len() as f64).sqrt(),
+            coefficient_of_variation: (sum_of_squares / ratios.len() as f64).sqrt(),
             chi2,
-            p: chi2_tail(chi2, pairs.len() as u32 - 1),
+            p_value: chi2_p_value(chi2, counts_and_weights.len() as u32 - 1),
         })
     }
 }
 
-/// The probability that a chi-square with `degrees` degrees of freedom is at least `chi2`; 1 if
-/// `degrees` is 0.
-pub fn chi2_tail(chi2: f64, degrees: u32) -> f64 {
-    if degrees == 0 || chi2 <= 0.0 {
+/// The probability that a random variable with a chi-square distribution is at least `chi2`.
+/// Returns 1 if `degrees_of_freedom` is 0.
+pub fn chi2_p_value(chi2: f64, degrees_of_freedom: u32) -> f64 {
+    if degrees_of_freedom == 0 || chi2 <= 0.0 {
         return 1.0;
     }
-    upper_gamma(f64::from(degrees) / 2.0, chi2 / 2.0)
+    upper_gamma(f64::from(degrees_of_freedom) / 2.0, chi2 / 2.0)
 }
 
-/// A typical way to name keys. A key depends on its number only, so every run uses the same keys.
+/// A typical way to name keys. Keys are generated from a number alone (see [`KeyFamily::key`]), so
+/// every run uses the same keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyFamily {
     /// `user:0000001`: a counter in decimal.
@@ -75,13 +81,13 @@ pub enum KeyFamily {
     /// `http://www.example.com/shop/17/item-523.html`: a path, as in a URL.
     Url,
     /// 32 random hexadecimal digits, like a digest.
-    Random,
+    RandomHex,
     /// `6e789e6a-a1b9-4656-88f3-8f21a2b2d9a0`: a random UUID.
     Uuid,
     /// `grace.hopper17@example.org`: an email address.
     Email,
     /// `sensor/042/2026-03-17T08:15`: names with a long common prefix.
-    Dated,
+    Timestamped,
     /// A counter in 8 bytes, big-endian.
     Binary,
 }
@@ -91,10 +97,10 @@ impl KeyFamily {
     pub const ALL: [KeyFamily; 7] = [
         KeyFamily::Counter,
         KeyFamily::Url,
-        KeyFamily::Random,
+        KeyFamily::RandomHex,
         KeyFamily::Uuid,
         KeyFamily::Email,
-        KeyFamily::Dated,
+        KeyFamily::Timestamped,
         KeyFamily::Binary,
     ];
 
@@ -103,10 +109,10 @@ impl KeyFamily {
         match self {
             KeyFamily::Counter => "counter",
             KeyFamily::Url => "url",
-            KeyFamily::Random => "random",
+            KeyFamily::RandomHex => "random",
             KeyFamily::Uuid => "uuid",
             KeyFamily::Email => "email",
-            KeyFamily::Dated => "dated",
+            KeyFamily::Timestamped => "dated",
             KeyFamily::Binary => "binary",
         }
     }
@@ -119,30 +125,32 @@ impl KeyFamily {
             KeyFamily::Url => {
                 format!("http://www.example.com/shop/{}/item-{}.html", n % 97, n / 97).into_bytes()
             }
-            KeyFamily::Random => {
+            KeyFamily::RandomHex => {
                 let (high, low) = random_bits(n);
                 format!("{high:016x}{low:016x}").into_bytes()
             }
             KeyFamily::Uuid => {
                 let (high, low) = random_bits(n);
                 let (a, b, c) = (high >> 32, high >> 16 & 0xffff, high & 0xfff);
-                // Version 4, variant 10.
+                // A random UUID has the version digit 4, and its fourth group begins with bits 10.
                 let (d, e) = (low >> 48 & 0x3fff | 0x8000, low & 0xffff_ffff_ffff);
                 format!("{a:08x}-{b:04x}-4{c:03x}-{d:04x}-{e:012x}").into_bytes()
             }
             KeyFamily::Email => {
-                const FIRST: [&str; 8] =
+                const FIRST_NAMES: [&str; 8] =
                     ["ada", "alan", "barbara", "edsger", "grace", "jim", "leslie", "nancy"];
-                const LAST: [&str; 8] = [
+                const LAST_NAMES: [&str; 8] = [
                     "lovelace", "turing", "liskov", "dijkstra", "hopper", "gray", "lamport",
                     "lynch",
                 ];
                 const DOMAINS: [&str; 3] = ["example.com", "example.org", "mail.example"];
-                let pick = |from: &'static [&str], number: u32| from[number as usize % from.len()];
-                let (first, last) = (pick(&FIRST, n), pick(&LAST, n / 8));
+                let pick = |choices: &'static [&str], number: u32| {
+                    choices[number as usize % choices.len()]
+                };
+                let (first, last) = (pick(&FIRST_NAMES, n), pick(&LAST_NAMES, n / 8));
                 format!("{first}.{last}{}@{}", n / 64, pick(&DOMAINS, n / 7)).into_bytes()
             }
-            KeyFamily::Dated => {
+            KeyFamily::Timestamped => {
                 let (minute, hour, day, month) =
                     (n % 60, n / 60 % 24, n / 1440 % 28, n / 40_320 % 12);
                 let sensor = n / 483_840;
@@ -208,7 +216,8 @@ fn upper_gamma(a: f64, x: f64) -> f64 {
     (scale * fraction).clamp(0.0, 1.0)
 }
 
-/// ln(gamma(x)) for 0 < x: shifts x up to where Stirling's series is exact to 14 digits.
+/// ln(gamma(x)) for 0 < x. Stirling's series is exact to 14 digits only from x = 10 on, so a
+/// smaller x is first increased to at least 10, using gamma(x + 1) = x * gamma(x).
 fn ln_gamma(x: f64) -> f64 {
     let (mut x, mut shift) = (x, 0.0);
     while x < 10.0 {
@@ -243,18 +252,18 @@ mod tests {
             (100, 77.929, 0.95),
             (100, 149.449, 0.001),
         ] {
-            let ours = chi2_tail(chi2, degrees);
-            assert!((ours / p - 1.0).abs() < 2e-3, "{degrees} {chi2}: {ours}, not {p}");
+            let computed = chi2_p_value(chi2, degrees);
+            assert!((computed / p - 1.0).abs() < 2e-3, "{degrees} {chi2}: {computed}, not {p}");
         }
         // For two degrees of freedom there is a closed form. The values lie on both sides of
         // `chi2 = 4`, where `upper_gamma` switches from the series to the continued fraction.
         for chi2 in [0.01f64, 1.0, 3.9, 4.1, 20.0, 200.0] {
-            assert!((chi2_tail(chi2, 2) / (-chi2 / 2.0).exp() - 1.0).abs() < 1e-11, "{chi2}");
+            assert!((chi2_p_value(chi2, 2) / (-chi2 / 2.0).exp() - 1.0).abs() < 1e-11, "{chi2}");
         }
-        assert_eq!(chi2_tail(0.0, 5), 1.0);
-        assert_eq!(chi2_tail(5.0, 0), 1.0);
-        assert!(chi2_tail(1e6, 3) < 1e-300);
-        assert!(chi2_tail(0.5, 2000) > 0.999_999);
+        assert_eq!(chi2_p_value(0.0, 5), 1.0);
+        assert_eq!(chi2_p_value(5.0, 0), 1.0);
+        assert!(chi2_p_value(1e6, 3) < 1e-300);
+        assert!(chi2_p_value(0.5, 2000) > 0.999_999);
     }
 
     #[test]
@@ -264,13 +273,17 @@ mod tests {
             (even.max_over_expected - 1.0).abs() < 1e-12
                 && (even.min_over_expected - 1.0).abs() < 1e-12
         );
-        assert!(even.cv < 1e-12 && even.chi2 < 1e-12 && even.p > 1.0 - 1e-12);
+        assert!(
+            even.coefficient_of_variation < 1e-12
+                && even.chi2 < 1e-12
+                && even.p_value > 1.0 - 1e-12
+        );
         let uneven = Spread::of(&[100, 0], &[1, 1]).unwrap();
         assert_eq!(
-            (uneven.max_over_expected, uneven.min_over_expected, uneven.cv),
+            (uneven.max_over_expected, uneven.min_over_expected, uneven.coefficient_of_variation),
             (2.0, 0.0, 1.0)
         );
-        assert!(uneven.p < 1e-20);
+        assert!(uneven.p_value < 1e-20);
     }
 
     #[test]
@@ -283,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_family_differ() {
+    fn all_keys_of_a_family_are_distinct() {
         for family in KeyFamily::ALL {
             let mut keys: Vec<Vec<u8>> = (0..600_000).map(|n| family.key(n)).collect();
             keys.sort_unstable();

@@ -1,30 +1,36 @@
 //! Tests the steps by which slots move between clusters: first in short scenarios, then in a random
 //! model in which maps and steps arrive late, twice or never.
+//!
+//! A slot is a group of keys, and the shard map assigns each slot to a member, which is a whole
+//! cluster. An `Ownership` is one cluster's copy of the map, together with the state of its moves.
+//! The *epoch* of a map is its version number. Each slot also has its own *slot epoch*, which
+//! starts at 1 and rises with each new owner.
 
 use carp::moves::{CancelReason, ExportState, MoveId};
-use carp::{Change, Epoch, Member, MemberId, Ownership, ShardMap, Slot, SlotBits, SlotState};
+use carp::{Change, ClusterName, Epoch, Member, Ownership, ShardMap, Slot, SlotBits, SlotState};
 use proptest::prelude::*;
 
-const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-const SLOTS: usize = 8;
-/// The state of a released export. All releases in this file use the arbitrary revision 7.
+const CLUSTER_NAMES: [&str; 4] = ["a", "b", "c", "d"];
+const SLOT_COUNT: usize = 8;
+/// The state of an export once the source has given up its slots. All releases in this file use the
+/// arbitrary revision 7.
 const RELEASED: ExportState = ExportState::Released { revision: 7 };
 
-fn id(name: &str) -> MemberId {
-    MemberId::new(name).unwrap()
+fn to_cluster_name(name: &str) -> ClusterName {
+    ClusterName::new(name).unwrap()
 }
 
 fn member(name: &str) -> Member {
-    Member::new(id(name), Vec::new())
+    Member::new(to_cluster_name(name), Vec::new())
 }
 
-fn first_map() -> ShardMap {
+fn initial_map() -> ShardMap {
     let members = vec![member("a"), member("b")];
     ShardMap::with_members("kv", SlotBits::new(3).unwrap(), 0, members).unwrap()
 }
 
-fn first_ownership(name: &str, map: &ShardMap) -> Ownership {
-    Ownership::install(None, &id(name), map.clone(), |_| 0).unwrap().unwrap()
+fn initial_ownership(name: &str, map: &ShardMap) -> Ownership {
+    Ownership::install(None, &to_cluster_name(name), map.clone(), |_| 0).unwrap().unwrap()
 }
 
 /// Installs a map, unless it is outdated.
@@ -41,31 +47,33 @@ struct Scenario {
     map: ShardMap,
     a: Ownership,
     b: Ownership,
-    id: MoveId,
+    move_id: MoveId,
     slot: Slot,
 }
 
 impl Scenario {
-    /// The scenario after the first `steps` of the six steps of the move.
-    fn after(steps: usize) -> Scenario {
-        let mut map = first_map();
-        map.start_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap();
-        let (a, b) = (first_ownership("a", &map), first_ownership("b", &map));
-        let (id, slots) = b.next_import(1).unwrap();
-        let mut scenario = Scenario { map, a, b, id, slot: slots[0] };
-        (0..steps).for_each(|step| scenario.take_step(step));
+    /// The scenario after the first `step_count` steps of the move. The six steps are: 0 begin the
+    /// import, 1 begin the export, 2 freeze (`a` stops writes), 3 complete the import, 4 release
+    /// (`a` gives up the slot), 5 activate (`b` starts to serve the slot).
+    fn after_steps(step_count: usize) -> Scenario {
+        let mut map = initial_map();
+        map.start_plan(&map.plan(Change::Drain(to_cluster_name("a"))).unwrap()).unwrap();
+        let (a, b) = (initial_ownership("a", &map), initial_ownership("b", &map));
+        let (move_id, slots) = b.next_import(1).unwrap();
+        let mut scenario = Scenario { map, a, b, move_id, slot: slots[0] };
+        (0..step_count).for_each(|step| scenario.take_step(step));
         scenario
     }
 
     fn take_step(&mut self, step: usize) {
-        let Scenario { map, a, b, id, slot } = self;
+        let Scenario { map, a, b, move_id, slot } = self;
         match step {
-            0 => _ = b.begin_import(id.clone(), vec![*slot]),
-            1 => a.begin_export(id, &[*slot], map.epoch(), |_| None),
-            2 => a.freeze(id),
-            3 => _ = b.complete_import(a.exported_slots(id)),
-            4 => a.release(id, 7),
-            _ => _ = b.activate(id),
+            0 => _ = b.begin_import(move_id.clone(), vec![*slot]),
+            1 => a.begin_export(move_id, &[*slot], map.epoch(), |_| None),
+            2 => a.freeze(move_id),
+            3 => _ = b.complete_import(a.exported_slots(move_id)),
+            4 => a.release(move_id, 7),
+            _ => _ = b.activate_import(move_id),
         }
     }
 
@@ -75,7 +83,7 @@ impl Scenario {
         install_if_newer(&mut self.b, &self.map);
     }
 
-    fn states(&self) -> (SlotState, SlotState) {
+    fn slot_states(&self) -> (SlotState, SlotState) {
         (self.a.slot_state(self.slot), self.b.slot_state(self.slot))
     }
 }
@@ -83,7 +91,7 @@ impl Scenario {
 #[test]
 fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
     use SlotState::*;
-    let mut scenario = Scenario::after(0);
+    let mut scenario = Scenario::after_steps(0);
     let states = [
         (Serving, Importing),
         (Exporting, Importing),
@@ -94,39 +102,47 @@ fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
     ];
     for (step, expected) in states.into_iter().enumerate() {
         scenario.take_step(step);
-        assert_eq!(scenario.states(), expected);
+        assert_eq!(scenario.slot_states(), expected);
         let before = (scenario.a.clone(), scenario.b.clone());
-        (0..=step).for_each(|earlier| scenario.take_step(earlier));
+        (0..=step).for_each(|earlier_step| scenario.take_step(earlier_step));
         assert_eq!((scenario.a.clone(), scenario.b.clone()), before, "after step {step}");
     }
     let (owner, slot_epoch) = scenario.a.owner(scenario.slot);
-    assert_eq!((&owner.id, slot_epoch), (&id("b"), 2), "the source does not know the new owner");
-    let gained = scenario.b.unpublished_own_slots();
-    scenario.change_map(|map| assert!(map.publish(&id("b"), &gained)));
     assert_eq!(
-        (scenario.states(), scenario.b.unpublished_own_slots()),
+        (&owner.id, slot_epoch),
+        (&to_cluster_name("b"), 2),
+        "the source does not know the new owner"
+    );
+    let gained_slots = scenario.b.unpublished_own_slots();
+    scenario
+        .change_map(|map| assert!(map.record_gained_slots(&to_cluster_name("b"), &gained_slots)));
+    assert_eq!(
+        (scenario.slot_states(), scenario.b.unpublished_own_slots()),
         ((Dropping, Serving), Vec::new())
     );
     scenario.a.finish_dropping();
-    assert_eq!(scenario.states(), (Elsewhere, Serving));
+    assert_eq!(scenario.slot_states(), (Elsewhere, Serving));
 }
 
 #[test]
 fn a_move_is_either_released_or_cancelled() {
-    for steps in 1..=6 {
-        let mut scenario = Scenario::after(steps);
-        scenario.a.cancel(&scenario.id, CancelReason::FrozenTooLong);
+    for steps_taken in 1..=6 {
+        let mut scenario = Scenario::after_steps(steps_taken);
+        scenario.a.cancel(&scenario.move_id, CancelReason::FrozenTooLong);
         (1..=4).for_each(|step| scenario.take_step(step));
         let cancelled = (ExportState::Cancelled(CancelReason::FrozenTooLong), SlotState::Serving);
-        let expected = if steps < 5 { cancelled } else { (RELEASED, SlotState::Released) };
-        assert_eq!((scenario.a.export_state(&scenario.id).unwrap(), scenario.states().0), expected);
+        let expected = if steps_taken < 5 { cancelled } else { (RELEASED, SlotState::Released) };
+        assert_eq!(
+            (scenario.a.export_state(&scenario.move_id).unwrap(), scenario.slot_states().0),
+            expected
+        );
     }
 }
 
 #[test]
 fn an_import_that_was_discarded_does_not_begin_again() {
-    let mut scenario = Scenario::after(1);
-    scenario.b.discard(&scenario.id);
+    let mut scenario = Scenario::after_steps(1);
+    scenario.b.discard_import(&scenario.move_id);
     scenario.b.finish_dropping();
     scenario.take_step(0);
     assert_eq!(scenario.b.import(), None);
@@ -134,60 +150,77 @@ fn an_import_that_was_discarded_does_not_begin_again() {
 
 #[test]
 fn slots_that_are_not_frozen_are_not_released() {
-    let mut scenario = Scenario::after(2);
+    let mut scenario = Scenario::after_steps(2);
     scenario.take_step(4);
-    assert_eq!(scenario.states().0, SlotState::Serving);
+    assert_eq!(scenario.slot_states().0, SlotState::Serving);
 }
 
 #[test]
 fn a_cancelled_plan_does_not_end_an_import_that_is_ready() {
     use SlotState::*;
-    let cancelled = (Serving, Dropping);
-    let states =
-        [cancelled, cancelled, cancelled, (Serving, Ready), (Released, Ready), (Released, Serving)];
-    for (steps, expected) in (1..).zip(states) {
-        let mut scenario = Scenario::after(steps);
+    let cancelled_states = (Serving, Dropping);
+    let states = [
+        cancelled_states,
+        cancelled_states,
+        cancelled_states,
+        (Serving, Ready),
+        (Released, Ready),
+        (Released, Serving),
+    ];
+    for (steps_taken, expected) in (1..).zip(states) {
+        let mut scenario = Scenario::after_steps(steps_taken);
         scenario.change_map(ShardMap::cancel_moves);
-        assert_eq!(scenario.states(), expected, "after {steps} steps");
+        assert_eq!(scenario.slot_states(), expected, "after {steps_taken} steps");
     }
 }
 
 #[test]
 fn a_source_with_an_older_map_waits_and_one_with_a_newer_map_cancels() {
-    let Scenario { id, slot, .. } = Scenario::after(1);
-    let mut a = first_ownership("a", &first_map());
-    a.begin_export(&id, &[slot], Epoch(2), |_| None);
-    assert_eq!(a.export_state(&id), None);
-    a.begin_export(&id, &[slot, Slot(999)], Epoch(1), |_| None);
-    assert_eq!(a.export_state(&id), Some(ExportState::Cancelled(CancelReason::NotPlanned)));
+    let Scenario { move_id, slot, .. } = Scenario::after_steps(1);
+    let mut a = initial_ownership("a", &initial_map());
+    a.begin_export(&move_id, &[slot], Epoch(2), |_| None);
+    assert_eq!(a.export_state(&move_id), None);
+    a.begin_export(&move_id, &[slot, Slot(999)], Epoch(1), |_| None);
+    assert_eq!(a.export_state(&move_id), Some(ExportState::Cancelled(CancelReason::NotPlanned)));
 }
 
 #[test]
-fn when_a_member_is_forgotten_the_other_one_serves_the_slot_and_keeps_only_current_keys() {
-    for steps in 0..=6 {
-        for (lost, keeps_keys) in [("a", steps == 0 || steps == 6), ("b", steps < 5)] {
-            let mut scenario = Scenario::after(steps);
+fn after_a_member_is_forgotten_the_survivor_serves_the_slot_and_drops_outdated_keys() {
+    for steps_taken in 0..=6 {
+        for (lost_name, keeps_keys) in
+            [("a", steps_taken == 0 || steps_taken == 6), ("b", steps_taken < 5)]
+        {
+            let mut scenario = Scenario::after_steps(steps_taken);
             scenario.change_map(|map| {
-                // The source is draining, and only an active member can take over.
-                if lost == "b" {
-                    map.start_plan(&map.plan(Change::Weight(id("a"), 1)).unwrap()).unwrap();
+                // Only an active member can take over the slots of `b`, but `a` is draining (giving
+                // its slots away). Setting a weight makes `a` active again.
+                if lost_name == "b" {
+                    map.start_plan(&map.plan(Change::Weight(to_cluster_name("a"), 1)).unwrap())
+                        .unwrap();
                 }
-                map.forget(&id(lost)).unwrap();
+                map.forget_member(&to_cluster_name(lost_name)).unwrap();
             });
             let Scenario { a, b, slot, .. } = scenario;
-            let (mut survivor, lost) = if lost == "a" { (b, a) } else { (a, b) };
+            let (mut survivor, lost_ownership) = if lost_name == "a" { (b, a) } else { (a, b) };
             let state = survivor.slot_state(slot);
-            assert_eq!(state != SlotState::Dropping, keeps_keys, "{steps} steps");
-            assert!(steps < 5 || survivor.owner(slot).1 == 3, "slot epoch 2 was not skipped");
+            assert_eq!(state != SlotState::Dropping, keeps_keys, "{steps_taken} steps");
+            // The higher slot epoch decides who owns a slot. The map still says 1, but after five
+            // steps `a` has released the slot to `b` with slot epoch 2. To override such a release,
+            // `forget_member` skips 2 and assigns the slot with slot epoch 3.
+            assert!(steps_taken < 5 || survivor.owner(slot).1 == 3, "slot epoch 2 was not skipped");
             survivor.finish_dropping();
-            assert_eq!((survivor.count(SlotState::Serving), lost.slots_serving()), (SLOTS, 0));
+            assert_eq!(
+                (survivor.slot_count_in(SlotState::Serving), lost_ownership.slots_serving()),
+                (SLOT_COUNT, 0)
+            );
         }
     }
 }
 
 #[test]
-fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
-    for (steps, is_source, part, replacement) in [
+fn ownership_json_with_an_unknown_slot_or_member_is_refused() {
+    // Each case replaces some text in the JSON of the source or of the destination.
+    for (steps_taken, is_source, original, replacement) in [
         (2, true, "\"slots\":[", "\"slots\":[8,"),
         (2, true, "\"exports\":{\"b\"", "\"exports\":{\"x\""),
         (5, true, "[\"b\",2]", "[\"x\",2]"),
@@ -198,21 +231,22 @@ fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
         (0, false, "\"cluster\":\"b\"", "\"cluster\":\"b c\""),
         (0, false, "\\\"carp\\\":2", "\\\"carp\\\":3"),
     ] {
-        let scenario = Scenario::after(steps);
-        let text = if is_source { scenario.a } else { scenario.b }.to_json();
-        assert!(text.contains(part), "{part} in {text}");
-        Ownership::from_json(text.replacen(part, replacement, 1).as_bytes())
+        let scenario = Scenario::after_steps(steps_taken);
+        let json = if is_source { scenario.a } else { scenario.b }.to_json();
+        assert!(json.contains(original), "{original} in {json}");
+        Ownership::from_json(json.replacen(original, replacement, 1).as_bytes())
             .expect_err(replacement);
     }
 }
 
-/// A step of a move, with what its sender knew when it was sent.
+/// A step of a move, as a message. Its data dates from the time of sending, and may be outdated
+/// when the step is delivered.
 #[derive(Clone, Debug)]
 enum Step {
-    Import(Vec<Slot>),
-    Export(Vec<Slot>, Epoch),
+    BeginImport(Vec<Slot>),
+    BeginExport(Vec<Slot>, Epoch),
     Freeze,
-    Complete(Vec<(Slot, u32)>, [u32; SLOTS]),
+    CompleteImport(Vec<(Slot, u32)>, [u32; SLOT_COUNT]),
     Release,
     Activate,
     Discard,
@@ -223,31 +257,31 @@ enum Step {
 struct Model {
     maps: Vec<ShardMap>,
     clusters: [Ownership; 4],
-    data: [[u32; SLOTS]; 4],
+    write_counts: [[u32; SLOT_COUNT]; 4],
     is_lost: [bool; 4],
     /// The counter that each slot's owner must have; `None` after the slot was lost with a cluster.
-    expected_data: [Option<u32>; SLOTS],
+    expected_write_counts: [Option<u32>; SLOT_COUNT],
     /// All steps that were sent. Each may be delivered at any time, any number of times.
     sent_steps: Vec<(MoveId, Step)>,
 }
 
-fn index(id: &MemberId) -> usize {
-    NAMES.iter().position(|name| *name == id.as_str()).unwrap()
+fn cluster_index_of(id: &ClusterName) -> usize {
+    CLUSTER_NAMES.iter().position(|name| *name == id.as_str()).unwrap()
 }
 
 impl Model {
     fn new() -> Model {
         Model {
-            maps: vec![first_map()],
-            clusters: NAMES.map(|name| first_ownership(name, &first_map())),
-            data: Default::default(),
+            maps: vec![initial_map()],
+            clusters: CLUSTER_NAMES.map(|name| initial_ownership(name, &initial_map())),
+            write_counts: Default::default(),
             is_lost: [false; 4],
-            expected_data: [Some(0); SLOTS],
+            expected_write_counts: [Some(0); SLOT_COUNT],
             sent_steps: Vec::new(),
         }
     }
 
-    fn newest(&self) -> &ShardMap {
+    fn newest_map(&self) -> &ShardMap {
         self.maps.last().unwrap()
     }
 
@@ -258,51 +292,59 @@ impl Model {
 
     fn serving_clusters(&self, slot: Slot) -> Vec<usize> {
         let serves =
-            |cluster_index: &usize| self.clusters[*cluster_index].slot_state(slot).is_served();
+            |cluster_index: &usize| self.clusters[*cluster_index].slot_state(slot).serves_reads();
         self.surviving_clusters().into_iter().filter(serves).collect()
     }
 
     /// Applies `change` to the newest map, and appends the result to `maps` if `change` returned
     /// true and the epoch has changed. Returns whether a map was appended.
     fn change_map(&mut self, change: impl FnOnce(&mut ShardMap) -> bool) -> bool {
-        let mut map = self.newest().clone();
-        let has_changed = change(&mut map) && map.epoch() != self.newest().epoch();
+        let mut map = self.newest_map().clone();
+        let has_changed = change(&mut map) && map.epoch() != self.newest_map().epoch();
         self.maps.extend(has_changed.then_some(map));
         has_changed
     }
 
-    fn plan(&mut self, change: Change) -> bool {
+    fn try_start_plan(&mut self, change: Change) -> bool {
         self.change_map(|map| map.plan(change).and_then(|plan| map.start_plan(&plan)).is_ok())
     }
 
-    fn publish(&mut self, cluster_index: usize) {
-        let gained = self.clusters[cluster_index].unpublished_own_slots();
-        self.change_map(|map| map.publish(&id(NAMES[cluster_index]), &gained));
+    fn publish_gained_slots(&mut self, cluster_index: usize) {
+        let gained_slots = self.clusters[cluster_index].unpublished_own_slots();
+        self.change_map(|map| {
+            map.record_gained_slots(&to_cluster_name(CLUSTER_NAMES[cluster_index]), &gained_slots)
+        });
     }
 
-    /// A member is removed only when it has the newest map and no slot is on its way to it.
-    fn remove(&mut self, cluster_index: usize) {
+    /// Removes a member from the map, but only if the member is idle and has the newest map. An
+    /// idle member is not importing, and has published (recorded in the map) all slots it gained.
+    fn remove_if_idle(&mut self, cluster_index: usize) {
         let ownership = &self.clusters[cluster_index];
         let is_idle = ownership.import().is_none() && ownership.unpublished_own_slots().is_empty();
         if is_idle
-            && ownership.shard_map() == self.newest()
-            && self.plan(Change::Remove(id(NAMES[cluster_index])))
+            && ownership.shard_map() == self.newest_map()
+            && self.try_start_plan(Change::Remove(to_cluster_name(CLUSTER_NAMES[cluster_index])))
         {
-            self.sent_steps.retain(|(id, _)| index(&id.to) != cluster_index);
+            self.sent_steps.retain(|(id, _)| cluster_index_of(&id.to) != cluster_index);
         }
     }
 
-    /// A member is forgotten only after it has failed, and after all completed moves are published.
+    /// Records all completed moves in the map, and then removes a member that is lost for good.
     fn forget(&mut self, cluster_index: usize) {
-        self.surviving_clusters().into_iter().for_each(|cluster_index| self.publish(cluster_index));
-        if self.change_map(|map| map.forget(&id(NAMES[cluster_index])).is_ok()) {
+        self.surviving_clusters()
+            .into_iter()
+            .for_each(|cluster_index| self.publish_gained_slots(cluster_index));
+        if self.change_map(|map| {
+            map.forget_member(&to_cluster_name(CLUSTER_NAMES[cluster_index])).is_ok()
+        }) {
             self.is_lost[cluster_index] = true;
             self.sent_steps.retain(|(id, _)| {
-                index(&id.from) != cluster_index && index(&id.to) != cluster_index
+                cluster_index_of(&id.from) != cluster_index
+                    && cluster_index_of(&id.to) != cluster_index
             });
-            for slot in self.newest().slots().all() {
+            for slot in self.newest_map().slot_bits().all_slots() {
                 if self.serving_clusters(slot).is_empty() {
-                    self.expected_data[usize::from(slot.0)] = None;
+                    self.expected_write_counts[usize::from(slot.0)] = None;
                 }
             }
         }
@@ -312,81 +354,84 @@ impl Model {
     fn next_step(&self, cluster_index: usize) -> Option<(MoveId, Step)> {
         let ownership = &self.clusters[cluster_index];
         let Some(import) = ownership.import() else {
-            return ownership.next_import(2).map(|(id, slots)| (id, Step::Import(slots)));
+            return ownership.next_import(2).map(|(id, slots)| (id, Step::BeginImport(slots)));
         };
-        let from = Some(index(&import.id.from)).filter(|from| !self.is_lost[*from])?;
+        let from = Some(cluster_index_of(&import.id.from)).filter(|from| !self.is_lost[*from])?;
         let source = &self.clusters[from];
         let step = match (source.export_state(&import.id), import.is_ready()) {
             (Some(ExportState::Cancelled(_)), _) => Step::Discard,
             (Some(ExportState::Released { .. }), _) => Step::Activate,
             (_, true) => Step::Release,
-            (None, _) => Step::Export(import.slots.clone(), ownership.shard_map().epoch()),
+            (None, _) => Step::BeginExport(import.slots.clone(), ownership.shard_map().epoch()),
             (Some(ExportState::Exporting), _) => Step::Freeze,
             (Some(ExportState::Frozen), _) => {
-                Step::Complete(source.exported_slots(&import.id), self.data[from])
+                Step::CompleteImport(source.exported_slots(&import.id), self.write_counts[from])
             }
         };
         Some((import.id.clone(), step))
     }
 
     fn take_step(&mut self, (id, step): (MoveId, Step)) {
-        let (from, to) = (index(&id.from), index(&id.to));
+        let (from, to) = (cluster_index_of(&id.from), cluster_index_of(&id.to));
         let [source, destination] = self.clusters.get_disjoint_mut([from, to]).unwrap();
         match step {
-            Step::Import(slots) => _ = destination.begin_import(id, slots),
-            Step::Export(slots, epoch) => source.begin_export(&id, &slots, epoch, |_| None),
+            Step::BeginImport(slots) => _ = destination.begin_import(id, slots),
+            Step::BeginExport(slots, epoch) => source.begin_export(&id, &slots, epoch, |_| None),
             Step::Freeze => source.freeze(&id),
-            Step::Complete(slots, data) => {
-                let is_open = destination.import().is_some_and(|import| import.id == id);
-                if is_open && destination.complete_import(slots.clone()) {
-                    for at in slots.iter().map(|(slot, _)| usize::from(slot.0)) {
-                        self.data[to][at] = data[at];
+            Step::CompleteImport(slots, source_write_counts) => {
+                let is_current_import = destination.import().is_some_and(|import| import.id == id);
+                if is_current_import && destination.complete_import(slots.clone()) {
+                    for slot_index in slots.iter().map(|(slot, _)| usize::from(slot.0)) {
+                        self.write_counts[to][slot_index] = source_write_counts[slot_index];
                     }
                 }
             }
             Step::Release => source.release(&id, 7),
-            Step::Activate => _ = destination.activate(&id),
-            Step::Discard => _ = destination.discard(&id),
+            Step::Activate => _ = destination.activate_import(&id),
+            Step::Discard => _ = destination.discard_import(&id),
             Step::TimeOut => source.cancel(&id, CancelReason::FrozenTooLong),
         }
     }
 
     fn drop_keys(&mut self, cluster_index: usize) {
-        for (slot, data) in (0..).map(Slot).zip(&mut self.data[cluster_index]) {
+        for (slot, write_count) in (0..).map(Slot).zip(&mut self.write_counts[cluster_index]) {
             if self.clusters[cluster_index].slot_state(slot) == SlotState::Dropping {
-                *data = 0;
+                *write_count = 0;
             }
         }
         self.clusters[cluster_index].finish_dropping();
     }
 
     /// Applies one random event to cluster `cluster_index`. `kind` (0 to 99) selects the type of
-    /// event, and `number` (0 to 63) decides its details.
-    fn event(&mut self, kind: u8, cluster_index: usize, number: usize) {
-        let name = id(NAMES[cluster_index]);
+    /// event, and `detail` (0 to 63) decides its details.
+    fn apply_event(&mut self, kind: u8, cluster_index: usize, detail: usize) {
+        let name = to_cluster_name(CLUSTER_NAMES[cluster_index]);
         match kind {
-            0..=2 => _ = self.plan(Change::Add(member(NAMES[cluster_index]))),
-            3 => _ = self.plan(Change::Drain(name)),
-            4 => _ = self.plan(Change::Weight(name, 1 + number as u32 % 4)),
-            5 if number < 16 => self.forget(cluster_index),
+            0..=2 => _ = self.try_start_plan(Change::Add(member(CLUSTER_NAMES[cluster_index]))),
+            3 => _ = self.try_start_plan(Change::Drain(name)),
+            4 => _ = self.try_start_plan(Change::Weight(name, 1 + detail as u32 % 4)),
+            5 if detail < 16 => self.forget(cluster_index),
             5 => _ = self.change_map(|map| (map.cancel_moves(), true).1),
-            6..=8 => self.remove(cluster_index),
-            9..=14 => self.publish(cluster_index),
+            6..=8 => self.remove_if_idle(cluster_index),
+            9..=14 => self.publish_gained_slots(cluster_index),
             15..=19 => self.drop_keys(cluster_index),
             20..=34 => {
-                let at = self.maps.len().saturating_sub(1 + (number % 8).saturating_sub(4));
-                install_if_newer(&mut self.clusters[cluster_index], &self.maps[at]);
+                // Install the newest map, or sometimes one of the three before it.
+                let map_index = self.maps.len().saturating_sub(1 + (detail % 8).saturating_sub(4));
+                install_if_newer(&mut self.clusters[cluster_index], &self.maps[map_index]);
             }
             35..=44 if !self.sent_steps.is_empty() => {
+                // Deliver an earlier step late or again, or let its move time out.
                 let (id, step) = self.sent_steps
-                    [self.sent_steps.len() - 1 - number % self.sent_steps.len()]
+                    [self.sent_steps.len() - 1 - detail % self.sent_steps.len()]
                 .clone();
                 self.take_step((id, if kind == 35 { Step::TimeOut } else { step }));
             }
             _ => {
+                // Send the next step. One time in eight, it is not delivered now.
                 let Some(step) = self.next_step(cluster_index) else { return };
                 self.sent_steps.push(step.clone());
-                if !number.is_multiple_of(8) {
+                if !detail.is_multiple_of(8) {
                     self.take_step(step);
                 }
             }
@@ -395,18 +440,19 @@ impl Model {
 
     /// Checks each slot, and then writes to it if a cluster accepts writes for it.
     fn check_and_write(&mut self) {
-        for (at, slot) in self.newest().slots().all().enumerate() {
-            let servers = self.serving_clusters(slot);
-            assert!(servers.len() <= 1, "slot {slot} is served by {servers:?}");
-            let Some(&cluster_index) = servers.first() else { continue };
-            let data = &mut self.data[cluster_index][at];
+        for (slot_index, slot) in self.newest_map().slot_bits().all_slots().enumerate() {
+            let serving_clusters = self.serving_clusters(slot);
+            assert!(serving_clusters.len() <= 1, "slot {slot} is served by {serving_clusters:?}");
+            let Some(&cluster_index) = serving_clusters.first() else { continue };
+            let write_count = &mut self.write_counts[cluster_index][slot_index];
             assert_eq!(
-                *data,
-                self.expected_data[at].unwrap_or(*data),
+                *write_count,
+                self.expected_write_counts[slot_index].unwrap_or(*write_count),
                 "slot {slot} has lost a write"
             );
-            *data += u32::from(self.clusters[cluster_index].slot_state(slot) != SlotState::Frozen);
-            self.expected_data[at] = Some(*data);
+            *write_count +=
+                u32::from(self.clusters[cluster_index].slot_state(slot) != SlotState::Frozen);
+            self.expected_write_counts[slot_index] = Some(*write_count);
         }
     }
 }
@@ -417,9 +463,9 @@ proptest! {
         events in prop::collection::vec((0..100u8, 0..4usize, 0..64usize), 0..500),
     ) {
         let mut model = Model::new();
-        for (kind, cluster_index, number) in events {
+        for (kind, cluster_index, detail) in events {
             if !model.is_lost[cluster_index] {
-                model.event(kind, cluster_index, number);
+                model.apply_event(kind, cluster_index, detail);
                 model.check_and_write();
             }
         }
@@ -430,14 +476,14 @@ proptest! {
         for cluster_index in model.surviving_clusters().repeat(60) {
             install_if_newer(&mut model.clusters[cluster_index], model.maps.last().unwrap());
             model.next_step(cluster_index).into_iter().for_each(|step| model.take_step(step));
-            model.publish(cluster_index);
+            model.publish_gained_slots(cluster_index);
             model.drop_keys(cluster_index);
             model.check_and_write();
         }
-        for slot in model.newest().slots().all() {
-            let target = index(&model.newest().target(slot).unwrap().id);
+        for slot in model.newest_map().slot_bits().all_slots() {
+            let target = cluster_index_of(&model.newest_map().target(slot).unwrap().id);
             prop_assert_eq!(model.serving_clusters(slot), [target]);
         }
-        prop_assert_eq!(model.newest().slots_left(), 0);
+        prop_assert_eq!(model.newest_map().slots_to_move(), 0);
     }
 }

@@ -5,37 +5,39 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use carp::json::JSON_BYTES_MAX;
 use carp::shard_map::MemberError;
-use carp::{Change, Epoch, Member, MemberId, ShardMap, ShardMapError, Slot, SlotBits};
+use carp::{Change, ClusterName, Epoch, Member, ShardMap, ShardMapError, Slot, SlotBits};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-fn id(name: &str) -> MemberId {
-    MemberId::new(name).unwrap()
+fn cluster_name(name: &str) -> ClusterName {
+    ClusterName::new(name).unwrap()
 }
 
 /// A map with two members and four slots.
 fn small_map() -> ShardMap {
-    let members = ["one", "two"].map(|name| Member::new(id(name), vec![]));
+    let members = ["one", "two"].map(|name| Member::new(cluster_name(name), vec![]));
     ShardMap::with_members("kv", SlotBits::new(2).unwrap(), 7, members.to_vec()).unwrap()
 }
 
-fn read(json: &Value) -> Result<ShardMap, ShardMapError> {
+fn parse_map(json: &Value) -> Result<ShardMap, ShardMapError> {
     ShardMap::from_json(json.to_string().as_bytes())
 }
 
 /// Changes one thing in a valid map, and returns the error that this causes.
 fn error_when(change: impl FnOnce(&mut Value)) -> ShardMapError {
     let mut json: Value = serde_json::from_str(&small_map().to_json()).unwrap();
-    assert!(read(&json).is_ok(), "the map is invalid before the change");
+    assert!(parse_map(&json).is_ok(), "the map is invalid before the change");
     change(&mut json);
-    read(&json).expect_err("the invalid map was accepted")
+    parse_map(&json).expect_err("the invalid map was accepted")
 }
 
-fn epochs(min: u32, bits: u32, above_min: &[u8]) -> Value {
+/// Builds the JSON of the slot epochs. A slot's epoch is a counter that rises with each new owner.
+/// For each slot, `above_min` holds `epoch - min` as a number of `bits` bits.
+fn slot_epochs_json(min: u32, bits: u32, above_min: &[u8]) -> Value {
     json!({"min": min, "bits": bits, "above_min": STANDARD.encode(above_min)})
 }
 
-fn slot_owners(owners: &[u16]) -> Value {
+fn slot_owners_json(owners: &[u16]) -> Value {
     let bytes: Vec<u8> = owners.iter().flat_map(|owner| owner.to_le_bytes()).collect();
     Value::from(STANDARD.encode(bytes))
 }
@@ -44,69 +46,76 @@ fn slot_owners(owners: &[u16]) -> Value {
 fn every_error_is_reported() {
     assert_eq!(error_when(|json| json["members"] = json!([])), ShardMapError::NoMembers);
     assert_eq!(
-        error_when(|json| json["slot_owners"] = slot_owners(&[0, 1, 2, 0])),
-        ShardMapError::UnknownOwner { slot: Slot(2), member: 2 }
+        error_when(|json| json["slot_owners"] = slot_owners_json(&[0, 1, 2, 0])),
+        ShardMapError::UnknownOwner { slot: Slot(2), member_index: 2 }
     );
     assert_eq!(
         error_when(|json| json["members"][1]["id"] = json!("one")),
-        ShardMapError::DuplicateMember(id("one"))
+        ShardMapError::DuplicateMember(cluster_name("one"))
     );
     assert_eq!(
         error_when(|json| json["members"][0]["slots"] = json!(3)),
-        ShardMapError::WrongCount { id: id("one"), listed: 3, owned: 2 }
+        ShardMapError::WrongSlotCount { id: cluster_name("one"), listed: 3, owned: 2 }
     );
     assert_eq!(
-        error_when(|json| json["slot_owners"] = slot_owners(&[0, 1, 0])),
-        ShardMapError::WrongLength { expected: 8, found: 6 }
+        error_when(|json| json["slot_owners"] = slot_owners_json(&[0, 1, 0])),
+        ShardMapError::WrongTableLength { expected: 8, found: 6 }
     );
     // One byte too few or too many (each owner takes two bytes).
     for found in [7, 9] {
         let error = error_when(|json| json["slot_owners"] = json!(STANDARD.encode(vec![0; found])));
-        assert_eq!(error, ShardMapError::WrongLength { expected: 8, found });
+        assert_eq!(error, ShardMapError::WrongTableLength { expected: 8, found });
     }
     assert_eq!(
         error_when(|json| json["slot_owners"] = json!("***")),
-        ShardMapError::Base64("slot_owners")
+        ShardMapError::InvalidBase64("slot_owners")
     );
     assert_eq!(
-        error_when(|json| json["slot_epochs"] = epochs(0, 0, &[])),
+        error_when(|json| json["slot_epochs"] = slot_epochs_json(0, 0, &[])),
         ShardMapError::SlotEpochZero(Slot(0))
     );
+    // Too few bytes for four slots, too many bytes, and more bits than a `u32` has.
     for (bits, above_min) in [(2, &[][..]), (2, &[0; 2]), (33, &[0; 17])] {
-        let error = error_when(|json| json["slot_epochs"] = epochs(1, bits, above_min));
-        assert_eq!(error, ShardMapError::SlotEpochs, "{bits}");
+        let error = error_when(|json| json["slot_epochs"] = slot_epochs_json(1, bits, above_min));
+        assert_eq!(error, ShardMapError::MalformedSlotEpochs, "{bits}");
     }
     assert_eq!(
-        error_when(|json| json["slot_epochs"] = epochs(u32::MAX, 2, &[0xe4])),
+        error_when(|json| json["slot_epochs"] = slot_epochs_json(u32::MAX, 2, &[0xe4])),
         ShardMapError::SlotEpochTooLarge(Slot(1))
     );
-    assert_eq!(error_when(|json| json["carp"] = json!(3)), ShardMapError::Version(3));
+    assert_eq!(error_when(|json| json["carp"] = json!(3)), ShardMapError::UnsupportedVersion(3));
     assert_eq!(
         error_when(|json| json["scheme"] = json!("md5")),
-        ShardMapError::Scheme("md5".into())
+        ShardMapError::UnknownScheme("md5".into())
     );
-    assert_eq!(error_when(|json| json["slot_bits"] = json!(17)), ShardMapError::SlotBits(17));
-    assert_eq!(error_when(|json| json["slot_bits"] = json!(0)), ShardMapError::SlotBits(0));
+    assert_eq!(
+        error_when(|json| json["slot_bits"] = json!(17)),
+        ShardMapError::InvalidSlotBits(17)
+    );
+    assert_eq!(error_when(|json| json["slot_bits"] = json!(0)), ShardMapError::InvalidSlotBits(0));
     assert_eq!(error_when(|json| json["epoch"] = json!(0)), ShardMapError::EpochZero);
-    assert_eq!(error_when(|json| json["name"] = json!("k v")), ShardMapError::Name("k v".into()));
+    assert_eq!(
+        error_when(|json| json["name"] = json!("k v")),
+        ShardMapError::InvalidName("k v".into())
+    );
     assert_eq!(
         error_when(|json| json["members"][0]["id"] = json!("")),
-        ShardMapError::MemberName("".into())
+        ShardMapError::InvalidMemberName("".into())
     );
     assert_eq!(
         error_when(|json| json["members"][0]["weight"] = json!(0)),
-        ShardMapError::Member(MemberError::Weight { id: id("one"), weight: 0 })
+        ShardMapError::InvalidMember(MemberError::Weight { id: cluster_name("one"), weight: 0 })
     );
     assert_eq!(
         error_when(|json| json["members"][0]["urls"] = json!(["http://a b"])),
-        ShardMapError::Member(MemberError::Urls { id: id("one") })
+        ShardMapError::InvalidMember(MemberError::Urls { id: cluster_name("one") })
     );
-    let draining = |json: &mut Value| {
-        for at in 0..2 {
-            json["members"][at]["state"] = json!("draining");
+    let drain_all_members = |json: &mut Value| {
+        for index in 0..2 {
+            json["members"][index]["state"] = json!("draining");
         }
     };
-    assert_eq!(error_when(draining), ShardMapError::NoActiveMember);
+    assert_eq!(error_when(drain_all_members), ShardMapError::NoActiveMember);
     let too_many_members: Vec<Value> =
         (0..1025).map(|n| json!({ "id": format!("m{n}") })).collect();
     assert_eq!(
@@ -119,7 +128,7 @@ fn every_error_is_reported() {
 fn a_missing_field_is_named() {
     for field in ["epoch", "scheme", "seed", "slot_bits", "slot_owners"] {
         let error = error_when(|json| drop(json.as_object_mut().unwrap().remove(field)));
-        assert_eq!(error, ShardMapError::Missing(field));
+        assert_eq!(error, ShardMapError::MissingField(field));
     }
     for field in ["carp", "name", "members"] {
         let error = error_when(|json| drop(json.as_object_mut().unwrap().remove(field)));
@@ -132,12 +141,12 @@ fn unknown_fields_are_ignored() {
     let mut json: Value = serde_json::from_str(&small_map().to_json()).unwrap();
     json["moves"] = json!([]);
     json["members"][0]["rack"] = json!("b");
-    assert_eq!(read(&json), Ok(small_map()));
+    assert_eq!(parse_map(&json), Ok(small_map()));
 }
 
 #[test]
 fn a_megabyte_of_junk_gives_a_short_error() {
-    let long_word = format!(
+    let map_with_long_state = format!(
         r#"{{"carp":2,"name":"kv","members":[{{"id":"a","state":"{}"}}]}}"#,
         "x".repeat(1 << 20)
     );
@@ -146,13 +155,13 @@ fn a_megabyte_of_junk_gives_a_short_error() {
         vec![b'['; 1 << 20],
         vec![b' '; 1 << 20],
         b"{\"carp\":".repeat(1 << 17),
-        long_word.into_bytes(),
+        map_with_long_state.into_bytes(),
         format!(r#"{{"carp":2,"scheme":"{}"}}"#, "x".repeat(1 << 20)).into_bytes(),
         format!(r#"{{"carp":2,"name":"{}","members":[]}}"#, "x".repeat(1 << 20)).into_bytes(),
     ];
     for text in junk {
-        for error in [ShardMap::from_json(&text), ShardMap::create_from_json(&text)] {
-            let message = error.expect_err("junk was accepted").to_string();
+        for result in [ShardMap::from_json(&text), ShardMap::create_from_json(&text)] {
+            let message = result.expect_err("junk was accepted").to_string();
             assert!(message.len() < 1000, "{} bytes of message", message.len());
         }
     }
@@ -165,15 +174,15 @@ fn the_largest_map_fits_into_the_size_limit() {
     let members = (0..carp::shard_map::MEMBERS_MAX).map(|n| Member {
         weight: carp::slots::WEIGHT_MAX,
         urls: vec!["u".repeat(carp::shard_map::URL_BYTES_MAX); carp::shard_map::URLS_MAX],
-        ..Member::new(id(&format!("{n:0128}")), vec![])
+        ..Member::new(cluster_name(&format!("{n:0128}")), vec![])
     });
     let name = "n".repeat(carp::shard_map::NAME_BYTES_MAX);
     let bits = SlotBits::new(16).unwrap();
     let mut map = ShardMap::with_members(&name, bits, u64::MAX, members.take(2).collect()).unwrap();
     let drain = map.plan(Change::Drain(map.members()[0].id.clone())).unwrap();
-    map.apply_plan(&drain).unwrap();
-    // A member's `Debug` output is longer than its JSON, so 1024 times that length is an upper
-    // bound for a full member list.
+    map.apply_plan_at_once(&drain).unwrap();
+    // This map has only two members, but a map can have 1024. Estimate the size of the others from
+    // a member's `Debug` output, which is longer than the member's JSON.
     let debug_length = format!("{:?}", map.members()[0]).len();
     let text = map.to_json();
     assert_eq!(ShardMap::from_json(text.as_bytes()), Ok(map));
@@ -184,32 +193,40 @@ fn the_largest_map_fits_into_the_size_limit() {
 fn a_map_is_only_replaced_by_a_newer_consistent_one() {
     let first = small_map();
     let mut second = first.clone();
-    second.apply_plan(&second.plan(Change::Drain(id("one"))).unwrap()).unwrap();
+    second.apply_plan_at_once(&second.plan(Change::Drain(cluster_name("one"))).unwrap()).unwrap();
 
-    let mut copy = second.clone();
+    let mut current = second.clone();
     assert_eq!(
-        copy.replace(first.clone()),
+        current.replace(first.clone()),
         Err(ShardMapError::OlderEpoch { ours: Epoch(2), theirs: Epoch(1) })
     );
-    let mut other = first.clone();
-    other.apply_plan(&other.plan(Change::Drain(id("two"))).unwrap()).unwrap();
-    assert_eq!(copy.replace(other), Err(ShardMapError::ConflictingEpoch(Epoch(2))));
+    let mut conflicting = first.clone();
+    conflicting
+        .apply_plan_at_once(&conflicting.plan(Change::Drain(cluster_name("two"))).unwrap())
+        .unwrap();
+    assert_eq!(current.replace(conflicting), Err(ShardMapError::ConflictingEpoch(Epoch(2))));
 
     // With another seed, keys fall into other slots.
     let members = first.members().to_vec();
-    let other_seed = ShardMap::with_members("kv", first.slots(), 8, members.clone()).unwrap();
-    let error = copy.replace(other_seed).unwrap_err();
+    let other_seed = ShardMap::with_members("kv", first.slot_bits(), 8, members.clone()).unwrap();
+    let error = current.replace(other_seed).unwrap_err();
     assert_eq!(error, ShardMapError::DifferentMap { ours: "kv".into(), theirs: "kv".into() });
 
     // A newer map in which a slot has another owner but the same slot epoch.
     let mut json: Value = serde_json::from_str(&second.to_json()).unwrap();
     json["epoch"] = json!(9);
     json.as_object_mut().unwrap().remove("slot_epochs");
-    let forged = read(&json).unwrap();
-    let moved = first.diff(&second)[0].slot;
-    assert_eq!(copy.replace(forged.clone()), Err(ShardMapError::InconsistentSlotEpoch(moved)));
-    assert_eq!(first.clone().replace(forged), Err(ShardMapError::InconsistentSlotEpoch(moved)));
-    assert_eq!(copy, second, "a refused map changed the copy");
+    let forged = parse_map(&json).unwrap();
+    let moved_slot = first.diff(&second)[0].slot;
+    assert_eq!(
+        current.replace(forged.clone()),
+        Err(ShardMapError::InconsistentSlotEpoch(moved_slot))
+    );
+    assert_eq!(
+        first.clone().replace(forged),
+        Err(ShardMapError::InconsistentSlotEpoch(moved_slot))
+    );
+    assert_eq!(current, second, "a refused map changed the copy");
 }
 
 #[test]
@@ -219,8 +236,8 @@ fn a_hand_written_map_needs_few_fields() {
     let map = ShardMap::create_from_json(text).unwrap();
     assert_eq!((map.epoch(), map.slot_counts()), (Epoch(1), vec![4, 12]));
     assert_eq!(map.ttl_s(), 5);
-    assert_eq!(ShardMap::from_json(text), Err(ShardMapError::Missing("scheme")));
-    // A text with slot owners is an existing map: nothing is computed.
+    assert_eq!(ShardMap::from_json(text), Err(ShardMapError::MissingField("scheme")));
+    // JSON that lists the slot owners describes an existing map, so its slots are not reassigned.
     let existing = small_map().to_json();
     assert_eq!(ShardMap::create_from_json(existing.as_bytes()), Ok(small_map()));
 }
@@ -230,61 +247,72 @@ fn a_hand_written_map_needs_few_fields() {
 fn slot_epochs_are_packed() {
     let mut json: Value = serde_json::from_str(&small_map().to_json()).unwrap();
     // 0b11_10_01_00: the epochs of the slots are 0, 1, 2 and 3 above the minimum.
-    json["slot_epochs"] = epochs(7, 2, &[0b1110_0100]);
-    let map = read(&json).unwrap();
-    let unpacked: Vec<u32> = map.slots().all().map(|slot| map.slot_epoch(slot).unwrap()).collect();
+    json["slot_epochs"] = slot_epochs_json(7, 2, &[0b1110_0100]);
+    let map = parse_map(&json).unwrap();
+    let unpacked: Vec<u32> =
+        map.slot_bits().all_slots().map(|slot| map.slot_epoch(slot).unwrap()).collect();
     assert_eq!(unpacked, [7, 8, 9, 10]);
     let written: Value = serde_json::from_str(&map.to_json()).unwrap();
     assert_eq!(written, json);
-    json["slot_epochs"] = epochs(3, 0, &[]);
-    let map = read(&json).unwrap();
-    assert!(map.slots().all().all(|slot| map.slot_epoch(slot) == Some(3)));
+    json["slot_epochs"] = slot_epochs_json(3, 0, &[]);
+    let map = parse_map(&json).unwrap();
+    assert!(map.slot_bits().all_slots().all(|slot| map.slot_epoch(slot) == Some(3)));
     assert_eq!(ShardMap::from_json(map.to_json().as_bytes()), Ok(map));
 }
 
-/// Editing the list of members gives the same map as a plan does: the one with the fewest moves.
+/// Adding a member by editing the JSON gives the same map as planning `Change::Add`: the map that
+/// moves the fewest slots.
 #[test]
 fn a_list_of_members_gives_the_map_with_the_fewest_moves() {
-    let edit = |map: &ShardMap, epoch: u64, names: &[&str]| {
+    let with_member_list = |map: &ShardMap, epoch: u64, names: &[&str]| {
         let members: Vec<Value> = names.iter().map(|name| json!({ "id": name })).collect();
         let json = json!({"carp": 2, "name": "kv", "epoch": epoch, "members": members});
         map.update_from_json(json.to_string().as_bytes())
     };
     let first = small_map();
     let mut planned = first.clone();
-    let member = Member::new(id("three"), vec![]);
+    let member = Member::new(cluster_name("three"), vec![]);
     planned.start_plan(&planned.plan(Change::Add(member)).unwrap()).unwrap();
-    let edited = edit(&first, 2, &["one", "two", "three"]).unwrap();
+    let edited = with_member_list(&first, 2, &["one", "two", "three"]).unwrap();
     assert_eq!(edited, planned);
     let mut copy = first.clone();
     assert_eq!(copy.replace(edited.clone()), Ok(true));
 
-    assert_eq!(edit(&edited, 2, &["one", "two", "three"]), Ok(edited.clone()), "the map changed");
-    assert_eq!(edit(&edited, 5, &["three", "two"]), Err(ShardMapError::OwnerMissing(id("one"))));
-    let error = edit(&edited, 1, &["one"]).unwrap_err();
+    assert_eq!(
+        with_member_list(&edited, 2, &["one", "two", "three"]),
+        Ok(edited.clone()),
+        "the map changed"
+    );
+    assert_eq!(
+        with_member_list(&edited, 5, &["three", "two"]),
+        Err(ShardMapError::OwnerMissing(cluster_name("one")))
+    );
+    let error = with_member_list(&edited, 1, &["one"]).unwrap_err();
     assert_eq!(error, ShardMapError::OlderEpoch { ours: Epoch(2), theirs: Epoch(1) });
-    let other = br#"{"carp":2,"name":"vk","members":[{"id":"one"}]}"#;
-    let error = edited.update_from_json(other).unwrap_err();
+    let other_map_json = br#"{"carp":2,"name":"vk","members":[{"id":"one"}]}"#;
+    let error = edited.update_from_json(other_map_json).unwrap_err();
     assert_eq!(error, ShardMapError::DifferentMap { ours: "kv".into(), theirs: "vk".into() });
 }
 
 /// A typical map stays small, even after many moves.
 #[test]
 fn a_typical_map_is_below_64_kib() {
-    let members = (0..64)
-        .map(|n| Member::new(id(&format!("cluster-{n}")), vec!["http://10.0.0.1:7001".into(); 3]));
+    let members = (0..64).map(|n| {
+        Member::new(cluster_name(&format!("cluster-{n}")), vec!["http://10.0.0.1:7001".into(); 3])
+    });
     let map = ShardMap::with_members("kv", SlotBits::DEFAULT, 0, members.collect()).unwrap();
     assert!(map.to_json().len() <= 64 << 10, "{}", map.to_json().len());
     let mut json: Value = serde_json::from_str(&map.to_json()).unwrap();
-    json["slot_epochs"] = epochs(1, 4, &[0x2f; 8192]);
-    let moved = read(&json).unwrap().to_json();
-    assert!(moved.len() <= 64 << 10, "{}", moved.len());
+    // Simulate many moves: the slot epochs differ by up to 15, so each takes 4 bits.
+    json["slot_epochs"] = slot_epochs_json(1, 4, &[0x2f; 8192]);
+    let json_after_moves = parse_map(&json).unwrap().to_json();
+    assert!(json_after_moves.len() <= 64 << 10, "{}", json_after_moves.len());
 }
 
 proptest! {
     /// No text causes a panic: neither random bytes nor a valid text that was cut or changed.
     #[test]
-    fn parsing_never_panics(junk: Vec<u8>, at in 0..400usize, byte: u8, cut in 0..400usize) {
+    fn parsing_never_panics(junk: Vec<u8>, at in 0..400usize, byte: u8, cut_length in 0..400usize) {
         let _ = ShardMap::from_json(&junk);
         let _ = ShardMap::create_from_json(&junk);
         let mut text = small_map().to_json().into_bytes();
@@ -293,8 +321,8 @@ proptest! {
         if let Ok(map) = ShardMap::from_json(&text) {
             prop_assert_eq!(ShardMap::from_json(map.to_json().as_bytes()), Ok(map));
         }
-        let is_complete = text.len() <= cut;
-        text.truncate(cut);
+        let is_complete = text.len() <= cut_length;
+        text.truncate(cut_length);
         prop_assert!(is_complete || ShardMap::from_json(&text).is_err());
     }
 }

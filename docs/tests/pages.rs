@@ -6,41 +6,43 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Every file below `folder` with this extension.
-fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+fn files_below(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
     for entry in fs::read_dir(folder).expect("the folder exists") {
         let path = entry.expect("the directory entry is readable").path();
         if path.is_dir() {
-            found.extend(files(&path, extension));
+            paths.extend(files_below(&path, extension));
         } else if path.extension().is_some_and(|it| it == extension) {
-            found.push(path);
+            paths.push(path);
         }
     }
-    found.sort();
-    found
+    paths.sort();
+    paths
 }
 
 /// The page without its fenced blocks.
-fn prose(page: &str) -> String {
+fn without_fenced_blocks(page: &str) -> String {
     let mut in_fenced_block = false;
-    let mut kept = String::new();
+    let mut text = String::new();
     for line in page.lines() {
         if line.trim_start().starts_with("```") {
             in_fenced_block = !in_fenced_block;
         } else if !in_fenced_block {
-            kept += line;
-            kept.push('\n');
+            text += line;
+            text.push('\n');
         }
     }
-    kept
+    text
 }
 
-/// For each code span: whether only white space separates it from the previous span, and its text.
+/// Returns each code span (text in backticks), together with a flag. The flag is `true` if the span
+/// directly follows another span, with no words in between. In "`x.rs` `y` and `z`", only `y` has
+/// the flag set.
 fn code_spans(prose: &str) -> Vec<(bool, &str)> {
     let parts: Vec<&str> = prose.split('`').collect();
     let spans = parts.iter().enumerate().filter(|(at, _)| at % 2 == 1);
@@ -48,7 +50,7 @@ fn code_spans(prose: &str) -> Vec<(bool, &str)> {
 }
 
 /// The targets of `[text](target)`.
-fn links(prose: &str) -> Vec<&str> {
+fn link_targets(prose: &str) -> Vec<&str> {
     let targets = prose.split("](").skip(1);
     targets.filter_map(|rest| rest.split_once(')').map(|(target, _)| target)).collect()
 }
@@ -56,36 +58,42 @@ fn links(prose: &str) -> Vec<&str> {
 /// The anchor that GitHub gives to a heading.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
-    let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
+    let allowed_chars =
+        text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    allowed_chars.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
 fn anchors(page: &str) -> BTreeSet<String> {
-    let text = prose(page);
+    let text = without_fenced_blocks(page);
     text.lines().filter(|line| line.starts_with('#')).map(anchor).collect()
 }
 
 #[test]
-fn links_lead_somewhere() {
-    let mut pages = files(&root().join("docs"), "md");
-    pages.extend(["README.md", "CHANGELOG.md"].map(|name| root().join(name)));
+fn every_link_target_exists() {
+    let mut pages = files_below(&repository_root().join("docs"), "md");
+    pages.extend(["README.md", "CHANGELOG.md"].map(|name| repository_root().join(name)));
     let mut link_count = 0;
     for page in pages {
         let text = fs::read_to_string(&page).expect("the page is readable");
-        for link in links(&prose(&text)) {
+        for link in link_targets(&without_fenced_blocks(&text)) {
             if link.contains("://") {
                 continue;
             }
             link_count += 1;
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
+            let (file, fragment) = link.split_once('#').unwrap_or((link, ""));
             let target = match file {
                 "" => page.clone(),
                 file => page.parent().expect("pages are in folders").join(file),
             };
             assert!(target.exists(), "{}: {link} does not exist", page.display());
-            if !heading.is_empty() {
-                let headings = anchors(&fs::read_to_string(&target).expect("the page is readable"));
-                assert!(headings.contains(heading), "{}: {link}: no such heading", page.display());
+            if !fragment.is_empty() {
+                let target_anchors =
+                    anchors(&fs::read_to_string(&target).expect("the page is readable"));
+                assert!(
+                    target_anchors.contains(fragment),
+                    "{}: {link}: no such heading",
+                    page.display()
+                );
             }
         }
     }
@@ -94,27 +102,27 @@ fn links_lead_somewhere() {
 
 /// Each alert in `alerts.yaml` has a `runbook` link to an existing section of the docs.
 #[test]
-fn runbooks_lead_to_a_section() {
-    let path = root().join("kv-daemon/deploy/alerts.yaml");
+fn every_alert_links_to_an_existing_runbook_section() {
+    let path = repository_root().join("kv-daemon/deploy/alerts.yaml");
     let alerts = fs::read_to_string(path).expect("alerts.yaml is readable");
     let values_of =
         |key: &'static str| alerts.lines().filter_map(move |it| it.trim().strip_prefix(key));
     for runbook in values_of("runbook: ") {
         let (page, heading) = runbook.split_once('#').expect("a runbook is PAGE#HEADING");
-        let page = fs::read_to_string(root().join(page)).expect("the page is readable");
+        let page = fs::read_to_string(repository_root().join(page)).expect("the page is readable");
         assert!(anchors(&page).contains(heading), "{runbook}: no such heading");
     }
     assert_eq!(values_of("runbook: ").count(), values_of("- alert: ").count());
 }
 
-/// Every page of `docs/` is in the crate, so that its Rust blocks are compiled.
+/// `docs/lib.rs` includes every page of `docs/`, so that the Rust blocks in the pages are compiled.
 #[test]
 fn every_page_is_in_the_crate() {
-    let docs = root().join("docs");
-    let included = fs::read_to_string(docs.join("lib.rs")).expect("lib.rs is readable");
-    for page in files(&docs, "md") {
+    let docs = repository_root().join("docs");
+    let lib_source = fs::read_to_string(docs.join("lib.rs")).expect("lib.rs is readable");
+    for page in files_below(&docs, "md") {
         let name = page.strip_prefix(&docs).expect("the page is in docs/").display().to_string();
-        assert!(included.contains(&format!("include_str!(\"{name}\")")), "lib.rs lacks {name}");
+        assert!(lib_source.contains(&format!("include_str!(\"{name}\")")), "lib.rs lacks {name}");
     }
 }
 
@@ -126,51 +134,60 @@ fn the_files_and_functions_in_the_tour_exist() {
     let sources: Vec<(String, String)> =
         ["kv-daemon/src", "kv-daemon/service/src", "raft-core/src", "kv-daemon/tests"]
             .iter()
-            .flat_map(|folder| files(&root().join(folder), "rs"))
+            .flat_map(|folder| files_below(&repository_root().join(folder), "rs"))
             .map(|path| {
                 let text = fs::read_to_string(&path).expect("the source file is readable");
-                let path =
-                    path.strip_prefix(root()).expect("not below the root").display().to_string();
+                let path = path
+                    .strip_prefix(repository_root())
+                    .expect("not below the root")
+                    .display()
+                    .to_string();
                 (path, text)
             })
             .collect();
-    let defines = |text: &str, name: &str| {
+    let defines_function = |text: &str, name: &str| {
         text.contains(&format!("fn {name}(")) || text.contains(&format!("fn {name}<"))
     };
-    let is_word = |span: &str| span.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
-    let page = fs::read_to_string(root().join("docs/tour.md")).expect("tour.md is readable");
-    let prose = prose(&page);
-    let mut file: Option<&(String, String)> = None;
-    let (mut named_files, mut named_functions) = (0, 0);
-    for (is_adjacent, span) in code_spans(&prose) {
+    let is_snake_case = |span: &str| span.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
+    let page =
+        fs::read_to_string(repository_root().join("docs/tour.md")).expect("tour.md is readable");
+    let prose = without_fenced_blocks(&page);
+    let mut last_named_file: Option<&(String, String)> = None;
+    let (mut file_count, mut function_count) = (0, 0);
+    for (follows_previous_span, span) in code_spans(&prose) {
         if span.ends_with(".rs") {
-            // The tour gives the full path of test files.
+            // To name a test file, a span must contain `/tests/`. So a short name such as `run.rs`
+            // always means a file under `src/`.
             let matches_span = |path: &str| {
                 let in_tests = path.contains("/tests/");
                 format!("/{path}").ends_with(&format!("/{span}"))
                     && in_tests == span.contains("/tests/")
             };
             let mut matching_files = sources.iter().filter(|(path, _)| matches_span(path));
-            file = matching_files.next();
-            assert!(file.is_some(), "{span} does not exist");
+            last_named_file = matching_files.next();
+            assert!(last_named_file.is_some(), "{span} does not exist");
             assert!(matching_files.next().is_none(), "{span} matches several files");
-            named_files += 1;
-        } else if is_word(span) && !["busy", "info", "n", "unknown"].contains(&span) {
-            let is_defined = match file.filter(|_| is_adjacent) {
-                Some((_, text)) => defines(text, span),
-                None => sources.iter().any(|(_, text)| defines(text, span)),
+            file_count += 1;
+        } else if is_snake_case(span) && !["busy", "info", "n", "unknown"].contains(&span) {
+            let is_defined = match last_named_file.filter(|_| follows_previous_span) {
+                Some((_, text)) => defines_function(text, span),
+                None => sources.iter().any(|(_, text)| defines_function(text, span)),
             };
-            assert!(is_defined, "no function `{span}`, named after {:?}", file.map(|file| &file.0));
-            named_functions += 1;
+            assert!(
+                is_defined,
+                "no function `{span}`, named after {:?}",
+                last_named_file.map(|file| &file.0)
+            );
+            function_count += 1;
         }
     }
-    assert!(20 < named_files && 20 < named_functions, "{named_files}, {named_functions}");
+    assert!(20 < file_count && 20 < function_count, "{file_count}, {function_count}");
 }
 
 #[test]
 fn spans_links_and_anchors_are_found() {
     assert_eq!(code_spans("a `x.rs` `y` and `z`"), [(false, "x.rs"), (true, "y"), (false, "z")]);
-    assert_eq!(links("see [a](b.md#c) and [d](#e)"), ["b.md#c", "#e"]);
+    assert_eq!(link_targets("see [a](b.md#c) and [d](#e)"), ["b.md#c", "#e"]);
     assert_eq!(anchor("## `PUT /kv/{key}`"), "put-kvkey");
-    assert_eq!(prose("a\n```sh\nb\n```\nc\n"), "a\nc\n");
+    assert_eq!(without_fenced_blocks("a\n```sh\nb\n```\nc\n"), "a\nc\n");
 }

@@ -1,6 +1,6 @@
-//! A replicated counter in a web service. Any node answers `POST /add/5` and `GET /`. It uses only
-//! raft-core, serde, tokio and warp; it is in this package because kv-daemon already depends on
-//! tokio and warp.
+//! A replicated counter in a web service. Any node answers `POST /add/5` and `GET /`. The example
+//! uses only raft-core, serde, tokio and warp. It is in this package because kv-daemon already
+//! depends on tokio and warp.
 //!
 //! ```text
 //! ALL="127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003"
@@ -33,26 +33,26 @@ impl TypedState for Counter {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [dir, http, address, members @ ..] = &args[..] else {
+    let [dir, http_address, raft_address, member_addresses @ ..] = &args[..] else {
         return Err("usage: web_counter DIRECTORY HTTP_ADDRESS OWN_ADDRESS ALL_ADDRESSES...".into());
     };
     // `open_member` blocks, so call it before starting tokio. In async code, use `spawn_blocking`.
-    let (state, transport) = (Typed::new(Counter::default()), TcpTransport::bind(address)?);
-    let node = Node::open_member(dir, MemberOptions::form(members), state, transport)?;
+    let (state, transport) = (Typed::new(Counter::default()), TcpTransport::bind(raft_address)?);
+    let node = Node::open_member(dir, MemberOptions::form(member_addresses), state, transport)?;
     tokio::runtime::Runtime::new()?.block_on(async {
-        let listener = TcpListener::bind(http).await?;
+        let listener = TcpListener::bind(http_address).await?;
         tokio::select! {
             () = serve(node.handle(), listener) => Ok(()),
-            interrupted = tokio::signal::ctrl_c() => interrupted,
+            signal_result = tokio::signal::ctrl_c() => signal_result,
         }
     })?;
     Ok(node.stop()?)
 }
 
 pub(crate) async fn serve(node: Handle<Typed<Counter>>, listener: TcpListener) {
-    let node = warp::any().map(move || node.clone());
-    let post = warp::post().and(warp::path!("add" / u64)).and(node.clone()).then(add);
-    let get = warp::get().and(warp::path::end()).and(node).then(value);
+    let with_node = warp::any().map(move || node.clone());
+    let post = warp::post().and(warp::path!("add" / u64)).and(with_node.clone()).then(add);
+    let get = warp::get().and(warp::path::end()).and(with_node).then(get_value);
     warp::serve(post.or(get)).incoming(listener).run().await;
 }
 
@@ -67,7 +67,7 @@ async fn add(amount: u64, node: Handle<Typed<Counter>>) -> WithStatus<String> {
     }
 }
 
-async fn value(node: Handle<Typed<Counter>>) -> WithStatus<String> {
+async fn get_value(node: Handle<Typed<Counter>>) -> WithStatus<String> {
     match node.read(|counter| counter.0).await {
         Ok(value) => with_status(format!("{value}\n"), StatusCode::OK),
         Err(error) => with_status(format!("{error}\n"), StatusCode::SERVICE_UNAVAILABLE),

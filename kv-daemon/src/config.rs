@@ -8,7 +8,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use carp::MemberId;
+use carp::ClusterName;
 use clap::{Parser, ValueEnum};
 use raft_core::membership::NAME_BYTES_MAX;
 use raft_core::types::NodeId;
@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 
 use self::security::{SecurityConfig, SecurityFlags};
 use crate::memory;
-pub use crate::preflight::join_address;
-use crate::preflight::{check_reachability, listens_locally, own_address};
+pub use crate::preflight::format_host_port;
+use crate::preflight::{check_reachability, is_local_only, own_address};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use kv_service::units::{format_size, parse_duration, parse_size};
 use raft_core::bootstrap::address::split_address;
-use raft_core::bootstrap::{PeerSpec, listen_time};
+use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 
 /// The start of `--help`: the three examples of the README.
 const EXAMPLES: &str = "\
@@ -193,9 +193,11 @@ pub enum LogFormat {
 /// to check them again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The flags. If `--bind-address` is given, `host` and `port` are taken from it. Otherwise
-    /// `--http-port`, if given, sets `port`. Some flags, such as `peers`, also exist as fields of
-    /// `Config`. Use those fields, because they hold the checked values.
+    /// The flags. `flags.host` and `flags.port` are always the main address to listen on, even if
+    /// the user gave that address with `--bind-address` or `--http-port`.
+    ///
+    /// Some flags also have a field in `Config`, which holds the checked value. For example, use
+    /// `config.peers` rather than `config.flags.peers`.
     pub flags: Flags,
     /// The other nodes, in the given order and without duplicate addresses.
     pub peers: Vec<PeerSpec>,
@@ -204,7 +206,7 @@ pub struct Config {
     /// The data directory.
     pub data_dir: PathBuf,
     /// The name of this cluster in the shard map.
-    pub cluster_name: Option<MemberId>,
+    pub cluster_name: Option<ClusterName>,
     /// The settings for TLS, tokens and encryption.
     pub security: SecurityConfig,
     /// The limits of the HTTP server. They have no flags yet.
@@ -221,9 +223,9 @@ pub struct HttpLimits {
     /// The maximum time from the first byte of a request to the end of its headers. Default: 10 s.
     /// A shorter limit fails clients with slow networks. With a longer one, a client that sends
     /// very slowly occupies a connection for longer.
-    pub head_timeout: Duration,
+    pub header_timeout: Duration,
     /// The longest pause between two parts of a request body. Default: 10 s. The same trade-off as
-    /// for `head_timeout` applies.
+    /// for `header_timeout` applies.
     pub body_timeout: Duration,
     /// How long a connection without a request stays open. Default: 75 s. With a shorter limit,
     /// clients reconnect more often.
@@ -232,23 +234,23 @@ pub struct HttpLimits {
     pub write_timeout: Duration,
     /// The maximum size of the request line and headers together, in bytes. Default: 32 KiB. A key
     /// of 4096 bytes fits, even if each byte is percent-encoded.
-    pub head_bytes_max: usize,
+    pub header_bytes_max: usize,
     /// The memory budget for all large uploads together, in bytes. Large JSON responses have a
     /// separate budget of the same size. Default: 512 MiB, or twice the maximum size of a value if
     /// that is more. Requests that exceed a budget get a 429 response.
-    pub bodies_bytes_max: u64,
+    pub total_body_bytes_max: u64,
 }
 
 impl Default for HttpLimits {
     fn default() -> HttpLimits {
         HttpLimits {
             connections_max: 16_384,
-            head_timeout: Duration::from_secs(10),
+            header_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(75),
             write_timeout: Duration::from_secs(30),
-            head_bytes_max: 32 << 10,
-            bodies_bytes_max: 512 << 20,
+            header_bytes_max: 32 << 10,
+            total_body_bytes_max: 512 << 20,
         }
     }
 }
@@ -283,16 +285,16 @@ impl Config {
         own_address(&flags.host, flags.port, flags.advertise.as_deref())?;
         let peers = parse_peers("--peers", &flags.peers)?;
         let join = parse_peers("--join", &flags.join)?;
-        check_reachability(&flags.host, &[&peers[..], &join[..]].concat(), look_up)?;
-        let is_local = listens_locally(&flags.host, look_up);
+        check_reachability(&flags.host, &[&peers[..], &join[..]].concat(), resolve_host)?;
+        let is_local = is_local_only(&flags.host, resolve_host);
         let security = flags.security.check(is_local, !peers.is_empty() || !join.is_empty())?;
         // The flag, its value, and the lowest and highest value allowed.
         let limits = [
             ("--snapshot-bytes", flags.snapshot_bytes, 1 << 10, 1 << 40),
             ("--snapshot-entries", flags.snapshot_entries, 1, 1 << 40),
             ("--segment-bytes", flags.segment_bytes, 64 << 10, 1 << 30),
-            // A value is stored in one log entry and sent in one frame, whose lengths are 32-bit
-            // numbers.
+            // A value has to fit into one log entry and into one network frame. Both store their
+            // length in 32 bits.
             ("--max-value-size", flags.max_value_size, 1, 1 << 30),
             ("--quota", flags.quota.unwrap_or(1 << 30), 1 << 20, 1 << 50),
         ];
@@ -305,10 +307,13 @@ impl Config {
                 return Err(format!("{flag} must be between {min} and {max}"));
             }
         }
-        let cluster_name = match flags.cluster_name.as_ref().map(|name| (MemberId::new(name), name))
+        let cluster_name = match flags
+            .cluster_name
+            .as_ref()
+            .map(|name| (ClusterName::new(name), name))
         {
             None => None,
-            Some((Some(id), _)) => Some(id),
+            Some((Some(cluster_name), _)) => Some(cluster_name),
             Some((None, name)) => {
                 return Err(format!(
                     "--cluster-name `{name}` is not a valid name; use 1 to 128 of the characters \
@@ -326,30 +331,32 @@ impl Config {
             PathBuf::from("data").join(name)
         });
         let mut http = HttpLimits::default();
-        http.bodies_bytes_max = http.bodies_bytes_max.max(2 * flags.max_value_size);
+        http.total_body_bytes_max = http.total_body_bytes_max.max(2 * flags.max_value_size);
         let config = Config { flags, peers, join, data_dir, cluster_name, security, http };
-        match config.raft(NodeId(0)).first_error() {
-            Some(fault) => Err(format!("{fault}: change --heartbeat or --election-timeout")),
+        match config.raft_config(NodeId(0)).first_error() {
+            Some(error) => Err(format!("{error}: change --heartbeat or --election-timeout")),
             None => Ok(config),
         }
     }
 
-    /// How long a new node waits to hear from a former cluster before it forms a new cluster. If
-    /// the former cluster has no leader, it contacts this node only at its next election, which can
-    /// be up to two election timeouts away.
-    pub fn form_after(&self) -> Duration {
-        self.flags.form_after.unwrap_or(listen_time(self.flags.election_timeout))
+    /// How long a new node waits before it forms a new cluster.
+    ///
+    /// A node that seems new may have belonged to a cluster and then lost its disk. The
+    /// delay gives the other members time to contact the node. If they have no leader, they make
+    /// contact only at their next election, which may be two election timeouts away.
+    pub fn formation_delay(&self) -> Duration {
+        self.flags.form_after.unwrap_or(default_formation_delay(self.flags.election_timeout))
     }
 
     /// The memory for keys and values, in bytes.
-    pub fn quota(&self) -> u64 {
+    pub fn quota_bytes(&self) -> u64 {
         self.flags.quota.unwrap_or_else(|| memory::usable_bytes() / 2)
     }
 
     /// The settings of the Raft core.
-    pub fn raft(&self, id: NodeId) -> raft_core::config::Config {
+    pub fn raft_config(&self, id: NodeId) -> raft_core::config::Config {
         raft_core::config::Config {
-            heartbeat: self.flags.heartbeat,
+            heartbeat_interval: self.flags.heartbeat,
             election_timeout_min: self.flags.election_timeout,
             snapshot_bytes: self.flags.snapshot_bytes,
             snapshot_entries: self.flags.snapshot_entries,
@@ -361,7 +368,7 @@ impl Config {
 
     /// The address at which clients and other nodes reach this node. `port` is the port that the
     /// node actually listens on, which differs from `--port` if that is 0.
-    pub fn advertised(&self, port: u16) -> String {
+    pub fn advertised_address(&self, port: u16) -> String {
         own_address(&self.flags.host, port, self.flags.advertise.as_deref())
             .expect("from_flags checked the host and --advertise")
     }
@@ -379,9 +386,9 @@ impl Config {
             "election_timeout_ms": flags.election_timeout.as_millis() as u64,
             "snapshot_bytes": flags.snapshot_bytes, "snapshot_entries": flags.snapshot_entries,
             "segment_bytes": flags.segment_bytes, "value_bytes_max": flags.max_value_size,
-            "quota": self.quota(), "client_tls": self.security.clients.is_some(),
-            "peer_tls": self.security.nodes.is_some(), "tokens": self.security.tokens.is_some(),
-            "encrypted": self.security.encryption_key.is_some(), "insecure": self.security.insecure,
+            "quota": self.quota_bytes(), "client_tls": self.security.client_tls.is_some(),
+            "peer_tls": self.security.node_tls.is_some(), "tokens": self.security.token_file.is_some(),
+            "encrypted": self.security.encryption_key_file.is_some(), "insecure": self.security.insecure,
             "ui": !flags.no_ui,
         })
     }
@@ -399,7 +406,7 @@ impl Config {
         format!(
             "the settings are fine: {} at {}, {peers}, data in {}",
             self.flags.id.clone().unwrap_or_else(|| default_name(self.flags.port)),
-            self.advertised(self.flags.port),
+            self.advertised_address(self.flags.port),
             self.data_dir.display()
         )
     }
@@ -410,7 +417,7 @@ pub fn default_name(port: u16) -> String {
     format!("node-{port}")
 }
 
-/// Checks the name of a node. It is used as the name of a directory, in logs and in HTTP headers.
+/// Checks that a node's name is safe to use as a directory name, in logs and in HTTP headers.
 fn check_name(name: &str) -> Result<(), String> {
     let starts_with_alphanumeric = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
     let all_allowed = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
@@ -425,7 +432,7 @@ fn check_name(name: &str) -> Result<(), String> {
 
 /// Parses the peers and removes duplicates.
 fn parse_peers(flag: &str, peers: &[String]) -> Result<Vec<PeerSpec>, String> {
-    let mut list: Vec<PeerSpec> = Vec::new();
+    let mut unique_peers: Vec<PeerSpec> = Vec::new();
     for peer in peers.iter().map(|peer| peer.trim()).filter(|peer| !peer.is_empty()) {
         let peer: PeerSpec = peer.parse().map_err(|why| format!("{flag}: {why}"))?;
         if let Some(name) = &peer.name
@@ -435,66 +442,68 @@ fn parse_peers(flag: &str, peers: &[String]) -> Result<Vec<PeerSpec>, String> {
                 "{flag} {peer}: `{name}` is not a valid node name; write it like node2=HOST:PORT"
             ));
         }
-        if list.iter().all(|other| other.address != peer.address) {
-            list.push(peer);
+        if unique_peers.iter().all(|other| other.address != peer.address) {
+            unique_peers.push(peer);
         }
     }
-    Ok(list)
+    Ok(unique_peers)
 }
 
 /// Looks up the addresses of a host name. Returns an empty list if the name is unknown.
-fn look_up(host: &str) -> Vec<IpAddr> {
-    let found = (host, 0).to_socket_addrs();
-    found.map(|found| found.map(|address| address.ip()).collect()).unwrap_or_default()
+fn resolve_host(host: &str) -> Vec<IpAddr> {
+    let resolved = (host, 0).to_socket_addrs();
+    resolved.map(|found| found.map(|address| address.ip()).collect()).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn config(args: &str) -> Result<Config, String> {
+    fn parse_config(args: &str) -> Result<Config, String> {
         let args = std::iter::once("kv-daemon").chain(args.split_whitespace());
         Config::from_flags(Flags::try_parse_from(args).map_err(|error| error.to_string())?)
     }
 
     #[test]
     fn the_default_is_one_node_on_port_8001() {
-        let config = config("").unwrap();
+        let config = parse_config("").unwrap();
         assert_eq!((config.flags.host.as_str(), config.flags.port), ("127.0.0.1", 8001));
         assert_eq!(config.data_dir, PathBuf::from("data/node-8001"));
-        assert_eq!(config.advertised(8001), "127.0.0.1:8001");
+        assert_eq!(config.advertised_address(8001), "127.0.0.1:8001");
         assert_eq!((config.flags.id, config.peers), (None, vec![]));
     }
 
     #[test]
-    fn aliases_are_the_same_flags() {
-        let a = config("--node-id n1 --http-port 9001").unwrap();
-        let b = config("--id n1 --port 9001").unwrap();
+    fn flag_aliases_give_the_same_config() {
+        let a = parse_config("--node-id n1 --http-port 9001").unwrap();
+        let b = parse_config("--id n1 --port 9001").unwrap();
         assert_eq!(a, b);
         assert_eq!(a.data_dir, PathBuf::from("data/n1"));
     }
 
     #[test]
     fn duplicate_peers_are_removed() {
-        let config = config("--peers localhost:8002,b=127.0.0.1:8003,localhost:8002,").unwrap();
+        let config =
+            parse_config("--peers localhost:8002,b=127.0.0.1:8003,localhost:8002,").unwrap();
         let peers: Vec<String> = config.peers.iter().map(PeerSpec::to_string).collect();
         assert_eq!(peers, ["localhost:8002", "b=127.0.0.1:8003"]);
     }
 
     #[test]
-    fn settings_reach_the_core() {
-        let config = config("--heartbeat 50ms --election-timeout 300ms --max-value-size 1KiB");
-        let raft = config.unwrap().raft(NodeId(7));
-        assert_eq!(raft.heartbeat, Duration::from_millis(50));
+    fn flags_are_passed_to_the_raft_config() {
+        let config =
+            parse_config("--heartbeat 50ms --election-timeout 300ms --max-value-size 1KiB");
+        let raft = config.unwrap().raft_config(NodeId(7));
+        assert_eq!(raft.heartbeat_interval, Duration::from_millis(50));
         assert_eq!(raft.election_timeout_min, Duration::from_millis(300));
-        assert!((4 << 20) + (64 << 10) < raft.entry_bytes_max, "a shard map must fit");
+        assert!((4 << 20) + (64 << 10) < raft.entry_bytes_max, "a shard map must fit in an entry");
         assert_eq!(raft.id, NodeId(7));
     }
 
     /// Every error is one sentence that names the flag and says what to do.
     #[test]
     fn invalid_settings_are_refused_with_a_helpful_error() {
-        let rows = [
+        let cases = [
             ("--id -x", "unexpected argument"),
             ("--id=../x", "letter or digit"),
             ("--id=é", "letter or digit"),
@@ -517,18 +526,20 @@ mod tests {
             ("--port 70000", "70000"),
             ("--log-format xml", "json"),
         ];
-        for (args, part) in rows {
-            let error = config(args).expect_err(args);
-            assert!(error.contains(part), "{args}: {error}");
+        for (args, expected_text) in cases {
+            let error = parse_config(args).expect_err(args);
+            assert!(error.contains(expected_text), "{args}: {error}");
         }
     }
 
     #[test]
     fn settings_with_reachable_hosts_are_accepted() {
-        assert!(config("--host 0.0.0.0 --advertise db1:8001 --peers db2:8001 --insecure").is_ok());
-        assert!(config("--host 10.0.0.1 --peers 10.0.0.2:8001 --insecure").is_ok());
-        assert!(config("--host ::1 --peers [::1]:8002,localhost:8003").is_ok());
-        assert_eq!(config("--host ::1").unwrap().advertised(1), "[::1]:1");
+        assert!(
+            parse_config("--host 0.0.0.0 --advertise db1:8001 --peers db2:8001 --insecure").is_ok()
+        );
+        assert!(parse_config("--host 10.0.0.1 --peers 10.0.0.2:8001 --insecure").is_ok());
+        assert!(parse_config("--host ::1 --peers [::1]:8002,localhost:8003").is_ok());
+        assert_eq!(parse_config("--host ::1").unwrap().advertised_address(1), "[::1]:1");
     }
 
     #[test]
@@ -544,11 +555,14 @@ mod tests {
         use clap::CommandFactory;
         for arg in Flags::command().get_arguments() {
             let name = arg.get_id().as_str();
-            // The two flags that name files are handled by `config_file.rs`, before clap reads the
-            // environment.
+            // `--config-path` and `--env-file` have no variable in clap: `config_file.rs` handles
+            // them before clap reads the environment.
             if !["help", "version", "config_path", "env_file"].contains(&name) {
-                let wanted = format!("KV_{}", name.to_uppercase());
-                assert_eq!(arg.get_env().and_then(|env| env.to_str()), Some(wanted.as_str()));
+                let expected_variable = format!("KV_{}", name.to_uppercase());
+                assert_eq!(
+                    arg.get_env().and_then(|env| env.to_str()),
+                    Some(expected_variable.as_str())
+                );
             }
         }
     }

@@ -11,23 +11,33 @@ use kv_service::store::shared::SharedStore;
 use raft_core::node::{RecoverError, StoppedNode};
 use raft_core::types::Payload;
 
-use crate::data_files::DataFiles;
+use crate::data_dir_opener::DataDirOpener;
 
 /// The description of a command in the Raft log is truncated to this many characters.
-const SHOWN_CHARS_MAX: usize = 200;
+const DESCRIPTION_CHARS_MAX: usize = 200;
 
 /// How many keys are read at a time.
 const KEYS_PER_PAGE: u32 = 1000;
 
 /// Writes a line for the snapshot and one for each entry of the log. The error is a message for the
 /// user.
-pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Result<(), String> {
+pub fn show_log(
+    dir: &Path,
+    encryption_key_file: Option<&Path>,
+    out: &mut dyn Write,
+) -> Result<(), String> {
     let with_path = |why: String| format!("{}: {why}", dir.display());
-    let node = open(dir, key_file)?;
-    let recovered_log = node.recovered().map_err(|error| with_path(error.to_string()))?;
+    let node = open_stopped_node(dir, encryption_key_file)?;
+    let recovered_log = node.read_log().map_err(|error| with_path(error.to_string()))?;
     let mut show = || -> io::Result<()> {
-        let (name, id, state) = (&node.meta().name, node.meta().node_id, &recovered_log.hard_state);
-        writeln!(out, "node {name} ({id}) of cluster {}, term {}", node.cluster(), state.term)?;
+        let (name, id, hard_state) =
+            (&node.meta().name, node.meta().node_id, &recovered_log.hard_state);
+        writeln!(
+            out,
+            "node {name} ({id}) of cluster {}, term {}",
+            node.cluster(),
+            hard_state.term
+        )?;
         if let Some(snapshot) = &recovered_log.snapshot {
             let (bytes, membership) = (snapshot.body_bytes, &snapshot.membership);
             writeln!(out, "{}\tsnapshot of {bytes} bytes, {membership}", snapshot.position)?;
@@ -36,7 +46,7 @@ pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Res
             let payload = match &entry.payload {
                 Payload::Noop => "no-op of a new leader".to_owned(),
                 Payload::Membership(membership) => format!("{membership}"),
-                Payload::Command(command) => describe(command),
+                Payload::Command(command) => describe_command(command),
             };
             writeln!(out, "{}\t{payload}", entry.position)?;
         }
@@ -47,9 +57,13 @@ pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Res
 
 /// Writes a line of JSON for each key, after applying all log entries, committed or not. The error
 /// is a message for the user.
-pub fn show_keys(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Result<(), String> {
+pub fn show_keys(
+    dir: &Path,
+    encryption_key_file: Option<&Path>,
+    out: &mut dyn Write,
+) -> Result<(), String> {
     let with_path = |why: String| format!("{}: {why}", dir.display());
-    let node = open(dir, key_file)?;
+    let node = open_stopped_node(dir, encryption_key_file)?;
     let mut store = SharedStore::new();
     node.restore(&mut store).map_err(|error| with_path(error.to_string()))?;
     let store = store.view();
@@ -59,7 +73,7 @@ pub fn show_keys(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Re
         for (key, record) in &page.items {
             let encoding = ValueEncoding::Text;
             let item = ItemJson { key: Some(key), record, with_value: true, encoding };
-            let line = serde_json::to_string(&item).expect("our types have string keys");
+            let line = serde_json::to_string(&item).expect("an item can always be serialized");
             writeln!(out, "{line}").map_err(|error| error.to_string())?;
         }
         query.after = page.next;
@@ -69,20 +83,23 @@ pub fn show_keys(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Re
     }
 }
 
-fn open(dir: &Path, key_file: Option<&Path>) -> Result<StoppedNode, String> {
-    let disk = DataFiles::new(key_file)?.read_only(dir);
+fn open_stopped_node(
+    dir: &Path,
+    encryption_key_file: Option<&Path>,
+) -> Result<StoppedNode, String> {
+    let disk = DataDirOpener::new(encryption_key_file)?.open_read_only(dir);
     let node = disk.map_err(RecoverError::Storage).and_then(StoppedNode::open);
     node.map_err(|error| format!("{}: {error}", dir.display()))
 }
 
-fn describe(command: &Bytes) -> String {
+fn describe_command(command: &Bytes) -> String {
     let text = match LogCommand::decode(command) {
         Ok(LogCommand::Transaction(command, _)) => format!("{command:?}"),
         Ok(command) => format!("{command:?}"),
         Err(why) => format!("not a valid command: {why}"),
     };
-    match text.char_indices().nth(SHOWN_CHARS_MAX) {
-        Some((at, _)) => format!("{}... ({} bytes)", &text[..at], command.len()),
+    match text.char_indices().nth(DESCRIPTION_CHARS_MAX) {
+        Some((cut_offset, _)) => format!("{}... ({} bytes)", &text[..cut_offset], command.len()),
         None => text,
     }
 }

@@ -6,14 +6,15 @@
 //! connection             accepts the connection, applies limits and timeouts
 //! front::http::routes    finds the handler for the path and the method
 //! front::http::keys      converts the HTTP request to a kv_service::request::Request
-//! node                   drives kv_service::call: proposes, forwards, or reads the store
+//! node                   proposes the request, forwards it, or reads the store;
+//!                        kv_service::call decides which
 //! front::http::reply     converts the answer or failure to an HTTP response
 //! ```
 //!
 //! `front::etcd` takes the place of `front::http` for the clients of etcd.
 //!
 //! `cluster` connects the nodes of one cluster, `sharding` connects this cluster to others, and
-//! `observe` reports status and metrics. `watches` wakes the clients that follow changes, and
+//! `observe` reports status and metrics. `watches` wakes the clients that watch keys, and
 //! `upkeep` proposes maintenance commands, such as ending expired leases. A process starts in
 //! `program`, checks its flags in `config` and `preflight`, and runs the node in `run`. `recover`
 //! and `inspect` work on the files of stopped nodes. The Raft logic is in `raft-core`, and the
@@ -23,7 +24,7 @@ pub mod cluster;
 pub mod config;
 mod config_file;
 mod connection;
-mod data_files;
+mod data_dir_opener;
 mod front;
 pub mod inspect;
 mod memory;

@@ -1,8 +1,8 @@
 //! The server's executable. Its code is in the library, so that `kv serve` can use it too.
 
 fn main() {
-    let code = kv_daemon::program::serve(std::env::args_os(), std::future::pending());
+    let exit_code = kv_daemon::program::serve(std::env::args_os(), std::future::pending());
     // Exit without waiting for other threads, because one of them might be blocked by a disk that
     // hangs.
-    std::process::exit(i32::from(code));
+    std::process::exit(i32::from(exit_code));
 }

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::Path;
 
 /// Used if the memory of the machine is unknown.
-const DEFAULT_BYTES: u64 = 4 << 30;
+const FALLBACK_MACHINE_BYTES: u64 = 4 << 30;
 
 /// The memory that is available to this process, in bytes.
 pub fn usable_bytes() -> u64 {
-    let machine = machine_bytes().unwrap_or(DEFAULT_BYTES);
+    let machine = machine_bytes().unwrap_or(FALLBACK_MACHINE_BYTES);
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits = cgroup_files(&cgroups);
+    let limit_files = cgroup_limit_files(&cgroups);
     let limits =
-        limits.iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
+        limit_files.iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
     limits.fold(machine, u64::min)
 }
 
@@ -32,7 +32,7 @@ fn machine_bytes() -> Option<u64> {
 
 /// The files with the memory limits that apply to this process: those of its control groups, and of
 /// all parent groups. `cgroups` is the content of `/proc/self/cgroup`.
-fn cgroup_files(cgroups: &str) -> Vec<String> {
+fn cgroup_limit_files(cgroups: &str) -> Vec<String> {
     let mut files = Vec::new();
     for line in cgroups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -44,8 +44,8 @@ fn cgroup_files(cgroups: &str) -> Vec<String> {
             }
             _ => continue,
         };
-        let parents = Path::new(path).ancestors();
-        let folders = parents.map(|parent| parent.display().to_string());
+        let group_and_ancestors = Path::new(path).ancestors();
+        let folders = group_and_ancestors.map(|parent| parent.display().to_string());
         files
             .extend(folders.map(|folder| format!("{root}{}/{file}", folder.trim_end_matches('/'))));
     }
@@ -57,9 +57,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_group_above_the_process_can_have_a_limit() {
+    fn limit_files_include_all_parent_cgroups() {
         assert_eq!(
-            cgroup_files("0::/a/b\n"),
+            cgroup_limit_files("0::/a/b\n"),
             [
                 "/sys/fs/cgroup/a/b/memory.max",
                 "/sys/fs/cgroup/a/memory.max",
@@ -67,7 +67,7 @@ mod tests {
             ]
         );
         let cgroup_v1 = "9:name=systemd:/x\n4:cpu,memory:/\n";
-        assert_eq!(cgroup_files(cgroup_v1), ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
+        assert_eq!(cgroup_limit_files(cgroup_v1), ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The state of this node that the rest of the server shares: its identity, whether it belongs to a
 //! cluster, and how it serves a request. The rules for serving a request are in `kv_service::call`;
-//! this file carries out the steps that they return.
+//! that module chooses each step, and this file carries it out.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use carp::{MemberId, Ownership};
+use carp::{ClusterName, Ownership};
 use raft_core::consensus::event::{RoleName, Status};
 use raft_core::node::{Handle, NodeEvent, NodeStatus};
 use raft_core::types::{ClusterId, Index, NodeId, Term, Time};
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
-use crate::connection::batched_wake::batched;
+use crate::connection::batched_wake::with_batched_wake;
 use crate::observe::log_lines::node_names;
 use crate::observe::prometheus::Histogram;
 use crate::observe::role_history::RoleHistory;
@@ -25,24 +25,24 @@ use crate::quota::Quota;
 use crate::sharding::ShardingState;
 use crate::watches::{self, Watches};
 use kv_client::tls::ClientTls;
-use kv_service::call::{Call, Forwarded, Input, Limits, Phase, Step, View};
-use kv_service::quota::{needs_more_memory, written_bytes};
+use kv_service::call::{Call, ForwardResult, Input, Limits, LocalView, Phase, Step};
+use kv_service::quota::{needs_more_memory, written_bytes_max};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{
-    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, PeerSpec, identities_of,
+    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec, identities_of,
 };
 
 /// How often the commit index is recorded, to check whether this node applies commits within
 /// [`APPLY_DELAY_MAX`].
 const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Five samples of the commit index span [`APPLY_DELAY_MAX`]. Three more are kept in case the timer
-/// fires late.
+/// How many samples of the commit index are kept. Five samples span [`APPLY_DELAY_MAX`], and three
+/// more are a margin for a timer that fires late.
 const COMMIT_SAMPLES_MAX: usize = 8;
 /// A node that has not applied a commit after this time is reported as not ready.
 const APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How often a request that waits for the Raft node or for a leader polls the Raft status. Polling
-/// is needed because not every change triggers a notification.
+/// The polling interval of a request that waits for the Raft node to start, or for a leader.
+/// Polling is needed because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long past the deadline this node waits for the answer to a forwarded request. The other node
 /// might answer as late as the deadline, and that answer can still tell whether a write was
@@ -62,7 +62,7 @@ pub struct KvNode {
     pub value_bytes_max: u64,
     pub quota: Quota,
     pub started_at: Instant,
-    /// How long proposals take until their outcome is known.
+    /// The time from each proposal until its outcome is known.
     pub commit_durations: Histogram,
     pub elections_won: AtomicU64,
     pub role_history: RoleHistory,
@@ -77,21 +77,21 @@ pub struct KvNode {
     /// Set as soon as the data directory belongs to a cluster, which is before the node serves
     /// requests.
     cluster: OnceLock<ClusterId>,
-    serving: OnceLock<Serving>,
+    raft_parts: OnceLock<RaftParts>,
     bootstrap: OnceLock<SharedBootstrap>,
-    /// Whether this process has formed a single-node cluster, or is about to. If so, early requests
-    /// wait for the Raft node to start instead of failing.
+    /// Whether this process has formed a single-node cluster, or is about to. If so, a request that
+    /// arrives before the Raft node has started waits for the start instead of failing.
     forms_single_node_cluster: AtomicBool,
-    stopping: AtomicBool,
+    is_stopping: AtomicBool,
     /// Signals every change of leadership.
-    leadership: watch::Sender<()>,
+    leadership_changes: watch::Sender<()>,
 }
 
 /// Whether and how peers and clients use TLS to connect to the nodes of this cluster.
 #[derive(Debug, Default)]
 pub struct NodeTls {
     /// The certificates for connections between nodes, if those use TLS.
-    pub nodes: Option<Arc<ClientTls>>,
+    pub between_nodes: Option<Arc<ClientTls>>,
     /// Whether clients use TLS.
     pub is_used_by_clients: bool,
 }
@@ -115,26 +115,26 @@ pub struct RequestOrigin {
     /// How many times other nodes have forwarded the request.
     pub hops: u8,
     /// The epoch (version number) of the client's own shard map, if it keeps one.
-    pub epoch: Option<NonZeroU64>,
+    pub map_epoch: Option<NonZeroU64>,
 }
 
 /// The parts of a node that exist once its Raft node has started.
-pub struct Serving {
+pub struct RaftParts {
     pub cluster: ClusterId,
     pub handle: Handle<SharedStore>,
     /// The store, to which the Raft node applies the log.
     pub store: SharedStore,
     pub peers: Peers,
-    /// When this node last heard from a leader, in nanoseconds; 0 if never. The time is kept here
-    /// because Raft forgets it when there is no leader.
-    last_contact: AtomicU64,
+    /// The time at which this node last heard from a leader, on the Raft node's clock; 0 if never.
+    /// The time is kept here because Raft forgets it when there is no leader.
+    last_leader_contact_ns: AtomicU64,
     /// The recorded commit indexes of the last seconds, oldest first. Empty until this node has
     /// learned the commit index after its start.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
-    /// Whether a peer has answered that this node is not a member. A new node whose log contains no
-    /// membership yet learns of its removal only from this flag. Once the log contains a
-    /// membership, Raft detects a removal and the flag is ignored.
-    is_unknown_to_peer: AtomicBool,
+    /// Whether a peer has answered that this node is not a member. Normally Raft detects that a
+    /// node was removed. But Raft cannot do so on a node that has just joined and has no membership
+    /// in its log yet. The flag is used only on such a node.
+    is_unlisted_by_peer: AtomicBool,
 }
 
 impl KvNode {
@@ -160,57 +160,61 @@ impl KvNode {
             tls,
             settings,
             cluster: OnceLock::new(),
-            serving: OnceLock::new(),
+            raft_parts: OnceLock::new(),
             bootstrap: OnceLock::new(),
             forms_single_node_cluster: AtomicBool::new(false),
-            stopping: AtomicBool::new(false),
-            leadership: watch::channel(()).0,
+            is_stopping: AtomicBool::new(false),
+            leadership_changes: watch::channel(()).0,
         }
     }
 
     /// The parts that exist once the Raft node has started.
-    pub fn serving(&self) -> Option<&Serving> {
-        self.serving.get()
+    pub fn raft_parts(&self) -> Option<&RaftParts> {
+        self.raft_parts.get()
     }
 
-    /// Like [`serving`](KvNode::serving). The error says why the Raft node has not started yet, or
+    /// Like [`raft_parts`](KvNode::raft_parts). The error says why the Raft node has not started yet, or
     /// why its data must not be used.
-    pub fn require_serving(&self) -> Result<&Serving, Reason> {
-        let serving = self.serving_unchecked()?;
-        self.refusal(serving, &serving.handle.status()).map_or(Ok(serving), Err)
+    pub fn require_serving(&self) -> Result<&RaftParts, Reason> {
+        let raft_parts = self.serving_unchecked()?;
+        self.refusal_reason(raft_parts, &raft_parts.handle.status()).map_or(Ok(raft_parts), Err)
     }
 
-    /// Why this node's data must not be used, if there is a reason. Either the node was removed
-    /// from its cluster, or it lost its disk and formed a new cluster while its former cluster
-    /// still lists it as a member.
-    fn refusal(&self, serving: &Serving, status: &NodeStatus) -> Option<Reason> {
-        // Messages from another cluster show that it expects a member at this address. If this
-        // process began with an empty data directory and formed its own cluster, this node is
-        // probably that member after a lost disk. If the data directory already had a cluster, this
-        // node might only be reusing the address of that member, so it keeps serving.
+    /// Why this node's data must not be used; `None` if it can be used. There are two possible
+    /// reasons:
+    ///
+    /// - The node was removed from its cluster.
+    /// - The node lost its disk and formed a new cluster, but its former cluster still lists it.
+    fn refusal_reason(&self, raft_parts: &RaftParts, status: &NodeStatus) -> Option<Reason> {
+        // Detect a lost disk. Messages from another cluster show that the other cluster has a
+        // member at this address. There are two cases:
+        // - This process began with an empty data directory and formed its own cluster. Then this
+        //   node is probably that member and has lost its disk, so it refuses requests.
+        // - The data directory already belonged to a cluster. Then this node may just have taken
+        //   over that member's address, so it keeps serving.
         if self.forms_single_node_cluster.load(Ordering::Relaxed)
-            && let Some(cluster) = serving.other_cluster_expecting_us(status)
+            && let Some(cluster) = raft_parts.other_cluster_expecting_us(status)
         {
-            return Some(Reason::MemberOfOtherCluster { cluster: cluster.to_string() });
+            return Some(Reason::ExpectedByOtherCluster { cluster: cluster.to_string() });
         }
-        serving.removal(status, self.me.node_id, &self.tls)
+        raft_parts.removed_reason(status, self.me.node_id, &self.tls)
     }
 
     /// Like `require_serving`, but without checking whether it is safe to use this node's data.
-    fn serving_unchecked(&self) -> Result<&Serving, Reason> {
+    fn serving_unchecked(&self) -> Result<&RaftParts, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };
-        self.serving().ok_or(reason)
+        self.raft_parts().ok_or(reason)
     }
 
     /// Returns the parts that exist once the Raft node has started. If this node is forming a
     /// single-node cluster, waits for the start until `deadline`; otherwise does not wait.
-    pub async fn wait_for_raft(&self, deadline: Instant) -> Result<&Serving, Reason> {
+    pub async fn wait_for_raft(&self, deadline: Instant) -> Result<&RaftParts, Reason> {
         loop {
-            let started = self.serving_unchecked();
+            let result = self.serving_unchecked();
             let is_worth_waiting =
                 self.forms_single_node_cluster.load(Ordering::Relaxed) && Instant::now() < deadline;
-            if started.is_ok() || !is_worth_waiting {
-                return started;
+            if result.is_ok() || !is_worth_waiting {
+                return result;
             }
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
@@ -224,17 +228,17 @@ impl KvNode {
 
     /// Called once, when the Raft node has started. Also starts the tasks that monitor the Raft
     /// node, so this function must be called inside the async runtime.
-    pub fn set_serving(self: &Arc<KvNode>, serving: Serving) {
+    pub fn set_serving(self: &Arc<KvNode>, serving: RaftParts) {
         let events = serving.handle.events();
-        let this = Arc::downgrade(self);
-        serving.store.on_change(move |notice| {
-            if let Some(node) = this.upgrade() {
-                node.watches.store_changed(notice);
+        let weak_node = Arc::downgrade(self);
+        serving.store.set_listener(move |notice| {
+            if let Some(node) = weak_node.upgrade() {
+                node.watches.on_store_notice(notice);
             }
         });
-        assert!(self.serving.set(serving).is_ok(), "the Raft node is started only once");
-        tokio::spawn(watch_events(Arc::clone(self), events));
-        tokio::spawn(sample_commits(Arc::clone(self)));
+        assert!(self.raft_parts.set(serving).is_ok(), "the Raft node is started only once");
+        tokio::spawn(handle_raft_events(Arc::clone(self), events));
+        tokio::spawn(sample_commit_index(Arc::clone(self)));
         tokio::spawn(watches::run(Arc::clone(self)));
     }
 
@@ -244,8 +248,8 @@ impl KvNode {
         let _ = self.bootstrap.set(bootstrap);
     }
 
-    /// Called when the data directory belongs to a cluster. The node then reports this cluster to
-    /// clients and peers, even before the Raft node has started.
+    /// Called once the data directory is known to belong to a cluster. The node then reports this
+    /// cluster to clients and peers, even before the Raft node has started.
     pub fn set_cluster(&self, cluster: ClusterId) {
         let _ = self.cluster.set(cluster);
     }
@@ -255,7 +259,7 @@ impl KvNode {
         self.cluster.get().copied()
     }
 
-    /// Why the node does not serve requests yet, and for how long this has been the reason.
+    /// Why the node does not serve requests yet, and for how long that reason has applied.
     pub fn startup_state(&self) -> (String, Duration) {
         if self.cluster().is_some() {
             return ("reading the log".to_owned(), self.started_at.elapsed());
@@ -266,13 +270,13 @@ impl KvNode {
         let bootstrap = bootstrap.lock().unwrap_or_else(PoisonError::into_inner);
         match bootstrap.decision() {
             BootstrapDecision::Wait(why) => {
-                // The clock of `bootstrap` starts later than `started_at`, by up to `--form-after`.
-                // That is accurate enough for a status message.
-                let since = Duration::from_nanos(bootstrap.unchanged_since().0);
-                (why.clone(), self.started_at.elapsed().saturating_sub(since))
+                // The clock of `bootstrap` starts up to `--form-after` later than `started_at`, so
+                // the duration may be too long by that much. A status message can tolerate that.
+                let unchanged_since = Duration::from_nanos(bootstrap.unchanged_since().0);
+                (why.clone(), self.started_at.elapsed().saturating_sub(unchanged_since))
             }
             BootstrapDecision::Form(_)
-            | BootstrapDecision::Adopt(_)
+            | BootstrapDecision::AlreadyFormed(_)
             | BootstrapDecision::Join(_) => ("creating the log".to_owned(), Duration::ZERO),
         }
     }
@@ -285,18 +289,18 @@ impl KvNode {
             if let Some(bootstrap) = self.bootstrap.get() {
                 return bootstrap.lock().unwrap_or_else(PoisonError::into_inner).hello();
             }
-            let fresh = NodeState::Fresh { digest: None };
-            return self.hello_as(me.clone(), fresh, vec![me], configured_peers);
+            let fresh = NodeState::Fresh { proposed_cluster: None };
+            return self.build_hello(me.clone(), fresh, vec![me], configured_peers);
         };
-        let status = self.serving().map(|serving| serving.handle.status());
-        // Report the committed membership: a node that sees itself listed joins the cluster
-        // permanently, so that node must not see a membership that could still be rolled back.
+        let status = self.raft_parts().map(|raft_parts| raft_parts.handle.status());
+        // Report only the committed membership. A new node that finds itself in the list joins the
+        // cluster permanently, and an uncommitted membership could still be rolled back.
         let known_nodes =
             status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
-        self.hello_as(me, NodeState::Formed { cluster }, known_nodes, configured_peers)
+        self.build_hello(me, NodeState::Formed { cluster }, known_nodes, configured_peers)
     }
 
-    fn hello_as(
+    fn build_hello(
         &self,
         me: Identity,
         state: NodeState,
@@ -308,29 +312,29 @@ impl KvNode {
             state,
             known_nodes,
             peers: configured_peers.iter().map(PeerSpec::to_string).collect(),
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
 
     /// Refuses new requests from now on. Requests in progress continue until the Raft node stops.
     pub fn refuse_new_requests(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
         self.watches.end_all();
     }
 
     pub fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Relaxed)
+        self.is_stopping.load(Ordering::Relaxed)
     }
 
     /// The revision of this node's store; 0 before the Raft node has started.
     pub fn revision(&self) -> u64 {
-        self.serving().map_or(0, |serving| serving.store.revision())
+        self.raft_parts().map_or(0, |raft_parts| raft_parts.store.revision())
     }
 
     /// The name of this cluster in the shard map: from the log, or else from `--cluster-name`.
-    pub fn cluster_name(&self) -> Option<MemberId> {
-        let ownership = self.serving().and_then(|serving| serving.store.ownership());
+    pub fn cluster_name(&self) -> Option<ClusterName> {
+        let ownership = self.raft_parts().and_then(|raft_parts| raft_parts.store.ownership());
         ownership.map(|it| it.cluster().clone()).or_else(|| self.sharding.cluster_name.clone())
     }
 
@@ -342,75 +346,77 @@ impl KvNode {
         deadline: Instant,
         origin: RequestOrigin,
     ) -> Result<Answer, Failure> {
-        let Some(serving) = self.serving() else {
+        let Some(raft_parts) = self.raft_parts() else {
             return self.serve_when_started(request, deadline, origin).await;
         };
-        if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
-            return Err(not_applied(&request, reason));
+        if let Some(reason) = self.refusal_reason(raft_parts, &raft_parts.handle.status()) {
+            return Err(not_applied_failure(&request, reason));
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
-        let mut call = Call::new(request, serving.handle.time_of(deadline), origin.hops, limits)
-            .with_client_epoch(origin.epoch.map(NonZeroU64::get));
+        let mut call = Call::new(request, raft_parts.handle.time_of(deadline), origin.hops, limits)
+            .with_client_epoch(origin.map_epoch.map(NonZeroU64::get));
         let mut input = Input::Begin;
-        // Read the clock only once per step: further reads would take longer than the steps
-        // themselves.
-        let mut now = serving.handle.now();
+        // Read the clock only once per step, because reading it takes longer than a typical step.
+        let mut now = raft_parts.handle.now();
         loop {
             let (step, leader) = {
-                let ownership = serving.store.ownership();
-                let view = self.view(serving, &serving.handle.status(), ownership.as_deref());
+                let ownership = raft_parts.store.ownership();
+                let view =
+                    self.local_view(raft_parts, &raft_parts.handle.status(), ownership.as_deref());
                 (call.step(now, &view, input), view.leader)
             };
             input = match step {
                 Step::Answer(result) => {
                     if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
-                        self.sharding.redirected.fetch_add(1, Ordering::Relaxed);
+                        self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
                     }
                     self.count_if_delayed_by_move(&call);
                     return result;
                 }
-                Step::Read => match call.read(now, &serving.store) {
+                Step::Read => match call.read(now, &raft_parts.store) {
                     Some(result) => {
                         self.count_if_delayed_by_move(&call);
                         return result;
                     }
                     None => Input::WrongCluster,
                 },
-                Step::Propose(_) if !self.try_reserve_quota(serving, call.request()) => {
+                Step::Propose(_) if !self.try_reserve_quota(raft_parts, call.request()) => {
                     Input::QuotaReached
                 }
-                Step::Propose(command) => {
-                    Input::Proposed(batched(serving.handle.propose(command, Some(deadline))).await)
-                }
-                Step::ReadBarrier => {
-                    Input::ReadBarrier(batched(serving.handle.read_barrier(Some(deadline))).await)
-                }
+                Step::Propose(command) => Input::Proposed(
+                    with_batched_wake(raft_parts.handle.propose(command, Some(deadline))).await,
+                ),
+                Step::ReadBarrier => Input::ReadBarrier(
+                    with_batched_wake(raft_parts.handle.read_barrier(Some(deadline))).await,
+                ),
                 Step::Forward { to, hops } => {
-                    let answer = self.forward(serving, to, call.request(), deadline, hops);
+                    let forwarding = self.forward(raft_parts, to, call.request(), deadline, hops);
                     // The futures of rare steps are boxed, here and below, to keep the future of
                     // each request small.
-                    Input::Forwarded(Box::pin(answer).await)
+                    Input::Forwarded(Box::pin(forwarding).await)
                 }
                 Step::ForwardToCluster { cluster, urls, hops } => {
-                    self.sharding.forwarded.fetch_add(1, Ordering::Relaxed);
+                    self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
                     let (request, give_up_at) = (call.request(), deadline + FORWARD_GRACE);
-                    let remote = &self.sharding.remote;
-                    let answer =
+                    let remote = &self.sharding.remote_clusters;
+                    let forwarding =
                         remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
-                    Input::Forwarded(Box::pin(answer).await.forwarded)
+                    Input::Forwarded(Box::pin(forwarding).await.result)
                 }
                 Step::WaitToRetry { until } => {
                     // A removed node will never learn of a leader, so fail now. No proposal or
                     // forwarded request is pending, so the request was not applied.
-                    if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
-                        return Err(not_applied(call.request(), reason));
+                    if let Some(reason) =
+                        self.refusal_reason(raft_parts, &raft_parts.handle.status())
+                    {
+                        return Err(not_applied_failure(call.request(), reason));
                     }
-                    let time_left = until.since(serving.handle.now());
-                    Box::pin(self.wait_for_leader(serving, leader, time_left)).await;
+                    let time_left = until.since(raft_parts.handle.now());
+                    Box::pin(self.wait_for_leader_change(raft_parts, leader, time_left)).await;
                     Input::Waited
                 }
             };
-            let step_started_at = std::mem::replace(&mut now, serving.handle.now());
+            let step_started_at = std::mem::replace(&mut now, raft_parts.handle.now());
             if matches!(input, Input::Proposed(_)) {
                 self.commit_durations.observe(now.since(step_started_at));
             }
@@ -422,18 +428,18 @@ impl KvNode {
     #[inline]
     fn count_if_delayed_by_move(&self, call: &Call) {
         if call.has_waited_for_move() {
-            self.sharding.delayed_by_moves.fetch_add(1, Ordering::Relaxed);
+            self.sharding.requests_delayed_by_moves.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
     /// has reached its quota and the write needs more memory.
-    fn try_reserve_quota(&self, serving: &Serving, request: &Request) -> bool {
-        let bytes = written_bytes(request);
-        let exceeds_quota = self.quota.may_be_reached_by(bytes) && {
+    fn try_reserve_quota(&self, raft_parts: &RaftParts, request: &Request) -> bool {
+        let bytes = written_bytes_max(request);
+        let exceeds_quota = self.quota.would_be_reached_by(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
-            self.quota.update(serving.store.used_bytes());
-            self.quota.may_be_reached_by(bytes) && needs_more_memory(request, &serving.store)
+            self.quota.update(raft_parts.store.used_bytes());
+            self.quota.would_be_reached_by(bytes) && needs_more_memory(request, &raft_parts.store)
         };
         if !exceeds_quota && bytes != 0 {
             self.quota.add(bytes);
@@ -451,46 +457,51 @@ impl KvNode {
         Box::pin(async move {
             match self.wait_for_raft(deadline).await {
                 Ok(_) => self.serve_request(request, deadline, origin).await,
-                Err(reason) => Err(not_applied(&request, reason)),
+                Err(reason) => Err(not_applied_failure(&request, reason)),
             }
         })
     }
 
-    /// Whether this node has applied everything that it knew a second ago to be committed. After a
-    /// start, it must also have reached the first commit index that it learns.
-    pub fn applies_in_time(&self, status: &NodeStatus) -> bool {
-        let Some(serving) = self.serving() else { return false };
-        let samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Whether this node keeps up with applying the log. The node samples the commit index
+    /// regularly, and must have applied the index that it sampled [`APPLY_DELAY_MAX`] ago. Just
+    /// after a start no sample is that old, so the first commit index that the node learned is
+    /// used.
+    pub fn is_applying_in_time(&self, status: &NodeStatus) -> bool {
+        let Some(raft_parts) = self.raft_parts() else { return false };
+        let samples = raft_parts.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         let old_sample = samples.iter().rev().find(|(at, _)| APPLY_DELAY_MAX <= at.elapsed());
-        let sampled = old_sample.or(samples.front()).map(|(_, committed)| *committed);
-        let is_in_time = match sampled.or_else(|| known_commit_index(&status.core)) {
+        let sampled_commit_index = old_sample.or(samples.front()).map(|(_, committed)| *committed);
+        let is_in_time = match sampled_commit_index.or_else(|| known_commit_index(&status.core)) {
             Some(committed) => committed <= status.core.applied,
-            // Only a leader can tell what is committed. `/readyz` has a separate check for a
-            // missing leader, which an operator may choose to skip.
+            // Without a leader, this node cannot learn the commit index, so this check passes.
+            // `/readyz` has a separate check for a missing leader, which an operator can skip.
             None => status.leader().is_none(),
         };
-        is_in_time && !status.restoring
+        is_in_time && !status.is_restoring
     }
 
-    /// Waits until the leader differs from `last`, or until `timeout` has passed. Returns early if
-    /// this node has stopped or was removed from the cluster.
-    pub async fn wait_for_leader(
+    /// Waits until the leader differs from `known_leader`, or until `timeout` has passed. Returns
+    /// early if this node has stopped or was removed from the cluster.
+    pub async fn wait_for_leader_change(
         &self,
-        serving: &Serving,
-        last: Option<NodeId>,
+        raft_parts: &RaftParts,
+        known_leader: Option<NodeId>,
         timeout: Duration,
     ) {
         // Subscribe before checking, so no change is missed.
-        let mut changes = self.leadership.subscribe();
-        let end = tokio::time::Instant::now() + timeout;
+        let mut changes = self.leadership_changes.subscribe();
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
-            let status = serving.handle.status();
-            if status.leader() != last || status.stopped || serving.is_removed(&status) {
+            let status = raft_parts.handle.status();
+            if status.leader() != known_leader
+                || status.is_stop_requested
+                || raft_parts.is_removed(&status)
+            {
                 return;
             }
-            let next_check = end.min(tokio::time::Instant::now() + RECHECK_INTERVAL);
-            let changed = tokio::time::timeout_at(next_check, changes.changed()).await;
-            if end <= tokio::time::Instant::now() || matches!(changed, Ok(Err(_))) {
+            let next_check = deadline.min(tokio::time::Instant::now() + RECHECK_INTERVAL);
+            let wait_result = tokio::time::timeout_at(next_check, changes.changed()).await;
+            if deadline <= tokio::time::Instant::now() || matches!(wait_result, Ok(Err(_))) {
                 return;
             }
         }
@@ -500,25 +511,25 @@ impl KvNode {
     /// another node leads.
     async fn forward(
         &self,
-        serving: &Serving,
+        raft_parts: &RaftParts,
         leader: NodeId,
         request: &Request,
         deadline: Instant,
         hops: u8,
-    ) -> Forwarded {
+    ) -> ForwardResult {
         let give_up = async {
             tokio::select! {
                 () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
-                () = self.wait_for_leader_replacement(serving, leader) => {}
+                () = self.wait_for_leader_replacement(raft_parts, leader) => {}
             }
         };
-        serving.peers.forward(leader, request, deadline, give_up, hops).await
+        raft_parts.peers.forward(leader, request, deadline, give_up, hops).await
     }
 
     /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
-    async fn wait_for_leader_replacement(&self, serving: &Serving, leader: NodeId) {
-        let mut changes = self.leadership.subscribe();
-        while serving.handle.status().leader().is_none_or(|current| current == leader) {
+    async fn wait_for_leader_replacement(&self, raft_parts: &RaftParts, leader: NodeId) {
+        let mut changes = self.leadership_changes.subscribe();
+        while raft_parts.handle.status().leader().is_none_or(|current| current == leader) {
             if changes.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -527,67 +538,68 @@ impl KvNode {
     }
 
     /// Collects the state of this node that `Call::step` needs to choose the next step.
-    fn view<'a>(
+    fn local_view<'a>(
         &self,
-        serving: &Serving,
+        raft_parts: &RaftParts,
         status: &NodeStatus,
         ownership: Option<&'a Ownership>,
-    ) -> View<'a> {
-        // A node that shuts down first transfers leadership. Requests that were accepted before the
-        // transfer are forwarded to the next leader, so the phase stays `Serving` until the Raft
-        // node has stopped.
-        let phase = if status.stopped || status.failed.is_some() {
+    ) -> LocalView<'a> {
+        // The phase follows the Raft node, not `self.is_stopping`, which is set earlier. In
+        // between, a leader that shuts down transfers its leadership, and must still forward the
+        // requests that it has already accepted to the next leader.
+        let phase = if status.is_stop_requested || status.failure.is_some() {
             Phase::Stopping
-        } else if status.restoring {
+        } else if status.is_restoring {
             Phase::Restoring
         } else {
             Phase::Serving
         };
-        let last_leader_contact = serving.refresh_last_contact(status);
-        let leader_term = status.core.ready.then_some(status.core.term);
+        let last_leader_contact = raft_parts.last_leader_contact(status);
+        let leader_term = status.core.is_ready_leader.then_some(status.core.term);
         let (me, leader) = (self.me.node_id, status.leader());
-        View { me, leader, leader_term, last_leader_contact, phase, ownership }
+        LocalView { me, leader, leader_term, last_leader_contact, phase, ownership }
     }
 }
 
-impl Serving {
+impl RaftParts {
     pub fn new(
         cluster: ClusterId,
         handle: Handle<SharedStore>,
         store: SharedStore,
         peers: Peers,
-    ) -> Serving {
-        Serving {
+    ) -> RaftParts {
+        RaftParts {
             cluster,
             handle,
             store,
             peers,
-            last_contact: AtomicU64::new(0),
+            last_leader_contact_ns: AtomicU64::new(0),
             commit_samples: Mutex::default(),
-            is_unknown_to_peer: AtomicBool::new(false),
+            is_unlisted_by_peer: AtomicBool::new(false),
         }
     }
 
     /// Records a peer's answer to whether this node is a member of the cluster.
     pub fn set_listed_as_member(&self, is_listed: bool) {
-        self.is_unknown_to_peer.store(!is_listed, Ordering::Relaxed);
+        self.is_unlisted_by_peer.store(!is_listed, Ordering::Relaxed);
     }
 
     /// Whether the node was removed from its cluster.
     pub fn is_removed(&self, status: &NodeStatus) -> bool {
         let has_no_membership = status.core.membership.is_empty();
-        status.core.removed || has_no_membership && self.is_unknown_to_peer.load(Ordering::Relaxed)
+        status.core.is_removed
+            || has_no_membership && self.is_unlisted_by_peer.load(Ordering::Relaxed)
     }
 
     /// If this node is a single-node cluster, returns the id of another cluster that has recently
-    /// sent messages for one of its members to this address.
+    /// mistaken this node for one of its own members, and sent it messages.
     pub fn other_cluster_expecting_us(&self, status: &NodeStatus) -> Option<ClusterId> {
         let is_alone = status.core.membership.members().len() == 1;
         if is_alone { self.peers.foreign_cluster() } else { None }
     }
 
     /// Returns `Reason::Removed` if this node was removed from its cluster.
-    fn removal(&self, status: &NodeStatus, me: NodeId, tls: &NodeTls) -> Option<Reason> {
+    fn removed_reason(&self, status: &NodeStatus, me: NodeId, tls: &NodeTls) -> Option<Reason> {
         if !self.is_removed(status) {
             return None;
         }
@@ -596,20 +608,20 @@ impl Serving {
         Some(Reason::Removed { others })
     }
 
-    /// Updates `last_contact` from `status` and returns it: the time when this node last heard from
-    /// a leader, even if it has no leader now. On the leader, this is the time when the leader last
-    /// heard from a quorum.
-    pub fn refresh_last_contact(&self, status: &NodeStatus) -> Option<Time> {
-        if let Some(contact) = status.core.contact {
-            self.last_contact.fetch_max(contact.0, Ordering::Relaxed);
+    /// Updates `last_leader_contact_ns` from `status`. Returns the time when this node last heard
+    /// from a leader, even if it has no leader now. On the leader, this is the time when the leader
+    /// last heard from a quorum.
+    pub fn last_leader_contact(&self, status: &NodeStatus) -> Option<Time> {
+        if let Some(contact_at) = status.core.last_contact {
+            self.last_leader_contact_ns.fetch_max(contact_at.0, Ordering::Relaxed);
         }
-        let last_contact = self.last_contact.load(Ordering::Relaxed);
+        let last_contact = self.last_leader_contact_ns.load(Ordering::Relaxed);
         (0 < last_contact).then_some(Time(last_contact))
     }
 }
 
 /// The failure for a request that had no effect. Only the failure of a write has an outcome.
-fn not_applied(request: &Request, reason: Reason) -> Failure {
+fn not_applied_failure(request: &Request, reason: Reason) -> Failure {
     Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
 }
 
@@ -620,8 +632,11 @@ pub fn name_of(status: &NodeStatus, id: NodeId) -> String {
 }
 
 /// Logs the events of the Raft node, and notifies requests that wait for a leader.
-async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventReceiver<NodeEvent>) {
-    let Some(handle) = node.serving().map(|serving| &serving.handle) else { return };
+async fn handle_raft_events(
+    node: Arc<KvNode>,
+    mut events: raft_core::node::EventReceiver<NodeEvent>,
+) {
+    let Some(handle) = node.raft_parts().map(|raft_parts| &raft_parts.handle) else { return };
     let record_role = |term: Term, role, leader: Option<NodeId>| {
         node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
     };
@@ -631,8 +646,8 @@ async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventRecei
     let mut last_won_term = None;
     while let Some(event) = events.next().await {
         match event {
-            NodeEvent::Leadership { term, role, leader, ready } => {
-                node.leadership.send_replace(());
+            NodeEvent::LeadershipChanged { term, role, leader, ready } => {
+                node.leadership_changes.send_replace(());
                 if role == RoleName::Leader && last_won_term != Some(term) {
                     last_won_term = Some(term);
                     node.elections_won.fetch_add(1, Ordering::Relaxed);
@@ -640,8 +655,8 @@ async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventRecei
                 record_role(term, role, leader);
                 log_leadership(term.0, role, leader, ready);
             }
-            NodeEvent::Membership(membership) => {
-                node_names::learn(membership.members().map(|(id, member)| (id, &*member.name)));
+            NodeEvent::MembershipChanged(membership) => {
+                node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
                 log::info!("members: {membership}");
             }
             NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),
@@ -664,13 +679,13 @@ async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventRecei
     }
     // The Raft node has stopped. Wake the requests that wait for a leader, so that they fail at
     // once.
-    node.leadership.send_replace(());
+    node.leadership_changes.send_replace(());
 }
 
-/// Logs the result of an election. Raft logs the details.
-fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, ready: bool) {
+/// Logs the result of an election. The Raft library logs the details.
+fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, is_ready: bool) {
     match (role, leader) {
-        (RoleName::Leader, _) if ready => log::info!("this node is the leader in term {term}"),
+        (RoleName::Leader, _) if is_ready => log::info!("this node is the leader in term {term}"),
         (RoleName::Follower, Some(leader)) => {
             log::info!("{leader} is the leader in term {term}");
         }
@@ -679,19 +694,20 @@ fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, ready: bool
     }
 }
 
-/// Records the commit index regularly, so that [`KvNode::applies_in_time`] can check whether it was
-/// applied in time.
-async fn sample_commits(node: Arc<KvNode>) {
+/// Records the commit index regularly, so that [`KvNode::is_applying_in_time`] can check whether
+/// the committed entries were applied in time.
+async fn sample_commit_index(node: Arc<KvNode>) {
     let mut tick = tokio::time::interval(COMMIT_SAMPLE_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
-        let Some(serving) = node.serving() else { return };
-        let status = serving.handle.status();
-        serving.refresh_last_contact(&status);
-        let mut samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(raft_parts) = node.raft_parts() else { return };
+        let status = raft_parts.handle.status();
+        raft_parts.last_leader_contact(&status);
+        let mut samples = raft_parts.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         let committed = match (samples.back(), known_commit_index(&status.core)) {
-            // An election makes this node forget how far the last leader had committed.
-            (Some((_, before)), _) => status.core.leader_commit.max(*before),
+            // An election makes this node forget how far the last leader had committed, so do not
+            // go below the previous sample.
+            (Some((_, previous_sample)), _) => status.core.leader_commit.max(*previous_sample),
             (None, Some(first)) => first,
             (None, None) => continue,
         };
@@ -702,8 +718,8 @@ async fn sample_commits(node: Arc<KvNode>) {
     }
 }
 
-/// The commit index of the cluster, if this node knows it. It does when it has a leader, and has
-/// itself committed an entry of the current term (thesis 6.4).
+/// The commit index of the cluster, or `None` if it is unknown. This node knows the index when it
+/// has a leader and has itself committed an entry of the current term (Raft thesis, section 6.4).
 fn known_commit_index(status: &Status) -> Option<Index> {
     let is_known = status.leader.is_some() && status.committed_term == status.term;
     is_known.then_some(status.leader_commit)

@@ -28,11 +28,11 @@ pub fn own_address(host: &str, port: u16, advertise: Option<&str>) -> Result<Str
              use: add --advertise with the name of this machine, as in --advertise db1.example:{port}"
         ));
     }
-    Ok(join_address(host, port))
+    Ok(format_host_port(host, port))
 }
 
 /// `host:port`, with brackets around an IPv6 address.
-pub fn join_address(host: &str, port: u16) -> String {
+pub fn format_host_port(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -41,22 +41,22 @@ pub fn join_address(host: &str, port: u16) -> String {
 }
 
 /// Refuses to start if this node listens on the loopback interface only, but a peer is on another
-/// machine and could never reach this node. `resolve` returns the addresses of a host name: none if
-/// the name is unknown.
+/// machine and could never reach this node. `resolve` returns the addresses of a host name, or an
+/// empty list if the name is unknown.
 pub fn check_reachability(
     host: &str,
     peers: &[PeerSpec],
     resolve: impl Fn(&str) -> Vec<IpAddr>,
 ) -> Result<(), String> {
-    let is_local = |host: &str| listens_locally(host, &resolve);
+    let is_local = |host: &str| is_local_only(host, &resolve);
     if !is_local(host) {
         return Ok(());
     }
-    let remote = peers.iter().find(|peer| {
+    let remote_peer = peers.iter().find(|peer| {
         let host = split_address(&peer.address).map_or(peer.address.as_str(), |(host, _)| host);
         !is_local(host)
     });
-    match remote {
+    match remote_peer {
         None => Ok(()),
         Some(peer) => Err(format!(
             "{} is on another machine, but --host {host} listens on this \
@@ -68,7 +68,7 @@ pub fn check_reachability(
 }
 
 /// Whether only programs on this machine can connect to a server that listens on this host.
-pub fn listens_locally(host: &str, resolve: impl Fn(&str) -> Vec<IpAddr>) -> bool {
+pub fn is_local_only(host: &str, resolve: impl Fn(&str) -> Vec<IpAddr>) -> bool {
     if is_loopback(host) {
         return true;
     }
@@ -77,6 +77,6 @@ pub fn listens_locally(host: &str, resolve: impl Fn(&str) -> Vec<IpAddr>) -> boo
 }
 
 fn is_unspecified(host: &str) -> bool {
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+    let without_brackets = host.trim_start_matches('[').trim_end_matches(']');
+    without_brackets.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }

@@ -1,4 +1,4 @@
-//! The main functions of the programs. [`serve`] runs the server, for both `kv-daemon` and
+//! The main functions of `kv-daemon` and `kv`. [`serve`] runs the server, for both `kv-daemon` and
 //! `kv serve`, and handles flags, logging, signals and the exit code.
 
 use std::ffi::OsString;
@@ -16,8 +16,9 @@ use crate::observe::log_lines;
 use crate::run::{Exit, check_files, run};
 use crate::{config_file, inspect, recover};
 
-/// The store's history keeps each command for a long time, while the other allocations of a request
-/// are freed at once. glibc's allocator is slow with this mix; see `docs/decisions/allocator.md`.
+/// mimalloc replaces glibc's allocator, which is slow with this server's mix of lifetimes: the
+/// store's history keeps each command for a long time, while the other allocations of a request are
+/// freed at once. See `docs/decisions/allocator.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -31,7 +32,7 @@ pub fn serve(
     arguments: impl IntoIterator<Item = OsString>,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> u8 {
-    let arguments = match config_file::expand(arguments) {
+    let arguments = match config_file::expand_arguments(arguments) {
         Ok(arguments) => arguments,
         Err(why) => {
             let _ = writeln!(std::io::stderr(), "error: {why}");
@@ -40,7 +41,7 @@ pub fn serve(
     };
     let flags = Flags::try_parse_from(arguments);
     let flags = flags.unwrap_or_else(|error| kv_cli::hints::report_and_exit(&error));
-    let code = match start(flags, parent_ended) {
+    let exit_code = match run_server(flags, parent_ended) {
         Ok(()) => 0,
         Err(exit) => {
             if log::log_enabled!(log::Level::Error) {
@@ -53,12 +54,12 @@ pub fn serve(
         }
     };
     log_lines::flush(LOG_FLUSH_TIMEOUT);
-    code
+    exit_code
 }
 
 /// Runs `kv`. Unless the user names a server, `kv` connects to `default_port` on this machine.
-pub fn command_line(default_port: u16) -> ExitCode {
-    kv_cli::main(kv_cli::Server {
+pub fn run_cli(default_port: u16) -> ExitCode {
+    kv_cli::main(kv_cli::ServerHooks {
         serve,
         read_stopped_cluster: recover::read_stopped_cluster,
         show_log: inspect::show_log,
@@ -67,27 +68,27 @@ pub fn command_line(default_port: u16) -> ExitCode {
     })
 }
 
-fn start(
+fn run_server(
     flags: Flags,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
     log_lines::start(flags.log_format)
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
-    let check = flags.check;
+    let is_check_only = flags.check;
     let mut config = Config::from_flags(flags).map_err(Exit::usage)?;
     if config.flags.print_config {
         let _ = writeln!(std::io::stdout(), "{:#}", config.to_json());
         return Ok(());
     }
-    if check {
+    if is_check_only {
         check_files(&config)?;
         let _ = writeln!(std::io::stdout(), "{}", config.describe());
         return Ok(());
     }
     config.http.connections_max =
-        open_files::limit_clients(config.http.connections_max).map_err(Exit::other)?;
-    // This runtime has a single worker thread. It runs slow requests, large transfers between
-    // nodes, and background tasks. Connections to this node are served by other threads.
+        open_files::raise_limit_for_clients(config.http.connections_max).map_err(Exit::other)?;
+    // This runtime has a single worker thread. That thread runs slow requests, large transfers
+    // between nodes, and background tasks. Connections to this node are served by other threads.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -103,10 +104,10 @@ fn start(
 fn stop_requested(
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<impl Future<Output = ()>, Exit> {
-    let catch =
+    let listen_for =
         |kind| signal(kind).map_err(|error| Exit::other(format!("cannot handle signals: {error}")));
-    let mut interrupt = catch(SignalKind::interrupt())?;
-    let mut terminate = catch(SignalKind::terminate())?;
+    let mut interrupt = listen_for(SignalKind::interrupt())?;
+    let mut terminate = listen_for(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => log::info!("stopping: Ctrl-C (press it again to stop at once)"),

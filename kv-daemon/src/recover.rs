@@ -9,12 +9,12 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_cli::recover::{Directory, StartCommands, StoppedCluster};
+use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
 use raft_core::membership::Member;
-use raft_core::node::{LogSummary, RecoverError, StoppedNode, create_recovered, random_bits};
+use raft_core::node::{LogSummary, RecoverError, StoppedNode, create_recovered_node, random_bits};
 use raft_core::storage::StorageOptions;
 use raft_core::storage::error::StorageError;
 use raft_core::types::ClusterId;
@@ -22,94 +22,103 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cluster::discovery;
-use crate::data_files::DataFiles;
+use crate::data_dir_opener::DataDirOpener;
 
-/// How much recovery adds to all revisions. The lost nodes might have had newer writes, but far
-/// fewer than this number. So the new cluster never reuses a revision that a client saw in the old
-/// one.
-pub const REVISIONS_RAISED_BY: u64 = 1 << 32;
+/// How much recovery adds to all revisions. The lost nodes might have had writes that the surviving
+/// nodes lack, but far fewer than this number. So the new cluster never reuses a revision that a
+/// client saw in the old cluster.
+pub const REVISION_BUMP: u64 = 1 << 32;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The surviving data directories of a stopped cluster, after they have been read.
 struct StoppedNodes {
-    files: DataFiles,
+    dir_opener: DataDirOpener,
     /// The value of `--encryption-key-file`.
     key_file: Option<PathBuf>,
     cluster: ClusterId,
     nodes: Vec<(StoppedNode, LogSummary)>,
-    directories: Vec<Directory>,
+    directories: Vec<DirectorySummary>,
     /// The index in `nodes` of the node with the newest log.
-    best: usize,
+    newest_node_index: usize,
 }
 
-/// See [`kv_cli::recover::ReadStoppedCluster`].
+/// Locks and reads the data directories `dirs` without changing them. The command line calls this
+/// function as a [`kv_cli::recover::ReadStoppedCluster`].
 pub fn read_stopped_cluster(
     dirs: &[PathBuf],
     key_file: Option<&Path>,
 ) -> Result<Box<dyn StoppedCluster>, String> {
-    let files = DataFiles::new(key_file)?;
-    let mut opened: Vec<StoppedNode> = Vec::new();
-    for (at, dir) in dirs.iter().enumerate() {
-        let is_same = |other: &PathBuf| dir.canonicalize().ok() == other.canonicalize().ok();
-        if dir.exists() && dirs[..at].iter().any(is_same) {
+    let dir_opener = DataDirOpener::new(key_file)?;
+    let mut opened_nodes: Vec<StoppedNode> = Vec::new();
+    for (index, dir) in dirs.iter().enumerate() {
+        let is_same_dir = |other: &PathBuf| dir.canonicalize().ok() == other.canonicalize().ok();
+        if dir.exists() && dirs[..index].iter().any(is_same_dir) {
             return Err(format!("{} is named twice", dir.display()));
         }
-        let disk = files.read_only(dir).map_err(RecoverError::Storage);
+        let disk = dir_opener.open_read_only(dir).map_err(RecoverError::Storage);
         let node = disk.and_then(StoppedNode::open);
-        opened.push(node.map_err(|error| explain(dir, &error))?);
+        opened_nodes.push(node.map_err(|error| error_message(dir, &error))?);
     }
-    let cluster = opened.first().ok_or("name at least one data directory")?.cluster();
-    if let Some(at) = opened.iter().position(|node| node.cluster() != cluster) {
+    let cluster = opened_nodes.first().ok_or("name at least one data directory")?.cluster();
+    if let Some(foreign_index) = opened_nodes.iter().position(|node| node.cluster() != cluster) {
         return Err(format!(
             "{} belongs to cluster {cluster}, and {} to cluster {}: name only directories of the \
              cluster that is lost",
             dirs[0].display(),
-            dirs[at].display(),
-            opened[at].cluster()
+            dirs[foreign_index].display(),
+            opened_nodes[foreign_index].cluster()
         ));
     }
     let (mut nodes, mut directories) = (Vec::new(), Vec::new());
-    for (node, dir) in opened.into_iter().zip(dirs) {
+    for (node, dir) in opened_nodes.into_iter().zip(dirs) {
         // Load one store at a time, because a single store may fill most of the memory.
         let mut store = SharedStore::new();
-        let log = node.restore(&mut store).map_err(|error| explain(dir, &error))?;
-        directories.push(describe(dir, &node, &log, &store));
+        let log = node.restore(&mut store).map_err(|error| error_message(dir, &error))?;
+        directories.push(describe_directory(dir, &node, &log, &store));
         nodes.push((node, log));
     }
-    let mut best = 0;
-    for (at, (_, log)) in nodes.iter().enumerate() {
-        if nodes[best].1.last < log.last {
-            best = at;
+    let mut newest_node_index = 0;
+    for (index, (_, log)) in nodes.iter().enumerate() {
+        if nodes[newest_node_index].1.last_entry < log.last_entry {
+            newest_node_index = index;
         }
     }
     let key_file = key_file.map(Path::to_owned);
-    Ok(Box::new(StoppedNodes { files, key_file, cluster, nodes, directories, best }))
+    Ok(Box::new(StoppedNodes {
+        dir_opener,
+        key_file,
+        cluster,
+        nodes,
+        directories,
+        newest_node_index,
+    }))
 }
 
 impl StoppedCluster for StoppedNodes {
-    fn directories(&self) -> &[Directory] {
+    fn directories(&self) -> &[DirectorySummary] {
         &self.directories
     }
 
-    fn best(&self) -> &Directory {
-        &self.directories[self.best]
+    fn newest_directory(&self) -> &DirectorySummary {
+        &self.directories[self.newest_node_index]
     }
 
     fn check_all_members_stopped<'a>(
         &'a self,
-        ignored: &'a [String],
+        ignored_addresses: &'a [String],
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>> {
         let members = self.nodes.iter().flat_map(|(_, log)| &log.known_members);
         let mut addresses: BTreeSet<&str> = members.map(|member| member.address.as_str()).collect();
-        addresses.retain(|address| ignored.iter().all(|other| other != address));
-        let newest = &self.nodes[self.best].1.membership;
-        // A removed member is allowed to keep running, because it cannot be part of a majority. But
-        // an unknown node at a member's address counts as a member, because that node might have
-        // replaced that member after these logs were written.
+        addresses.retain(|address| ignored_addresses.iter().all(|other| other != address));
+        let newest_membership = &self.nodes[self.newest_node_index].1.membership;
+        // A removed member may keep running, because it cannot be part of a majority. A node counts
+        // as removed only if the newest membership has neither its id nor its address. The address
+        // matters because a node with an unknown id at a member's address might have replaced that
+        // member after the surviving logs were written.
         let was_removed = |it: &Identity| {
-            !newest.contains(it.node_id)
-                && newest.members().all(|(_, member)| member.address != it.address)
+            !newest_membership.contains(it.node_id)
+                && newest_membership.members().all(|(_, member)| member.address != it.address)
         };
         Box::pin(async move {
             let answers = join_all(addresses.into_iter().map(identify_node)).await;
@@ -130,38 +139,40 @@ impl StoppedCluster for StoppedNodes {
         })
     }
 
-    fn create_cluster(&self, to: &Path) -> Result<StartCommands, String> {
+    fn create_cluster(&self, new_dir: &Path) -> Result<StartCommands, String> {
         // Strip any trailing `/`.
-        let to: PathBuf = to.components().collect();
-        let name = to.file_name().and_then(|name| name.to_str());
-        let name = name.ok_or_else(|| format!("{} cannot be a new directory", to.display()))?;
-        let unfinished = to.with_file_name(format!("{name}.tmp"));
-        if let Some(existing) = [&to, &unfinished].into_iter().find(|path| path.exists()) {
+        let new_dir: PathBuf = new_dir.components().collect();
+        let name = new_dir.file_name().and_then(|name| name.to_str());
+        let name =
+            name.ok_or_else(|| format!("{} cannot be a new directory", new_dir.display()))?;
+        let temp_dir = new_dir.with_file_name(format!("{name}.tmp"));
+        if let Some(existing) = [&new_dir, &temp_dir].into_iter().find(|path| path.exists()) {
             return Err(format!(
                 "{} exists already: delete it if nobody needs it, or choose another directory with --to",
                 existing.display()
             ));
         }
-        let (node, log) = &self.nodes[self.best];
+        let (node, log) = &self.nodes[self.newest_node_index];
         let mut store = SharedStore::new();
-        node.restore(&mut store).map_err(|error| explain(&self.best().path, &error))?;
-        store.raise_revisions(REVISIONS_RAISED_BY);
-        let written = write_directory(&self.files, &unfinished, node, log, &store)
-            .and_then(|()| Ok(rename_durably(&unfinished, &to)?));
-        written.map_err(|error| {
+        node.restore(&mut store)
+            .map_err(|error| error_message(&self.newest_directory().path, &error))?;
+        store.raise_revisions(REVISION_BUMP);
+        let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
+            .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
+        write_result.map_err(|error| {
             // If the cleanup fails too, only a `.tmp` directory is left behind.
-            let _ = std::fs::remove_dir_all(&unfinished);
+            let _ = std::fs::remove_dir_all(&temp_dir);
             format!("the new directory could not be written: {error}")
         })?;
-        Ok(start_commands(node, log, &to, self.key_file.as_deref()))
+        Ok(start_commands(node, log, &new_dir, self.key_file.as_deref()))
     }
 }
 
 /// Asks which node is at `address`. Returns `None` if no connection can be made. Fails if something
 /// accepts connections but does not identify itself: that program might be a member that requires
-/// TLS, or is not responding at the moment.
+/// TLS, or a member that is not responding at the moment.
 async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
-    if let Ok(hello) = discovery::hello(address, None).await {
+    if let Ok(hello) = discovery::fetch_hello(address, None).await {
         return Ok(Some(hello));
     }
     match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
@@ -176,14 +187,20 @@ async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
 
 /// Creates the data directory of a new single-node cluster that has the contents of `store`.
 fn write_directory(
-    files: &DataFiles,
+    dir_opener: &DataDirOpener,
     dir: &Path,
     node: &StoppedNode,
     log: &LogSummary,
     store: &SharedStore,
 ) -> Result<(), RecoverError> {
-    create_recovered(&files.open(dir)?, node, log, store, &StorageOptions::new(random_bits()))
-        .map(drop)
+    create_recovered_node(
+        &dir_opener.open(dir)?,
+        node,
+        log,
+        store,
+        &StorageOptions::new(random_bits()),
+    )
+    .map(drop)
 }
 
 /// Renames a directory within its parent directory.
@@ -192,18 +209,23 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), StorageError> {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    let renamed = std::fs::rename(from, to).and_then(|()| File::open(parent)?.sync_all());
-    renamed.map_err(|error| StorageError::io(to.display().to_string(), "create", error))
+    let result = std::fs::rename(from, to).and_then(|()| File::open(parent)?.sync_all());
+    result.map_err(|error| StorageError::io(to.display().to_string(), "create", error))
 }
 
-fn describe(dir: &Path, node: &StoppedNode, log: &LogSummary, store: &SharedStore) -> Directory {
+fn describe_directory(
+    dir: &Path,
+    node: &StoppedNode,
+    log: &LogSummary,
+    store: &SharedStore,
+) -> DirectorySummary {
     let members = log.membership.members();
-    Directory {
+    DirectorySummary {
         path: dir.to_owned(),
         node: node.meta().name.clone(),
         node_id: node.meta().node_id.to_string(),
         cluster: node.cluster().to_string(),
-        last_entry: log.last.to_string(),
+        last_entry: log.last_entry.to_string(),
         snapshot: log.snapshot.map(|position| position.to_string()),
         keys: store.view().key_count(),
         members: members.map(|(_, it)| format!("{} ({})", it.name, it.address)).collect(),
@@ -222,18 +244,21 @@ fn start_commands(
     let id = node.meta().node_id;
     let name = &node.meta().name;
     let member = log.membership.member(id);
-    let first = match member {
+    let recovered_node_flags = match member {
         Some(member) => member_flags(member),
         None => format!("--id {name}"),
     };
-    let others =
+    let other_members =
         log.membership.members().filter(|(other, member)| *other != id && member.name != *name);
-    let join = member.map_or("HOST:PORT", |member| &member.address);
+    let join_address = member.map_or("HOST:PORT", |member| &member.address);
     StartCommands {
-        first: format!("kv serve {first} --data-dir {}{key_file_flag}", dir.display()),
-        others: others
+        first: format!(
+            "kv serve {recovered_node_flags} --data-dir {}{key_file_flag}",
+            dir.display()
+        ),
+        others: other_members
             .map(|(_, member)| {
-                format!("kv serve {} --join {join}{key_file_flag}", member_flags(member))
+                format!("kv serve {} --join {join_address}{key_file_flag}", member_flags(member))
             })
             .collect(),
     }
@@ -252,7 +277,7 @@ fn member_flags(member: &Member) -> String {
 }
 
 /// The message for the user about an error in the data directory `dir`.
-fn explain(dir: &Path, error: &RecoverError) -> String {
+fn error_message(dir: &Path, error: &RecoverError) -> String {
     match error {
         RecoverError::Storage(StorageError::Locked { holder, .. }) => {
             format!("{} is in use by {holder}: stop that node first", dir.display())

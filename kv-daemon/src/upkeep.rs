@@ -1,7 +1,7 @@
 //! Periodic maintenance. The leader proposes maintenance commands, such as ending expired leases
 //! and compacting history; `kv_service::upkeep` decides which commands are due. Every node measures
 //! how full the store is, drops abandoned checkpoints (copies of the store kept for
-//! `kv check consistency`), and ends its watches when clusters were added or removed.
+//! `kv check consistency`), and ends its watches when the shard map gains or loses a cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
 
 /// How often this node checks whether maintenance is due.
-const INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a checkpoint is kept if nobody fetches the digest (hash) of its keys.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,59 +22,61 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
-    let Some(serving) = node.serving() else { return };
-    let clusters_now = || {
-        let ownership = serving.store.ownership();
+    let Some(raft_parts) = node.raft_parts() else { return };
+    let current_clusters = || {
+        let ownership = raft_parts.store.ownership();
         let members = ownership.iter().flat_map(|ownership| ownership.shard_map().members());
         Vec::from_iter(members.map(|member| member.id.clone()))
     };
-    let (mut seen_checkpoint, mut clusters) = (None, clusters_now());
+    let (mut seen_checkpoint, mut known_clusters) = (None, current_clusters());
     // The last term in which this node led, and the commit index when it began to lead.
-    let (mut leader_term, mut inherited_commit_index) = (Term(0), Index(0));
+    let (mut leader_term, mut commit_index_at_takeover) = (Term(0), Index(0));
     let mut more_may_be_due = false;
     loop {
         if !more_may_be_due {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         more_may_be_due = false;
         // A client that watches a range needs one watch per cluster. So end all watches when the
         // set of clusters changes, to make the clients reopen them.
-        if clusters != clusters_now() {
-            clusters = clusters_now();
+        if known_clusters != current_clusters() {
+            known_clusters = current_clusters();
             node.watches.end_all();
         }
-        let status = serving.handle.status();
-        if status.stopped {
+        let status = raft_parts.handle.status();
+        if status.is_stop_requested {
             return;
         }
-        // `kv check consistency` makes every node keep a checkpoint, but the command might exit
+        // `kv check consistency` makes every node keep a checkpoint, but that tool might exit
         // before it fetches the digests. So drop a checkpoint that has been waiting too long.
-        match (serving.store.checkpoint(), seen_checkpoint) {
+        match (raft_parts.store.checkpoint_index(), seen_checkpoint) {
             (None, _) => seen_checkpoint = None,
-            (Some(index), Some((seen, since))) if index == seen => {
-                if CHECKPOINT_TIMEOUT < Instant::now() - since {
-                    drop(serving.store.take_checkpoint(index));
+            (Some(index), Some((seen_index, first_seen_at))) if index == seen_index => {
+                if CHECKPOINT_TIMEOUT < Instant::now() - first_seen_at {
+                    drop(raft_parts.store.remove_checkpoint(index));
                 }
             }
             (Some(index), _) => seen_checkpoint = Some((index, Instant::now())),
         }
-        node.quota.update(serving.store.used_bytes());
-        if !status.core.ready || status.restoring {
+        node.quota.update(raft_parts.store.used_bytes());
+        // The rest of the loop runs only on a leader that has committed an entry of its own term.
+        if !status.core.is_ready_leader || status.is_restoring {
             continue;
         }
         let core = &status.core;
         if leader_term != core.term {
-            (leader_term, inherited_commit_index) = (core.term, core.committed);
+            (leader_term, commit_index_at_takeover) = (core.term, core.committed);
         }
-        // Clients cannot renew leases until this node has applied what earlier leaders committed.
-        // So propose no maintenance until then, or a lease could wrongly expire.
-        if core.applied < inherited_commit_index {
+        // A new leader must not end a lease that its client had no chance to renew. Clients can
+        // renew leases only once this node has applied all that earlier leaders committed. So
+        // propose no maintenance before those entries are applied.
+        if core.applied < commit_index_at_takeover {
             continue;
         }
-        let clock = || serving.handle.now();
-        for command in upkeep.due(&serving.store, clock, core.term, core.applied) {
+        let clock = || raft_parts.handle.now();
+        for command in upkeep.due_commands(&raft_parts.store, clock, core.term, core.applied) {
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            let outcome = serving.handle.propose(command, Some(deadline)).await;
+            let outcome = raft_parts.handle.propose(command, Some(deadline)).await;
             more_may_be_due = matches!(outcome, Outcome::Applied { .. });
             log::debug!("upkeep: {outcome:?}");
         }

@@ -1,6 +1,6 @@
 //! The cost of encoding messages: `cargo bench -p raft-kv-core --bench codec`.
 //!
-//! An append with a batch of entries is encoded as a frame (head, payloads, CRC) and decoded.
+//! The benchmarks encode an AppendEntries message as a frame (head, payloads, CRC), and decode it.
 //! Decoding verifies the frame and copies each payload once into its own buffer.
 
 use bytes::{Bytes, BytesMut};
@@ -16,13 +16,13 @@ fn main() {
 
 const CLUSTER: ClusterId = ClusterId(1);
 
-// `consts` are command sizes in bytes: a tiny command, and a put with a key of 16 bytes and a value
-// of 256. `args` are entries per message.
+// `consts` are command sizes in bytes: 16 is a tiny command, and 272 is a put with a 16-byte key
+// and a 256-byte value. `args` are the numbers of entries per message.
 #[divan::bench(consts = [16, 272], args = [1, 16, 64, 256], min_time = 0.5)]
-fn encode<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
-    let message = append(batch, BYTES);
+fn encode<const COMMAND_BYTES: usize>(bencher: Bencher<'_, '_>, entry_count: usize) {
+    let message = append_message(entry_count, COMMAND_BYTES);
     let mut out = BytesMut::new();
-    bencher.counter(ItemsCount::new(batch)).bench_local(|| {
+    bencher.counter(ItemsCount::new(entry_count)).bench_local(|| {
         out.clear();
         encode_frame(CLUSTER, &message, &mut out);
         out.len()
@@ -30,41 +30,41 @@ fn encode<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
 }
 
 #[divan::bench(consts = [16, 272], args = [1, 16, 64, 256], min_time = 0.5)]
-fn decode<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
+fn decode<const COMMAND_BYTES: usize>(bencher: Bencher<'_, '_>, entry_count: usize) {
     let mut frame = BytesMut::new();
-    encode_frame(CLUSTER, &append(batch, BYTES), &mut frame);
+    encode_frame(CLUSTER, &append_message(entry_count, COMMAND_BYTES), &mut frame);
     bencher
-        .counter(ItemsCount::new(batch))
+        .counter(ItemsCount::new(entry_count))
         .with_inputs(|| frame.clone())
-        .bench_local_values(|mut frame| decoded(&mut frame));
+        .bench_local_values(|mut frame| decode_message(&mut frame));
 }
 
-/// The answer to an append, encoded and decoded.
+/// Encodes and decodes the answer to an append.
 #[divan::bench(min_time = 0.5)]
 fn acknowledgement(bencher: Bencher<'_, '_>) {
     let result = AppendResult::Matched(Index(1000));
-    let message = Message { body: Body::AppendReply { result }, ..append(0, 0) };
+    let message = Message { body: Body::AppendReply { result }, ..append_message(0, 0) };
     let mut out = BytesMut::new();
     bencher.bench_local(|| {
         out.clear();
         encode_frame(CLUSTER, &message, &mut out);
-        decoded(&mut out)
+        decode_message(&mut out)
     });
 }
 
-fn decoded(frame: &mut BytesMut) -> Message {
+fn decode_message(frame: &mut BytesMut) -> Message {
     let decoded = FrameDecoder::new(FRAME_BYTES_MAX).decode(frame);
     decoded.expect("a valid frame").expect("a complete frame").1
 }
 
-fn append(batch: usize, bytes: usize) -> Message {
+fn append_message(entry_count: usize, command_bytes: usize) -> Message {
     let term = Term(3);
     let entry = |n| Entry {
         position: LogPosition::new(Index(1000 + n as u64), term),
-        payload: Payload::Command(Bytes::from(vec![n as u8; bytes])),
+        payload: Payload::Command(Bytes::from(vec![n as u8; command_bytes])),
     };
     let prev = LogPosition::new(Index(999), term);
-    let entries = (0..batch).map(entry).collect();
+    let entries = (0..entry_count).map(entry).collect();
     let body = Body::Append { prev, entries, commit: Index(990) };
     Message { from: NodeId(1), to: NodeId(2), term, id: 17, body }
 }

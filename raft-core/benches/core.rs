@@ -1,16 +1,17 @@
-//! The cost of a proposal in the core: `cargo bench -p raft-kv-core --bench core`.
+//! Measures the cost of a proposal in the consensus core:
+//! `cargo bench -p raft-kv-core --bench core`.
 //!
 //! Three nodes run in one thread, without disks or sockets: logs are in memory, and messages are
 //! moved, not serialized. A round proposes a batch to the leader and delivers messages until all
-//! three nodes have applied it. This includes the heartbeat that announces the new commit index,
+//! three nodes have applied it. A round includes the heartbeat that announces the new commit index,
 //! and the followers' answers to it.
 //!
 //! To compare with another Raft implementation, measure it under the same conditions: a write is
-//! durable as soon as it is requested, and the logs are compacted every 20,000 proposals, within
-//! the measured time.
+//! durable as soon as it is requested, the logs are compacted every 20,000 proposals, and the
+//! measured time includes the compaction.
 //!
-//! `raft` measures only the core. `replica` also includes a small state machine and the pending
-//! proposals, as in a real node.
+//! The `raft` benchmark measures only the core. The `replica` benchmark also includes a small state
+//! machine and the tracking of pending proposals, as in a real node.
 
 use std::fmt::Debug;
 
@@ -23,45 +24,45 @@ use raft_core::membership::{Member, Membership};
 use raft_core::message::Message;
 use raft_core::proposals::Outcome;
 use raft_core::replica::{Input, Replica};
-use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{
     Entry, HardState, Index, LogPosition, NodeId, Payload, ProposalId, Term, Time,
 };
-use raft_core::write::{Recovered, SnapshotMeta};
+use raft_core::write::{RecoveredState, SnapshotMeta};
 
 fn main() {
     divan::main();
 }
 
 /// The number of proposals after which the logs are compacted.
-const COMPACT_EVERY: u64 = 20_000;
+const PROPOSALS_PER_COMPACTION: u64 = 20_000;
 
 // `consts` are command sizes in bytes, and `args` are proposals per batch.
 #[divan::bench(consts = [16, 256], args = [1, 16, 64, 256], min_time = 1)]
-fn raft<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
-    measure::<Core, BYTES>(bencher, batch);
+fn raft<const BYTES: usize>(bencher: Bencher<'_, '_>, batch_size: usize) {
+    measure::<Core, BYTES>(bencher, batch_size);
 }
 
 #[divan::bench(consts = [16, 256], args = [1, 16, 64, 256], min_time = 1)]
-fn replica<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
-    measure::<Replica<Counter>, BYTES>(bencher, batch);
+fn replica<const BYTES: usize>(bencher: Bencher<'_, '_>, batch_size: usize) {
+    measure::<Replica<ByteCounter>, BYTES>(bencher, batch_size);
 }
 
-fn measure<N: BenchNode, const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
-    let mut trio = Trio::<N>::with_leader();
+fn measure<N: BenchNode, const BYTES: usize>(bencher: Bencher<'_, '_>, batch_size: usize) {
+    let mut cluster = Cluster::<N>::with_leader();
     let payload = [7u8; BYTES];
-    let mut proposed = 0;
-    bencher.counter(ItemsCount::new(batch)).bench_local(|| {
-        trio.round(&payload, batch as u64);
-        proposed += batch as u64;
-        if proposed % COMPACT_EVERY < batch as u64 {
-            trio.compact_logs();
+    let mut proposal_count = 0;
+    bencher.counter(ItemsCount::new(batch_size)).bench_local(|| {
+        cluster.run_round(&payload, batch_size as u64);
+        proposal_count += batch_size as u64;
+        if proposal_count % PROPOSALS_PER_COMPACTION < batch_size as u64 {
+            cluster.compact_logs();
         }
     });
-    trio.nodes.iter().for_each(|node| {
+    cluster.nodes.iter().for_each(|node| {
         assert_eq!(
             node.inner.applied_bytes(),
-            proposed * BYTES as u64,
+            proposal_count * BYTES as u64,
             "a node did not apply all commands"
         );
     });
@@ -69,11 +70,11 @@ fn measure<N: BenchNode, const BYTES: usize>(bencher: Bencher<'_, '_>, batch: us
 
 /// The node operations that the benchmark uses. Implemented for the bare core and for `Replica`.
 trait BenchNode {
-    fn new(id: NodeId, recovered: Recovered) -> Self;
+    fn new(id: NodeId, recovered: RecoveredState) -> Self;
     fn raft(&self) -> &Raft;
     fn step(&mut self, now: Time, input: Input);
-    /// Carries out the effects of the steps so far. Writes are durable at once.
-    fn carry_out(&mut self, now: Time, send: &mut Vec<Message>);
+    /// Carries out the effects of the steps so far. Writes count as durable at once.
+    fn process_effects(&mut self, now: Time, outbox: &mut Vec<Message>);
     /// Bytes of all commands applied so far.
     fn applied_bytes(&self) -> u64;
 }
@@ -84,7 +85,7 @@ struct Core {
 }
 
 impl BenchNode for Core {
-    fn new(id: NodeId, recovered: Recovered) -> Core {
+    fn new(id: NodeId, recovered: RecoveredState) -> Core {
         Core { raft: Raft::new(config(id), recovered, Time(0)), applied_bytes: 0 }
     }
 
@@ -103,16 +104,16 @@ impl BenchNode for Core {
         self.raft.step(now, event);
     }
 
-    fn carry_out(&mut self, now: Time, send: &mut Vec<Message>) {
+    fn process_effects(&mut self, now: Time, outbox: &mut Vec<Message>) {
         loop {
             let effects = self.raft.take_effects();
-            send.extend(effects.send);
+            outbox.extend(effects.send);
             for entry in effects.apply {
                 if let Payload::Command(command) = entry.payload {
                     self.applied_bytes += command.len() as u64;
                 }
             }
-            assert_all(&effects.proposals, |(_, placed)| placed.is_ok());
+            assert_all(&effects.proposals, |(_, result)| result.is_ok());
             let Some(write) = effects.write else { return };
             self.raft.step(now, Event::Persisted(write.id));
         }
@@ -125,11 +126,11 @@ impl BenchNode for Core {
 
 /// A state machine that counts the bytes of all commands.
 #[derive(Default)]
-struct Counter {
+struct ByteCounter {
     bytes: u64,
 }
 
-impl StateMachine for Counter {
+impl StateMachine for ByteCounter {
     type Reply = u64;
 
     fn apply(&mut self, _at: LogPosition, command: &Bytes) -> u64 {
@@ -141,15 +142,15 @@ impl StateMachine for Counter {
         Box::new(std::iter::once(Bytes::copy_from_slice(&self.bytes.to_le_bytes())))
     }
 
-    fn restore(&mut self, _: Restore) -> Result<(), Malformed> {
+    fn restore(&mut self, _: RestoreStep) -> Result<(), Malformed> {
         Ok(())
     }
 }
 
-impl BenchNode for Replica<Counter> {
-    fn new(id: NodeId, recovered: Recovered) -> Replica<Counter> {
-        let waiting_max = 65_536;
-        Replica::new(config(id), recovered, Counter::default(), waiting_max, Time(0))
+impl BenchNode for Replica<ByteCounter> {
+    fn new(id: NodeId, recovered: RecoveredState) -> Replica<ByteCounter> {
+        let pending_requests_max = 65_536;
+        Replica::new(config(id), recovered, ByteCounter::default(), pending_requests_max, Time(0))
     }
 
     fn raft(&self) -> &Raft {
@@ -160,11 +161,13 @@ impl BenchNode for Replica<Counter> {
         Replica::step(self, now, input);
     }
 
-    fn carry_out(&mut self, now: Time, send: &mut Vec<Message>) {
+    fn process_effects(&mut self, now: Time, outbox: &mut Vec<Message>) {
         loop {
             let work = self.take_work();
-            send.extend(work.send);
-            assert_all(&work.answers, |(_, outcome)| matches!(outcome, Outcome::Applied { .. }));
+            outbox.extend(work.send);
+            assert_all(&work.proposal_outcomes, |(_, outcome)| {
+                matches!(outcome, Outcome::Applied { .. })
+            });
             let Some(write) = work.write else { return };
             self.step(now, Input::Persisted(write.id));
         }
@@ -176,11 +179,11 @@ impl BenchNode for Replica<Counter> {
 }
 
 /// Three nodes and the messages between them. The first node is the leader.
-struct Trio<N> {
+struct Cluster<N> {
     nodes: [Node<N>; 3],
     now: Time,
-    sending: Vec<Message>,
-    proposals: u64,
+    outbox: Vec<Message>,
+    proposal_count: u64,
 }
 
 struct Node<N> {
@@ -188,18 +191,18 @@ struct Node<N> {
     inbox: Vec<Message>,
 }
 
-impl<N: BenchNode> Trio<N> {
-    fn with_leader() -> Trio<N> {
+impl<N: BenchNode> Cluster<N> {
+    fn with_leader() -> Cluster<N> {
         let nodes = [1, 2, 3].map(|id| {
             let id = NodeId(id);
             Node { inner: N::new(id, new_cluster_state()), inbox: Vec::new() }
         });
-        let mut trio = Trio { nodes, now: Time(0), sending: Vec::new(), proposals: 0 };
-        while !trio.leader().raft().status().ready {
+        let mut cluster = Cluster { nodes, now: Time(0), outbox: Vec::new(), proposal_count: 0 };
+        while !cluster.leader().raft().status().is_ready_leader {
             // No other node is woken, so no other node starts an election.
-            trio.wake_leader();
+            cluster.wake_leader();
         }
-        trio
+        cluster
     }
 
     fn leader(&mut self) -> &mut N {
@@ -207,22 +210,22 @@ impl<N: BenchNode> Trio<N> {
     }
 
     /// Proposes a batch and delivers messages until all nodes have committed it.
-    fn round(&mut self, payload: &[u8], batch: u64) {
-        let (now, first) = (self.now, self.proposals);
-        for id in first..first + batch {
-            // A server also copies the command once, from the buffer of the socket.
+    fn run_round(&mut self, payload: &[u8], batch_size: u64) {
+        let (now, first_id) = (self.now, self.proposal_count);
+        for id in first_id..first_id + batch_size {
+            // The copy is measured on purpose: a real server copies each command from its socket.
             let (id, command) = (ProposalId(id), Bytes::copy_from_slice(payload));
             self.leader().step(now, Input::Propose { id, command, deadline: Time::NEVER });
         }
-        self.proposals += batch;
-        self.settle();
-        let committed = self.committed(0);
-        while self.committed(1).min(self.committed(2)) < committed {
+        self.proposal_count += batch_size;
+        self.deliver_all();
+        let leader_commit = self.commit_index(0);
+        while self.commit_index(1).min(self.commit_index(2)) < leader_commit {
             self.wake_leader();
         }
     }
 
-    fn committed(&self, node: usize) -> Index {
+    fn commit_index(&self, node: usize) -> Index {
         self.nodes[node].inner.raft().log().committed()
     }
 
@@ -230,28 +233,28 @@ impl<N: BenchNode> Trio<N> {
         self.now = self.now.max(self.leader().raft().deadline());
         let now = self.now;
         self.leader().step(now, Input::Wake);
-        self.settle();
+        self.deliver_all();
     }
 
     /// Delivers messages until there are none left.
-    fn settle(&mut self) {
+    fn deliver_all(&mut self) {
         loop {
             for node in &mut self.nodes {
                 for message in node.inbox.drain(..) {
                     node.inner.step(self.now, Input::Receive(message));
                 }
-                node.inner.carry_out(self.now, &mut self.sending);
+                node.inner.process_effects(self.now, &mut self.outbox);
             }
-            if self.sending.is_empty() {
+            if self.outbox.is_empty() {
                 return;
             }
-            for message in self.sending.drain(..) {
+            for message in self.outbox.drain(..) {
                 self.nodes[message.to.0 as usize - 1].inbox.push(message);
             }
         }
     }
 
-    /// Compacts the logs up to what is applied, as a snapshot does.
+    /// Compacts each log up to its last applied entry, as if a snapshot had been written.
     fn compact_logs(&mut self) {
         for node in &mut self.nodes {
             let (log, term) = (node.inner.raft().log(), node.inner.raft().term());
@@ -260,7 +263,7 @@ impl<N: BenchNode> Trio<N> {
             let meta = SnapshotMeta { position, membership, ..SnapshotMeta::default() };
             node.inner.step(self.now, Input::SnapshotWritten(meta));
         }
-        self.settle();
+        self.deliver_all();
     }
 }
 
@@ -276,20 +279,20 @@ fn config(id: NodeId) -> Config {
 }
 
 /// The state on disk of a node in a new cluster: the membership is entry 1 of term 1.
-fn new_cluster_state() -> Recovered {
+fn new_cluster_state() -> RecoveredState {
     let member = |id| {
         let member = Member { name: format!("node{id}"), address: format!("localhost:800{id}") };
         (NodeId(id), member)
     };
     let membership = Membership::of_voters([1, 2, 3].map(member));
     let first = LogPosition::new(Index(1), Term(1));
-    Recovered {
+    RecoveredState {
         hard_state: HardState { term: Term(1), vote: None },
         entries: vec![Entry { position: first, payload: Payload::Membership(membership) }],
-        ..Recovered::default()
+        ..RecoveredState::default()
     }
 }
 
-fn assert_all<T: Debug>(all: &[T], holds: impl Fn(&T) -> bool) {
-    all.iter().for_each(|one| assert!(holds(one), "{one:?}"));
+fn assert_all<T: Debug>(items: &[T], holds: impl Fn(&T) -> bool) {
+    items.iter().for_each(|item| assert!(holds(item), "{item:?}"));
 }

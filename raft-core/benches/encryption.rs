@@ -19,56 +19,56 @@ fn main() {
 const FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
-enum Files {
+enum DiskKind {
     Plain,
     Encrypted,
 }
 
-const CASES: [(Files, usize); 4] = [
-    (Files::Plain, 512),
-    (Files::Encrypted, 512),
-    (Files::Plain, 64 << 10),
-    (Files::Encrypted, 64 << 10),
+const CASES: [(DiskKind, usize); 4] = [
+    (DiskKind::Plain, 512),
+    (DiskKind::Encrypted, 512),
+    (DiskKind::Plain, 64 << 10),
+    (DiskKind::Encrypted, 64 << 10),
 ];
 
 #[divan::bench(args = CASES)]
-fn write(bencher: Bencher<'_, '_>, (files, bytes): (Files, usize)) {
-    let (_dir, mut file) = open(files);
-    let mut at = 0;
-    let data = vec![7; bytes];
-    bencher.counter(BytesCount::new(bytes)).bench_local(|| {
-        file.write_at(at, &data).expect("the disk works");
-        at = (at + bytes as u64) % FILE_BYTES;
+fn write(bencher: Bencher<'_, '_>, (disk_kind, write_bytes): (DiskKind, usize)) {
+    let (_dir, mut file) = create_zeroed_file(disk_kind);
+    let mut offset = 0;
+    let data = vec![7; write_bytes];
+    bencher.counter(BytesCount::new(write_bytes)).bench_local(|| {
+        file.write_at(offset, &data).expect("the disk works");
+        offset = (offset + write_bytes as u64) % FILE_BYTES;
     });
 }
 
 #[divan::bench(args = CASES, sample_size = 1, sample_count = 1000, max_time = 4)]
-fn append(bencher: Bencher<'_, '_>, (files, bytes): (Files, usize)) {
-    let (_dir, mut file) = open(files);
-    let mut at = 0;
-    let data = vec![7; bytes];
-    bencher.counter(BytesCount::new(bytes)).bench_local(|| {
-        file.write_at(at, &data).and_then(|()| file.sync()).expect("the disk works");
-        at = (at + data.len().next_multiple_of(4096) as u64) % FILE_BYTES;
+fn append(bencher: Bencher<'_, '_>, (disk_kind, write_bytes): (DiskKind, usize)) {
+    let (_dir, mut file) = create_zeroed_file(disk_kind);
+    let mut offset = 0;
+    let data = vec![7; write_bytes];
+    bencher.counter(BytesCount::new(write_bytes)).bench_local(|| {
+        file.write_at(offset, &data).and_then(|()| file.sync()).expect("the disk works");
+        offset = (offset + data.len().next_multiple_of(4096) as u64) % FILE_BYTES;
     });
 }
 
-#[divan::bench(args = [Files::Plain, Files::Encrypted], sample_count = 20)]
-fn read(bencher: Bencher<'_, '_>, files: Files) {
-    let (_dir, mut file) = open(files);
+#[divan::bench(args = [DiskKind::Plain, DiskKind::Encrypted], sample_count = 20)]
+fn read(bencher: Bencher<'_, '_>, disk_kind: DiskKind) {
+    let (_dir, mut file) = create_zeroed_file(disk_kind);
     let mut data = vec![7; FILE_BYTES as usize];
     file.write_at(0, &data).expect("the disk works");
     bencher.counter(BytesCount::new(data.len())).bench_local(|| file.read_at(0, &mut data));
 }
 
 /// Creates a file full of zeroes in a new temporary directory.
-fn open(files: Files) -> (tempfile::TempDir, Box<dyn DiskFile>) {
+fn create_zeroed_file(disk_kind: DiskKind) -> (tempfile::TempDir, Box<dyn DiskFile>) {
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let dir = tempfile::tempdir_in(target).expect("a folder in the target directory");
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir.path()).expect("a new folder"));
-    let disk = match files {
-        Files::Plain => disk,
-        Files::Encrypted => Arc::new(EncryptedDisk::open(disk, &[7; 32]).expect("a new folder")),
+    let disk = match disk_kind {
+        DiskKind::Plain => disk,
+        DiskKind::Encrypted => Arc::new(EncryptedDisk::open(disk, &[7; 32]).expect("a new folder")),
     };
     let mut file = disk.create("file").expect("a new file");
     file.write_zeroes(0, FILE_BYTES).and_then(|()| file.sync()).expect("there is room");

@@ -2,11 +2,11 @@
 //!
 //! A state machine must not read a clock, so each command carries the current time. A process that
 //! holds a lock might be paused, and not notice that the lock has expired in the meantime. So each
-//! grant has a larger token than all earlier grants, and the protected resource refuses a token
-//! that is smaller than one it has seen.
+//! grant of a lock has a fencing token: a number that is larger than in all earlier grants. The
+//! protected resource refuses a token that is smaller than one it has already seen.
 //!
-//! This runs on one node. For a cluster, start each node with `Node::open_member`; nothing else
-//! changes.
+//! The example runs on one node. For a cluster, start each node with `Node::open_member`; nothing
+//! else changes.
 //!
 //! `cargo run --example lock_service`
 
@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Locks {
+    /// The latest grant of each lock that has not been released, by lock name.
     held: BTreeMap<String, Grant>,
     last_token: u64,
 }
@@ -35,7 +36,7 @@ struct Grant {
 /// Repeating a command does no harm, so a client can retry when the outcome is unknown.
 #[derive(Serialize, Deserialize)]
 enum Command {
-    /// Takes the lock if it is free or has expired, or extends it for its owner.
+    /// Takes the lock if it is free or has expired. If `owner` already holds the lock, extends it.
     Acquire {
         lock: String,
         owner: String,
@@ -84,8 +85,10 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     // Requests the lock for one minute from `now`. Returns the token if `owner` gets the lock.
     let acquire = |owner: &str, now: SystemTime| {
         let (lock, until) = ("printer".to_owned(), now + minute);
-        let holder = node.submit(Command::Acquire { lock, owner: owner.to_owned(), now, until });
-        let token = holder.wait()?.filter(|grant| grant.owner == owner).map(|grant| grant.token);
+        let pending_reply =
+            node.submit(Command::Acquire { lock, owner: owner.to_owned(), now, until });
+        let token =
+            pending_reply.wait()?.filter(|grant| grant.owner == owner).map(|grant| grant.token);
         println!("{owner} asks for the printer: {token:?}");
         Ok::<_, SubmitError>(token)
     };

@@ -1,5 +1,6 @@
 //! A replicated list of words, as three processes over TCP. Type a word to add it, or an empty line
-//! to see all words. Kill any process, delete its directory, start it again: no word is lost.
+//! to see all words. You can kill any one process, delete its directory and start it again, and no
+//! word is lost.
 //!
 //! ```text
 //! ALL="127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003"
@@ -32,18 +33,19 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
-    let [dir, address, members @ ..] = args else {
+    let [dir, address, member_addresses @ ..] = args else {
         return Err("usage: three_processes DIRECTORY OWN_ADDRESS ALL_ADDRESSES...".into());
     };
     let (state, transport) = (Typed::new(WordList::default()), TcpTransport::bind(address)?);
-    // The same call forms the cluster, restarts a member, and replaces one that has lost its disk.
-    let node = Node::open_member(dir, MemberOptions::form(members), state, transport)?;
+    // Depending on what `dir` contains and what the other members answer, this call forms the
+    // cluster, restarts this member, or joins in place of a member that has lost its disk.
+    let node = Node::open_member(dir, MemberOptions::form(member_addresses), state, transport)?;
     println!("ready: {}", node.id());
     for line in std::io::stdin().lines() {
         match line?.trim() {
             "" => println!("words: {}", node.read(|words| words.0.join(" ")).wait()?),
             word => match node.submit(word.to_owned()).wait() {
-                Ok(number) => println!("added: word {number}"),
+                Ok(word_count) => println!("added: word {word_count}"),
                 Err(error) => println!("failed: {error}"),
             },
         }

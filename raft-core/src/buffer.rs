@@ -2,8 +2,8 @@
 //! such buffers.
 //!
 //! Usually `Bytes` allocates its reference count separately, when it is first cloned. For a command
-//! of a few hundred bytes this costs about 10 % more memory, and one more allocation in each write.
-//! For up to 512 bytes, this module puts the data and the reference count in one allocation.
+//! of a few hundred bytes, that allocation adds about 10 % of memory and slows down each write. So
+//! for up to 512 bytes, this module puts the data and the reference count in one allocation.
 
 use bytes::Bytes;
 
@@ -27,7 +27,7 @@ pub fn from_vec(bytes: Vec<u8>) -> Bytes {
 /// rounded up to a multiple of 16, as allocators do anyway. Returns `None` for more than 512 bytes,
 /// where a separately allocated count adds little overhead.
 fn copy_with_inline_refcount(bytes: &[u8]) -> Option<Bytes> {
-    macro_rules! smallest_of {
+    macro_rules! copy_to_smallest_of {
         ($($size:literal)*) => {
             match bytes.len() {
                 0 => Some(Bytes::new()),
@@ -36,7 +36,7 @@ fn copy_with_inline_refcount(bytes: &[u8]) -> Option<Bytes> {
             }
         };
     }
-    smallest_of! {
+    copy_to_smallest_of! {
         16 32 48 64 80 96 112 128 144 160 176 192 208 224 240 256
         272 288 304 320 336 352 368 384 400 416 432 448 464 480 496 512
     }

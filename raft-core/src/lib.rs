@@ -23,11 +23,12 @@
 //! ```
 //!
 //! All decisions are made by synchronous, deterministic code; the threads around it wait and do IO.
-//! *Everything the core returns is safe to carry out at once*, and in any order, except that writes
-//! keep the order of their ids. The core itself withholds a message or a reply until the write it
-//! depends on is synced, so its callers need no rule such as "send only after the sync".
+//! *All work that the core (`Raft`) returns is safe to carry out at once*, and in any order. The
+//! one exception is that writes must be carried out in the order of their ids. The core itself
+//! withholds a message or a reply until the write it depends on is synced, so its callers need no
+//! rule such as "send only after the sync".
 //!
-//! `docs/architecture.md` lists the layers of these modules, and what each of them never uses.
+//! `docs/architecture.md` arranges the modules in layers, and says what each layer must not use.
 //!
 //! ## Driving it yourself
 //!
@@ -44,8 +45,8 @@
 //! use raft_core::types::{
 //!     Entry, HardState, Index, LogPosition, NodeId, Payload, ProposalId, Term, Time,
 //! };
-//! use raft_core::write::Recovered;
-//! # use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+//! use raft_core::write::RecoveredState;
+//! # use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 //! # #[derive(Default)]
 //! # struct Words(Vec<Bytes>);
 //! # impl StateMachine for Words {
@@ -57,7 +58,7 @@
 //! #     fn snapshot(&self) -> Box<dyn SnapshotSource> {
 //! #         Box::new(self.0.clone().into_iter())
 //! #     }
-//! #     fn restore(&mut self, _: Restore) -> Result<(), Malformed> {
+//! #     fn restore(&mut self, _: RestoreStep) -> Result<(), Malformed> {
 //! #         Ok(())
 //! #     }
 //! # }
@@ -66,30 +67,32 @@
 //! let me = Member { name: "node1".into(), address: "localhost:8001".into() };
 //! let membership = Membership::of_voters([(NodeId(1), me)]);
 //! let first = LogPosition::new(Index(1), Term(1));
-//! let recovered = Recovered {
+//! let recovered = RecoveredState {
 //!     hard_state: HardState { term: Term(1), vote: None },
 //!     entries: vec![Entry { position: first, payload: Payload::Membership(membership) }],
-//!     ..Recovered::default()
+//!     ..RecoveredState::default()
 //! };
 //!
 //! let mut now = Time(0);
+//! // `Words` is a state machine that stores each command, and replies with how many it has.
+//! // At most 1000 proposals may wait at a time.
 //! let mut replica =
 //!     Replica::new(Config::new(NodeId(1)), recovered, Words::default(), 1000, now);
-//! let mut proposed = false;
+//! let mut has_proposed = false;
 //! let answer = loop {
 //!     now = now.max(replica.deadline()); // a real program waits until then, or for an event
 //!     replica.step(now, Input::Wake);
-//!     if !proposed && replica.raft().status().ready {
+//!     if !has_proposed && replica.raft().status().is_ready_leader {
 //!         let (id, command) = (ProposalId(1), Bytes::from_static(b"hello"));
 //!         replica.step(now, Input::Propose { id, command, deadline: Time::NEVER });
-//!         proposed = true;
+//!         has_proposed = true;
 //!     }
 //!     // Take the work that the steps so far have requested. It has at most one write.
 //!     let work = replica.take_work();
 //!     if let Some(write) = work.write {
-//!         replica.step(now, Input::Persisted(write.id)); // after it is synced
+//!         replica.step(now, Input::Persisted(write.id)); // a real program syncs it first
 //!     }
-//!     if let Some((_, outcome)) = work.answers.into_iter().next() {
+//!     if let Some((_, outcome)) = work.proposal_outcomes.into_iter().next() {
 //!         break outcome;
 //!     }
 //! };

@@ -1,12 +1,16 @@
 //! Writes the log of a replica (layer 3 in `docs/architecture.md`). A [`LogWriter`] carries out all
 //! waiting writes in one batch with one sync. The writer requests the next segment (log file) in
-//! advance, and queues the writes while the disk is full. When no more writes come, it *seals* the
-//! last batch: it appends an empty batch, which shows recovery that the batch before it was synced.
-//! A [`PieceReader`] reads snapshots for followers and for our own state machine.
+//! advance, and queues the writes while the disk is full.
 //!
-//! Neither uses a thread or a clock: the threads of a node and the simulator run the same code, and
-//! pass in the time. Results for the replica are returned as [`Input`]s. Any failure other than a
-//! full disk is fatal; in particular, a failed sync is never retried.
+//! A batch is written only after the previous batch was synced. So crash recovery knows that every
+//! batch with a successor was synced. When no more writes come, the writer *seals* the last batch:
+//! it appends an empty batch as its successor.
+//!
+//! A [`SnapshotFileReader`] reads snapshots for followers and for this node's state machine.
+//!
+//! Neither type uses a thread or a clock; the caller passes in the time. So a real node and the
+//! simulator run the same code. Results for the replica are returned as [`Input`]s. Any failure
+//! other than a full disk is fatal; in particular, a failed sync is never retried.
 
 use std::time::Duration;
 
@@ -14,40 +18,41 @@ use crate::consensus::event::ChunkRequest;
 use crate::replica::{Input, PieceRequest};
 use crate::storage::error::StorageError;
 use crate::storage::snapshot::{SnapshotReader, SnapshotStore};
-use crate::storage::{NewSegment, Removal, SegmentJob, Storage, Written};
+use crate::storage::{NewSegment, RemovalJob, SegmentJob, Storage, WriteReport};
 use crate::types::{LogPosition, Time};
 use crate::write::Write;
 
 /// How long to wait for more writes before sealing the last batch with an empty one.
-const SEAL_AFTER: Duration = Duration::from_millis(500);
+const SEAL_DELAY: Duration = Duration::from_millis(500);
 
 /// How long to wait after the disk was full before trying again.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The storage of a running node and what it still has to do; see the top of this file.
+/// Owns the storage of a running node, and tracks the writes and retries that are still to be done.
 pub struct LogWriter {
     storage: Storage,
     /// Writes that are not in the log yet, oldest first. They remain here only while the disk is
     /// full.
-    waiting: Vec<Write>,
+    pending_writes: Vec<Write>,
     /// The disk was full when writing. Try again at this time.
     retry_write_at: Option<Time>,
     /// The next segment could not be created. Try again at this time.
     retry_segment_at: Option<Time>,
     /// Whether the last attempt to create a segment failed. Stays set while the next attempt runs.
-    segment_failed: bool,
+    has_segment_job_failed: bool,
     /// What the replica was last told about the disk: `true` if it has room.
     reported_has_room: bool,
-    /// When to append the empty batch; `None` if no empty batch is needed.
+    /// The time at which to seal the last batch; `None` if no batch needs to be sealed.
     seal_at: Option<Time>,
 }
 
-/// The result of [`LogWriter::work`].
+/// The result of [`LogWriter::run_due_writes`].
 #[derive(Debug, Default)]
 pub struct WriteResult {
-    /// The batch that was written and synced, if one was, and the writes in it.
-    pub written: Option<(Written, Vec<Write>)>,
-    /// Inputs for the replica, in this order.
+    /// The result of the batch that was written and synced, and the writes in that batch. `None` if
+    /// no writes were carried out.
+    pub written: Option<(WriteReport, Vec<Write>)>,
+    /// Inputs that the caller must pass to the replica, in the given order.
     pub inputs: Vec<Input>,
 }
 
@@ -56,10 +61,10 @@ impl LogWriter {
     pub fn new(storage: Storage) -> LogWriter {
         LogWriter {
             storage,
-            waiting: Vec::new(),
+            pending_writes: Vec::new(),
             retry_write_at: None,
             retry_segment_at: None,
-            segment_failed: false,
+            has_segment_job_failed: false,
             reported_has_room: true,
             seal_at: None,
         }
@@ -71,7 +76,7 @@ impl LogWriter {
     }
 
     /// The job to create the next segment, if one is needed and no retry delay is pending. Run it
-    /// on another thread, then pass the result to [`LogWriter::adopt`].
+    /// on another thread, then pass the result to [`LogWriter::adopt_segment`].
     pub fn segment_job(&mut self, now: Time) -> Option<SegmentJob> {
         if !may_retry(self.retry_segment_at, now) {
             return None;
@@ -83,68 +88,72 @@ impl LogWriter {
         job
     }
 
-    /// Takes the result of a segment job. If it failed, for whatever reason, the log continues in
+    /// Takes the result of a segment job. If the job failed for any reason, the log continues in
     /// the current segment, and proposals are refused once that segment is half full.
-    pub fn adopt(&mut self, now: Time, created: Result<NewSegment, StorageError>) {
-        self.segment_failed = created.is_err();
-        match created {
-            Ok(segment) => self.storage.adopt(segment),
+    pub fn adopt_segment(&mut self, now: Time, job_result: Result<NewSegment, StorageError>) {
+        self.has_segment_job_failed = job_result.is_err();
+        match job_result {
+            Ok(segment) => self.storage.adopt_segment(segment),
             Err(error) => self.retry_segment_at = Some(retry_time(now, &error)),
         }
     }
 
-    /// See [`Storage::removal`].
-    pub fn removal(&mut self) -> Option<Removal> {
-        self.storage.removal()
+    /// The job to remove files that are no longer needed, if any; see [`Storage::take_removal_job`].
+    pub fn take_removal_job(&mut self) -> Option<RemovalJob> {
+        self.storage.take_removal_job()
     }
 
-    /// Does what is due now: writes `writes` and all earlier waiting writes in one batch with one
-    /// sync, or writes the empty batch. Writes must come in the order of their ids. If `closing` is
-    /// set, nothing is postponed, and writes that cannot be made now are abandoned.
-    pub fn work(
+    /// Adds `writes` to the pending writes, and carries them all out in one batch with one sync.
+    /// Writes must come in the order of their ids. If there is nothing to write and `seal_at` has
+    /// passed, this method seals the last batch instead.
+    ///
+    /// `is_closing` means that the node is stopping. The writer then ignores the delays for retries
+    /// and for sealing, and abandons writes that do not fit on the disk.
+    pub fn run_due_writes(
         &mut self,
         now: Time,
         mut writes: Vec<Write>,
-        closing: bool,
+        is_closing: bool,
     ) -> Result<WriteResult, StorageError> {
         let mut result = WriteResult::default();
-        if self.waiting.is_empty() {
-            self.waiting = writes;
+        if self.pending_writes.is_empty() {
+            self.pending_writes = writes;
         } else {
-            self.waiting.append(&mut writes);
+            self.pending_writes.append(&mut writes);
         }
-        if !self.waiting.is_empty() {
-            if closing || may_retry(self.retry_write_at, now) {
-                self.write(now, &mut result)?;
+        if !self.pending_writes.is_empty() {
+            if is_closing || may_retry(self.retry_write_at, now) {
+                self.write_pending(now, &mut result)?;
             }
-        } else if self.seal_at.is_some_and(|at| closing || at <= now) {
+        } else if self.seal_at.is_some_and(|at| is_closing || at <= now) {
             self.seal()?;
         }
-        if closing && self.waiting.is_empty() && self.seal_at.is_some() {
+        if is_closing && self.pending_writes.is_empty() && self.seal_at.is_some() {
             self.seal()?;
         }
-        self.report_room(&mut result);
+        self.report_disk_room(&mut result);
         Ok(result)
     }
 
-    /// When [`LogWriter::work`] or [`LogWriter::segment_job`] is next needed, if no write comes.
+    /// The time at which [`LogWriter::run_due_writes`] or [`LogWriter::segment_job`] must be called
+    /// next, even if no new write arrives.
     pub fn deadline(&self) -> Time {
-        let seal = if self.waiting.is_empty() { self.seal_at } else { None };
-        let times = [seal, self.retry_write_at, self.retry_segment_at];
+        let seal_at = if self.pending_writes.is_empty() { self.seal_at } else { None };
+        let times = [seal_at, self.retry_write_at, self.retry_segment_at];
         times.into_iter().flatten().min().unwrap_or(Time::NEVER)
     }
 
-    /// Whether [`LogWriter::work`] would access the disk now, even without new writes.
+    /// Whether [`LogWriter::run_due_writes`] would access the disk now, even without new writes.
     pub fn is_due(&self, now: Time) -> bool {
-        if self.waiting.is_empty() {
+        if self.pending_writes.is_empty() {
             self.seal_at.is_some_and(|at| at <= now)
         } else {
             may_retry(self.retry_write_at, now)
         }
     }
 
-    fn write(&mut self, now: Time, result: &mut WriteResult) -> Result<(), StorageError> {
-        let written = match self.storage.write(&self.waiting) {
+    fn write_pending(&mut self, now: Time, result: &mut WriteResult) -> Result<(), StorageError> {
+        let report = match self.storage.write(&self.pending_writes) {
             Err(error @ StorageError::NoSpace { .. }) => {
                 self.retry_write_at = Some(retry_time(now, &error));
                 return Ok(());
@@ -152,39 +161,40 @@ impl LogWriter {
             written => written?,
         };
         self.retry_write_at = None;
-        self.seal_at = Some(now + SEAL_AFTER);
-        let failed = written.install_failed.iter().copied().map(Input::InstallFailed);
-        let no_space = written.no_space.iter().copied().map(Input::NoSpaceForSnapshot);
-        result.inputs.extend(failed.chain(no_space));
-        result.inputs.push(Input::Persisted(written.last));
-        result.written = Some((written, std::mem::take(&mut self.waiting)));
+        self.seal_at = Some(now + SEAL_DELAY);
+        let failed_installs = report.mismatched_snapshots.iter().copied().map(Input::InstallFailed);
+        let no_space =
+            report.snapshots_without_space.iter().copied().map(Input::NoSpaceForSnapshot);
+        result.inputs.extend(failed_installs.chain(no_space));
+        result.inputs.push(Input::Persisted(report.last_id));
+        result.written = Some((report, std::mem::take(&mut self.pending_writes)));
         Ok(())
     }
 
     fn seal(&mut self) -> Result<(), StorageError> {
         self.seal_at = None;
-        match self.storage.seal_last_batch() {
-            // If the disk is full, skip the empty batch: the next real batch also shows recovery
-            // that the last batch was synced.
+        match self.storage.append_empty_batch() {
+            // If the disk is full, skip the empty batch: the next real batch will also prove that
+            // the last batch was synced.
             Ok(()) | Err(StorageError::NoSpace { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Tells the replica when the disk becomes full, or has room again.
-    fn report_room(&mut self, result: &mut WriteResult) {
-        let room =
-            self.retry_write_at.is_none() && (!self.segment_failed || self.storage.has_room());
-        if room != self.reported_has_room {
-            self.reported_has_room = room;
-            result.inputs.push(Input::DiskHasRoom(room));
+    fn report_disk_room(&mut self, result: &mut WriteResult) {
+        let has_room = self.retry_write_at.is_none()
+            && (!self.has_segment_job_failed || self.storage.has_room());
+        if has_room != self.reported_has_room {
+            self.reported_has_room = has_room;
+            result.inputs.push(Input::DiskHasRoom(has_room));
         }
     }
 }
 
 fn retry_time(now: Time, error: &StorageError) -> Time {
     log::debug!("the log cannot grow, trying again later: {error}");
-    now + RETRY_AFTER
+    now + RETRY_DELAY
 }
 
 /// Whether an attempt is allowed now. `retry_at` is set only after a failed attempt.
@@ -192,46 +202,47 @@ fn may_retry(retry_at: Option<Time>, now: Time) -> bool {
     retry_at.is_none_or(|at| at <= now)
 }
 
-/// Reads snapshots. Followers get *chunks*: byte ranges of the file. Our own state machine gets
+/// Reads snapshots. Followers get *chunks*: byte ranges of the file. This node's state machine gets
 /// *pieces*: the same blocks of bytes that the state machine produced when the snapshot was taken.
 /// The file stays open between pieces.
-pub struct PieceReader {
+pub struct SnapshotFileReader {
     snapshots: SnapshotStore,
-    restoring: Option<(LogPosition, SnapshotReader)>,
+    open_snapshot: Option<(LogPosition, SnapshotReader)>,
 }
 
-impl PieceReader {
+impl SnapshotFileReader {
     /// A reader for these snapshots.
-    pub fn new(snapshots: SnapshotStore) -> PieceReader {
-        PieceReader { snapshots, restoring: None }
+    pub fn new(snapshots: SnapshotStore) -> SnapshotFileReader {
+        SnapshotFileReader { snapshots, open_snapshot: None }
     }
 
     /// Reads a chunk for a follower.
     pub fn read_chunk(&self, request: ChunkRequest) -> Input {
         let ChunkRequest { meta, offset, length, .. } = &request;
         let data = self.snapshots.read_chunk(meta, *offset, *length);
-        Input::Chunk { request, data }
+        Input::FollowerChunk { request, data }
     }
 
-    /// Reads a piece for our own state machine.
+    /// Reads a piece for this node's state machine.
     pub fn read_piece(&mut self, request: &PieceRequest) -> Input {
         let snapshot = request.meta.position;
         let piece = self.next_piece(request).map_err(|error| error.to_string());
-        Input::Piece { snapshot, number: request.number, piece }
+        Input::RestorePiece { snapshot, number: request.number, piece }
     }
 
     fn next_piece(&mut self, request: &PieceRequest) -> Result<Option<bytes::Bytes>, StorageError> {
         let position = request.meta.position;
         if request.number == 0 {
-            self.restoring = Some((position, self.snapshots.reader(position)?));
+            self.open_snapshot = Some((position, self.snapshots.reader(position)?));
         }
-        let Some((_, reader)) = self.restoring.as_mut().filter(|(open, _)| *open == position)
+        let Some((_, reader)) =
+            self.open_snapshot.as_mut().filter(|(open_position, _)| *open_position == position)
         else {
             unreachable!("pieces are requested in order, from 0 on")
         };
         let piece = reader.next_piece()?;
         if piece.is_none() {
-            self.restoring = None;
+            self.open_snapshot = None;
         }
         Ok(piece)
     }
@@ -248,7 +259,7 @@ mod tests {
     use crate::types::{ClusterId, Entry, HardState, Index, Payload, Term, WriteId};
 
     /// A write of one command.
-    fn write(id: u64, bytes: usize) -> Write {
+    fn command_write(id: u64, bytes: usize) -> Write {
         let position = LogPosition::new(Index(id), Term(1));
         let payload = Payload::Command(Bytes::from(vec![7; bytes]));
         Write {
@@ -268,27 +279,32 @@ mod tests {
         let meta = Meta { cluster: Some(ClusterId(1)), ..Meta::create("node1", 1) };
         let options = StorageOptions { segment_bytes_first: 32 << 10, ..StorageOptions::new(1) };
         let initial = (HardState { term: Term(1), vote: None }, Vec::new());
-        Storage::create(disk.handle(), &meta, &options, initial).unwrap();
-        let (storage, _) = Storage::open(disk.handle(), &meta, options).unwrap();
+        Storage::create(disk.start_process(), &meta, &options, initial).unwrap();
+        let (storage, _) = Storage::open(disk.start_process(), &meta, options).unwrap();
         let mut writer = LogWriter::new(storage);
-        let rooms = |writer: &mut LogWriter, now: Time, write: Write| -> Vec<bool> {
-            let inputs = writer.work(now, vec![write], false).unwrap().inputs;
-            let room = |input: &Input| match input {
-                Input::DiskHasRoom(room) => Some(*room),
-                _ => None,
+        let write_and_get_room_reports =
+            |writer: &mut LogWriter, now: Time, write: Write| -> Vec<bool> {
+                let inputs = writer.run_due_writes(now, vec![write], false).unwrap().inputs;
+                let reported_room = |input: &Input| match input {
+                    Input::DiskHasRoom(has_room) => Some(*has_room),
+                    _ => None,
+                };
+                inputs.iter().filter_map(reported_room).collect()
             };
-            inputs.iter().filter_map(room).collect()
-        };
 
         disk.set_free_bytes(Some(0));
-        let job = writer.segment_job(Time(0)).expect("there is no next segment");
-        writer.adopt(Time(0), job.run());
-        assert_eq!(rooms(&mut writer, Time(0), write(1, 9000)), [false], "segment is half full");
-        let later = Time(0) + RETRY_AFTER;
+        let job = writer.segment_job(Time(0)).expect("the next segment must be requested");
+        writer.adopt_segment(Time(0), job.run());
+        assert_eq!(
+            write_and_get_room_reports(&mut writer, Time(0), command_write(1, 9000)),
+            [false],
+            "segment is half full"
+        );
+        let later = Time(0) + RETRY_DELAY;
         let job = writer.segment_job(later).expect("the segment job is retried");
-        assert_eq!(rooms(&mut writer, later, write(2, 10)), []);
+        assert_eq!(write_and_get_room_reports(&mut writer, later, command_write(2, 10)), []);
         disk.set_free_bytes(None);
-        writer.adopt(later, job.run());
-        assert_eq!(rooms(&mut writer, later, write(3, 10)), [true]);
+        writer.adopt_segment(later, job.run());
+        assert_eq!(write_and_get_room_reports(&mut writer, later, command_write(3, 10)), [true]);
     }
 }

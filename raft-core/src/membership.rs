@@ -46,12 +46,12 @@ pub enum LearnerGoal {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Membership {
-    lists: Arc<Lists>,
+    lists: Arc<MemberLists>,
 }
 
 /// The contents of a [`Membership`].
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Lists {
+struct MemberLists {
     members: BTreeMap<NodeId, Member>,
     voters: BTreeSet<NodeId>,
     outgoing: BTreeSet<NodeId>,
@@ -66,10 +66,11 @@ impl Membership {
         Membership::from_lists(members, voters, BTreeSet::new(), BTreeMap::new())
     }
 
-    /// A membership with these lists. Returns `None` unless all of these rules hold: there is at
-    /// least one voter; `members` has exactly the ids in the other three lists; no learner is also
-    /// a voter; a learner with the goal `Replacement` names a voter, and no two learners name the
-    /// same voter.
+    /// A membership with these lists. Returns `None` if one of these rules is broken:
+    /// - There is at least one voter.
+    /// - The ids in `members` are exactly those of `voters`, `outgoing` and `learners` together.
+    /// - No learner is also a voter.
+    /// - Each `LearnerGoal::Replacement` names a voter, and no two learners replace the same voter.
     pub fn new(
         members: BTreeMap<NodeId, Member>,
         voters: BTreeSet<NodeId>,
@@ -86,32 +87,34 @@ impl Membership {
         outgoing: BTreeSet<NodeId>,
         learners: BTreeMap<NodeId, LearnerGoal>,
     ) -> Membership {
-        Membership { lists: Arc::new(Lists { members, voters, outgoing, learners }) }
+        Membership { lists: Arc::new(MemberLists { members, voters, outgoing, learners }) }
     }
 
     /// Whether the rules of [`Membership::new`] hold. Used to check memberships that come from a
     /// peer or a disk.
     pub fn is_valid(&self) -> bool {
-        let Lists { members, voters, outgoing, learners } = &*self.lists;
-        let mut replaced = BTreeSet::new();
-        let is_possible = |(id, goal): (&NodeId, &LearnerGoal)| {
-            let fits = match goal {
+        let MemberLists { members, voters, outgoing, learners } = &*self.lists;
+        let mut replaced_voters = BTreeSet::new();
+        let is_valid_learner = |(id, goal): (&NodeId, &LearnerGoal)| {
+            let is_valid_goal = match goal {
                 LearnerGoal::Reader | LearnerGoal::Voter => true,
-                LearnerGoal::Replacement(old) => self.is_voter(*old) && replaced.insert(*old),
+                LearnerGoal::Replacement(old) => {
+                    self.is_voter(*old) && replaced_voters.insert(*old)
+                }
             };
-            fits && !self.is_voter(*id)
+            is_valid_goal && !self.is_voter(*id)
         };
         !voters.is_empty()
             && members.keys().all(|id| self.is_voter(*id) || learners.contains_key(id))
             && voters.iter().chain(outgoing).chain(learners.keys()).all(|id| self.contains(*id))
-            && learners.iter().all(is_possible)
+            && learners.iter().all(is_valid_learner)
     }
 
     // The following methods return modified copies. Whether a change is allowed now is decided in
     // `consensus`.
 
     /// Returns a copy that adds the learner `id`, or updates its name, address and goal. If `goal`
-    /// is to replace a voter, any earlier replacement for that voter is removed.
+    /// is `Replacement`, any other learner that would replace the same voter is removed.
     pub(crate) fn with_learner(&self, id: NodeId, member: Member, goal: LearnerGoal) -> Membership {
         self.edited_copy(|lists| {
             if let LearnerGoal::Replacement(_) = goal {
@@ -152,10 +155,10 @@ impl Membership {
 
     /// Applies `edit` to a copy, then cleans up: drops the members that are in no list any more,
     /// and changes the goal `Replacement` to `Voter` if the voter to replace is gone.
-    fn edited_copy(&self, edit: impl FnOnce(&mut Lists)) -> Membership {
-        let mut lists = Lists::clone(&self.lists);
+    fn edited_copy(&self, edit: impl FnOnce(&mut MemberLists)) -> Membership {
+        let mut lists = MemberLists::clone(&self.lists);
         edit(&mut lists);
-        let Lists { members, voters, outgoing, learners } = &mut lists;
+        let MemberLists { members, voters, outgoing, learners } = &mut lists;
         for goal in learners.values_mut() {
             if let LearnerGoal::Replacement(old) = goal
                 && !voters.contains(old)
@@ -224,10 +227,10 @@ impl Membership {
     }
 }
 
-/// Prints the fields of `Lists` as if they were fields of the membership itself.
+/// Prints the fields of `MemberLists` as if they were fields of the membership itself.
 impl fmt::Debug for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Lists { members, voters, outgoing, learners } = &*self.lists;
+        let MemberLists { members, voters, outgoing, learners } = &*self.lists;
         f.debug_struct("Membership")
             .field("members", members)
             .field("voters", voters)
@@ -242,13 +245,13 @@ impl fmt::Debug for Membership {
 /// voters and learners are omitted.
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut part = |name: &str, ids: &BTreeSet<NodeId>| -> fmt::Result {
+        let mut write_list = |name: &str, ids: &BTreeSet<NodeId>| -> fmt::Result {
             write!(f, "{name}")?;
             ids.iter().try_for_each(|id| write!(f, " {id}"))
         };
-        part("voters", &self.lists.voters)?;
+        write_list("voters", &self.lists.voters)?;
         if !self.lists.outgoing.is_empty() {
-            part(" outgoing", &self.lists.outgoing)?;
+            write_list(" outgoing", &self.lists.outgoing)?;
         }
         if !self.lists.learners.is_empty() {
             write!(f, " learners")?;

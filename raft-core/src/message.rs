@@ -1,8 +1,8 @@
-//! The messages that nodes exchange. Each variant names its section of Ongaro's thesis.
+//! The messages that nodes exchange. "Thesis 3.4" means section 3.4 of Ongaro's thesis on Raft.
 //!
 //! Every request has an `id`. The answer repeats the id, so that the requester can match the two.
 //! One answer may cover several appends: it repeats the id of the newest of them. Messages can be
-//! lost, duplicated, delayed and reordered; the core tolerates all of that.
+//! lost, duplicated, delayed and reordered; the consensus core tolerates all of that.
 
 use bytes::Bytes;
 
@@ -33,25 +33,27 @@ pub enum Body {
         /// The candidate's last entry.
         last: LogPosition,
     },
-    /// The answer to [`Body::PreVote`], and to a [`Body::RequestVote`] that is ignored because
-    /// there is a leader. Granting a pre-vote does not commit the sender to a real vote.
+    /// The answer to [`Body::PreVote`]. A node also sends this reply when it ignores a
+    /// [`Body::RequestVote`] because the cluster still has a leader. A granted pre-vote does not
+    /// promise a real vote.
     PreVoteReply {
         /// Whether the sender of the answer would vote for the candidate.
         granted: bool,
         /// The candidate's term at the time of the request. It lets the candidate ignore answers to
         /// older requests.
         request_term: Term,
-        /// `Some` if the candidate is not a member. Holds the last position that the answering node
-        /// knows to be committed.
-        removed: Option<LogPosition>,
+        /// `Some` tells the candidate: "As of this log position, you are not a member." The
+        /// position is that of the answering node's last committed entry. The candidate ignores
+        /// the report as outdated if its own membership is newer than this position.
+        removal_position: Option<LogPosition>,
     },
     /// Vote for me in my term (thesis 3.4).
     RequestVote {
         /// The candidate's last entry.
         last: LogPosition,
-        /// The current leader asked for this election (thesis 3.10), so recent contact with that
-        /// leader is no reason to refuse the vote.
-        transfer: bool,
+        /// Whether the current leader asked for this election, to transfer its leadership (thesis
+        /// 3.10). If so, a node may grant its vote even if it has just heard from that leader.
+        is_transfer: bool,
     },
     /// The answer to [`Body::RequestVote`]. A granted vote is sent only after it is synced to disk.
     VoteReply {
@@ -72,14 +74,15 @@ pub enum Body {
         /// Whether the follower's log now matches.
         result: AppendResult,
     },
-    /// Shows that the leader is alive (thesis 3.4) and, once a quorum answers, that it still leads
-    /// (thesis 6.4). Heartbeats travel separately from appends, and can overtake them.
+    /// Tells a follower that the leader is alive (thesis 3.4). Answers from a quorum tell the
+    /// leader that it still leads (thesis 6.4). Heartbeats travel separately from appends, and can
+    /// overtake them.
     Heartbeat {
         /// The number of this heartbeat round within the term; the answer repeats it.
         round: u64,
-        /// The commit index, but at most what the receiver has acknowledged, so that the receiver
-        /// never commits an entry that differs from the leader's.
-        commit: Index,
+        /// The leader's commit index, capped at the last index that the receiver has acknowledged.
+        /// Without the cap, the receiver could commit an entry that differs from the leader's.
+        capped_commit: Index,
         /// The leader's actual commit index. Used only to show how far the receiver is behind.
         leader_commit: Index,
     },
@@ -87,14 +90,14 @@ pub enum Body {
     HeartbeatReply {
         /// The round of the heartbeat.
         round: u64,
-        /// Up to here the follower's log is durable and equal to the leader's. This makes up for a
-        /// lost acknowledgement of an append.
+        /// The follower's log is durable and equal to the leader's up to this index. An
+        /// `AppendReply` reports the same index, but that reply may have been lost.
         matched: Index,
-        /// Up to here the follower's log is equal to the leader's, at least in memory. This lets
-        /// the leader distinguish a lost append from a slow disk.
+        /// The follower's log is equal to the leader's up to this index, at least in memory. This
+        /// lets the leader distinguish a lost append from a slow disk.
         received: Index,
-        /// Up to here the follower has applied the log; 0 while it restores its state from a
-        /// snapshot.
+        /// The last index that the follower has applied; 0 while the follower restores its state
+        /// from a snapshot.
         applied: Index,
     },
     /// A chunk of a snapshot, for a follower whose next entry is no longer in the leader's log
@@ -111,8 +114,8 @@ pub enum Body {
     SnapshotReply {
         /// The position of the snapshot.
         position: LogPosition,
-        /// The offset to send next, so that an interrupted transfer can resume. `None`: everything
-        /// up to `position` is durable at the follower.
+        /// The offset to send next, so that an interrupted transfer can resume. `None` if the
+        /// follower needs no more chunks, because it has everything up to `position` on its disk.
         next_offset: Option<u64>,
     },
     /// Start an election now: leadership is being transferred to you (thesis 3.10). Has no answer
@@ -125,7 +128,8 @@ pub enum Body {
     ReadIndex,
     /// The answer to [`Body::ReadIndex`].
     ReadIndexReply {
-        /// The read index; `None` if the sender of the answer does not lead, or refuses the read.
+        /// The read index; `None` if the sender of the answer is not the leader, or refuses the
+        /// read.
         index: Option<Index>,
     },
 }
@@ -137,11 +141,11 @@ pub enum AppendResult {
     Matched(Index),
     /// The follower's log does not contain `prev`.
     Conflict {
-        /// The index of the refused `prev`, so that a late refusal can be recognized.
-        prev: Index,
-        /// Where to try next: the follower's last entry with an index of at most `prev.index` and a
-        /// term of at most `prev.term` of the refused append. This lets the leader skip a whole
-        /// term after one refusal.
+        /// The index of the `prev` in the refused append. It lets the leader recognize a refusal
+        /// that belongs to an older append.
+        prev_index: Index,
+        /// Where the leader should try next: the follower's last entry with `index <= prev.index`
+        /// and `term <= prev.term`. This hint lets the leader skip a whole term after one refusal.
         hint: LogPosition,
     },
 }
@@ -166,7 +170,8 @@ impl Body {
         }
     }
 
-    /// Whether only a leader sends this message: its receiver learns who leads the sender's term.
+    /// Whether only a leader sends this kind of message. Such a message tells the receiver that the
+    /// sender is the leader of the message's term.
     pub fn is_from_leader(&self) -> bool {
         matches!(
             self,

@@ -1,11 +1,15 @@
 //! The outcomes of proposals and reads, and the requests that have no outcome yet.
 //!
-//! An outcome never claims more than is known. A command counts as not applied only if it did not
-//! reach the log, or if an entry of a later term was committed at the same or a lower index. If the
-//! command's entry is truncated or this node loses leadership, the proposal keeps waiting, because
-//! the next leader might have the entry and commit it. If a snapshot covers the entry, a sync fails
-//! or the node stops, the outcome is unknown. This file uses no thread and no clock, and decides
-//! nothing about the log: the `replica` module reports which entries were applied.
+//! An outcome never claims more than this node knows:
+//!
+//! - A command counts as not applied only if it did not reach the log, or if an entry of a later
+//!   term was committed at the command's index or below.
+//! - If the command's entry is truncated or this node loses leadership, the proposal keeps waiting,
+//!   because the next leader might have the entry and commit it.
+//! - If a snapshot covers the entry, a sync fails or the node stops, the outcome is unknown.
+//!
+//! This file only keeps records, and uses no thread and no clock. The `replica` module reports
+//! which entries were applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,8 +51,9 @@ pub enum UnknownCause {
 
 /// The proposals that are in the log and have no outcome yet, by their position.
 ///
-/// Terms never decrease along a log. So once an entry of a later term is applied, no waiting
-/// proposal of an earlier term can be committed any more, even if its index is higher.
+/// Once an entry is applied, no waiting proposal of an earlier term can be committed any more,
+/// because terms never decrease along a log. For example, if index 6 is applied with term 3, a
+/// proposal at index 7 with term 2 can never follow it.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingProposals {
     /// The id and the deadline of each proposal. Positions sort by term first, then by index.
@@ -64,8 +69,8 @@ impl WaitingProposals {
 
     /// Adds a proposal with the position `at`. `deadline` may be [`Time::NEVER`].
     pub(crate) fn insert(&mut self, id: ProposalId, at: LogPosition, deadline: Time) {
-        let before = self.by_position.insert(at, (id, deadline));
-        assert!(before.is_none(), "two proposals have the position {at}");
+        let replaced = self.by_position.insert(at, (id, deadline));
+        assert!(replaced.is_none(), "two proposals have the position {at}");
         if deadline < Time::NEVER {
             self.by_deadline.insert((deadline, at));
         }
@@ -74,7 +79,7 @@ impl WaitingProposals {
     /// Removes one proposal whose outcome is decided now that the entry `applied` was applied.
     /// Returns its id with `true` if `applied` is the proposal's own entry, or with `false` if the
     /// proposal can never be committed. Call repeatedly until the result is `None`.
-    pub(crate) fn settle(&mut self, applied: LogPosition) -> Option<(ProposalId, bool)> {
+    pub(crate) fn take_decided(&mut self, applied: LogPosition) -> Option<(ProposalId, bool)> {
         let (&at, _) = self.by_position.first_key_value()?;
         if applied < at {
             return None;
@@ -83,9 +88,10 @@ impl WaitingProposals {
         Some((self.take(at), at == applied))
     }
 
-    /// Removes the next proposal at or below `through`, because a snapshot covers its position.
-    pub(crate) fn take_covered(&mut self, through: Index) -> Option<ProposalId> {
-        let at = *self.by_position.keys().find(|at| at.index <= through)?;
+    /// Removes the next proposal that is covered by a snapshot whose last index is
+    /// `snapshot_index`.
+    pub(crate) fn take_covered(&mut self, snapshot_index: Index) -> Option<ProposalId> {
+        let at = *self.by_position.keys().find(|at| at.index <= snapshot_index)?;
         Some(self.take(at))
     }
 
@@ -102,7 +108,7 @@ impl WaitingProposals {
     }
 
     /// The earliest deadline.
-    pub(crate) fn deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.by_deadline.first().map_or(Time::NEVER, |first| first.0)
     }
 
@@ -126,7 +132,7 @@ pub(crate) struct WaitingReads {
 #[derive(Debug)]
 struct WaitingRead {
     deadline: Time,
-    index: Option<Index>,
+    read_index: Option<Index>,
 }
 
 impl WaitingReads {
@@ -137,8 +143,8 @@ impl WaitingReads {
 
     /// Adds a read that the core has not confirmed yet.
     pub(crate) fn insert(&mut self, id: ReadId, deadline: Time) {
-        let before = self.reads.insert(id, WaitingRead { deadline, index: None });
-        assert!(before.is_none(), "the read id {} is used twice", id.0);
+        let replaced = self.reads.insert(id, WaitingRead { deadline, read_index: None });
+        assert!(replaced.is_none(), "the read id {} is used twice", id.0);
         if deadline < Time::NEVER {
             self.by_deadline.insert((deadline, id));
         }
@@ -148,7 +154,7 @@ impl WaitingReads {
     /// applied. Reads that have already ended are ignored.
     pub(crate) fn confirm(&mut self, id: ReadId, index: Index) {
         if let Some(read) = self.reads.get_mut(&id) {
-            read.index = Some(index);
+            read.read_index = Some(index);
             self.by_index.insert((index, id));
         }
     }
@@ -158,7 +164,7 @@ impl WaitingReads {
         self.take(id)
     }
 
-    /// Removes the next confirmed read whose index is applied.
+    /// Removes the next confirmed read whose read index is at most `applied`.
     pub(crate) fn take_ready(&mut self, applied: Index) -> Option<(ReadId, Index)> {
         let &(index, id) = self.by_index.first()?;
         (index <= applied).then(|| {
@@ -184,7 +190,7 @@ impl WaitingReads {
     }
 
     /// The earliest deadline.
-    pub(crate) fn deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.by_deadline.first().map_or(Time::NEVER, |first| first.0)
     }
 
@@ -192,7 +198,7 @@ impl WaitingReads {
     fn take(&mut self, id: ReadId) -> bool {
         let Some(read) = self.reads.remove(&id) else { return false };
         self.by_deadline.remove(&(read.deadline, id));
-        if let Some(index) = read.index {
+        if let Some(index) = read.read_index {
             self.by_index.remove(&(index, id));
         }
         true
@@ -209,27 +215,27 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_settles_its_own_proposal_and_the_one_it_replaced() {
+    fn an_entry_decides_its_own_proposal_and_the_one_it_replaced() {
         let mut waiting = WaitingProposals::default();
         waiting.insert(ProposalId(1), at(5, 2), Time::NEVER);
         waiting.insert(ProposalId(2), at(5, 4), Time(9));
         waiting.insert(ProposalId(3), at(6, 4), Time::NEVER);
-        assert_eq!(waiting.settle(at(4, 2)), None);
-        assert_eq!(waiting.settle(at(5, 4)), Some((ProposalId(1), false)));
-        assert_eq!(waiting.settle(at(5, 4)), Some((ProposalId(2), true)));
-        assert_eq!(waiting.settle(at(5, 4)), None);
-        assert_eq!((waiting.len(), waiting.deadline()), (1, Time::NEVER));
+        assert_eq!(waiting.take_decided(at(4, 2)), None);
+        assert_eq!(waiting.take_decided(at(5, 4)), Some((ProposalId(1), false)));
+        assert_eq!(waiting.take_decided(at(5, 4)), Some((ProposalId(2), true)));
+        assert_eq!(waiting.take_decided(at(5, 4)), None);
+        assert_eq!((waiting.len(), waiting.next_deadline()), (1, Time::NEVER));
     }
 
     #[test]
-    fn an_entry_of_a_later_term_settles_all_proposals_of_earlier_terms() {
+    fn an_entry_of_a_later_term_decides_all_proposals_of_earlier_terms() {
         let mut waiting = WaitingProposals::default();
         waiting.insert(ProposalId(1), at(7, 2), Time::NEVER);
         waiting.insert(ProposalId(2), at(8, 2), Time::NEVER);
-        assert_eq!(waiting.settle(at(6, 1)), None);
-        assert_eq!(waiting.settle(at(6, 3)), Some((ProposalId(1), false)));
-        assert_eq!(waiting.settle(at(6, 3)), Some((ProposalId(2), false)));
-        assert_eq!(waiting.settle(at(6, 3)), None);
+        assert_eq!(waiting.take_decided(at(6, 1)), None);
+        assert_eq!(waiting.take_decided(at(6, 3)), Some((ProposalId(1), false)));
+        assert_eq!(waiting.take_decided(at(6, 3)), Some((ProposalId(2), false)));
+        assert_eq!(waiting.take_decided(at(6, 3)), None);
     }
 
     #[test]
@@ -237,11 +243,11 @@ mod tests {
         let mut waiting = WaitingProposals::default();
         waiting.insert(ProposalId(1), at(5, 2), Time(20));
         waiting.insert(ProposalId(2), at(6, 2), Time(10));
-        assert_eq!(waiting.deadline(), Time(10));
+        assert_eq!(waiting.next_deadline(), Time(10));
         assert_eq!(waiting.take_expired(Time(9)), None);
         assert_eq!(waiting.take_expired(Time(10)), Some(ProposalId(2)));
         assert_eq!(waiting.take_expired(Time(10)), None);
-        assert_eq!(waiting.settle(at(5, 2)), Some((ProposalId(1), true)));
+        assert_eq!(waiting.take_decided(at(5, 2)), Some((ProposalId(1), true)));
     }
 
     #[test]

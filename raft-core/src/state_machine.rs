@@ -1,13 +1,13 @@
 //! The interface that users of the library implement: the replicated state machine.
 //!
-//! If two copies of your state fit into memory, it is easier to implement a
-//! [`TypedState`](crate::typed::TypedState).
+//! A [`TypedState`](crate::typed::TypedState) is easier to implement than [`StateMachine`], but
+//! needs enough memory for two copies of your state.
 //!
 //! `StateMachine` has three required methods. Replicas that apply the same commands in the same
 //! order must reach the same state, so `apply` must not use a clock, a random source or anything
 //! else outside the state. `apply` returns no error. If a command cannot be carried out, for
-//! example because its condition does not hold, say so in the reply. A disk failure stops the whole
-//! node.
+//! example because its condition does not hold, say so in the reply. `apply` need not report a disk
+//! failure either, because such a failure stops the whole node.
 
 use std::error::Error;
 use std::fmt;
@@ -16,9 +16,9 @@ use bytes::Bytes;
 
 use crate::types::LogPosition;
 
-/// The largest piece (chunk of a snapshot) that a [`SnapshotSource`] may return: 1 MiB, so that
-/// reading, writing or sending one never causes a long pause. The state machine has to split larger
-/// values.
+/// The maximum size of a piece: 1 MiB. A state machine writes its snapshot as a sequence of byte
+/// strings, called *pieces*, and has to split a larger value into several pieces. The limit ensures
+/// that reading, writing or sending one piece never causes a long pause.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
 /// The replicated state, with commands as bytes and snapshots in pieces.
@@ -40,11 +40,11 @@ pub const PIECE_BYTES_MAX: usize = 1 << 20;
 ///     fn snapshot(&self) -> Box<dyn SnapshotSource> {
 ///         Box::new(self.0.clone().into_iter())
 ///     }
-///     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+///     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
 ///         match step {
-///             Restore::Begin => self.0.clear(),
-///             Restore::Piece(word) => self.0.push(word),
-///             Restore::End => {}
+///             RestoreStep::Begin => self.0.clear(),
+///             RestoreStep::Piece(word) => self.0.push(word),
+///             RestoreStep::End => {}
 ///         }
 ///         Ok(())
 ///     }
@@ -59,7 +59,8 @@ pub trait StateMachine: Send + 'static {
     /// What the proposer of a command receives.
     type Reply: Send + 'static;
 
-    /// Applies a committed command. `at` is its position in the log: unique, and increasing.
+    /// Applies a committed command. `at` is the command's position in the log. Each call has a
+    /// higher position than the previous call.
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply;
 
     /// Returns an immutable view of everything applied so far. The node processes no events during
@@ -68,24 +69,24 @@ pub trait StateMachine: Send + 'static {
     fn snapshot(&self) -> Box<dyn SnapshotSource>;
 
     /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
-    /// were written, and in the same order. After [`Restore::End`] the state is exactly what it was
-    /// when the snapshot was taken. If the process dies before that, the next start begins again
-    /// with [`Restore::Begin`]. If restoring one piece takes a millisecond or more, call
-    /// [`yield_if_due`](crate::yielding::yield_if_due) regularly during that work.
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed>;
+    /// were written, and in the same order. After [`RestoreStep::End`] the state is exactly what it was
+    /// when the snapshot was taken. If the process dies before the last step, the next start begins
+    /// again with [`RestoreStep::Begin`]. If restoring one piece takes a millisecond or more, call
+    /// [`yield_if_due`](crate::yielding::yield_if_due) regularly, so that other threads get to run.
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed>;
 
-    /// Why this state machine cannot continue, for example after a command that only a newer
-    /// version of the program understands. A [`Node`](crate::node::Node) checks this after calling
-    /// the other methods. On `Some`, the node fails: it answers no request from this state, and
-    /// writes no snapshot of it.
+    /// Returns an error if this state machine cannot continue, for example after a command that
+    /// only a newer version of the program understands. A [`Node`](crate::node::Node) calls
+    /// `failure` after calling the other methods. If the result is `Some`, the node fails: it no
+    /// longer uses this state to answer requests or to write snapshots.
     fn failure(&self) -> Option<&Malformed> {
         None
     }
 }
 
-/// Returns a snapshot in pieces of 1 to [`PIECE_BYTES_MAX`] bytes; `None` is the end.
+/// Returns a snapshot in pieces of 1 to [`PIECE_BYTES_MAX`] bytes.
 pub trait SnapshotSource: Send {
-    /// The next piece.
+    /// The next piece, or `None` at the end of the snapshot.
     fn next_piece(&mut self) -> Option<Bytes>;
 }
 
@@ -98,7 +99,7 @@ impl<I: Iterator<Item = Bytes> + Send> SnapshotSource for I {
 
 /// A step in restoring a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Restore {
+pub enum RestoreStep {
     /// A snapshot begins: discard the current state, and the pieces of an unfinished snapshot.
     Begin,
     /// The next piece, exactly as [`SnapshotSource::next_piece`] returned it.
@@ -107,7 +108,7 @@ pub enum Restore {
     End,
 }
 
-/// Bytes that cannot be decoded. The text says what was expected and what was found.
+/// The error for bytes that cannot be decoded. The text says what was expected and what was found.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Malformed(pub String);
 

@@ -12,12 +12,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::user_value;
-use crate::state_machine::{Malformed, PIECE_BYTES_MAX, Restore, SnapshotSource, StateMachine};
+use crate::state_machine::{Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine};
 use crate::types::LogPosition;
 
-/// The first bytes of every typed command. All members skip an entry without this prefix: such an
-/// entry was proposed as raw bytes by mistake. An entry that has the prefix but cannot be decoded
-/// comes from a newer program, and must not be skipped.
+/// The first bytes of every typed command. They tell apart two kinds of undecodable entries:
+/// - An entry without the prefix was proposed as raw bytes by mistake. All members skip it.
+/// - An entry with the prefix comes from a newer program. Members that run the newer program apply
+///   the entry, so a member that skipped it would have a different state. That member fails instead.
 const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 
 /// A replicated state with its own commands and replies.
@@ -68,9 +69,9 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 /// snapshots must stay readable:
 ///
 /// - Add a variant at the *end* of the command enum, and submit it only when all members run the
-///   new program. Never change, remove or reorder variants. A node that meets a command which it
-///   cannot decode fails ([`NodeFailure::State`](crate::node::NodeFailure::State)) instead of
-///   skipping it.
+///   new program. Never change, remove or reorder variants. If a node cannot decode a command, the
+///   node fails ([`NodeFailure::StateMachine`](crate::node::NodeFailure::StateMachine)) instead of
+///   skipping the command.
 /// - To change the fields of the state, write your own [`save`](TypedState::save) and
 ///   [`load`](TypedState::load), with a version number or in a format like JSON.
 pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
@@ -97,23 +98,25 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     }
 }
 
-/// Makes a [`TypedState`] a [`StateMachine`]. It dereferences to the state, so the function that is
-/// passed to [`read`](crate::node::Handle::read) can use the state's fields and methods directly.
+/// Wraps a [`TypedState`] and implements [`StateMachine`] for it. The wrapper dereferences to the
+/// state, so a closure given to [`read`](crate::node::Handle::read) can use the state's fields and
+/// methods directly.
 #[derive(Debug)]
 pub struct Typed<T> {
     state: T,
-    /// The bytes received so far of the snapshot that is being restored.
+    /// While a snapshot is being restored: the bytes that have arrived so far.
     restore_buffer: Vec<u8>,
     failure: OnceCell<Malformed>,
 }
 
 impl<T: TypedState> Typed<T> {
     /// `initial` is the state before the first command. It must be the same on every member and at
-    /// every start. If it cannot be saved and loaded, the node does not start.
+    /// every start. The node starts only if `initial` can be saved and loaded.
     pub fn new(initial: T) -> Typed<T> {
         let typed = Typed { state: initial, restore_buffer: Vec::new(), failure: OnceCell::new() };
-        // The bytes are not needed: `save` records a failure if they cannot be loaded again.
-        typed.save();
+        // The returned bytes are not needed. The call only records a failure if the state cannot be
+        // saved and loaded.
+        typed.save_and_verify();
         typed
     }
 
@@ -128,17 +131,19 @@ impl<T: TypedState> Typed<T> {
     /// Saves the state and checks that it loads again. If not, marks the state machine as failed.
     /// Log entries are deleted once a snapshot covers them, so an unreadable snapshot would lose
     /// all data.
-    fn save(&self) -> Bytes {
+    fn save_and_verify(&self) -> Bytes {
         match self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes)) {
             Ok(bytes) => bytes.into(),
             Err(why) => {
-                self.fail(format!("{why}; correct `save` and `load`, or the serde attributes"));
+                self.record_failure(format!(
+                    "{why}; correct `save` and `load`, or the serde attributes"
+                ));
                 Bytes::new()
             }
         }
     }
 
-    fn fail(&self, why: String) -> Malformed {
+    fn record_failure(&self, why: String) -> Malformed {
         self.failure.get_or_init(|| Malformed(why)).clone()
     }
 }
@@ -156,24 +161,25 @@ impl<T: TypedState> StateMachine for Typed<T> {
         };
         match user_value::decode(encoded) {
             Ok(command) => Ok(self.state.apply(command)),
-            Err(why) => Err(self.fail(format!(
+            Err(why) => Err(self.record_failure(format!(
                 "entry {at}: {why}; run the version of the program that submitted it, or a newer one"
             ))),
         }
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
-        let mut rest = self.save();
+        let mut unsent_bytes = self.save_and_verify();
         Box::new(std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| rest.split_to(rest.len().min(PIECE_BYTES_MAX)))
+            (!unsent_bytes.is_empty())
+                .then(|| unsent_bytes.split_to(unsent_bytes.len().min(PIECE_BYTES_MAX)))
         }))
     }
 
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
-            Restore::Begin => self.restore_buffer.clear(),
-            Restore::Piece(piece) => self.restore_buffer.extend_from_slice(&piece),
-            Restore::End => self.state = T::load(&std::mem::take(&mut self.restore_buffer))?,
+            RestoreStep::Begin => self.restore_buffer.clear(),
+            RestoreStep::Piece(piece) => self.restore_buffer.extend_from_slice(&piece),
+            RestoreStep::End => self.state = T::load(&std::mem::take(&mut self.restore_buffer))?,
         }
         Ok(())
     }

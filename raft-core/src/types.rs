@@ -1,8 +1,8 @@
 //! The basic types that everything else uses: ids, terms, log positions and log entries.
 //!
 //! Every id has its own type, so that a term cannot be compared with an index by mistake. Ids are
-//! printed the same way in logs, transcripts, status pages and docs: `n1@2` is node 1 in term 2,
-//! `5@2` is entry 5 of term 2.
+//! printed the same way in logs, simulator transcripts, status pages and docs: `n1@2` is node 1 in
+//! term 2, and `5@2` is the entry with index 5 and term 2.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::membership::Membership;
 
-/// Identifies a *data directory*: 64 random bits generated with it. A machine whose disk was
-/// wiped is a new node, so it can never vote twice. Printed as `n` and lower-case hex: `n1`,
-/// `n9f3a0c...`.
+/// Identifies a node: 64 random bits that are generated when its data directory is created. A
+/// machine whose disk was wiped has forgotten its vote. It therefore gets a new id, so that no id
+/// votes twice in a term. Printed as `n` and lower-case hex: `n1`, `n9f3a0c...`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
 
-/// Identifies a cluster: a digest of its first membership (or random, for a recovered cluster).
-/// Printed as 16 hex digits.
+/// Identifies a cluster: a hash of its first membership. A cluster that was rebuilt by disaster
+/// recovery gets a random id. Printed as 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u64);
@@ -41,7 +41,8 @@ pub struct Index(pub u64);
 /// The index of an entry, and the term in which it was created. If two logs contain the same
 /// position, they are identical up to that entry (thesis 3.5, Log Matching).
 ///
-/// Positions are ordered by Raft's "more up-to-date" (thesis 3.6.1): by term first, then by index.
+/// Positions are ordered by term first, then by index. So the log with the greater last position is
+/// the "more up-to-date" one (thesis 3.6.1).
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LogPosition {
     /// Its index in the log.
@@ -50,8 +51,8 @@ pub struct LogPosition {
     pub term: Term,
 }
 
-/// A point in time: nanoseconds since some fixed origin. The core never reads a clock: its caller
-/// passes in the time.
+/// A point in time: nanoseconds since some fixed origin. The consensus core never reads a clock:
+/// its caller passes in the time.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
@@ -73,7 +74,7 @@ pub enum Payload {
     /// A command for the state machine. Log, network and state machine share its bytes without
     /// copying.
     Command(Bytes),
-    /// A membership, in force as soon as it is appended (thesis 4.1).
+    /// A new cluster membership. It takes effect as soon as it is appended (thesis 4.1).
     Membership(Membership),
 }
 
@@ -154,7 +155,7 @@ impl Time {
     /// The latest time there is: a deadline that never comes.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// The time that has passed since `earlier`; zero when that is in the future.
+    /// The time that has passed since `earlier`; zero if `earlier` is after `self`.
     #[must_use]
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -164,8 +165,8 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Time;
 
-    fn add(self, by: Duration) -> Time {
-        let nanos = u64::try_from(by.as_nanos()).unwrap_or(u64::MAX);
+    fn add(self, duration: Duration) -> Time {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Time(self.0.saturating_add(nanos))
     }
 }
@@ -184,8 +185,8 @@ impl Entry {
     /// The approximate size of the entry in memory and on the network: its payload and a fixed
     /// overhead.
     pub fn size(&self) -> u64 {
-        const OVERHEAD: u64 = 48;
-        OVERHEAD
+        const OVERHEAD_BYTES: u64 = 48;
+        OVERHEAD_BYTES
             + match &self.payload {
                 Payload::Noop => 0,
                 Payload::Command(bytes) => bytes.len() as u64,
@@ -218,7 +219,7 @@ impl fmt::Display for Entry {
     }
 }
 
-/// Prints the plain number. `{:?}` prints the same, because logs use both.
+/// Implements `Display` and `Debug` to print the plain number, because log lines use both.
 macro_rules! print_as_number {
     ($($name:ident),*) => {$(
         impl fmt::Display for $name {
@@ -246,8 +247,8 @@ macro_rules! debug_as_display {
 }
 debug_as_display!(NodeId, ClusterId, LogPosition);
 
-/// The next number of the random stream `state`: SplitMix64 (Steele, Lea, Flood 2014). Not for
-/// secrets.
+/// Advances `state` and returns the next pseudo-random number, using SplitMix64 (Steele, Lea, Flood
+/// 2014). The numbers are not cryptographically secure.
 pub(crate) fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
@@ -260,7 +261,7 @@ pub(crate) fn split_mix(state: &mut u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn at(index: u64, term: u64) -> LogPosition {
+    fn position(index: u64, term: u64) -> LogPosition {
         LogPosition::new(Index(index), Term(term))
     }
 
@@ -268,15 +269,15 @@ mod tests {
     /// within a term.
     #[test]
     fn pitfall_24_positions_compare_by_term_first() {
-        assert!(at(9, 2) < at(1, 3));
-        assert!(at(1, 3) < at(2, 3));
-        assert_eq!(at(2, 3).cmp(&at(2, 3)), Ordering::Equal);
+        assert!(position(9, 2) < position(1, 3));
+        assert!(position(1, 3) < position(2, 3));
+        assert_eq!(position(2, 3).cmp(&position(2, 3)), Ordering::Equal);
     }
 
     #[test]
     fn display_and_debug_print_the_same() {
         assert_eq!(format!("{} {:?}", NodeId(1), NodeId(0x2f)), "n1 n2f");
-        assert_eq!(format!("{} {:?}", at(5, 2), at(5, 2)), "5@2 5@2");
+        assert_eq!(format!("{} {:?}", position(5, 2), position(5, 2)), "5@2 5@2");
         assert_eq!(ClusterId(0xabc).to_string(), "0000000000000abc");
     }
 

@@ -1,14 +1,14 @@
 //! The types that consensus and storage share: the writes that have to be made durable, and the
-//! state that a node finds on its disk when it starts. Neither of the two modules depends on the
-//! other.
+//! state that a node finds on its disk when it starts. The types are defined here so that neither
+//! `consensus` nor `storage` has to depend on the other.
 
 use bytes::Bytes;
 
 use crate::membership::Membership;
 use crate::types::{Entry, HardState, Index, LogPosition, Payload, WriteId};
 
-/// A request to the disk. Writes are carried out in the order of their ids; `Persisted(id)` reports
-/// that this one and all before it are synced.
+/// A request to the disk. Writes are carried out in the order of their ids. The event
+/// `Persisted(id)` reports that the write with that id and all earlier writes are synced.
 ///
 /// The parts of a write are carried out in the order of the fields: snapshots, hard state,
 /// truncation, new entries.
@@ -20,20 +20,20 @@ pub struct Write {
     pub snapshots: Vec<SnapshotWrite>,
     /// The new term and vote, if they changed.
     pub hard_state: Option<HardState>,
-    /// Remove every entry from this index on (they conflict with the leader's).
+    /// Remove every entry from this index on (they conflict with the leader's log).
     pub truncate_from: Option<Index>,
     /// Entries to append, contiguous.
     pub entries: Vec<Entry>,
 }
 
-/// An operation on snapshot files. A snapshot is used only if the log contains its *mark*, a record
+/// An operation on snapshot files. A snapshot is used only if the log contains its *mark*: a record
 /// that names the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotWrite {
     /// A chunk of a snapshot from the leader. Chunks come in order; offset 0 starts a new transfer
     /// and discards an unfinished one.
     Chunk {
-        /// Which snapshot.
+        /// The snapshot that the chunk belongs to.
         meta: SnapshotMeta,
         /// Where in the body of the snapshot these bytes belong.
         offset: u64,
@@ -42,17 +42,20 @@ pub enum SnapshotWrite {
     },
     /// All bytes have been received: verify them, sync the file and give it its final name, then
     /// write its mark to the log. If the bytes do not match `meta`, nothing is installed, and the
-    /// core is told so (`Event::InstallFailed`) before the write is reported as persisted.
+    /// consensus core gets `Event::InstallFailed` before the write is reported as persisted.
     Install(SnapshotMeta),
-    /// A snapshot of our own state is durable: write its mark to the log. After that, the entries
-    /// that the previous snapshot covers may be removed.
+    /// Write the mark of a snapshot that this node has taken itself. The file is already durable.
+    ///
+    /// Afterwards, storage may remove old entries, but only up to the *previous* snapshot. If the
+    /// new snapshot is ever damaged, the node recovers from the previous snapshot and the entries
+    /// after it.
     RecordInLog(SnapshotMeta),
 }
 
 /// Describes a snapshot, without its contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotMeta {
-    /// The last entry it covers.
+    /// The last entry that the snapshot covers.
     pub position: LogPosition,
     /// The membership in force at that entry.
     pub membership: Membership,
@@ -65,26 +68,27 @@ pub struct SnapshotMeta {
 
 /// What a node finds on its disk when it starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// Term and vote.
     pub hard_state: HardState,
     /// The newest readable snapshot that has a mark in the log.
     pub snapshot: Option<SnapshotMeta>,
-    /// The position before the first of `entries`: `0@0`, or the last entry that was removed from
-    /// the log because a snapshot covers it. Never above the position of `snapshot`.
+    /// The position just before the first of `entries`. This is the last entry that was removed
+    /// from the log because a snapshot covers it, or index 0 and term 0 if none was removed. It is
+    /// never after the position of `snapshot`.
     pub log_start: LogPosition,
-    /// The log above `log_start`, contiguous, all durable.
+    /// The entries after `log_start`. They have no gaps, and all are durable.
     pub entries: Vec<Entry>,
 }
 
-impl Recovered {
+impl RecoveredState {
     /// The position of the last entry, whether that is in the log or only in the snapshot.
-    pub fn last(&self) -> LogPosition {
+    pub fn last_position(&self) -> LogPosition {
         self.entries.last().map_or(self.log_start, |entry| entry.position)
     }
 
     /// Every membership that the log and the snapshot contain, the newest first. The first one is
-    /// in force; there is none when the node has no data yet.
+    /// in force. The iterator is empty if the node has no data yet.
     pub fn memberships(&self) -> impl Iterator<Item = &Membership> {
         let in_log = self.entries.iter().rev().filter_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some(membership),

@@ -1,12 +1,12 @@
 //! Lets other threads run during long work on a snapshot: storing, verifying and restoring it.
 //!
-//! Such work keeps a core busy for seconds. A thread that becomes ready has to wait for the end of
-//! the current time slice, which lasts some milliseconds. A request passes through several threads,
-//! so on a machine with few cores the request would wait several times. To avoid that, long work
-//! calls [`yield_if_due`] after each short step.
+//! Such work keeps a CPU core busy for seconds. Another thread that needs the core has to wait for
+//! the end of the current time slice, which lasts some milliseconds. A request passes through
+//! several threads, so on a machine with few cores the request would wait several times. To avoid
+//! that, long work calls [`yield_if_due`] after each short step.
 //!
-//! Yielding costs almost nothing if no other thread is ready. It changes no result, so code that
-//! has to be deterministic may call it.
+//! Yielding costs almost nothing if no other thread is ready. Yielding affects only timing, so even
+//! code that has to be deterministic may call [`yield_if_due`].
 
 use std::cell::Cell;
 use std::thread;
@@ -17,12 +17,13 @@ use std::time::{Duration, Instant};
 const YIELD_INTERVAL_MIN: Duration = Duration::from_micros(50);
 
 /// A thread that has yielded might have to wait for a whole time slice of another program. Before
-/// it yields again, the thread therefore works for a third of the time that it waited. So it keeps
-/// a quarter of a core even on a machine that is always busy.
+/// it yields again, the thread therefore works for a third of the time that it waited. For
+/// example, it works for 1 ms after waiting for 3 ms. So it gets a quarter of a core even on a
+/// machine that is always busy.
 const WAIT_TO_WORK_RATIO: u32 = 3;
 
-/// Gives the core to a thread that waits for one, unless the calling thread has done so recently.
-/// To be called after each step of long work, about every 100 us.
+/// Gives the CPU core to another thread that is ready to run, unless the calling thread has yielded
+/// recently. Call this after each step of long work, about every 100 us.
 pub fn yield_if_due() {
     thread_local! {
         static NEXT_YIELD_AT: Cell<Option<Instant>> = const { Cell::new(None) };

@@ -2,7 +2,7 @@
 //! neither create nor lose money. Run it with `cargo run --release -p sim-tests --example bank`
 
 use bytes::Bytes;
-use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::LogPosition;
 use sim_tests::app::{OpId, simple::SimpleApp};
 use sim_tests::plan::{ClientOp, OpKind, generate};
@@ -21,8 +21,9 @@ impl Default for Bank {
 impl StateMachine for Bank {
     /// Whether the transfer was possible.
     type Reply = bool;
-    fn apply(&mut self, _: LogPosition, order: &Bytes) -> bool {
-        let (from, to, amount) = (order[0] as usize % 8, order[1] as usize % 8, order[2] % 32);
+    fn apply(&mut self, _: LogPosition, command: &Bytes) -> bool {
+        let (from, to, amount) =
+            (command[0] as usize % 8, command[1] as usize % 8, command[2] % 32);
         let is_possible =
             from != to && amount <= self.0[from] && self.0[to].checked_add(amount).is_some();
         if is_possible {
@@ -33,8 +34,8 @@ impl StateMachine for Bank {
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         Box::new(std::iter::once(Bytes::copy_from_slice(&self.0)))
     }
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
-        if let Restore::Piece(piece) = step {
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
+        if let RestoreStep::Piece(piece) = step {
             self.0 =
                 piece.as_ref().try_into().map_err(|_| Malformed::new("expected 8 accounts"))?;
         }
@@ -43,6 +44,8 @@ impl StateMachine for Bank {
 }
 
 impl SimpleApp for Bank {
+    /// Turns each simulated write into a transfer of three bytes: from, to and amount. Any numbers
+    /// will do, so they are taken from the operation's key, id and size.
     fn command(op: &ClientOp, id: OpId) -> Option<Bytes> {
         (op.kind != OpKind::Get).then(|| Bytes::from(vec![op.key as u8, id.0 as u8, op.size as u8]))
     }

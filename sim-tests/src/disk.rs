@@ -2,8 +2,8 @@
 //!
 //! A wrong file replaces the correct one for a while, as if an operator had restored the
 //! wrong backup. The module `wrong_files` generates the wrong contents. This module replaces the
-//! correct file, durably, while no process runs on the disk. Only fully synced files are replaced,
-//! so a crash cannot change what the original file contains.
+//! correct file while no process uses the disk, and restores it later. The replacement is durable.
+//! Only fully synced files are replaced, because a crash could still change any other file.
 //!
 //! On an encrypted disk, the processes encrypt their files before they write them. So crashes and
 //! damage affect the encrypted bytes.
@@ -13,15 +13,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raft_core::storage::disk::Disk;
-use raft_core::storage::encrypted::{EncryptedDisk, HEAD_BYTES, decrypt_file, encrypt_file};
+use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::format::PAGE;
 pub use raft_core::storage::simulated_disk::{
-    Crash, CrashEffects, DamagedFile, FileKind, OpKind, Rot,
+    BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,
 };
 use raft_core::storage::simulated_disk::{FileEncoding, SimulatedDisk};
 
-use crate::plan::{DiskError, DiskLatency, Origin};
+use crate::plan::{DiskError, DiskLatency, WrongFileOrigin};
 use crate::rng::Rng;
 
 /// A disk. Clones are handles to the same disk: two machines swap disks by swapping their handles.
@@ -48,7 +48,7 @@ struct ReplacedFile {
     path: String,
     /// The original file as it was stored (encrypted, if the disk is).
     original_bytes: Vec<u8>,
-    wrong: WrongFile,
+    wrong_file: WrongFile,
     /// The wrong file as a process sees it (decrypted).
     wrong_bytes: Vec<u8>,
 }
@@ -57,15 +57,15 @@ struct ReplacedFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongFile {
     /// The number of the fault that put it there.
-    pub fault: usize,
+    pub fault_index: usize,
     /// The kind of file.
     pub kind: FileKind,
     /// Where the file came from, for example another cluster or a newer program.
-    pub origin: Origin,
+    pub origin: WrongFileOrigin,
 }
 
 /// Larger files are never replaced: copying them would take most of the time of a run.
-const REPLACED_BYTES_MAX: u64 = 512 * PAGE as u64;
+const REPLACED_FILE_BYTES_MAX: u64 = 512 * PAGE as u64;
 
 /// The secret of all encrypted disks.
 const SECRET: &[u8] = b"the secret of all simulated disks";
@@ -83,23 +83,26 @@ impl MachineDisk {
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
             let decode = |stored: &[u8]| decrypt_file(SECRET, stored);
-            disk.set_file_encoding(FileEncoding { head_bytes: HEAD_BYTES, decode });
+            disk.set_file_encoding(FileEncoding { header_bytes: HEADER_PAGE_BYTES, decode });
         }
         MachineDisk { disk, extras: Arc::new(Mutex::new(extras)) }
     }
 
     /// The handle through which a newly started process uses this disk; see
-    /// [`SimulatedDisk::handle`].
-    pub fn handle(&self) -> Result<Arc<dyn Disk>, StorageError> {
-        self.handle_of(&self.disk)
+    /// [`SimulatedDisk::start_process`].
+    pub fn new_process_handle(&self) -> Result<Arc<dyn Disk>, StorageError> {
+        self.handle_for_copy(&self.disk)
     }
 
-    /// Like [`MachineDisk::handle`], for a copy of this disk.
-    pub fn handle_of(&self, copy: &SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError> {
-        let stored = copy.handle();
+    /// Like [`MachineDisk::new_process_handle`], but opens `copy`, a copy of this disk's contents.
+    /// The handle encrypts if this disk is encrypted.
+    pub fn handle_for_copy(&self, copy: &SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError> {
+        let raw_handle = copy.start_process();
         match self.new_salt() {
-            Some(random) => Ok(Arc::new(EncryptedDisk::open_with_random(stored, SECRET, random)?)),
-            None => Ok(stored),
+            Some(salt_seed) => {
+                Ok(Arc::new(EncryptedDisk::open_with_seed(raw_handle, SECRET, salt_seed)?))
+            }
+            None => Ok(raw_handle),
         }
     }
 
@@ -119,11 +122,12 @@ impl MachineDisk {
         Some(salt)
     }
 
-    /// Lets `after` operations of the kind in `error` succeed, and makes the next such operation
-    /// fail. The fault stays armed (pending) across crashes.
-    pub fn inject(&self, error: DiskError, after: u32) {
-        let nth = u64::from(after) + 1;
-        match error {
+    /// Makes one future read, write or sync fail, after `success_count` such operations have
+    /// succeeded. For example, with `DiskError::Sync` and a count of 2, the next two syncs succeed
+    /// and the third fails. A crash does not cancel the pending error.
+    pub fn inject_error(&self, error_kind: DiskError, success_count: u32) {
+        let nth = u64::from(success_count) + 1;
+        match error_kind {
             DiskError::Read => self.disk.fail_nth(OpKind::Read, nth),
             DiskError::Write => self.disk.fail_nth(OpKind::Write, nth),
             DiskError::ShortWrite => self.disk.tear_nth_write(nth),
@@ -132,8 +136,8 @@ impl MachineDisk {
     }
 
     /// Sets whether the disk is full. On a full disk, creating, renaming and growing files fails.
-    pub fn set_full(&self, full: bool) {
-        self.disk.set_free_bytes(full.then_some(0));
+    pub fn set_full(&self, is_full: bool) {
+        self.disk.set_free_bytes(is_full.then_some(0));
     }
 
     /// Sets how long calls take while no fault makes them slower.
@@ -142,11 +146,11 @@ impl MachineDisk {
     }
 
     /// Makes every call take this much longer. Zero restores the normal time.
-    pub fn set_extra_delay(&self, by: Duration) {
-        self.extras().extra_delay = by;
+    pub fn set_extra_delay(&self, delay: Duration) {
+        self.extras().extra_delay = delay;
     }
 
-    /// Returns a random duration for the next storage call. The caller has to let that time pass
+    /// Returns a random duration for the next storage call. The simulator has to wait that long
     /// before it carries out the call.
     pub fn random_call_duration(&self) -> Duration {
         let mut extras = self.extras();
@@ -154,30 +158,31 @@ impl MachineDisk {
         extras.extra_delay + extras.duration_rng.log_uniform_duration(sync_min, sync_max)
     }
 
-    /// Ends all faults: none is armed, the disk has room, and calls take their normal time.
-    /// Damaged data stays damaged.
-    pub fn heal(&self) {
-        self.disk.heal();
+    /// Ends all faults. Afterwards no injected error is pending, the disk has free space, and calls
+    /// take their normal time. Damaged data stays damaged.
+    pub fn clear_faults(&self) {
+        self.disk.clear_faults();
         self.set_extra_delay(Duration::ZERO);
     }
 
-    /// Removes everything, durably, and ends the processes on the disk. Armed faults stay armed.
+    /// Removes everything, durably, and ends the processes on the disk. Injected errors stay
+    /// pending.
     pub fn wipe(&self) {
         self.disk.wipe();
         self.extras().replaced_file = None;
     }
 
-    /// Damages stored bytes or a whole file. Returns `None` if nothing can be damaged. Also does
-    /// nothing while a wrong file is on the disk, because [`MachineDisk::restore_file`] has to find
-    /// that file unchanged.
-    pub fn rot(&self, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
-        if self.wrong_file().is_some() { None } else { self.disk.rot(rot, kind) }
+    /// Simulates bit rot: damages stored bytes or a whole file. Returns `None` if nothing can be
+    /// damaged. Also returns `None` while a wrong file is on the disk, because
+    /// [`MachineDisk::restore_file`] has to find that file unchanged.
+    pub fn inject_rot(&self, rot: BitRot, kind: FileKind) -> Option<DamagedFile> {
+        if self.wrong_file().is_some() { None } else { self.disk.damage_random_file(rot, kind) }
     }
 
-    /// The paths of all files of this kind that can be replaced, sorted: they are durable,
+    /// The sorted paths of the files of this kind that can be replaced. Such a file is durable,
     /// undamaged and not too large.
     pub fn replaceable_files(&self, kind: FileKind) -> Vec<String> {
-        self.disk.intact_files(kind, REPLACED_BYTES_MAX)
+        self.disk.intact_files(kind, REPLACED_FILE_BYTES_MAX)
     }
 
     /// Replaces the contents of a file by these bytes, durably. Call this only while no process
@@ -186,14 +191,14 @@ impl MachineDisk {
     /// # Panics
     ///
     /// If there is no such file, or there already is a [`MachineDisk::wrong_file`].
-    pub fn replace_file(&self, path: &str, wrong_bytes: Vec<u8>, wrong: WrongFile) {
+    pub fn replace_file(&self, path: &str, wrong_bytes: Vec<u8>, wrong_file: WrongFile) {
         let original_bytes = self.disk.contents(path).expect("the file exists");
         match self.new_salt() {
-            Some(salt) => self.disk.put(path, &encrypt_file(SECRET, salt, &wrong_bytes)),
-            None => self.disk.put(path, &wrong_bytes),
+            Some(salt) => self.disk.put_file(path, &encrypt_file(SECRET, salt, &wrong_bytes)),
+            None => self.disk.put_file(path, &wrong_bytes),
         }
         let replaced_file =
-            ReplacedFile { path: path.to_owned(), original_bytes, wrong, wrong_bytes };
+            ReplacedFile { path: path.to_owned(), original_bytes, wrong_file, wrong_bytes };
         assert!(
             self.extras().replaced_file.replace(replaced_file).is_none(),
             "a file is already replaced"
@@ -202,10 +207,11 @@ impl MachineDisk {
 
     /// The wrong file on the disk, if there is one.
     pub fn wrong_file(&self) -> Option<WrongFile> {
-        self.extras().replaced_file.as_ref().map(|replaced_file| replaced_file.wrong)
+        self.extras().replaced_file.as_ref().map(|replaced_file| replaced_file.wrong_file)
     }
 
-    /// Restores the original file if the wrong one is unchanged. Returns whether it did.
+    /// Puts the original file back, unless the wrong file has been changed or removed. Returns
+    /// whether the original was put back.
     ///
     /// # Panics
     ///
@@ -214,7 +220,7 @@ impl MachineDisk {
         let replaced_file = self.extras().replaced_file.take().expect("a file was replaced");
         let is_unchanged = self.contents(&replaced_file.path) == Some(replaced_file.wrong_bytes);
         if is_unchanged {
-            self.disk.put(&replaced_file.path, &replaced_file.original_bytes);
+            self.disk.put_file(&replaced_file.path, &replaced_file.original_bytes);
         }
         is_unchanged
     }
@@ -233,10 +239,10 @@ impl Deref for MachineDisk {
 }
 
 impl WrongFile {
-    /// Whether a node has to refuse to start with this file. The only exception is an inconsistent
-    /// snapshot from a buggy program: a node that has an older snapshot and the log after it is
-    /// allowed to ignore the inconsistent one.
+    /// Whether a node has to refuse to start with this file. That is true of every wrong file
+    /// except an inconsistent snapshot from a buggy program. A node may ignore such a snapshot, if
+    /// the node can rebuild its state from an older snapshot and the log.
     pub fn must_be_refused(&self) -> bool {
-        self.kind != FileKind::Snapshot || self.origin != Origin::BuggyProgram
+        self.kind != FileKind::Snapshot || self.origin != WrongFileOrigin::BuggyProgram
     }
 }

@@ -8,15 +8,17 @@
 //! **To test a state machine of your own, see [`simulate`].** Add this crate to your
 //! `[dev-dependencies]`, by its path or Git address and with `default-features = false`.
 //!
-//! The *marks* in the diagram measure coverage. Each mark is a rare situation that at least one run
-//! must reach.
+//! In the diagram, the *plan* lists the settings, requests and faults of one run, and the *world*
+//! carries out that plan. The *marks* measure coverage: each mark is a rare situation that at least
+//! one run must reach.
 //!
-//! Each module may use only the modules above it in this list (`tests/layers.rs` checks that):
+//! Each module may use only the modules that are listed before it in this table (`tests/layers.rs`
+//! checks that):
 //!
 //! | module | contents |
 //! |---|---|
-//! | `rng`, `rules` | the random streams, and the rules that every run has to keep |
-//! | `plan/` | all decisions made before a run: generated, read from text, shrunk |
+//! | `rng`, `rules` | the random streams, and the rules that every run must obey |
+//! | `plan/` | all decisions made before a run; generates, parses and shrinks plans |
 //! | `disk`, `wrong_files` | the simulated disk, and files that have valid checksums but wrong contents |
 //! | `app/` | the application on top of Raft: any state machine |
 //! | `observers/` | the trace events, and the observers that produce the transcript, HTML page, marks and reports |

@@ -1,7 +1,8 @@
-//! `cargo sim`: runs seeds and plans, and reports broken rules.
+//! `cargo sim`: runs simulations and reports broken rules (safety or liveness properties). A *plan*
+//! describes one run, including its faults. It is generated from a *seed* or read from a file.
 //!
-//! Only the programs of this crate may read the clock or start threads. Each thread runs whole
-//! seeds, and a run depends on neither the clock nor other threads.
+//! In this crate, only the binaries may read the real clock or start threads. Runs stay
+//! deterministic, because each run happens on one thread and never sees the real clock.
 
 #![expect(clippy::disallowed_methods, reason = "progress and speed are measured in real time")]
 
@@ -21,11 +22,12 @@ use rustix::time::{ClockId, clock_gettime};
 use sim_tests::kv::Kv;
 use sim_tests::observers::report::Report;
 use sim_tests::observers::transcript;
-use sim_tests::plan::{Plan, Shrunk, generate, shrink};
+use sim_tests::plan::{Plan, ShrinkResult, generate, shrink};
 use sim_tests::rules::Violation;
 use sim_tests::run;
 
-/// A run makes millions of small allocations; see `docs/decisions/allocator.md`.
+/// A fast allocator, because a run makes millions of small allocations; see
+/// `docs/decisions/allocator.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -47,9 +49,9 @@ struct Args {
     /// Begins no new seeds after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
-    /// Runs at least this many of the seeds, even if that takes longer than `--seconds`. Also fails
-    /// if one of the marks was never hit (see `--marks`), or if fewer than half of the seeds
-    /// committed 100 entries.
+    /// Runs at least this many of the seeds, even if that takes longer than `--seconds`. This
+    /// option also checks coverage: the command fails if no run reached one of the rare situations
+    /// that `--marks` lists, or if fewer than half of the runs committed 100 entries.
     #[arg(long)]
     at_least: Option<u64>,
     /// Runs this plan.
@@ -58,8 +60,8 @@ struct Args {
     /// Prints the plan of the seed and does not run it.
     #[arg(long, requires = "seed")]
     show: bool,
-    /// Prints everything that happens in a run. With many seeds, the trace is generated but not
-    /// printed.
+    /// With one seed or plan, prints everything that happens in the run. With many seeds, prints no
+    /// trace, but still runs the tracing code in order to test it.
     #[arg(long)]
     trace: bool,
     /// Writes the run as an HTML page to this file. Needs a seed or a plan.
@@ -95,7 +97,7 @@ fn main() -> ExitCode {
         std::panic::set_hook(Box::new(|_| {}));
     }
     if args.trace {
-        transcript::install_library_log(runs_one_plan);
+        transcript::install_library_logger(runs_one_plan);
     }
     let result = match (&args.seed, &args.plan) {
         (Some(seed), _) => run_one(&args, &format!("seed {seed}"), generate(*seed)),
@@ -124,7 +126,8 @@ fn read_plan(file: &PathBuf) -> Result<Plan, String> {
     }
 }
 
-/// Runs one plan, or prints or shrinks it if that was asked for. Returns whether it broke no rule.
+/// Runs one plan, or prints it (`--show`) or shrinks it (`--shrink`). Returns `false` if the run
+/// broke a rule or was not deterministic.
 fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> {
     if args.show {
         write!(io::stdout(), "{plan}")?;
@@ -136,7 +139,7 @@ fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> 
     let second_run = args.twice.then(|| run::run::<Kv>(plan.clone()));
     let summary = match &args.html {
         Some(file) => {
-            let (summary, page) = run::run_with_page::<Kv>(plan, name);
+            let (summary, page) = run::run_with_html_page::<Kv>(plan, name);
             fs::write(file, page).map_err(|error| format!("{}: {error}", file.display()))?;
             summary
         }
@@ -146,9 +149,12 @@ fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> 
     let mut out = io::stdout().lock();
     match &summary.failure {
         None => writeln!(out, "{name}: ok, {:032x}", summary.hash)?,
-        Some(Violation { rule, what }) => {
-            let (seconds, hash) = (summary.ended.0 as f64 / 1e9, summary.hash);
-            writeln!(out, "{name}: {rule:?} is broken after {seconds:.6} s, {hash:032x}\n{what}")?;
+        Some(Violation { rule, details }) => {
+            let (seconds, hash) = (summary.ended_at.0 as f64 / 1e9, summary.hash);
+            writeln!(
+                out,
+                "{name}: {rule:?} is broken after {seconds:.6} s, {hash:032x}\n{details}"
+            )?;
         }
     }
     let is_deterministic = second_run.is_none_or(|second| second == summary);
@@ -161,75 +167,83 @@ fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> 
 /// The time limit for shrinking a plan.
 const SHRINK_TIME_MAX: Duration = Duration::from_secs(55);
 
-/// Shrinks a plan and writes the smaller one to a file. Returns whether the plan broke no rule.
+/// Searches for a smaller plan that breaks the same rule, and writes it to a file. Returns `true`
+/// if the original plan breaks no rule, so that there is nothing to shrink.
 fn shrink_plan(args: &Args, name: &str, plan: &Plan) -> Result<bool, Box<dyn Error>> {
     // Silence panics: many of the smaller plans may panic, and only the final violation matters.
     std::panic::set_hook(Box::new(|_| {}));
-    let began = Instant::now();
+    let start = Instant::now();
     let run = |plan: &Plan| {
         let summary = run::run::<Kv>(plan.clone());
-        (summary.failure, Duration::from_nanos(summary.ended.0))
+        (summary.failure, Duration::from_nanos(summary.ended_at.0))
     };
-    let shrunk = shrink(plan, run, || SHRINK_TIME_MAX < began.elapsed());
+    let shrunk = shrink(plan, run, || SHRINK_TIME_MAX < start.elapsed());
     let mut out = io::stdout().lock();
-    let Some(Shrunk { plan: small, violation, runs }) = shrunk else {
+    let Some(ShrinkResult { plan: shrunk_plan, violation, run_count }) = shrunk else {
         writeln!(out, "{name}: ok, nothing to shrink")?;
         return Ok(true);
     };
     let file = args.out.join(format!("{}.small.plan", plan.seed));
     fs::create_dir_all(&args.out)?;
-    fs::write(&file, small.to_string())?;
-    let (before, after) =
-        (plan.faults.len() + plan.ops.len(), small.faults.len() + small.ops.len());
-    let seconds = began.elapsed().as_secs_f64();
-    writeln!(out, "{name}: {before} events shrunk to {after} in {seconds:.0} s, {runs} runs")?;
-    writeln!(out, "{:?}: {}", violation.rule, violation.what)?;
+    fs::write(&file, shrunk_plan.to_string())?;
+    let (events_before, events_after) =
+        (plan.faults.len() + plan.ops.len(), shrunk_plan.faults.len() + shrunk_plan.ops.len());
+    let seconds = start.elapsed().as_secs_f64();
+    writeln!(
+        out,
+        "{name}: {events_before} events shrunk to {events_after} in {seconds:.0} s, {run_count} runs"
+    )?;
+    writeln!(out, "{:?}: {}", violation.rule, violation.details)?;
     writeln!(out, "replay: cargo sim --plan {} --trace", file.display())?;
     Ok(false)
 }
 
-/// Runs many seeds on several threads and prints a report. Returns whether all went well.
+/// Runs many seeds on several threads and prints a report. Returns whether all runs passed.
 fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
-    let first = args.from.unwrap_or_else(fresh_seed);
+    let first_seed = args.from.unwrap_or_else(seed_from_clock);
     let threads = match args.threads {
         Some(threads) => threads.max(1),
         None => thread::available_parallelism().map_or(1, |it| it.get()),
     };
-    let began = Instant::now();
+    let start = Instant::now();
     let bar = ProgressBar::new(args.seeds);
     let style = "{elapsed_precise} {bar:30} {pos}/{len} seeds, {per_sec}, {msg}";
     bar.set_style(ProgressStyle::with_template(style)?);
-    let (next, has_enough_failures) = (AtomicU64::new(0), AtomicBool::new(false));
+    let (next_seed_offset, has_enough_failures) = (AtomicU64::new(0), AtomicBool::new(false));
     let report = Mutex::new(Report::default());
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    let seed_offset = next_seed_offset.fetch_add(1, Ordering::Relaxed);
                     let is_time_over =
-                        args.seconds.is_some_and(|limit| limit <= began.elapsed().as_secs())
-                            && args.at_least.is_none_or(|at_least| at_least <= number);
+                        args.seconds.is_some_and(|limit| limit <= start.elapsed().as_secs())
+                            && args.at_least.is_none_or(|at_least| at_least <= seed_offset);
                     let should_stop = has_enough_failures.load(Ordering::Relaxed);
-                    if args.seeds <= number || is_time_over || should_stop {
+                    if args.seeds <= seed_offset || is_time_over || should_stop {
                         return;
                     }
-                    let seed = first.wrapping_add(number);
+                    let seed = first_seed.wrapping_add(seed_offset);
                     let plan = generate(seed);
                     if args.several_clusters && plan.clusters == 1 {
                         bar.inc(1);
                         continue;
                     }
-                    let before = thread_cpu_time();
-                    let run = if args.trace { run::run_with_tracing::<Kv> } else { run::run::<Kv> };
+                    let cpu_time_before = thread_cpu_time();
+                    let run = if args.trace {
+                        run::run_with_silent_tracing::<Kv>
+                    } else {
+                        run::run::<Kv>
+                    };
                     let summary = run(plan.clone());
-                    let cpu = thread_cpu_time() - before;
+                    let cpu_time = thread_cpu_time() - cpu_time_before;
                     let is_deterministic = !args.twice || run::run::<Kv>(plan.clone()) == summary;
                     let mut report = report.lock().expect("the report's lock is not poisoned");
-                    report.add(&plan, summary, cpu);
+                    report.add(&plan, summary, cpu_time);
                     if !is_deterministic {
                         report.add_nondeterministic(&plan);
                     }
-                    if args.failures <= report.failed_seeds() {
+                    if args.failures <= report.failure_count() {
                         has_enough_failures.store(true, Ordering::Relaxed);
                     }
                     bar.set_message(report.status_line());
@@ -240,41 +254,41 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
     });
     bar.finish_and_clear();
     let report = report.into_inner().expect("the report's lock is not poisoned");
-    Ok(print_report(args, first, &report, began.elapsed())?)
+    Ok(print_report(args, first_seed, &report, start.elapsed())?)
 }
 
 /// Prints the results of many runs, and writes the plans of those that failed. Returns whether all
 /// runs passed and, with `--at-least`, met the coverage goals.
 fn print_report(
     args: &Args,
-    first: u64,
+    first_seed: u64,
     report: &Report,
     elapsed_time: Duration,
 ) -> io::Result<bool> {
     let mut out = io::stdout().lock();
-    let (seeds, seconds) = (report.seeds, elapsed_time.as_secs_f64());
-    writeln!(out, "{seeds} seeds from {first} in {seconds:.1} s: {}", report.status_line())?;
+    let (seeds, seconds) = (report.seed_count, elapsed_time.as_secs_f64());
+    writeln!(out, "{seeds} seeds from {first_seed} in {seconds:.1} s: {}", report.status_line())?;
     report.print(elapsed_time, &mut out)?;
     if args.marks {
         report.print_marks(&mut out)?;
     }
     let coverage_gaps = report.coverage_gaps();
-    for what in &coverage_gaps {
-        writeln!(out, "{what}")?;
+    for gap in &coverage_gaps {
+        writeln!(out, "{gap}")?;
     }
-    for seed in &report.nondeterministic {
+    for seed in &report.nondeterministic_seeds {
         writeln!(out, "seed {seed}: two runs had different results: cargo sim {seed} --twice")?;
     }
-    for (seed, Violation { rule, what }, at) in &report.failures {
+    for (seed, Violation { rule, details }, at) in &report.failures {
         let file = args.out.join(format!("{seed}.plan"));
         fs::create_dir_all(&args.out)?;
         fs::write(&file, generate(*seed).to_string())?;
         let at = at.as_secs_f64();
-        writeln!(out, "\nseed {seed}: {rule:?} is broken after {at:.6} s\n{what}")?;
+        writeln!(out, "\nseed {seed}: {rule:?} is broken after {at:.6} s\n{details}")?;
         writeln!(out, "plan {}\nreplay: cargo sim {seed} --trace", file.display())?;
     }
-    let is_sufficient = args.at_least.is_none() || coverage_gaps.is_empty();
-    Ok(report.failed_seeds() == 0 && is_sufficient)
+    let has_enough_coverage = args.at_least.is_none() || coverage_gaps.is_empty();
+    Ok(report.failure_count() == 0 && has_enough_coverage)
 }
 
 /// The processor time of this thread. Unlike wall time, it hardly depends on the load of the
@@ -285,10 +299,10 @@ fn thread_cpu_time() -> Duration {
 }
 
 /// A first seed derived from the current time. Each millisecond has its own range of 1,000 seeds.
-/// To keep the numbers short, they wrap around after 11 days.
-fn fresh_seed() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |it| it.as_millis() as u64 % 1_000_000_000 * 1_000)
+/// To keep the seeds short, they repeat after about 11 days.
+fn seed_from_clock() -> u64 {
+    let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since_epoch.map_or(0, |it| it.as_millis() as u64 % 1_000_000_000 * 1_000)
 }
 
 #[cfg(test)]

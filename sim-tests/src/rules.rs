@@ -1,7 +1,12 @@
-//! The rules that every run has to keep, and the report of a broken one.
+//! The rules that every simulated run has to obey, and the report of a violation.
+//!
+//! The rules use these terms. The *plan* of a run lists its faults and client requests. A *slot* is
+//! a group of keys that moves between clusters as a unit. *Purged* is the last index that was
+//! removed from the beginning of the log. A *start* is a launch of a node's process. A *wrong file*
+//! has valid checksums but must not be used, for example because it belongs to another cluster.
 
-/// Defines an enum in which the comment on each variant is also printed as its description in
-/// reports. That is why those comments begin with a lowercase letter.
+/// Defines an enum whose variants have descriptions. The doc comment of a variant is its
+/// description. Reports print it as part of a line, so it begins with a lowercase letter.
 macro_rules! described_enum {
     (
         $(#[$about:meta])+ pub enum $type:ident;
@@ -18,7 +23,7 @@ macro_rules! described_enum {
             pub const ALL: &'static [$type] = &[$($type::$name,)*];
 
             /// The description of this variant.
-            pub fn what(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self {
                     $($type::$name => concat!($($doc),+).trim_ascii(),)*
                 }
@@ -108,24 +113,25 @@ described_enum! {
 /// A broken rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The rule. When a failing plan is shrunk, the smaller plan must break the same rule.
+    /// The rule. When the simulator shrinks a failing plan to a minimal example, it accepts a
+    /// smaller plan only if that plan breaks the same rule.
     pub rule: Rule,
-    /// What was observed instead.
-    pub what: String,
+    /// The observation that contradicts the rule.
+    pub details: String,
 }
 
 /// The result of checking one rule.
 pub type CheckResult = Result<(), Violation>;
 
-/// Reports `rule` as broken unless `holds`. `what` describes what was observed instead.
-pub(crate) fn ensure(holds: bool, rule: Rule, what: impl FnOnce() -> String) -> CheckResult {
-    /// Keeps the code that formats the description out of the code of the check.
+/// Returns a violation of `rule` if `holds` is false. The closure describes the violation.
+pub(crate) fn ensure(holds: bool, rule: Rule, describe: impl FnOnce() -> String) -> CheckResult {
+    /// A separate cold function, so that the formatting code does not slow down checks that pass.
     #[cold]
     #[inline(never)]
-    fn broken(rule: Rule, what: impl FnOnce() -> String) -> CheckResult {
-        Err(Violation { rule, what: what() })
+    fn violation(rule: Rule, describe: impl FnOnce() -> String) -> CheckResult {
+        Err(Violation { rule, details: describe() })
     }
-    if holds { Ok(()) } else { broken(rule, what) }
+    if holds { Ok(()) } else { violation(rule, describe) }
 }
 
 /// The rule that a check has found broken.
@@ -147,7 +153,7 @@ mod tests {
         for rule in Rule::ALL {
             let row = rows.next().unwrap_or_default();
             assert!(
-                row.starts_with(&format!("| {rule:?} | {} | ", rule.what())),
+                row.starts_with(&format!("| {rule:?} | {} | ", rule.description())),
                 "{rule:?}: {row}"
             );
         }

@@ -1,4 +1,5 @@
-//! Runs a plan with an application, and checks the rules of Raft and those of the application.
+//! Runs a plan (the script of a simulated run) with an application, and checks the rules of Raft
+//! and those of the application.
 
 use crate::app::App;
 use crate::app::simple::SimpleApp;
@@ -10,39 +11,39 @@ use crate::plan::Plan;
 use crate::world::World;
 
 /// An application with checkers of its own.
-pub trait Checked: App {
+pub trait CheckedApp: App {
     /// Observers that check the answers to clients. They must not rely on the events about
-    /// messages, steps and log writes; see [`Observer`].
+    /// messages, steps and log writes. [`Observer`] explains which observers get those events.
     fn checkers() -> Vec<Box<dyn Observer<Self>>> {
         Vec::new()
     }
 }
 
-impl<S: SimpleApp> Checked for S {}
+impl<S: SimpleApp> CheckedApp for S {}
 
 /// Runs the plan.
-pub fn run<A: Checked>(plan: Plan) -> RunSummary {
-    world::<A>(plan).run()
+pub fn run<A: CheckedApp>(plan: Plan) -> RunSummary {
+    build_world::<A>(plan).run()
 }
 
-/// Runs the plan as [`run`] does, and lets every node describe its decisions as text, which is not
-/// printed. This must not change the result of the run.
-pub fn run_with_tracing<A: Checked>(plan: Plan) -> RunSummary {
-    traced_world::<A>(plan).run()
+/// Runs the plan as [`run`] does, but with tracing: every node describes its decisions as text. The
+/// text is not printed. Tracing must not change the result of the run.
+pub fn run_with_silent_tracing<A: CheckedApp>(plan: Plan) -> RunSummary {
+    build_traced_world::<A>(plan).run()
 }
 
 /// Runs the plan as [`run`] does, and prints everything that happens.
-pub fn run_with_transcript<A: Checked>(plan: Plan) -> RunSummary {
-    let mut world = traced_world::<A>(plan);
+pub fn run_with_transcript<A: CheckedApp>(plan: Plan) -> RunSummary {
+    let mut world = build_traced_world::<A>(plan);
     world.add_observer(Box::new(Transcript::default()));
     world.run()
 }
 
 /// Runs the plan as [`run`] does, and also returns an HTML page that shows the run. `name` is the
 /// page's title.
-pub fn run_with_page<A: Checked>(plan: Plan, name: &str) -> (RunSummary, String) {
+pub fn run_with_html_page<A: CheckedApp>(plan: Plan, name: &str) -> (RunSummary, String) {
     let mut page = Page::new(name, &plan);
-    let mut world = traced_world::<A>(plan);
+    let mut world = build_traced_world::<A>(plan);
     world.add_observer(Box::new(page.observer()));
     let summary = world.run();
     let html = page.html(&summary);
@@ -50,15 +51,15 @@ pub fn run_with_page<A: Checked>(plan: Plan, name: &str) -> (RunSummary, String)
 }
 
 /// Builds the simulation of the plan, including the checkers of the application.
-fn world<A: Checked>(plan: Plan) -> World<A> {
+fn build_world<A: CheckedApp>(plan: Plan) -> World<A> {
     let mut world = World::new(plan);
     A::checkers().into_iter().for_each(|checker| world.add_observer(checker));
     world
 }
 
-/// Like `world`, but the nodes also describe their decisions as text.
-fn traced_world<A: Checked>(plan: Plan) -> World<A> {
-    let mut world = world(plan);
+/// Like `build_world`, but the nodes also describe their decisions as text.
+fn build_traced_world<A: CheckedApp>(plan: Plan) -> World<A> {
+    let mut world = build_world(plan);
     world.enable_tracing();
     world
 }

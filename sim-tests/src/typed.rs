@@ -14,8 +14,9 @@ use crate::plan::{ClientOp, OpKind, generate};
 use crate::rules::Violation;
 use crate::run::run;
 
-/// The maximum number of seeds that are searched for a plan (the settings and faults of a run) with
-/// the requested number of voters. This is enough for every supported cluster size.
+/// How many seeds [`simulate`] tries for one run before it reports an unsupported cluster size.
+/// Each seed generates a plan (the settings and faults of a run), but only some plans have the
+/// requested number of voters.
 const SEEDS_PER_RUN_MAX: usize = 1000;
 
 /// A state that [`simulate`] can test. Its replies must implement `Hash`.
@@ -41,19 +42,19 @@ pub trait Simulated: TypedState<Reply: Hash> + Default + fmt::Debug {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SimulationError {
     /// The run with this seed violated an invariant. The same seed always reproduces the violation.
-    Broken {
+    InvariantViolated {
         /// Pass this to [`generate`] to get the plan of the run: its settings and faults.
         seed: u64,
         /// The violated invariant, and what was observed.
         violation: Violation,
     },
     /// The simulator generates no cluster with this many voters.
-    NoSuchSize(u8),
+    UnsupportedSize(u8),
 }
 
-/// Runs `runs` simulations of a cluster that begins with `nodes` voters (1 to 5, or 7), and returns
-/// how many commands were acknowledged. Nodes crash, disks fail, the network is cut, and members
-/// change, while clients submit commands and read. Each run checks the rules of Raft and
+/// Runs `runs` simulations of a cluster that begins with `voters` voters (1 to 5, or 7), and
+/// returns how many commands were acknowledged. While clients submit commands and read, nodes
+/// crash, disks fail, the network is cut, and members change. Each run checks the rules of Raft and
 /// [`Simulated::check`]. It also checks that all replicas have the same states and replies, and
 /// that a snapshot restores the same state.
 ///
@@ -88,26 +89,26 @@ pub enum SimulationError {
 /// # Ok::<(), sim_tests::SimulationError>(())
 /// ```
 ///
-/// The runs use the first seeds that give a cluster of this size, so every call runs the same
+/// The runs use the lowest seeds that give a cluster of this size, so every call runs the same
 /// simulations. To examine a failure, add print statements to your `apply` or `check` and repeat
 /// the call.
 ///
 /// # Errors
 ///
-/// When a run violates an invariant, or `nodes` is not a supported cluster size.
-pub fn simulate<T: Simulated>(nodes: u8, runs: usize) -> Result<u64, SimulationError> {
-    let (mut seeds, mut acknowledged) = (1.., 0);
+/// Fails if a run violates an invariant, or `voters` is not a supported cluster size.
+pub fn simulate<T: Simulated>(voters: u8, runs: usize) -> Result<u64, SimulationError> {
+    let (mut seeds, mut acknowledged_count) = (1.., 0);
     for _ in 0..runs {
         let mut plans = seeds.by_ref().take(SEEDS_PER_RUN_MAX).map(generate);
-        let plan = plans.find(|plan| (plan.clusters, plan.voters) == (1, nodes));
-        let plan = plan.ok_or(SimulationError::NoSuchSize(nodes))?;
+        let plan = plans.find(|plan| (plan.clusters, plan.voters) == (1, voters));
+        let plan = plan.ok_or(SimulationError::UnsupportedSize(voters))?;
         let (seed, summary) = (plan.seed, run::<Typed<T>>(plan));
         if let Some(violation) = summary.failure {
-            return Err(SimulationError::Broken { seed, violation });
+            return Err(SimulationError::InvariantViolated { seed, violation });
         }
-        acknowledged += summary.counts.writes_acknowledged;
+        acknowledged_count += summary.counts.writes_acknowledged;
     }
-    Ok(acknowledged)
+    Ok(acknowledged_count)
 }
 
 impl<T: Simulated> SimpleApp for Typed<T> {
@@ -129,14 +130,14 @@ impl<T: Simulated> SimpleApp for Typed<T> {
 impl fmt::Display for SimulationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SimulationError::Broken { seed, violation } => write!(
+            SimulationError::InvariantViolated { seed, violation } => write!(
                 f,
                 "seed {seed}: {}. To see the run: \
                  sim_tests::run::run_with_transcript::<Typed<YourState>>(sim_tests::plan::generate({seed}))",
-                violation.what
+                violation.details
             ),
-            SimulationError::NoSuchSize(nodes) => {
-                write!(f, "cannot simulate a cluster of {nodes} voters; use 3 or 5")
+            SimulationError::UnsupportedSize(voters) => {
+                write!(f, "cannot simulate a cluster of {voters} voters; use 3 or 5")
             }
         }
     }
@@ -154,7 +155,7 @@ mod tests {
 
     /// Whether `apply` depends on something outside the state.
     static IS_NONDETERMINISTIC: AtomicBool = AtomicBool::new(false);
-    static CALLS: AtomicU64 = AtomicU64::new(0);
+    static APPLY_CALLS: AtomicU64 = AtomicU64::new(0);
 
     /// A sum that should stay even.
     #[derive(Debug, Default, Serialize, Deserialize)]
@@ -165,7 +166,7 @@ mod tests {
         type Reply = ();
         fn apply(&mut self, amount: u8) {
             self.0 += match IS_NONDETERMINISTIC.load(Ordering::Relaxed) {
-                true => 2 * CALLS.fetch_add(1, Ordering::Relaxed),
+                true => 2 * APPLY_CALLS.fetch_add(1, Ordering::Relaxed),
                 false => u64::from(amount),
             };
         }
@@ -184,7 +185,7 @@ mod tests {
     fn simulate_reports_a_broken_invariant_and_nondeterminism() {
         assert!(simulate::<Sum>(3, 5).unwrap_err().to_string().contains("the sum is odd"));
         IS_NONDETERMINISTIC.store(true, Ordering::Relaxed);
-        assert!(matches!(simulate::<Sum>(3, 5), Err(SimulationError::Broken { .. })));
-        assert_eq!(simulate::<Sum>(8, 1), Err(SimulationError::NoSuchSize(8)));
+        assert!(matches!(simulate::<Sum>(3, 5), Err(SimulationError::InvariantViolated { .. })));
+        assert_eq!(simulate::<Sum>(8, 1), Err(SimulationError::UnsupportedSize(8)));
     }
 }

@@ -1,5 +1,5 @@
-//! Runs the linearizability search of the black-box checker on histories that were recorded from
-//! real systems and whose verdicts are known.
+//! Tests the simulator's linearizability search on histories (logs of client calls) that were
+//! recorded from real systems. For each history, it is known whether it is linearizable.
 //!
 //! The recordings are not part of the project. The test searches for them beside the workspace, in
 //! `../shared/histories`, and is skipped if they are missing.
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use sim_tests::kv::linearizability::{Call, Model, SearchResult, Verdict, search};
 
-/// The step limit of the search. It is far more than any recording needs (about 21,000 steps), but
-/// takes only about a second to reach.
+/// The step limit of the search. No recording needs more than about 21,000 steps, and a search that
+/// runs up to the limit takes only about a second.
 const STEPS_MAX: u64 = 1_000_000;
 
 #[test]
@@ -23,37 +23,43 @@ fn every_recorded_history_gets_its_known_verdict() {
         println!("skipped: there are no recorded histories in ../shared/histories");
         return;
     };
-    let mut wrong = Vec::new();
-    let mut hardest = (0, String::new());
-    let verdicts = verdicts(&folder);
+    let mut wrong_verdicts = Vec::new();
+    let mut longest_search = (0, String::new());
+    let verdicts = known_verdicts(&folder);
     assert!(50 < verdicts.len(), "too few histories have a known verdict");
-    for (name, expected) in &verdicts {
+    for (name, is_linearizable) in &verdicts {
         let text = fs::read_to_string(folder.join(name)).unwrap();
         let result = match name.ends_with(".log") {
-            true => search(&Register, &parse_register(&text), STEPS_MAX),
-            false => check_keys(&text),
+            true => search(&Register, &parse_register_history(&text), STEPS_MAX),
+            false => search_each_key(&text),
         };
-        hardest = hardest.max((result.steps, name.clone()));
-        let verdict = if *expected { Verdict::Linearizable } else { Verdict::NotLinearizable };
-        if result.verdict != verdict {
-            wrong.push(format!("{name}: {verdict:?} expected, found {result:?}"));
+        longest_search = longest_search.max((result.steps, name.clone()));
+        let expected_verdict =
+            if *is_linearizable { Verdict::Linearizable } else { Verdict::NotLinearizable };
+        if result.verdict != expected_verdict {
+            wrong_verdicts.push(format!("{name}: {expected_verdict:?} expected, found {result:?}"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    println!("{} histories; the hardest took {} steps: {}", verdicts.len(), hardest.0, hardest.1);
+    assert!(wrong_verdicts.is_empty(), "{}", wrong_verdicts.join("\n"));
+    println!(
+        "{} histories; the hardest took {} steps: {}",
+        verdicts.len(),
+        longest_search.0,
+        longest_search.1
+    );
 }
 
 /// Finds the recordings: `shared/histories` in the nearest directory above the workspace that has
 /// them.
 fn histories_folder() -> Option<PathBuf> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent()?;
-    let mut above = workspace.ancestors().skip(1).map(|it| it.join("shared/histories"));
-    above.find(|it| it.join("expected.json").is_file())
+    let mut candidates = workspace.ancestors().skip(1).map(|it| it.join("shared/histories"));
+    candidates.find(|it| it.join("expected.json").is_file())
 }
 
 /// Whether each history is linearizable, according to `expected.json` or to its file name
 /// (`-ok.txt`, `-bad.txt`).
-fn verdicts(folder: &Path) -> BTreeMap<String, bool> {
+fn known_verdicts(folder: &Path) -> BTreeMap<String, bool> {
     let json = fs::read_to_string(folder.join("expected.json")).unwrap();
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let listed = json["linearizable"].as_object().unwrap();
@@ -68,14 +74,15 @@ fn verdicts(folder: &Path) -> BTreeMap<String, bool> {
     verdicts
 }
 
-/// A register with compare-and-swap by value. Its state is `None` until the first write.
+/// A register that holds one number and supports compare-and-swap. Its state is `None` until the
+/// first write.
 struct Register;
 
 #[derive(Clone, Debug, PartialEq)]
 enum RegisterOp {
     Read { saw: Option<u64> },
     Write { value: u64 },
-    Swap { from: u64, to: u64, matched: bool },
+    CompareAndSwap { from: u64, to: u64, matched: bool },
 }
 
 impl Model for Register {
@@ -86,114 +93,123 @@ impl Model for Register {
         None
     }
 
-    fn step(&self, state: &Option<u64>, op: &RegisterOp, next: &mut Vec<Option<u64>>) {
+    fn step(&self, state: &Option<u64>, op: &RegisterOp, next_states: &mut Vec<Option<u64>>) {
         match *op {
-            RegisterOp::Read { saw } => next.extend((*state == saw).then_some(*state)),
-            RegisterOp::Write { value } => next.push(Some(value)),
-            RegisterOp::Swap { from, to, matched } => {
+            RegisterOp::Read { saw } => next_states.extend((*state == saw).then_some(*state)),
+            RegisterOp::Write { value } => next_states.push(Some(value)),
+            RegisterOp::CompareAndSwap { from, to, matched } => {
                 if (*state == Some(from)) == matched {
-                    next.push(if matched { Some(to) } else { *state });
+                    next_states.push(if matched { Some(to) } else { *state });
                 }
             }
         }
     }
 
-    fn only_reads(&self, op: &RegisterOp) -> bool {
+    fn is_read_only(&self, op: &RegisterOp) -> bool {
         match op {
             RegisterOp::Read { .. } => true,
             RegisterOp::Write { .. } => false,
-            RegisterOp::Swap { matched, .. } => !matched,
+            RegisterOp::CompareAndSwap { matched, .. } => !matched,
         }
     }
 }
 
-/// Parses lines of `process :invoke|:ok|:fail|:info :read|:write|:cas value`.
-fn parse_register(text: &str) -> Vec<Call<RegisterOp>> {
+/// Parses a log of Jepsen (a tool that tests distributed systems). Its lines end in
+/// `process :invoke|:ok|:fail|:info :read|:write|:cas value`. `:invoke` begins a call, `:ok` and
+/// `:fail` end it, and `:info` means that its outcome is unknown. The line number serves as the
+/// time.
+fn parse_register_history(text: &str) -> Vec<Call<RegisterOp>> {
     let mut calls: Vec<Call<RegisterOp>> = Vec::new();
-    let mut open: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut open_call_by_process: BTreeMap<&str, usize> = BTreeMap::new();
     let mut timed_out_reads = Vec::new();
     for (time, line) in text.lines().enumerate() {
         let Some((_, line)) = line.split_once("jepsen.util - ") else { continue };
         let words: Vec<&str> = line.split_whitespace().collect();
         let [process, kind, function, ref rest @ ..] = words[..] else { panic!("{line}") };
-        let numbers: Vec<u64> = rest.iter().filter_map(|it| number(it)).collect();
+        let numbers: Vec<u64> = rest.iter().filter_map(|it| parse_number(it)).collect();
         let (begin, end) = (time as u64, time as u64);
         if kind == ":invoke" {
             let op = match function {
                 ":read" => RegisterOp::Read { saw: None },
                 ":write" => RegisterOp::Write { value: numbers[0] },
-                ":cas" => RegisterOp::Swap { from: numbers[0], to: numbers[1], matched: true },
+                ":cas" => {
+                    RegisterOp::CompareAndSwap { from: numbers[0], to: numbers[1], matched: true }
+                }
                 _ => panic!("{line}"),
             };
-            assert_eq!(open.insert(process, calls.len()), None, "{line}");
-            calls.push(Call { op, begin, end: None, hint: u64::MAX });
+            assert_eq!(open_call_by_process.insert(process, calls.len()), None, "{line}");
+            calls.push(Call { op, begin, end: None, order_hint: u64::MAX });
             continue;
         }
-        let at = open.remove(process).expect("a call begins before it ends");
-        match (kind, &mut calls[at].op) {
+        let call_index =
+            open_call_by_process.remove(process).expect("a call begins before it ends");
+        match (kind, &mut calls[call_index].op) {
             (":ok", RegisterOp::Read { saw }) => *saw = numbers.first().copied(),
             (":ok", _) => {}
-            (":fail", RegisterOp::Swap { matched, .. }) => *matched = false,
-            (":fail", RegisterOp::Read { .. }) => timed_out_reads.push(at),
+            (":fail", RegisterOp::CompareAndSwap { matched, .. }) => *matched = false,
+            (":fail", RegisterOp::Read { .. }) => timed_out_reads.push(call_index),
             (":info", _) => continue,
             _ => panic!("{line}"),
         }
-        calls[at].end = Some(end);
+        calls[call_index].end = Some(end);
     }
-    for at in timed_out_reads.into_iter().rev() {
-        calls.remove(at);
+    for call_index in timed_out_reads.into_iter().rev() {
+        calls.remove(call_index);
     }
     // Drop reads that never ended: they have no result to check.
     calls.retain(|call| call.end.is_some() || !matches!(call.op, RegisterOp::Read { .. }));
     calls
 }
 
-fn number(word: &str) -> Option<u64> {
+fn parse_number(word: &str) -> Option<u64> {
     word.trim_matches(['[', ']']).parse().ok()
 }
 
 /// A string that can be set and extended.
-struct Text;
+struct AppendableString;
 
 #[derive(Clone, Debug, PartialEq)]
-enum TextOp {
+enum StringOp {
     Get { saw: String },
     Put { value: String },
     Append { value: String },
 }
 
-impl Model for Text {
+impl Model for AppendableString {
     type State = String;
-    type Op = TextOp;
+    type Op = StringOp;
 
     fn initial(&self) -> String {
         String::new()
     }
 
-    fn step(&self, state: &String, op: &TextOp, next: &mut Vec<String>) {
+    fn step(&self, state: &String, op: &StringOp, next_states: &mut Vec<String>) {
         match op {
-            TextOp::Get { saw } => next.extend((state == saw).then(|| state.clone())),
-            TextOp::Put { value } => next.push(value.clone()),
-            TextOp::Append { value } => next.push(format!("{state}{value}")),
+            StringOp::Get { saw } => next_states.extend((state == saw).then(|| state.clone())),
+            StringOp::Put { value } => next_states.push(value.clone()),
+            StringOp::Append { value } => next_states.push(format!("{state}{value}")),
         }
     }
 
-    fn only_reads(&self, op: &TextOp) -> bool {
-        matches!(op, TextOp::Get { .. })
+    fn is_read_only(&self, op: &StringOp) -> bool {
+        matches!(op, StringOp::Get { .. })
     }
 }
 
-/// Searches the history of each key. Returns a failure, or the result with the most steps.
-fn check_keys(text: &str) -> SearchResult {
-    let results = parse_keys(text).into_values().map(|calls| search(&Text, &calls, STEPS_MAX));
+/// Searches the history of each key separately. Returns the result of a key that fails the check.
+/// If all keys pass, returns the result that took the most steps.
+fn search_each_key(text: &str) -> SearchResult {
+    let results = parse_key_histories(text)
+        .into_values()
+        .map(|calls| search(&AppendableString, &calls, STEPS_MAX));
     let is_failure = |it: &SearchResult| it.verdict != Verdict::Linearizable;
     results.max_by_key(|it| (is_failure(it), it.steps)).expect("a history has keys")
 }
 
 /// Parses lines of `{:process 9, :type :invoke, :f :append, :key "0", :value "x 9 0 y"}`.
-fn parse_keys(text: &str) -> BTreeMap<String, Vec<Call<TextOp>>> {
-    let mut keys: BTreeMap<String, Vec<Call<TextOp>>> = BTreeMap::new();
-    let mut open: BTreeMap<&str, (String, usize)> = BTreeMap::new();
+fn parse_key_histories(text: &str) -> BTreeMap<String, Vec<Call<StringOp>>> {
+    let mut calls_by_key: BTreeMap<String, Vec<Call<StringOp>>> = BTreeMap::new();
+    let mut open_call_by_process: BTreeMap<&str, (String, usize)> = BTreeMap::new();
     for (time, line) in text.lines().enumerate() {
         let field = |name: &str| {
             let (_, rest) = line.split_once(&format!(":{name} ")).expect("every field is there");
@@ -206,23 +222,25 @@ fn parse_keys(text: &str) -> BTreeMap<String, Vec<Call<TextOp>>> {
         let (key, value) = (field("key").to_owned(), field("value").to_owned());
         if kind == ":invoke" {
             let op = match function {
-                ":get" => TextOp::Get { saw: String::new() },
-                ":put" => TextOp::Put { value },
-                ":append" => TextOp::Append { value },
+                ":get" => StringOp::Get { saw: String::new() },
+                ":put" => StringOp::Put { value },
+                ":append" => StringOp::Append { value },
                 _ => panic!("{line}"),
             };
-            let calls = keys.entry(key.clone()).or_default();
-            assert_eq!(open.insert(process, (key, calls.len())), None, "{line}");
-            calls.push(Call { op, begin: time as u64, end: None, hint: u64::MAX });
+            let calls = calls_by_key.entry(key.clone()).or_default();
+            assert_eq!(open_call_by_process.insert(process, (key, calls.len())), None, "{line}");
+            calls.push(Call { op, begin: time as u64, end: None, order_hint: u64::MAX });
             continue;
         }
         assert_eq!(kind, ":ok", "{line}");
-        let (key, at) = open.remove(process).expect("a call begins before it ends");
-        let call = &mut keys.get_mut(&key).expect("an open call has a known key")[at];
+        let (key, call_index) =
+            open_call_by_process.remove(process).expect("a call begins before it ends");
+        let call =
+            &mut calls_by_key.get_mut(&key).expect("an open call has a known key")[call_index];
         call.end = Some(time as u64);
-        if let TextOp::Get { saw } = &mut call.op {
+        if let StringOp::Get { saw } = &mut call.op {
             *saw = value;
         }
     }
-    keys
+    calls_by_key
 }

@@ -5,7 +5,7 @@
 //!
 //! - Checker A (`white_box`) knows the log, and checks all answers.
 //! - Checker B (`black_box`) knows only requests and answers, and searches for an order that
-//!   explains them. It ignores list requests and stale-level reads.
+//!   explains them. B ignores list requests and any read that allows a stale answer.
 //! - `values` checks rule I16: no read returns a value that nobody wrote.
 //!
 //! Checker A also checks rule I12 as soon as a linearizable read ends: the read must see every
@@ -19,7 +19,7 @@ mod support;
 
 use bytes::Bytes;
 use kv_service::request::{
-    Answer, Condition, LeaseAction, LeaseInfo, ListQuery, Listed, Outcome, ReadLevel, Record,
+    Answer, Condition, LeaseAction, LeaseInfo, ListQuery, ListResult, Outcome, ReadLevel, Record,
     Request, RevisionMatch,
 };
 use kv_service::store::LeaseCommand;
@@ -30,19 +30,19 @@ use sim_tests::kv::black_box::{self, SearchInput};
 use sim_tests::kv::history::{Ending, History};
 use sim_tests::kv::linearizability::{Call, Verdict, search};
 use sim_tests::kv::model::{
-    Compare, Op, OperationResult, ReadRecord, Reply, Step, StoreModel, Test, Value,
+    Compare, Op, OperationResult, Predicate, ReadRecord, Reply, Step, StoreModel, Value,
 };
 use sim_tests::kv::{brute_force, check_all, values, white_box};
-use support::{Rng, Shape, linearizable_history};
+use support::{HistoryShape, Rng, linearizable_history};
 
-const SMALL: Shape = Shape {
+const SMALL_SHAPE: HistoryShape = HistoryShape {
     operations: 7,
     clients: 3,
     keys: 1,
     operations_per_lost_answer: 8,
     operations_per_refusal: 30,
     operations_per_list_or_stale_read: 1_000,
-    operations_per_transaction: None,
+    reads_per_transaction: None,
 };
 
 /// The factor by which `CHECKERS_TIMES` multiplies the number of histories.
@@ -56,14 +56,14 @@ fn repeat_factor() -> usize {
 fn correct_histories_pass() {
     let mut rng = Rng::new(1);
     for round in 0..400 * repeat_factor() {
-        let shape = Shape {
+        let shape = HistoryShape {
             operations: 1 + rng.below(300),
             clients: 1 + rng.below(12),
             keys: 1 + rng.below(6),
             operations_per_lost_answer: 5 + rng.below(40),
             operations_per_refusal: 5 + rng.below(40),
             operations_per_list_or_stale_read: 2 + rng.below(20),
-            operations_per_transaction: Some(2 + rng.below(20)),
+            reads_per_transaction: Some(2 + rng.below(20)),
         };
         let history = linearizable_history(&mut rng, shape);
         if let Err(inconsistencies) = check_all(&history) {
@@ -76,17 +76,17 @@ fn correct_histories_pass() {
 
 #[test]
 fn long_histories_need_few_steps_per_operation() {
-    // Lost answers make the search longer: such a write may take effect at any later time.
+    // Lost answers make the search longer: an unanswered write may take effect at any later time.
     for (operations_per_lost_answer, steps_per_operation_max) in [(100, 8), (30, 12), (12, 100)] {
         for seed in 0..3 {
-            let shape = Shape {
+            let shape = HistoryShape {
                 operations: 6_000,
                 clients: 12,
                 keys: 5,
                 operations_per_lost_answer,
                 operations_per_refusal: 30,
                 operations_per_list_or_stale_read: 20,
-                operations_per_transaction: None,
+                reads_per_transaction: None,
             };
             let history = linearizable_history(&mut Rng::new(seed), shape);
             let stats = black_box::check(&history, &[], black_box::STEPS_MAX).expect("B accepts");
@@ -105,34 +105,34 @@ fn long_histories_need_few_steps_per_operation() {
 #[test]
 fn the_order_of_the_log_makes_the_search_short() {
     for seed in 0..20 {
-        let shape = Shape {
+        let shape = HistoryShape {
             operations: 2_000,
             clients: 12,
             keys: 1,
             operations_per_lost_answer: 2,
             operations_per_refusal: 30,
             operations_per_list_or_stale_read: 20,
-            operations_per_transaction: None,
+            reads_per_transaction: None,
         };
         let history = linearizable_history(&mut Rng::new(seed), shape);
-        let order = white_box::check(&history).expect("A accepts the history").order;
+        let order = white_box::check(&history).expect("A accepts the history").operation_order;
         let stats = black_box::check(&history, &order, black_box::STEPS_MAX).expect("B agrees");
         assert!(stats.steps <= 2 * stats.operations, "seed {seed}: {stats:?}");
     }
 }
 
-// --- The search of checker B against brute force ---
+// --- The search of checker B, compared with brute force ---
 
 #[test]
 fn search_and_brute_force_agree_on_small_histories() {
     let mut rng = Rng::new(2);
-    let (mut linearizable_count, mut searches) = (0, 0);
+    let (mut linearizable_count, mut search_count) = (0, 0);
     let rounds = 100_000 * repeat_factor();
     for round in 0..rounds {
         let operations = 2 + rng.below(5);
-        let operations_per_transaction = rng.one_in(2).then_some(2);
+        let reads_per_transaction = rng.one_in(2).then_some(2);
         let keys = 1 + rng.below(2);
-        let shape = Shape { operations, keys, operations_per_transaction, ..SMALL };
+        let shape = HistoryShape { operations, keys, reads_per_transaction, ..SMALL_SHAPE };
         let history = linearizable_history(&mut rng, shape);
         for SearchInput { model, mut calls } in black_box::search_inputs(&history).unwrap() {
             for _ in 0..rng.below(3) {
@@ -140,17 +140,17 @@ fn search_and_brute_force_agree_on_small_histories() {
             }
             let result = search(&model, &calls, u64::MAX);
             let is_linearizable = brute_force::is_linearizable(&model, &calls);
-            let is_found = result.verdict == Verdict::Linearizable;
-            assert_eq!(is_found, is_linearizable, "round {round}: {calls:#?}");
-            if is_found {
-                assert_order(&model, &calls, &result.order);
+            let has_found_order = result.verdict == Verdict::Linearizable;
+            assert_eq!(has_found_order, is_linearizable, "round {round}: {calls:#?}");
+            if has_found_order {
+                assert_valid_order(&model, &calls, &result.order);
             }
             linearizable_count += usize::from(is_linearizable);
-            searches += 1;
+            search_count += 1;
         }
     }
     assert!(
-        searches / 3 < linearizable_count && linearizable_count < searches * 19 / 20,
+        search_count / 3 < linearizable_count && linearizable_count < search_count * 19 / 20,
         "one verdict is too rare; linearizable: {linearizable_count}"
     );
 }
@@ -162,10 +162,10 @@ fn search_and_brute_force_agree_on_transactions_over_two_keys() {
     let rounds = 20_000 * repeat_factor();
     for round in 0..rounds {
         let calls = random_transactions(&mut rng);
-        let model = StoreModel { key_count: 2, keys_move: false };
-        let is_found = search(&model, &calls, u64::MAX).verdict == Verdict::Linearizable;
+        let model = StoreModel { key_count: 2, can_keys_move: false };
+        let has_found_order = search(&model, &calls, u64::MAX).verdict == Verdict::Linearizable;
         let is_linearizable = brute_force::is_linearizable(&model, &calls);
-        assert_eq!(is_found, is_linearizable, "round {round}: {calls:#?}");
+        assert_eq!(has_found_order, is_linearizable, "round {round}: {calls:#?}");
         linearizable_count += usize::from(is_linearizable);
     }
     assert!(
@@ -174,11 +174,12 @@ fn search_and_brute_force_agree_on_transactions_over_two_keys() {
     );
 }
 
-/// Changes one call: its time, its ending, or its answer.
+/// Changes a random call's begin time, end time, operation or answer. A write of unknown outcome
+/// may be removed instead.
 fn mutate_call(rng: &mut Rng, calls: &mut Vec<Call<Op>>) {
-    let at = rng.below(calls.len());
+    let index = rng.below(calls.len());
     let other = calls[rng.below(calls.len())].clone();
-    let call = &mut calls[at];
+    let call = &mut calls[index];
     match rng.below(5) {
         0 => call.begin = call.begin.saturating_sub(rng.below(8) as u64),
         1 => call.end = call.end.map(|end| end + rng.below(8) as u64),
@@ -188,24 +189,28 @@ fn mutate_call(rng: &mut Rng, calls: &mut Vec<Call<Op>>) {
         }
         3 => call.op = other.op,
         _ => match &mut call.op {
-            Op::Get { saw: Some(saw), revision, .. } => match rng.below(4) {
-                0 => saw.version += 1,
-                1 => saw.modified += 1,
-                2 => saw.value = Value(1 + rng.below(3) as u32),
+            Op::Get { record: Some(record), revision, .. } => match rng.below(4) {
+                0 => record.version += 1,
+                1 => record.mod_revision += 1,
+                2 => record.value = Value(1 + rng.below(3) as u32),
                 _ => *revision += 1,
             },
-            Op::Get { saw, revision, .. } => {
+            Op::Get { record, revision, .. } => {
                 let value = Value(rng.below(3) as u32);
-                *saw =
-                    Some(ReadRecord { value, created: *revision, modified: *revision, version: 1 });
+                *record = Some(ReadRecord {
+                    value,
+                    create_revision: *revision,
+                    mod_revision: *revision,
+                    version: 1,
+                });
             }
             Op::Write { reply: Reply::Succeeded { revision, .. }, .. } => *revision += 1,
-            Op::Write { reply: Reply::ConditionFailed { current, .. }, .. } => {
-                *current = Some(None)
+            Op::Write { reply: Reply::ConditionFailed { mod_revision, .. }, .. } => {
+                *mod_revision = Some(None)
             }
             Op::Write { reply: Reply::UnansweredButApplied { revision }, .. } => *revision += 1,
             Op::Write { reply: Reply::Unknown, .. } => {
-                calls.remove(at);
+                calls.remove(index);
                 if calls.is_empty() {
                     calls.push(other);
                 }
@@ -221,24 +226,26 @@ fn mutate_call(rng: &mut Rng, calls: &mut Vec<Call<Op>>) {
     }
 }
 
-/// Checks that `order` contains every ended call exactly once, respects real-time order, and
-/// explains all answers.
-fn assert_order(model: &StoreModel, calls: &[Call<Op>], order: &[usize]) {
+/// Checks that `order` (indexes into `calls`) contains every ended call exactly once, respects
+/// real-time order, and explains all answers.
+fn assert_valid_order(model: &StoreModel, calls: &[Call<Op>], order: &[usize]) {
     use sim_tests::kv::linearizability::Model;
     let mut states = vec![model.initial()];
-    for (place, &at) in order.iter().enumerate() {
-        assert!(!order[..place].contains(&at), "a call appears twice in the order");
-        let mut next = Vec::new();
-        states.iter().for_each(|state| model.step(state, &calls[at].op, &mut next));
-        states = next;
+    for (position, &call_index) in order.iter().enumerate() {
+        assert!(!order[..position].contains(&call_index), "a call appears twice in the order");
+        let mut next_states = Vec::new();
+        states.iter().for_each(|state| model.step(state, &calls[call_index].op, &mut next_states));
+        states = next_states;
         assert!(!states.is_empty(), "the order does not explain an answer");
-        for &later in &order[place + 1..] {
-            let in_time = calls[later].end.is_none_or(|end| calls[at].begin <= end);
-            assert!(in_time, "the order contradicts real time");
+        for &later in &order[position + 1..] {
+            let respects_real_time =
+                calls[later].end.is_none_or(|end| calls[call_index].begin <= end);
+            assert!(respects_real_time, "the order contradicts real time");
         }
     }
-    let is_in = |at: usize| calls[at].end.is_none() || order.contains(&at);
-    assert!((0..calls.len()).all(is_in), "an ended call is missing from the order");
+    let is_ordered_if_ended =
+        |call_index: usize| calls[call_index].end.is_none() || order.contains(&call_index);
+    assert!((0..calls.len()).all(is_ordered_if_ended), "an ended call is missing from the order");
 }
 
 /// A few transactions over two keys, with random answers. Only some of these histories are
@@ -248,17 +255,17 @@ fn random_transactions(rng: &mut Rng) -> Vec<Call<Op>> {
     let mut time = 0;
     let mut revision = 0;
     for _ in 0..2 + rng.below(4) {
-        let changes = |rng: &mut Rng, count: usize| -> Vec<Step> {
-            let change = |rng: &mut Rng| match rng.below(3) {
+        let random_steps = |rng: &mut Rng, count: usize| -> Vec<Step> {
+            let random_step = |rng: &mut Rng| match rng.below(3) {
                 0 if rng.one_in(4) => Step::Delete(vec![0, 1]),
                 0 => Step::Delete(vec![rng.below(2)]),
                 1 if rng.one_in(3) => Step::Get(rng.below(2)),
                 _ => Step::Put { key: rng.below(2), value: Value(rng.below(3) as u32) },
             };
-            (0..count).map(|_| change(rng)).collect()
+            (0..count).map(|_| random_step(rng)).collect()
         };
-        let done = |rng: &mut Rng, changes: &[Step]| -> Vec<OperationResult> {
-            let result = |change: &Step| match change {
+        let random_results = |rng: &mut Rng, steps: &[Step]| -> Vec<OperationResult> {
+            let result = |step: &Step| match step {
                 Step::Put { .. } => {
                     let version = 1 + rng.below(2) as u64;
                     OperationResult::Put { created: version == 1, version }
@@ -266,49 +273,59 @@ fn random_transactions(rng: &mut Rng) -> Vec<Call<Op>> {
                 Step::Get(_) => OperationResult::Got(None),
                 Step::Delete(_) => OperationResult::Deleted(rng.below(2) as u64),
             };
-            changes.iter().map(result).collect()
+            steps.iter().map(result).collect()
         };
-        let test = match rng.below(4) {
-            0 => Test::Exists,
-            1 => Test::Absent,
-            2 => Test::RevisionAmong(vec![1, 2]),
-            _ => Test::RevisionNotAmong(vec![1, revision]),
+        let predicate = match rng.below(4) {
+            0 => Predicate::Exists,
+            1 => Predicate::Absent,
+            2 => Predicate::RevisionAmong(vec![1, 2]),
+            _ => Predicate::RevisionNotAmong(vec![1, revision]),
         };
-        let count = rng.below(2);
-        let compares = [Compare { key: rng.below(2), test }].into_iter().take(count).collect();
-        let (count, other_count) = (1 + rng.below(2), rng.below(2));
-        let (then, otherwise) = (changes(rng, count), changes(rng, other_count));
+        let compare_count = rng.below(2);
+        let compares =
+            [Compare { key: rng.below(2), predicate }].into_iter().take(compare_count).collect();
+        let (then_count, otherwise_count) = (1 + rng.below(2), rng.below(2));
+        let (then, otherwise) = (random_steps(rng, then_count), random_steps(rng, otherwise_count));
         revision += rng.below(2) as u64;
         let op = match rng.below(6) {
             0 => Op::Write { compares, then, otherwise, reply: Reply::Unknown },
-            1 => Op::Get { key: rng.below(2), saw: None, revision },
+            1 => Op::Get { key: rng.below(2), record: None, revision },
             2 => {
-                let saw =
-                    ReadRecord { value: Value(1), created: 1, modified: revision, version: 1 };
-                Op::Get { key: rng.below(2), saw: Some(saw), revision }
+                let read_record = ReadRecord {
+                    value: Value(1),
+                    create_revision: 1,
+                    mod_revision: revision,
+                    version: 1,
+                };
+                Op::Get { key: rng.below(2), record: Some(read_record), revision }
             }
             3 => {
-                let done = done(rng, &otherwise);
-                let current = rng.one_in(3).then(|| rng.one_in(2).then_some(revision));
-                let reply = Reply::ConditionFailed { current, revision, done };
+                let results = random_results(rng, &otherwise);
+                let mod_revision = rng.one_in(3).then(|| rng.one_in(2).then_some(revision));
+                let reply = Reply::ConditionFailed { mod_revision, revision, results };
                 Op::Write { compares, then, otherwise, reply }
             }
             _ => {
-                let done = done(rng, &then);
-                Op::Write { compares, then, otherwise, reply: Reply::Succeeded { revision, done } }
+                let results = random_results(rng, &then);
+                Op::Write {
+                    compares,
+                    then,
+                    otherwise,
+                    reply: Reply::Succeeded { revision, results },
+                }
             }
         };
         time += rng.below(3) as u64;
         let is_unknown = matches!(op, Op::Write { reply: Reply::Unknown, .. });
         let end = (!is_unknown).then_some(time + 1 + rng.below(4) as u64);
-        calls.push(Call { op, begin: time, end, hint: rng.below(4) as u64 });
+        calls.push(Call { op, begin: time, end, order_hint: rng.below(4) as u64 });
     }
     calls
 }
 
 #[test]
 fn a_search_that_reaches_its_limit_does_not_pass() {
-    let shape = Shape { operations: 50, clients: 6, ..SMALL };
+    let shape = HistoryShape { operations: 50, clients: 6, ..SMALL_SHAPE };
     let history = linearizable_history(&mut Rng::new(4), shape);
     assert_eq!(black_box::check(&history, &[], black_box::STEPS_MAX).err(), None);
     let inconsistency = black_box::check(&history, &[], 3).expect_err("three steps are too few");
@@ -320,15 +337,16 @@ fn a_search_that_reaches_its_limit_does_not_pass() {
 #[test]
 fn one_changed_read_is_caught_or_still_linearizable() {
     let mut rng = Rng::new(5);
-    let (mut changes, mut still_linearizable) = (0, 0);
+    let (mut changed_count, mut still_linearizable_count) = (0, 0);
     let rounds = 10_000 * repeat_factor();
-    while changes < rounds {
+    while changed_count < rounds {
         let operations = 4 + rng.below(8);
         let keys = 1 + rng.below(2);
-        let history = linearizable_history(&mut rng, Shape { operations, keys, ..SMALL });
-        let Some((id, ending)) = changed_read(&mut rng, &history) else { continue };
+        let history =
+            linearizable_history(&mut rng, HistoryShape { operations, keys, ..SMALL_SHAPE });
+        let Some((id, ending)) = corrupt_random_read(&mut rng, &history) else { continue };
         let history = history.with_ending(id, ending);
-        changes += 1;
+        changed_count += 1;
 
         let error = white_box::check(&history).expect_err("A knows the state of the store");
         assert_eq!(error.operations, [id], "{}", error.explain(&history));
@@ -337,48 +355,51 @@ fn one_changed_read_is_caught_or_still_linearizable() {
             let is_linearizable =
                 |it: &SearchInput| brute_force::is_linearizable(&it.model, &it.calls);
             assert!(searches.iter().all(is_linearizable), "{:#?}", history.operations());
-            still_linearizable += 1;
+            still_linearizable_count += 1;
         }
     }
     assert!(
-        still_linearizable < changes / 4,
-        "B missed {still_linearizable} of {changes} changes; fewer than a quarter were expected"
+        still_linearizable_count < changed_count / 4,
+        "B missed {still_linearizable_count} of {changed_count} changes; fewer than a quarter were expected"
     );
 }
 
-/// Checker B finds most wrong answers in long histories too, before it reaches its limit of steps.
+/// Even in long histories, checker B finds most wrong answers before its search runs out of steps.
 #[test]
 fn most_wrong_answers_in_long_histories_are_caught() {
     let mut rng = Rng::new(6);
-    let (mut changes, mut caught) = (0, 0);
-    while changes < 60 * repeat_factor() {
-        let shape = Shape {
+    let (mut changed_count, mut caught_count) = (0, 0);
+    while changed_count < 60 * repeat_factor() {
+        let shape = HistoryShape {
             operations: 3_000,
             clients: 10,
             keys: 10,
             operations_per_lost_answer: 30,
             operations_per_refusal: 30,
             operations_per_list_or_stale_read: 20,
-            operations_per_transaction: None,
+            reads_per_transaction: None,
         };
         let history = linearizable_history(&mut rng, shape);
-        let Some((id, ending)) = changed_read(&mut rng, &history) else { continue };
+        let Some((id, ending)) = corrupt_random_read(&mut rng, &history) else { continue };
         let history = history.with_ending(id, ending);
-        changes += 1;
+        changed_count += 1;
         if let Err(inconsistency) = black_box::check(&history, &[], black_box::STEPS_MAX) {
-            caught += usize::from(!inconsistency.what.contains("the search gave up"));
+            caught_count += usize::from(!inconsistency.what.contains("the search gave up"));
         }
     }
-    assert!(changes * 3 / 4 < caught, "only {caught} of {changes} were caught");
+    assert!(
+        changed_count * 3 / 4 < caught_count,
+        "only {caught_count} of {changed_count} were caught"
+    );
 }
 
 /// Picks a linearizable read from the history, and returns its id with an altered answer.
-fn changed_read(rng: &mut Rng, history: &History) -> Option<(OpId, Ending)> {
+fn corrupt_random_read(rng: &mut Rng, history: &History) -> Option<(OpId, Ending)> {
     let reads: Vec<(OpId, &Bytes, &Answer, LogIndex)> = history
         .operations()
         .iter()
         .filter(|it| it.is_linearizable())
-        .filter_map(|it| match (&it.request, it.answered()) {
+        .filter_map(|it| match (&it.request, it.answer_and_index()) {
             (Request::Get { key, .. }, Some((answer, at))) => Some((it.id, key, answer, at)),
             _ => None,
         })
@@ -386,11 +407,11 @@ fn changed_read(rng: &mut Rng, history: &History) -> Option<(OpId, Ending)> {
     if reads.is_empty() {
         return None;
     }
-    let (id, key, old, at) = reads[rng.below(reads.len())];
-    let Answer::Got { record, revision } = old else { unreachable!("a get") };
+    let (id, key, old_answer, at) = reads[rng.below(reads.len())];
+    let Answer::Got { record, revision } = old_answer else { unreachable!("a get") };
     let (mut record, mut revision) = (record.clone(), *revision);
-    let (_, other_key, other, _) = reads[rng.below(reads.len())];
-    let Answer::Got { record: other_record, revision: other_revision } = other else {
+    let (_, other_key, other_answer, _) = reads[rng.below(reads.len())];
+    let Answer::Got { record: other_record, revision: other_revision } = other_answer else {
         unreachable!("a get")
     };
     match (rng.below(6), &mut record) {
@@ -405,7 +426,7 @@ fn changed_read(rng: &mut Rng, history: &History) -> Option<(OpId, Ending)> {
         _ => return None,
     }
     let answer = Answer::Got { record, revision };
-    (answer != *old).then_some((id, Ending::Answered { answer, at }))
+    (answer != *old_answer).then_some((id, Ending::Answered { answer, at }))
 }
 
 // --- Each rule broken separately ---
@@ -421,60 +442,69 @@ impl HistoryWriter {
         self.history.begin(Time(1), 0, request)
     }
 
-    fn answer(&mut self, id: OpId, answer: Answer, at: u64) {
-        self.history.end(Time(1), id, Ending::Answered { answer, at: Index(at).into() });
+    fn answer(&mut self, id: OpId, answer: Answer, log_index: u64) {
+        self.history.end(Time(1), id, Ending::Answered { answer, at: Index(log_index).into() });
     }
 
     fn fail(&mut self, id: OpId, outcome: Outcome) {
         self.history.end(Time(1), id, Ending::Failed { outcome: Some(outcome) });
     }
 
-    /// Records that the command of `request` was applied at log index `at`.
-    fn log(&mut self, at: u64, request: &Request) {
+    /// Records that the command of `request` was applied at log index `log_index`.
+    fn record_applied(&mut self, log_index: u64, request: &Request) {
         let command = Command::encode_request(request).unwrap();
-        self.history.record_applied(Time(1), Index(at).into(), Term(1), &command);
+        self.history.record_applied(Time(1), Index(log_index).into(), Term(1), &command);
     }
 
-    /// Adds a put that takes effect at log index `at` and is answered with revision `at + 1`.
-    fn put(&mut self, value: &'static str, at: u64, version: u64) -> OpId {
+    /// Adds a put that takes effect at log index `log_index`. The revision in its answer is one
+    /// higher than that index, because an empty store has revision 1.
+    fn put(&mut self, value: &'static str, log_index: u64, version: u64) -> OpId {
         let id = self.begin(put(value));
-        self.log(at, &put(value));
-        self.answer(id, Answer::Put { revision: at + 1, created: version == 1, version }, at);
+        self.record_applied(log_index, &put(value));
+        self.answer(
+            id,
+            Answer::Put { revision: log_index + 1, created: version == 1, version },
+            log_index,
+        );
         id
     }
 
-    /// Adds a read that is answered immediately with `saw`, as of log index `at`.
-    fn read(&mut self, saw: Option<Record>, at: u64) -> OpId {
+    /// Adds a read that is answered immediately with `record`, as of log index `log_index`.
+    fn read(&mut self, record: Option<Record>, log_index: u64) -> OpId {
         let id = self.begin(get());
-        self.answer(id, Answer::Got { record: saw, revision: at + 1 }, at);
+        self.answer(id, Answer::Got { record, revision: log_index + 1 }, log_index);
         id
     }
 
     /// Checks that all checkers accept the history.
     fn assert_passes(&self) {
-        let texts = |inconsistencies: Vec<sim_tests::kv::Inconsistency>| {
+        let explain_all = |inconsistencies: Vec<sim_tests::kv::Inconsistency>| {
             let texts = inconsistencies.iter().map(|it| it.explain(&self.history));
             texts.collect::<Vec<_>>().join("\n")
         };
-        check_all(&self.history).map_err(texts).unwrap();
+        check_all(&self.history).map_err(explain_all).unwrap();
     }
 
-    /// Asserts that checker A reports an error containing `words`, and that B reports an error too.
-    fn assert_both_fail(&self, words: &str) {
-        self.assert_a_fails(words);
+    /// Asserts that checker A reports an error containing `expected_text`, and that B reports an
+    /// error too.
+    fn assert_both_checkers_reject(&self, expected_text: &str) {
+        self.assert_white_box_rejects(expected_text);
         let result = black_box::check(&self.history, &[], black_box::STEPS_MAX);
         result.expect_err("B finds an error");
     }
 
-    /// Asserts that checker A reports an error containing `words`, and that B reports none.
-    fn assert_only_a_fails(&self, words: &str) {
-        self.assert_a_fails(words);
+    /// Asserts that checker A reports an error containing `expected_text`, and that B reports none.
+    fn assert_only_white_box_rejects(&self, expected_text: &str) {
+        self.assert_white_box_rejects(expected_text);
         black_box::check(&self.history, &[], black_box::STEPS_MAX).expect("B accepts the history");
     }
 
-    fn assert_a_fails(&self, words: &str) {
+    fn assert_white_box_rejects(&self, expected_text: &str) {
         let inconsistency = white_box::check(&self.history).expect_err("A finds an error");
-        assert!(inconsistency.what.contains(words), "{inconsistency}, but {words:?} was expected");
+        assert!(
+            inconsistency.what.contains(expected_text),
+            "{inconsistency}, but {expected_text:?} was expected"
+        );
     }
 }
 
@@ -498,9 +528,9 @@ fn put_if(value: &'static str, revision: u64) -> Request {
     Request::Put { key: key(), value: Bytes::from(value), condition }
 }
 
-fn record(value: &'static str, modified: u64, version: u64) -> Option<Record> {
+fn record(value: &'static str, mod_revision: u64, version: u64) -> Option<Record> {
     let value = Bytes::from(value);
-    Some(Record { value, create_revision: 2, mod_revision: modified, version, lease: 0 })
+    Some(Record { value, create_revision: 2, mod_revision, version, lease: 0 })
 }
 
 #[test]
@@ -520,7 +550,7 @@ fn a_stale_read_is_caught() {
     writer.put("a", 1, 1);
     writer.put("b", 2, 2);
     writer.read(record("a", 2, 1), 1);
-    writer.assert_both_fail(
+    writer.assert_both_checkers_reject(
         "took effect at entry 1, but entry 2 was already answered before it began",
     );
     let read = writer.history.operations().last().unwrap();
@@ -531,18 +561,18 @@ fn a_stale_read_is_caught() {
 fn a_read_older_than_another_read_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
-    let open = writer.begin(put("b"));
-    writer.log(2, &put("b"));
+    let pending_put = writer.begin(put("b"));
+    writer.record_applied(2, &put("b"));
     writer.read(record("b", 3, 2), 2);
     writer.read(record("a", 2, 1), 1);
-    writer.fail(open, Outcome::Unknown);
-    writer.assert_both_fail(
+    writer.fail(pending_put, Outcome::Unknown);
+    writer.assert_both_checkers_reject(
         "took effect at entry 1, but entry 2 was already answered before it began",
     );
 }
 
 #[test]
-fn a_read_that_may_be_stale_may_return_any_older_state() {
+fn a_stale_level_read_may_return_any_older_state() {
     let stale =
         || Request::Get { key: key(), revision: None, level: ReadLevel::Stale { max_stale: None } };
     let mut writer = HistoryWriter::default();
@@ -554,7 +584,7 @@ fn a_read_that_may_be_stale_may_return_any_older_state() {
     writer.assert_passes();
     let id = writer.begin(stale());
     writer.answer(id, Answer::Got { record: record("b", 3, 2), revision: 2 }, 1);
-    writer.assert_only_a_fails("the state after 1 gives");
+    writer.assert_only_white_box_rejects("the state after 1 gives");
 }
 
 #[test]
@@ -562,12 +592,16 @@ fn a_lost_update_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
     // Two compare-and-swaps from the same revision, both answered as successful.
-    for (value, at) in [("b", 2), ("c", 3)] {
+    for (value, log_index) in [("b", 2), ("c", 3)] {
         let id = writer.begin(put_if(value, 2));
-        writer.log(at, &put_if(value, 2));
-        writer.answer(id, Answer::Put { revision: at + 1, created: false, version: at }, at);
+        writer.record_applied(log_index, &put_if(value, 2));
+        writer.answer(
+            id,
+            Answer::Put { revision: log_index + 1, created: false, version: log_index },
+            log_index,
+        );
     }
-    writer.assert_both_fail("entry 3 gives ConditionFailed");
+    writer.assert_both_checkers_reject("entry 3 gives ConditionFailed");
 }
 
 #[test]
@@ -575,9 +609,9 @@ fn a_condition_that_failed_although_it_held_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
     let id = writer.begin(put_if("b", 2));
-    writer.log(2, &put_if("b", 2));
+    writer.record_applied(2, &put_if("b", 2));
     writer.answer(id, Answer::ConditionFailed { current: Some(2), revision: 2 }, 2);
-    writer.assert_both_fail("entry 2 gives Put");
+    writer.assert_both_checkers_reject("entry 2 gives Put");
 }
 
 #[test]
@@ -585,28 +619,28 @@ fn a_lost_write_is_caught() {
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
     writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
-    writer.assert_only_a_fails("entry 1, which was never applied");
+    writer.assert_only_white_box_rejects("entry 1, which was never applied");
     writer.read(None, 1);
-    writer.assert_both_fail("the state after 1 gives");
+    writer.assert_both_checkers_reject("the state after 1 gives");
 }
 
 #[test]
 fn a_write_carried_out_twice_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
-    writer.log(2, &put("a"));
+    writer.record_applied(2, &put("a"));
     writer.read(record("a", 3, 2), 2);
-    writer.assert_both_fail("entry 2 belongs to no operation that may take effect");
+    writer.assert_both_checkers_reject("entry 2 belongs to no operation that may take effect");
     // A write of unknown outcome may also be carried out only once.
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
     writer.fail(id, Outcome::Unknown);
-    writer.log(1, &put("a"));
+    writer.record_applied(1, &put("a"));
     writer.read(record("a", 2, 1), 1);
     writer.assert_passes();
-    writer.log(2, &put("a"));
+    writer.record_applied(2, &put("a"));
     writer.read(record("a", 3, 2), 2);
-    writer.assert_both_fail("entry 2 belongs to no operation that may take effect");
+    writer.assert_both_checkers_reject("entry 2 belongs to no operation that may take effect");
 }
 
 #[test]
@@ -614,11 +648,11 @@ fn a_refused_write_that_was_carried_out_is_caught() {
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
     writer.fail(id, Outcome::NotApplied);
-    writer.log(1, &put("a"));
-    writer.assert_only_a_fails("entry 1 belongs to no operation that may take effect");
+    writer.record_applied(1, &put("a"));
+    writer.assert_only_white_box_rejects("entry 1 belongs to no operation that may take effect");
     assert_eq!(values::check(&writer.history), Ok(()));
     writer.read(record("a", 2, 1), 1);
-    writer.assert_both_fail("entry 1 belongs to no operation that may take effect");
+    writer.assert_both_checkers_reject("entry 1 belongs to no operation that may take effect");
     assert!(values::check(&writer.history).is_err(), "no put can have written the value");
 }
 
@@ -630,12 +664,12 @@ fn a_write_of_unknown_outcome_may_come_late_or_never() {
     writer.fail(late, Outcome::Unknown);
     writer.put("a", 1, 1);
     writer.read(record("a", 2, 1), 1);
-    writer.log(2, &put("late"));
+    writer.record_applied(2, &put("late"));
     writer.read(record("late", 3, 2), 2);
     writer.assert_passes();
     // Once the late write has taken effect, a read must not return the older value.
     writer.read(record("a", 2, 1), 2);
-    writer.assert_both_fail("the state after 2 gives");
+    writer.assert_both_checkers_reject("the state after 2 gives");
 }
 
 #[test]
@@ -643,39 +677,39 @@ fn a_read_of_a_value_not_yet_written_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.read(record("a", 2, 1), 1);
     writer.put("a", 1, 1);
-    writer.assert_both_fail(
+    writer.assert_both_checkers_reject(
         "took effect at entry 1, but entry 1 was already answered before it began",
     );
     assert!(values::check(&writer.history).is_err(), "the value was not written yet");
 
     let mut writer = HistoryWriter::default();
-    writer.log(1, &put("a"));
+    writer.record_applied(1, &put("a"));
     let id = writer.begin(put("a"));
     writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
-    writer.assert_only_a_fails("entry 1 was applied before it was requested");
+    writer.assert_only_white_box_rejects("entry 1 was applied before it was requested");
 }
 
 #[test]
 fn an_entry_without_exactly_one_matching_operation_is_caught() {
     let mut writer = HistoryWriter::default();
-    let other = writer.begin(put("a"));
+    let other_put = writer.begin(put("a"));
     writer.put("a", 1, 1);
-    writer.answer(other, Answer::Put { revision: 2, created: true, version: 1 }, 1);
-    writer.assert_both_fail("two operations were answered with entry 1");
+    writer.answer(other_put, Answer::Put { revision: 2, created: true, version: 1 }, 1);
+    writer.assert_both_checkers_reject("two operations were answered with entry 1");
 
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
-    writer.log(1, &put("b"));
+    writer.record_applied(1, &put("b"));
     writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
-    writer.assert_only_a_fails("entry 1 is in this operation's answer, but holds");
+    writer.assert_only_white_box_rejects("entry 1 is in this operation's answer, but holds");
 
     let mut writer = HistoryWriter::default();
     writer.history.record_applied(Time(1), Index(1).into(), Term(1), &Bytes::from_static(b"?"));
-    writer.assert_only_a_fails("entry 1 is not a valid command");
+    writer.assert_only_white_box_rejects("entry 1 is not a valid command");
 
     let mut writer = HistoryWriter::default();
     writer.history.record_applied(Time(1), Index(1).into(), Term(1), &Command::default().encode());
-    writer.assert_only_a_fails("entry 1 belongs to no operation");
+    writer.assert_only_white_box_rejects("entry 1 belongs to no operation");
 }
 
 #[test]
@@ -683,9 +717,11 @@ fn a_revision_that_goes_back_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
     let id = writer.begin(put("b"));
-    writer.log(2, &put("b"));
+    writer.record_applied(2, &put("b"));
     writer.answer(id, Answer::Put { revision: 2, created: false, version: 2 }, 2);
-    writer.assert_both_fail("revision 2, but revision 2 was already answered before it began");
+    writer.assert_both_checkers_reject(
+        "revision 2, but revision 2 was already answered before it began",
+    );
 }
 
 #[test]
@@ -695,12 +731,12 @@ fn a_delete_with_a_wrong_count_is_caught() {
         let mut writer = HistoryWriter::default();
         writer.put("a", 1, 1);
         let id = writer.begin(delete());
-        writer.log(2, &delete());
+        writer.record_applied(2, &delete());
         writer.answer(id, Answer::Deleted { deleted, revision }, 2);
         if is_correct {
             writer.assert_passes();
         } else {
-            writer.assert_both_fail("entry 2 gives Deleted");
+            writer.assert_both_checkers_reject("entry 2 gives Deleted");
         }
     }
 }
@@ -711,9 +747,9 @@ fn a_wrong_list_is_caught() {
     let list = || Request::List { query: query(), revision: None, level: ReadLevel::Linearizable };
     let page = |items: Vec<(Bytes, Record)>| {
         let count = items.len() as u64;
-        Answer::Listed(Listed { items, count, revision: 2, ..Listed::default() })
+        Answer::Listed(ListResult { items, count, revision: 2, ..ListResult::default() })
     };
-    for (items, words) in [
+    for (items, expected_error) in [
         (vec![(key(), record("a", 2, 1).unwrap())], None),
         (vec![], Some("the state after 1 gives")),
         (vec![(key(), record("b", 2, 1).unwrap())], Some("the state after 1 gives")),
@@ -722,9 +758,9 @@ fn a_wrong_list_is_caught() {
         writer.put("a", 1, 1);
         let id = writer.begin(list());
         writer.answer(id, page(items), 1);
-        match words {
+        match expected_error {
             None => writer.assert_passes(),
-            Some(words) => writer.assert_only_a_fails(words),
+            Some(expected_text) => writer.assert_only_white_box_rejects(expected_text),
         }
     }
     // `values` also checks lists.
@@ -744,7 +780,7 @@ fn an_answer_to_another_kind_of_request_is_caught() {
         let mut writer = HistoryWriter::default();
         let id = writer.begin(request.clone());
         if request.is_write() {
-            writer.log(1, &request);
+            writer.record_applied(1, &request);
         }
         writer.answer(id, answer, 1);
         assert!(white_box::check(&writer.history).is_err());
@@ -772,11 +808,11 @@ fn an_inconsistency_lists_the_operations_involved() {
 #[test]
 fn a_retried_write_that_takes_effect_twice_is_caught() {
     let request = put("a").with_retry_key(Some(Bytes::from_static(b"r")));
-    let history_with = |revision| {
+    let history_with_answer_revision = |revision| {
         let mut writer = HistoryWriter::default();
         let id = writer.begin(request.clone());
-        writer.log(1, &request);
-        writer.log(2, &request);
+        writer.record_applied(1, &request);
+        writer.record_applied(2, &request);
         writer.answer(
             id,
             Answer::Put { revision, created: revision == 2, version: revision - 1 },
@@ -784,21 +820,22 @@ fn a_retried_write_that_takes_effect_twice_is_caught() {
         );
         writer
     };
-    history_with(2).assert_passes();
-    history_with(3).assert_a_fails("entry 2 gives Put { revision: 2,");
+    history_with_answer_revision(2).assert_passes();
+    history_with_answer_revision(3).assert_white_box_rejects("entry 2 gives Put { revision: 2,");
 }
 
 #[test]
 fn a_lease_that_ends_too_early_is_caught() {
-    let history_with = |end_ms: u64, end_term: u64| {
+    let history_with_lease_end = |end_ms: u64, end_term: u64| {
         let ms = |millis: u64| Time(millis * 1_000_000);
         let lease = |action| Request::Lease { action, key: None, retry_key: None };
         let mut writer = HistoryWriter::default();
-        let log = |history: &mut History, at: u64, time, command: LeaseCommand| {
-            history.record_applied(time, Index(at).into(), Term(1), &command.encode());
-        };
+        let record_lease_command =
+            |history: &mut History, log_index: u64, time, command: LeaseCommand| {
+                history.record_applied(time, Index(log_index).into(), Term(1), &command.encode());
+            };
         let grant = writer.begin(lease(LeaseAction::Grant { id: 7, ttl_ms: 1000 }));
-        log(
+        record_lease_command(
             &mut writer.history,
             1,
             ms(0),
@@ -809,12 +846,12 @@ fn a_lease_that_ends_too_early_is_caught() {
         let info =
             LeaseInfo { id: 7, ttl_ms: 1000, left_ms: Some(1000), keys: vec![], key_count: 0 };
         writer.answer(renew, Answer::Lease(info), 1);
-        let end = LeaseCommand::End { term: Term(end_term), numbers: vec![1] };
-        log(&mut writer.history, 2, ms(end_ms), end);
+        let end = LeaseCommand::End { term: Term(end_term), lease_numbers: vec![1] };
+        record_lease_command(&mut writer.history, 2, ms(end_ms), end);
         writer
     };
-    history_with(1450, 1).assert_passes();
-    history_with(1350, 1).assert_only_a_fails("entry 2 ended lease 7");
+    history_with_lease_end(1450, 1).assert_passes();
+    history_with_lease_end(1350, 1).assert_only_white_box_rejects("entry 2 ended lease 7");
     // An `End` command from another term has no effect, so the lease does not end early.
-    history_with(1350, 2).assert_passes();
+    history_with_lease_end(1350, 2).assert_passes();
 }

@@ -1,5 +1,5 @@
-//! Checks the layers of `docs/architecture.md` in the source: which modules a module may use, and
-//! which names must not appear in a part of the code.
+//! Checks that the source code follows the layers in `docs/architecture.md`: which modules a module
+//! may use, and which names must not appear in a part of the code.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,15 +8,16 @@ use std::process::Command;
 /// The layers of one crate. A module is allowed to use only its own layer and lower ones. A
 /// submodule that is not listed belongs to the layer of its parent.
 struct Layers {
-    source: &'static str,
+    source_dir: &'static str,
+    /// Each module with the number of its layer; 0 is the lowest.
     modules: &'static [(&'static str, u8)],
     /// Modules of one layer that must not use each other.
-    independent: &'static [(&'static str, &'static str)],
+    independent_pairs: &'static [(&'static str, &'static str)],
 }
 
 const LAYERS: [Layers; 3] = [
     Layers {
-        source: "raft-core/src",
+        source_dir: "raft-core/src",
         modules: &[
             ("types", 0),
             ("buffer", 0),
@@ -39,14 +40,14 @@ const LAYERS: [Layers; 3] = [
             ("prelude", 5),
             ("lib", 5),
         ],
-        independent: &[("consensus", "storage")],
+        independent_pairs: &[("consensus", "storage")],
     },
     Layers {
-        source: "kv-daemon/src",
+        source_dir: "kv-daemon/src",
         modules: &[
             ("preflight", 0),
             ("memory", 0),
-            ("data_files", 0),
+            ("data_dir_opener", 0),
             ("quota", 0),
             ("config", 1),
             ("config_file", 2),
@@ -75,10 +76,10 @@ const LAYERS: [Layers; 3] = [
             ("main", 9),
             ("bin", 9),
         ],
-        independent: &[("cluster", "sharding")],
+        independent_pairs: &[("cluster", "sharding")],
     },
     Layers {
-        source: "sim-tests/src",
+        source_dir: "sim-tests/src",
         modules: &[
             ("rng", 0),
             ("rules", 1),
@@ -96,12 +97,12 @@ const LAYERS: [Layers; 3] = [
             ("main", 10),
             ("bin", 10),
         ],
-        independent: &[],
+        independent_pairs: &[],
     },
 ];
 
 /// Names that must not appear in code that has to be deterministic.
-const NOT_DETERMINISTIC: &[&str] = &[
+const NONDETERMINISTIC_NAMES: &[&str] = &[
     "std::fs",
     "std::net",
     "std::thread",
@@ -114,24 +115,24 @@ const NOT_DETERMINISTIC: &[&str] = &[
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
 const FORBIDDEN_NAMES: [(&str, &[&str]); 21] = [
-    ("raft-core/src/types", NOT_DETERMINISTIC),
-    ("raft-core/src/membership", NOT_DETERMINISTIC),
-    ("raft-core/src/buffer", NOT_DETERMINISTIC),
-    ("raft-core/src/message", NOT_DETERMINISTIC),
-    ("raft-core/src/write", NOT_DETERMINISTIC),
-    ("raft-core/src/config", NOT_DETERMINISTIC),
-    ("raft-core/src/codec", NOT_DETERMINISTIC),
-    ("raft-core/src/state_machine", NOT_DETERMINISTIC),
-    ("raft-core/src/typed", NOT_DETERMINISTIC),
+    ("raft-core/src/types", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/membership", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/buffer", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/message", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/write", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/config", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/codec", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/state_machine", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/typed", NONDETERMINISTIC_NAMES),
     // `bootstrap` may use `std::net`, which it needs to parse addresses.
     ("raft-core/src/bootstrap", &["std::fs", "std::thread", "Instant", "SystemTime", "HashMap"]),
-    ("raft-core/src/consensus", NOT_DETERMINISTIC),
+    ("raft-core/src/consensus", NONDETERMINISTIC_NAMES),
     ("raft-core/src/storage", &["std::net", "std::thread", "SystemTime", "HashMap", "HashSet"]),
-    ("raft-core/src/replica", NOT_DETERMINISTIC),
-    ("raft-core/src/log_writer", NOT_DETERMINISTIC),
-    ("raft-core/src/proposals", NOT_DETERMINISTIC),
+    ("raft-core/src/replica", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/log_writer", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/proposals", NONDETERMINISTIC_NAMES),
     ("raft-core/src", &["tokio", "warp"]),
-    ("kv-daemon/service/src", NOT_DETERMINISTIC),
+    ("kv-daemon/service/src", NONDETERMINISTIC_NAMES),
     ("kv-daemon/service/src", &["tokio", "warp"]),
     ("kv-daemon/client/src", &["warp", "kv_daemon", "raft_core"]),
     ("kv-daemon/cli/src", &["warp", "kv_daemon", "raft_core"]),
@@ -160,18 +161,18 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 21] = [
 #[test]
 fn modules_use_their_own_layer_and_lower_ones() {
     for layers in &LAYERS {
-        let source = root().join(layers.source);
-        for file in rust_files(&source) {
-            let module = module_of(&source, &file);
+        let source_dir = workspace_root().join(layers.source_dir);
+        for file in rust_files(&source_dir) {
+            let module = module_of(&source_dir, &file);
             let (name, layer) =
-                layers.of(&module).unwrap_or_else(|| panic!("{module} belongs to no layer"));
-            for used in used_modules(&names_in_file(&file)) {
-                let Some((other, used_layer)) = layers.of(&used) else { continue };
-                let independent = layers.independent.contains(&(name, other))
-                    || layers.independent.contains(&(other, name));
+                layers.layer_of(&module).unwrap_or_else(|| panic!("{module} belongs to no layer"));
+            for used_module in used_modules(&names_in_file(&file)) {
+                let Some((used_name, used_layer)) = layers.layer_of(&used_module) else { continue };
+                let must_be_independent = layers.independent_pairs.contains(&(name, used_name))
+                    || layers.independent_pairs.contains(&(used_name, name));
                 assert!(
-                    used_layer <= layer && !independent,
-                    "{}: {name} (layer {layer}) must not use {used} (layer {used_layer})",
+                    used_layer <= layer && !must_be_independent,
+                    "{}: {name} (layer {layer}) must not use {used_module} (layer {used_layer})",
                     file.display()
                 );
             }
@@ -179,12 +180,14 @@ fn modules_use_their_own_layer_and_lower_ones() {
     }
 }
 
-/// The parts of the simulated world do not use `World`, which contains them.
+/// `World` owns all parts of the simulation. The parts must not depend on their owner, so only
+/// `world/mod.rs` and the event handlers may use that type.
 #[test]
 fn only_event_handlers_use_the_world_type() {
-    let world = root().join("sim-tests/src/world");
-    for file in rust_files(&world) {
-        let is_allowed = file.ends_with("world/mod.rs") || file.starts_with(world.join("events"));
+    let world_dir = workspace_root().join("sim-tests/src/world");
+    for file in rust_files(&world_dir) {
+        let is_allowed =
+            file.ends_with("world/mod.rs") || file.starts_with(world_dir.join("events"));
         assert!(
             is_allowed || !has_word(&names_in_file(&file), "World"),
             "{}: must not use World",
@@ -194,20 +197,21 @@ fn only_event_handlers_use_the_world_type() {
 }
 
 /// A front (a client API, such as HTTP or etcd) translates client requests to `kv-service`
-/// requests. It never contacts a peer itself.
+/// requests. A front never contacts another node itself.
 #[test]
 fn fronts_use_neither_each_other_nor_the_transport() {
-    let fronts = root().join("kv-daemon/src/front");
-    for file in rust_files(&fronts) {
-        let own = module_of(&fronts, &file).split("::").next().unwrap_or_default().to_owned();
-        for used in used_modules(&names_in_file(&file)) {
+    let fronts_dir = workspace_root().join("kv-daemon/src/front");
+    for file in rust_files(&fronts_dir) {
+        let own_front =
+            module_of(&fronts_dir, &file).split("::").next().unwrap_or_default().to_owned();
+        for used_module in used_modules(&names_in_file(&file)) {
             // `web` holds only the files of the web page, which the HTTP API serves.
-            let allowed = [&own, "access", "shared", "web"];
+            let allowed = [&own_front, "access", "shared", "web"];
             let is_other_front =
-                used.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
+                used_module.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(
-                !is_other_front && !used.starts_with("cluster::transport"),
-                "{}: must not use {used}",
+                !is_other_front && !used_module.starts_with("cluster::transport"),
+                "{}: must not use {used_module}",
                 file.display()
             );
         }
@@ -229,7 +233,7 @@ fn the_simulator_is_built_without_tokio_and_warp() {
             "--prefix",
             "none",
         ])
-        .current_dir(root())
+        .current_dir(workspace_root())
         .output()
         .expect("cargo runs");
     assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
@@ -242,14 +246,14 @@ fn the_simulator_is_built_without_tokio_and_warp() {
 
 #[test]
 fn forbidden_names_do_not_appear() {
-    for (part, banned) in FORBIDDEN_NAMES {
-        let path = root().join(part);
+    for (source_path, forbidden_names) in FORBIDDEN_NAMES {
+        let path = workspace_root().join(source_path);
         let files = if path.is_dir() { rust_files(&path) } else { vec![path.with_extension("rs")] };
-        assert!(!files.is_empty(), "{part} does not exist");
+        assert!(!files.is_empty(), "{source_path} does not exist");
         for file in files {
-            let code = names_in_file(&file);
-            for word in banned {
-                assert!(!has_word(&code, word), "{}: must not use {word}", file.display());
+            let names = names_in_file(&file);
+            for word in forbidden_names {
+                assert!(!has_word(&names, word), "{}: must not use {word}", file.display());
             }
         }
     }
@@ -257,7 +261,7 @@ fn forbidden_names_do_not_appear() {
 
 #[test]
 fn only_the_real_disk_opens_files() {
-    for file in rust_files(&root().join("raft-core/src")) {
+    for file in rust_files(&workspace_root().join("raft-core/src")) {
         let is_real_disk = file.ends_with("storage/disk.rs");
         assert!(
             is_real_disk || !has_word(&names_in_file(&file), "std::fs"),
@@ -269,12 +273,12 @@ fn only_the_real_disk_opens_files() {
 
 #[test]
 fn only_codecs_use_bincode() {
-    for part in ["raft-core/src", "kv-daemon/src", "kv-daemon/service/src"] {
-        for file in rust_files(&root().join(part)) {
-            let codec = file.ends_with("codec.rs")
+    for source_dir in ["raft-core/src", "kv-daemon/src", "kv-daemon/service/src"] {
+        for file in rust_files(&workspace_root().join(source_dir)) {
+            let is_codec = file.ends_with("codec.rs")
                 || file.parent().is_some_and(|dir| dir.ends_with("codec"));
             let uses_bincode = names_in_file(&file).contains("bincode::");
-            assert!(codec || !uses_bincode, "{}: only codecs may use bincode", file.display());
+            assert!(is_codec || !uses_bincode, "{}: only codecs may use bincode", file.display());
         }
     }
 }
@@ -297,25 +301,26 @@ fn names_are_found_in_nested_imports() {
     );
 }
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
 impl Layers {
     /// The longest listed module name that is a prefix of `module`, and its layer.
-    fn of(&self, module: &str) -> Option<(&'static str, u8)> {
-        let begins = |name: &str| {
+    fn layer_of(&self, module: &str) -> Option<(&'static str, u8)> {
+        let is_prefix = |name: &str| {
             module.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
         };
-        let found = self.modules.iter().filter(|(name, _)| begins(name));
-        found.max_by_key(|(name, _)| name.len()).copied()
+        let candidates = self.modules.iter().filter(|(name, _)| is_prefix(name));
+        candidates.max_by_key(|(name, _)| name.len()).copied()
     }
 }
 
-/// The module that a file holds, as a path: `sharding::map_sync`.
-fn module_of(source: &Path, file: &Path) -> String {
-    let inside = file.strip_prefix(source).unwrap().with_extension("");
-    let names = inside.iter().map(|name| name.to_string_lossy()).filter(|name| name != "mod");
+/// The module path of a file, such as `sharding::map_sync` for `sharding/map_sync.rs`.
+fn module_of(source_dir: &Path, file: &Path) -> String {
+    let relative_path = file.strip_prefix(source_dir).unwrap().with_extension("");
+    let names =
+        relative_path.iter().map(|name| name.to_string_lossy()).filter(|name| name != "mod");
     names.collect::<Vec<_>>().join("::")
 }
 
@@ -347,27 +352,27 @@ fn names_in_file(file: &Path) -> String {
     names_in(&lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// All names in the code with their paths, one in each line. Imports in braces are written out:
+/// All names in the code with their paths, one per line. Imports in braces are expanded:
 /// `a::{b, c::d}` becomes `a::b` and `a::c::d`.
 fn names_in(code: &str) -> String {
     let (mut names, mut name) = (String::new(), String::new());
     // For each open brace: the path before it (`a::` in `a::{b}`), or an empty string if the brace
     // does not start an import list.
-    let mut paths: Vec<String> = Vec::new();
+    let mut prefixes: Vec<String> = Vec::new();
     for c in code.chars() {
         if c.is_alphanumeric() || "_:".contains(c) {
             name.push(c);
             continue;
         }
-        let path = paths.last().cloned().unwrap_or_default() + &name;
+        let path = prefixes.last().cloned().unwrap_or_default() + &name;
         let begins_list = c == '{' && name.ends_with("::");
         if !begins_list && !name.is_empty() {
             names += &path;
             names.push('\n');
         }
         match c {
-            '{' => paths.push(if begins_list { path } else { String::new() }),
-            '}' => drop(paths.pop()),
+            '{' => prefixes.push(if begins_list { path } else { String::new() }),
+            '}' => drop(prefixes.pop()),
             _ => {}
         }
         name.clear();
@@ -377,16 +382,17 @@ fn names_in(code: &str) -> String {
 
 /// Whether `word` is in the code as a whole word.
 fn has_word(code: &str, word: &str) -> bool {
-    let part_of_word =
+    let is_word_byte =
         |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     code.match_indices(word).any(|(at, _)| {
         let before = at.checked_sub(1).map(|at| code.as_bytes()[at]);
         let after = code.as_bytes().get(at + word.len()).copied();
-        !part_of_word(before) && !part_of_word(after)
+        !is_word_byte(before) && !is_word_byte(after)
     })
 }
 
-/// The modules that the `crate::` paths among `names` refer to, each cut to its first two segments.
+/// For each `crate::` path in `names`, the two segments that follow `crate::`. For example,
+/// `crate::storage::wal::Wal` gives `storage::wal`.
 fn used_modules(names: &str) -> Vec<String> {
     let paths = names.lines().filter_map(|name| name.strip_prefix("crate::"));
     paths.map(|path| path.split("::").take(2).collect::<Vec<_>>().join("::")).collect()

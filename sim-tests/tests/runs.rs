@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use sim_tests::kv::Kv;
-use sim_tests::observers::marks::Mark;
+use sim_tests::observers::marks::CoverageMark;
 use sim_tests::plan::{Plan, generate};
 use sim_tests::run;
 
@@ -19,10 +19,10 @@ fn fixed_seeds_pass() {
     let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok());
     let time_max = Duration::from_secs(seconds.unwrap_or(8));
     #[expect(clippy::disallowed_methods, reason = "limits the number of seeds, not what they do")]
-    let began = Instant::now();
+    let started_at = Instant::now();
     for seed in 0..100 {
         // Run at least five seeds, even on a slow machine.
-        if 5 <= seed && time_max <= began.elapsed() {
+        if 5 <= seed && time_max <= started_at.elapsed() {
             break;
         }
         let summary = run::run::<Kv>(generate(seed));
@@ -50,8 +50,11 @@ fn plans_that_once_failed_pass() {
     }
 }
 
-/// There is one run for each step of a move and each of the three roles (source, destination and
-/// coordinator). The leader in that role crashes at that step, while clients write.
+/// Slots (groups of keys) must move between clusters even if a leader crashes during the move. Each
+/// run adds a fourth cluster, and later drains (empties) and removes it, while clients write.
+///
+/// There is one run for each step of a move and each role that a cluster can have in a move. For
+/// example, in one run the leader of the source cluster crashes at the step `frozen`.
 #[test]
 fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
     let steps = "begun exporting copying frozen ready released activated dropping";
@@ -67,15 +70,27 @@ fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
                 {{"at":"9s","fault":"shard-map","change":{{"drain":"cluster4"}}}}
                 {{"at":"10s","fault":"shard-map","change":{{"remove":"cluster4"}}}}"#
             );
+            // A plan has one JSON object per line, so join the object that spans two lines.
             let mut plan: Plan = text.replace(",\n", ",").parse().unwrap();
+            // Reuse the client operations of a generated plan. Leave out those that must be sent to
+            // a certain machine (`via`), because this plan may not have that machine.
             plan.ops = generate(1).ops;
             plan.ops.retain(|op| op.at < plan.fault_phase && op.what.via.is_none());
             let summary = run::run::<Kv>(plan);
             assert_eq!(summary.failure, None, "{role} at {step}");
-            let marks =
-                [Mark::FaultDuringMove, Mark::SlotsMoved, Mark::ClusterRemoved, Mark::MovesEnded];
+            // A mark records that a certain situation has occurred during the run.
+            let marks = [
+                CoverageMark::FaultDuringMove,
+                CoverageMark::SlotsMoved,
+                CoverageMark::ClusterRemoved,
+                CoverageMark::MovesEnded,
+            ];
             for mark in marks {
-                assert!(summary.marks.has(mark), "{role} at {step}: never: {}", mark.what());
+                assert!(
+                    summary.marks.contains(mark),
+                    "{role} at {step}: never: {}",
+                    mark.description()
+                );
             }
         }
     }
@@ -95,34 +110,36 @@ fn a_seed_gives_the_same_summary_twice() {
 #[test]
 fn a_plan_from_its_text_gives_the_same_run() {
     let plan = generate(3);
-    let read = plan.to_string().parse().unwrap();
-    assert_eq!(run::run::<Kv>(plan).hash, run::run::<Kv>(read).hash);
+    let parsed_plan = plan.to_string().parse().unwrap();
+    assert_eq!(run::run::<Kv>(plan).hash, run::run::<Kv>(parsed_plan).hash);
 }
 
 #[test]
 fn another_process_gives_the_same_hash() {
     for seed in [1, 6] {
-        let here = run::run::<Kv>(generate(seed));
-        let there = Command::new(env!("CARGO_BIN_EXE_sim")).arg(seed.to_string()).output().unwrap();
-        let output = String::from_utf8(there.stdout).unwrap();
-        let hash = format!("{:032x}", here.hash);
+        let in_process_summary = run::run::<Kv>(generate(seed));
+        let child_output =
+            Command::new(env!("CARGO_BIN_EXE_sim")).arg(seed.to_string()).output().unwrap();
+        let stdout = String::from_utf8(child_output.stdout).unwrap();
+        let hash = format!("{:032x}", in_process_summary.hash);
         assert!(
-            output.lines().any(|line| line.contains(&hash)),
-            "seed {seed}: {hash} here, {output}"
+            stdout.lines().any(|line| line.contains(&hash)),
+            "seed {seed}: {hash} here, {stdout}"
         );
     }
 }
 
 #[test]
 fn tracing_changes_nothing() {
-    assert_eq!(run::run::<Kv>(generate(9)), run::run_with_tracing::<Kv>(generate(9)));
+    assert_eq!(run::run::<Kv>(generate(9)), run::run_with_silent_tracing::<Kv>(generate(9)));
 }
 
 #[test]
 fn printing_the_transcript_changes_nothing() {
-    let quiet = run::run::<Kv>(generate(6));
-    let there = Command::new(env!("CARGO_BIN_EXE_sim")).args(["6", "--trace"]).output().unwrap();
-    let output = String::from_utf8(there.stdout).unwrap();
-    assert!(1_000 < output.lines().count(), "the transcript is missing or too short");
-    assert!(output.trim_end().ends_with(&format!("{:032x}", quiet.hash)), "{output}");
+    let untraced_summary = run::run::<Kv>(generate(6));
+    let child_output =
+        Command::new(env!("CARGO_BIN_EXE_sim")).args(["6", "--trace"]).output().unwrap();
+    let stdout = String::from_utf8(child_output.stdout).unwrap();
+    assert!(1_000 < stdout.lines().count(), "the transcript is missing or too short");
+    assert!(stdout.trim_end().ends_with(&format!("{:032x}", untraced_summary.hash)), "{stdout}");
 }

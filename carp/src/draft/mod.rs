@@ -1,11 +1,14 @@
-//! CARP v1.0 as published: draft-vinod-carp-v1-03 (Valloppillil and Ross, 1998), bit for bit.
+//! The Cache Array Routing Protocol (CARP) v1.0, exactly as published in the Internet-Draft
+//! draft-vinod-carp-v1-03 (Valloppillil and Ross, 1998). CARP computes a score for each pair of key
+//! and member (server). The member with the highest score owns the key.
 //!
-//! This module exists for comparison, and for programs that still use the draft. This store does
-//! *not* place its keys by the draft. In the draft, the owner depends only on the low ten bits of
-//! the key's hash, so the load is uneven. Also, changing a member's weight moves more keys than
-//! necessary (see `docs/carp.md`). If the member with the highest score is down, the draft sends
-//! requests to the runner-up. That is fine for a cache, but in a store the runner-up does not have
-//! the data.
+//! This module exists for comparison, and for programs that still use the draft. The key-value
+//! store does *not* place its keys by the draft, for three reasons (see `docs/carp.md`):
+//!
+//! - The owner depends only on the low ten bits of the key's hash, so the load is uneven.
+//! - Changing a member's weight moves more keys than necessary.
+//! - If the owner is down, the draft sends requests to the runner-up. That is fine for a cache, but
+//!   in a store the runner-up does not have the data.
 //!
 //! Where the draft leaves details open, this implementation chooses as follows: bytes are unsigned;
 //! names are compared in lower case (ASCII); a tie goes to the lower name in byte order; real
@@ -20,9 +23,9 @@ use std::fmt;
 
 pub use table::{MembershipTable, TableError, TableMember};
 
-/// The constant that `member_hash` and `combine` multiply by. The draft writes the product as
-/// `h + h * 0x62531965`.
-const FACTOR: u32 = 0x6253_1966;
+/// The constant that `member_hash` and `combined_hash` multiply by. The draft writes the product as
+/// `h + h * 0x62531965`, which equals `h * 0x62531966`.
+const HASH_FACTOR: u32 = 0x6253_1966;
 
 /// The maximum number of members of a [`ProxyArray`].
 pub const MEMBERS_MAX: usize = 1024;
@@ -40,12 +43,12 @@ pub fn key_hash(key: &[u8]) -> u32 {
 
 /// The hash of a member's name in lower case (draft 3.2).
 pub fn member_hash(name: &str) -> u32 {
-    key_hash(name.to_ascii_lowercase().as_bytes()).wrapping_mul(FACTOR).rotate_left(21)
+    key_hash(name.to_ascii_lowercase().as_bytes()).wrapping_mul(HASH_FACTOR).rotate_left(21)
 }
 
 /// The hash of key and member together (draft 3.3).
-pub fn combine(key_hash: u32, member_hash: u32) -> u32 {
-    (key_hash ^ member_hash).wrapping_mul(FACTOR).rotate_left(21)
+pub fn combined_hash(key_hash: u32, member_hash: u32) -> u32 {
+    (key_hash ^ member_hash).wrapping_mul(HASH_FACTOR).rotate_left(21)
 }
 
 /// The load factor multipliers (draft 3.4) for the given load factors, in the same order. A load
@@ -56,20 +59,23 @@ pub fn combine(key_hash: u32, member_hash: u32) -> u32 {
 /// factors are equal, each multiplier is 1. The product of the multipliers is always 1. Panics if a
 /// load factor is 0.
 pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
-    assert!(load_factors.iter().all(|load| 1 <= *load), "a load factor must be at least 1");
-    let total: f64 = load_factors.iter().map(|load| f64::from(*load)).sum();
-    let mut ascending: Vec<usize> = (0..load_factors.len()).collect();
-    ascending.sort_by_key(|at| load_factors[*at]);
+    assert!(
+        load_factors.iter().all(|load_factor| 1 <= *load_factor),
+        "a load factor must be at least 1"
+    );
+    let total: f64 = load_factors.iter().map(|load_factor| f64::from(*load_factor)).sum();
+    let mut indexes_by_load_factor: Vec<usize> = (0..load_factors.len()).collect();
+    indexes_by_load_factor.sort_by_key(|index| load_factors[*index]);
 
     let mut multipliers = vec![0.0; load_factors.len()];
     let (mut previous_share, mut previous_multiplier, mut product) = (0.0, 0.0f64, 1.0);
-    for (done_count, at) in ascending.into_iter().enumerate() {
-        let remaining = (load_factors.len() - done_count) as f64;
-        let share = f64::from(load_factors[at]) / total;
-        let power =
-            remaining * (share - previous_share) / product + previous_multiplier.powf(remaining);
-        let multiplier = power.powf(1.0 / remaining);
-        multipliers[at] = multiplier;
+    for (done_count, index) in indexes_by_load_factor.into_iter().enumerate() {
+        let remaining_count = (load_factors.len() - done_count) as f64;
+        let share = f64::from(load_factors[index]) / total;
+        let power = remaining_count * (share - previous_share) / product
+            + previous_multiplier.powf(remaining_count);
+        let multiplier = power.powf(1.0 / remaining_count);
+        multipliers[index] = multiplier;
         (previous_share, previous_multiplier, product) = (share, multiplier, product * multiplier);
     }
     multipliers
@@ -85,7 +91,7 @@ pub enum DraftError {
     /// Two names are equal once they are in lower case.
     DuplicateMember(String),
     /// A member has load factor 0.
-    ZeroLoad(String),
+    ZeroLoadFactor(String),
 }
 
 impl fmt::Display for DraftError {
@@ -94,7 +100,7 @@ impl fmt::Display for DraftError {
             DraftError::NoMembers => write!(f, "the array has no members"),
             DraftError::TooManyMembers => write!(f, "an array has at most {MEMBERS_MAX} members"),
             DraftError::DuplicateMember(name) => write!(f, "two members are called {name}"),
-            DraftError::ZeroLoad(name) => {
+            DraftError::ZeroLoadFactor(name) => {
                 write!(f, "{name} has load factor 0; load factors start at 1")
             }
         }
@@ -110,14 +116,14 @@ pub struct DraftMember {
     pub name: String,
     /// [`member_hash`] of the name.
     pub hash: u32,
-    /// Its load factor multiplier.
+    /// The factor by which its scores are scaled; see [`multipliers`].
     pub multiplier: f64,
 }
 
 impl DraftMember {
     /// The score of this member for a key. The member with the highest score owns the key.
     pub fn score(&self, key_hash: u32) -> f64 {
-        f64::from(combine(key_hash, self.hash)) * self.multiplier
+        f64::from(combined_hash(key_hash, self.hash)) * self.multiplier
     }
 }
 
@@ -143,13 +149,13 @@ impl ProxyArray {
         if MEMBERS_MAX < members.len() {
             return Err(DraftError::TooManyMembers);
         }
-        if let Some((name, _)) = members.iter().find(|(_, load)| *load == 0) {
-            return Err(DraftError::ZeroLoad((*name).to_owned()));
+        if let Some((name, _)) = members.iter().find(|(_, load_factor)| *load_factor == 0) {
+            return Err(DraftError::ZeroLoadFactor((*name).to_owned()));
         }
-        let loads: Vec<u32> = members.iter().map(|(_, load)| *load).collect();
+        let load_factors: Vec<u32> = members.iter().map(|(_, load_factor)| *load_factor).collect();
         let members: Vec<DraftMember> = members
             .iter()
-            .zip(multipliers(&loads))
+            .zip(multipliers(&load_factors))
             .map(|((name, _), multiplier)| {
                 let name = name.to_ascii_lowercase();
                 DraftMember { hash: member_hash(&name), name, multiplier }
@@ -196,14 +202,14 @@ mod tests {
 
     #[test]
     fn multipliers_satisfy_the_rules_of_the_draft() {
-        for loads in [&[1u32, 2, 3][..], &[7, 1, 7, 30], &[1, u32::MAX], &[5; 9]] {
-            let multipliers = multipliers(loads);
+        for load_factors in [&[1u32, 2, 3][..], &[7, 1, 7, 30], &[1, u32::MAX], &[5; 9]] {
+            let multipliers = multipliers(load_factors);
             let product: f64 = multipliers.iter().product();
-            assert!((product - 1.0).abs() < 1e-9, "{loads:?}");
-            for (load, x) in loads.iter().zip(&multipliers) {
-                for (other_load, other_x) in loads.iter().zip(&multipliers) {
+            assert!((product - 1.0).abs() < 1e-9, "{load_factors:?}");
+            for (load, multiplier) in load_factors.iter().zip(&multipliers) {
+                for (other_load, other_multiplier) in load_factors.iter().zip(&multipliers) {
                     assert!(
-                        other_load < load || x <= other_x,
+                        other_load < load || multiplier <= other_multiplier,
                         "a higher load factor got a smaller multiplier"
                     );
                 }
@@ -213,29 +219,29 @@ mod tests {
 
     #[test]
     fn multipliers_are_finite_for_the_largest_and_most_uneven_arrays() {
-        let mut loads = vec![1; MEMBERS_MAX];
-        loads[500] = u32::MAX;
-        assert!(multipliers(&loads).iter().all(|x| x.is_finite() && 0.0 < *x));
+        let mut load_factors = vec![1; MEMBERS_MAX];
+        load_factors[500] = u32::MAX;
+        assert!(multipliers(&load_factors).iter().all(|x| x.is_finite() && 0.0 < *x));
     }
 
     #[test]
     fn shares_follow_the_load_factors() {
-        let draft = ProxyArray::new(&[("a.example", 1), ("b.example", 3)]).unwrap();
+        let array = ProxyArray::new(&[("a.example", 1), ("b.example", 3)]).unwrap();
         let keys = (0..100_000u32).map(|n| n.wrapping_mul(0x9e37_79b9).to_le_bytes());
-        let heavy = keys.filter(|key| draft.owner(key).name == "b.example").count();
-        assert!((70_000..80_000).contains(&heavy), "{heavy}");
+        let keys_of_b = keys.filter(|key| array.owner(key).name == "b.example").count();
+        assert!((70_000..80_000).contains(&keys_of_b), "{keys_of_b}");
     }
 
     #[test]
     fn invalid_members_are_reported() {
         assert_eq!(ProxyArray::new(&[]), Err(DraftError::NoMembers));
-        assert_eq!(ProxyArray::new(&[("a", 0)]), Err(DraftError::ZeroLoad("a".into())));
+        assert_eq!(ProxyArray::new(&[("a", 0)]), Err(DraftError::ZeroLoadFactor("a".into())));
         assert_eq!(
             ProxyArray::new(&[("kv.Example", 1), ("KV.example", 1)]),
             Err(DraftError::DuplicateMember("kv.example".into()))
         );
-        let many = vec![("a", 1); MEMBERS_MAX + 1];
-        assert_eq!(ProxyArray::new(&many), Err(DraftError::TooManyMembers));
+        let too_many_members = vec![("a", 1); MEMBERS_MAX + 1];
+        assert_eq!(ProxyArray::new(&too_many_members), Err(DraftError::TooManyMembers));
     }
 
     #[test]

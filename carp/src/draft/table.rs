@@ -1,12 +1,13 @@
 //! The Proxy Array Membership Table: the text by which proxies tell each other the members of an
-//! array.
+//! array (a group of proxies that divide the keys among themselves). The format comes from the
+//! Internet-Draft of CARP, the Cache Array Routing Protocol.
 //!
 //! ```text
 //! Proxy Array Information/1.0        a reader must not route by a table of another version
 //! ArrayEnabled: 1                    0: the sender supports CARP but is not in an array
 //! ConfigID: 7                        changes with the table; a larger number is not newer
 //! ArrayName: kv
-//! ListTTL: 600                       in seconds; elsewhere the draft says minutes
+//! ListTTL: 600                       we use seconds; the draft also mentions minutes
 //!
 //! name address port url agent seconds-in-state UP|DOWN load-factor cache-megabytes
 //! ```
@@ -27,8 +28,8 @@ const VERSION: &str = "1.0";
 /// A membership table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipTable {
-    /// Whether the sender is in the array.
-    pub enabled: bool,
+    /// Whether the proxy that sent this table is a member of the array.
+    pub is_enabled: bool,
     /// A number that changes with the table. A larger number does not mean a newer table.
     pub config_id: u32,
     /// The name of the array: one line of text, without spaces at either end.
@@ -42,9 +43,9 @@ pub struct MembershipTable {
 /// One member's line in the table. The string fields must be non-empty and contain no white space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableMember {
-    /// The name that is hashed.
+    /// The member's name. It is hashed together with a key to choose the owner of the key.
     pub name: String,
-    /// Its IP address or host name.
+    /// The member's IP address or host name.
     pub address: String,
     /// Its TCP port.
     pub port: u16,
@@ -55,7 +56,7 @@ pub struct TableMember {
     /// How long it has been up or down, in seconds.
     pub state_time_s: u32,
     /// Whether it is up.
-    pub up: bool,
+    pub is_up: bool,
     /// Its load factor (relative weight), at least 1.
     pub load_factor: u32,
     /// The size of its cache, in megabytes; informational.
@@ -72,31 +73,31 @@ pub enum TableError {
     /// The first line does not start with `Proxy Array Information/`.
     NotATable,
     /// The version is not 1.0.
-    Version(String),
+    UnsupportedVersion(String),
     /// The text ends too early.
     MissingLine {
         /// The number of the missing line.
         line: usize,
     },
     /// A field is missing, or does not have the form that the draft requires.
-    Field {
-        /// The line.
+    InvalidField {
+        /// The line number.
         line: usize,
-        /// The field.
+        /// The name of the field.
         field: &'static str,
     },
     /// A line has unexpected content.
-    Expected {
+    UnexpectedContent {
         /// The line number.
         line: usize,
         /// A description of the expected content.
-        what: &'static str,
+        expected: &'static str,
     },
     /// More members than an array may have.
     TooManyMembers,
     /// This field cannot be written: it is empty or zero, or has white space that breaks the
     /// format.
-    Unwritable(&'static str),
+    UnwritableField(&'static str),
 }
 
 impl fmt::Display for TableError {
@@ -105,16 +106,18 @@ impl fmt::Display for TableError {
             TableError::TooLong => write!(f, "longer than {TEXT_BYTES_MAX} bytes"),
             TableError::NotText => write!(f, "not UTF-8"),
             TableError::NotATable => write!(f, "line 1: not a Proxy Array Membership Table"),
-            TableError::Version(version) => {
+            TableError::UnsupportedVersion(version) => {
                 write!(f, "line 1: version {version} is not supported, only {VERSION}")
             }
             TableError::MissingLine { line } => write!(f, "line {line} is missing"),
-            TableError::Field { line, field } => {
+            TableError::InvalidField { line, field } => {
                 write!(f, "line {line}: missing or invalid field: {field}")
             }
-            TableError::Expected { line, what } => write!(f, "line {line}: expected {what}"),
+            TableError::UnexpectedContent { line, expected } => {
+                write!(f, "line {line}: expected {expected}")
+            }
             TableError::TooManyMembers => write!(f, "more than {MEMBERS_MAX} members"),
-            TableError::Unwritable(field) => {
+            TableError::UnwritableField(field) => {
                 write!(
                     f,
                     "the {field} is empty or zero, or contains white space that is not allowed"
@@ -134,44 +137,46 @@ impl MembershipTable {
         }
         let text = std::str::from_utf8(text).map_err(|_| TableError::NotText)?;
         // `lines` also removes a CR before the LF.
-        let mut lines = text.lines().enumerate().map(|(before, line)| (before + 1, line));
+        let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
 
-        let (_, first) = lines.next().ok_or(TableError::MissingLine { line: 1 })?;
-        let version = first.strip_prefix(VERSION_PREFIX).ok_or(TableError::NotATable)?;
+        let (_, first_line) = lines.next().ok_or(TableError::MissingLine { line: 1 })?;
+        let version = first_line.strip_prefix(VERSION_PREFIX).ok_or(TableError::NotATable)?;
         if version != VERSION {
-            return Err(TableError::Version(version.chars().take(40).collect()));
+            return Err(TableError::UnsupportedVersion(version.chars().take(40).collect()));
         }
-        let mut header_field = |line: usize, name: &'static str| -> Result<&str, TableError> {
-            let (_, text) = lines.next().ok_or(TableError::MissingLine { line })?;
-            let error = TableError::Field { line, field: name };
+        let mut next_header_field = |line_number: usize,
+                                     name: &'static str|
+         -> Result<&str, TableError> {
+            let (_, text) = lines.next().ok_or(TableError::MissingLine { line: line_number })?;
+            let error = TableError::InvalidField { line: line_number, field: name };
             let value =
                 text.strip_prefix(name).and_then(|rest| rest.strip_prefix(':')).ok_or(error)?;
             Ok(value.trim())
         };
-        let enabled = match header_field(2, "ArrayEnabled")? {
+        let is_enabled = match next_header_field(2, "ArrayEnabled")? {
             "0" => false,
             "1" => true,
-            _ => return Err(TableError::Field { line: 2, field: "ArrayEnabled" }),
+            _ => return Err(TableError::InvalidField { line: 2, field: "ArrayEnabled" }),
         };
-        let config_id = parse_number(3, "ConfigID", header_field(3, "ConfigID")?)?;
-        let array_name = header_field(4, "ArrayName")?.to_owned();
-        let list_ttl_s = parse_number(5, "ListTTL", header_field(5, "ListTTL")?)?;
+        let config_id = parse_number(3, "ConfigID", next_header_field(3, "ConfigID")?)?;
+        let array_name = next_header_field(4, "ArrayName")?.to_owned();
+        let list_ttl_s = parse_number(5, "ListTTL", next_header_field(5, "ListTTL")?)?;
         match lines.next() {
             Some((_, "")) => {}
             Some((line, _)) => {
-                return Err(TableError::Expected { line, what: "an empty line" });
+                return Err(TableError::UnexpectedContent { line, expected: "an empty line" });
             }
             None => return Err(TableError::MissingLine { line: 6 }),
         }
 
         let mut members = Vec::new();
-        for (line, text) in lines.filter(|(_, text)| !text.is_empty()) {
+        for (line_number, text) in lines.filter(|(_, text)| !text.is_empty()) {
             if members.len() == MEMBERS_MAX {
                 return Err(TableError::TooManyMembers);
             }
-            members.push(parse_member(line, text)?);
+            members.push(parse_member(line_number, text)?);
         }
-        Ok(MembershipTable { enabled, config_id, array_name, list_ttl_s, members })
+        Ok(MembershipTable { is_enabled, config_id, array_name, list_ttl_s, members })
     }
 
     /// Writes the table.
@@ -181,7 +186,7 @@ impl MembershipTable {
     pub fn to_text(&self) -> Result<String, TableError> {
         let name = &self.array_name;
         if name.trim() != name || name.contains(['\r', '\n']) {
-            return Err(TableError::Unwritable("ArrayName"));
+            return Err(TableError::UnwritableField("ArrayName"));
         }
         if MEMBERS_MAX < self.members.len() {
             return Err(TableError::TooManyMembers);
@@ -189,23 +194,24 @@ impl MembershipTable {
         let mut text = format!(
             "{VERSION_PREFIX}{VERSION}\r\nArrayEnabled: {}\r\nConfigID: {}\r\nArrayName: {name}\r\n\
              ListTTL: {}\r\n\r\n",
-            u8::from(self.enabled),
+            u8::from(self.is_enabled),
             self.config_id,
             self.list_ttl_s
         );
         for member in &self.members {
-            for (field, word) in member.text_fields() {
-                if word.is_empty() || word.contains(char::is_whitespace) {
-                    return Err(TableError::Unwritable(field));
+            for (field, value) in member.text_fields() {
+                if value.is_empty() || value.contains(char::is_whitespace) {
+                    return Err(TableError::UnwritableField(field));
                 }
             }
             if member.load_factor == 0 {
-                return Err(TableError::Unwritable("load factor"));
+                return Err(TableError::UnwritableField("load factor"));
             }
             let TableMember { name, address, port, table_url, agent, state_time_s, .. } = member;
-            let (up, load, cache) = (state_text(member.up), member.load_factor, member.cache_mb);
+            let (state, load, cache) =
+                (state_text(member.is_up), member.load_factor, member.cache_mb);
             text += &format!(
-                "{name} {address} {port} {table_url} {agent} {state_time_s} {up} {load} {cache}\r\n"
+                "{name} {address} {port} {table_url} {agent} {state_time_s} {state} {load} {cache}\r\n"
             );
         }
         if TEXT_BYTES_MAX < text.len() {
@@ -214,9 +220,9 @@ impl MembershipTable {
         Ok(text)
     }
 
-    /// Builds the `ProxyArray` that routes keys to these members. Members that are down keep their
-    /// keys: if a member does not answer, the caller tries the next one in [`ProxyArray::rank`].
-    pub fn to_array(&self) -> Result<ProxyArray, DraftError> {
+    /// Builds the `ProxyArray` that routes keys to these members, including those that are down. If
+    /// a member does not answer, the caller tries the next member in [`ProxyArray::rank`].
+    pub fn to_proxy_array(&self) -> Result<ProxyArray, DraftError> {
         let members: Vec<(&str, u32)> =
             self.members.iter().map(|member| (member.name.as_str(), member.load_factor)).collect();
         ProxyArray::new(&members)
@@ -234,48 +240,55 @@ impl TableMember {
     }
 }
 
-fn parse_member(line: usize, text: &str) -> Result<TableMember, TableError> {
+fn parse_member(line_number: usize, text: &str) -> Result<TableMember, TableError> {
     let mut fields = text.split(' ');
     let mut next_field = |field: &'static str| -> Result<&str, TableError> {
-        let word = fields.next().unwrap_or_default();
-        let is_valid = !word.is_empty() && !word.contains(char::is_whitespace);
-        if is_valid { Ok(word) } else { Err(TableError::Field { line, field }) }
+        let value = fields.next().unwrap_or_default();
+        let is_valid = !value.is_empty() && !value.contains(char::is_whitespace);
+        if is_valid {
+            Ok(value)
+        } else {
+            Err(TableError::InvalidField { line: line_number, field })
+        }
     };
     let member = TableMember {
         name: next_field("name")?.to_owned(),
         address: next_field("address")?.to_owned(),
-        port: parse_number(line, "port", next_field("port")?)?,
+        port: parse_number(line_number, "port", next_field("port")?)?,
         table_url: next_field("table URL")?.to_owned(),
         agent: next_field("agent")?.to_owned(),
-        state_time_s: parse_number(line, "state time", next_field("state time")?)?,
-        up: match next_field("state")? {
+        state_time_s: parse_number(line_number, "state time", next_field("state time")?)?,
+        is_up: match next_field("state")? {
             "UP" => true,
             "DOWN" => false,
-            _ => return Err(TableError::Field { line, field: "state" }),
+            _ => return Err(TableError::InvalidField { line: line_number, field: "state" }),
         },
-        load_factor: parse_number(line, "load factor", next_field("load factor")?)?,
-        cache_mb: parse_number(line, "cache size", next_field("cache size")?)?,
+        load_factor: parse_number(line_number, "load factor", next_field("load factor")?)?,
+        cache_mb: parse_number(line_number, "cache size", next_field("cache size")?)?,
     };
     if member.load_factor == 0 {
-        return Err(TableError::Field { line, field: "load factor" });
+        return Err(TableError::InvalidField { line: line_number, field: "load factor" });
     }
     match fields.next() {
-        Some(_) => Err(TableError::Expected { line, what: "the end of the line" }),
+        Some(_) => Err(TableError::UnexpectedContent {
+            line: line_number,
+            expected: "the end of the line",
+        }),
         None => Ok(member),
     }
 }
 
 fn parse_number<T: std::str::FromStr>(
-    line: usize,
+    line_number: usize,
     field: &'static str,
     text: &str,
 ) -> Result<T, TableError> {
-    // `parse` would also accept a plus sign.
+    // `str::parse` would also accept a plus sign.
     let is_digits_only = text.bytes().all(|byte| byte.is_ascii_digit());
     let parsed = if is_digits_only { text.parse().ok() } else { None };
-    parsed.ok_or(TableError::Field { line, field })
+    parsed.ok_or(TableError::InvalidField { line: line_number, field })
 }
 
-fn state_text(up: bool) -> &'static str {
-    if up { "UP" } else { "DOWN" }
+fn state_text(is_up: bool) -> &'static str {
+    if is_up { "UP" } else { "DOWN" }
 }

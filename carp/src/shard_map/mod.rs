@@ -2,12 +2,15 @@
 //! epoch that orders its versions.
 //!
 //! A [`ShardMap`] is always valid: its members have different names, at least one is active, and
-//! each slot has an owner among them. A change is first planned (`plan`). If slots hold no data,
-//! as in a cache, `apply_plan` gives them to their new owners at once. Otherwise `start_plan` only
-//! sets the *target* (planned owner) of each slot, and the owners change as the data arrives
-//! ([`crate::moves`]). Each change increments the epoch. A copy of the map is a hint: each cluster
-//! decides for itself which slots it serves ([`crate::ownership`]). [`crate::json`] reads and
-//! writes the map as JSON.
+//! each slot has an owner among them.
+//!
+//! A change is first planned (`plan`). If slots hold no data, as in a cache, `apply_plan_at_once` gives
+//! them to their new owners at once. Otherwise `start_plan` only sets the *target* (planned owner)
+//! of each slot, and the owners change as the data arrives ([`crate::moves`]). Each change
+//! increments the epoch.
+//!
+//! A copy of the map may be outdated, so it is only a hint: each cluster decides for itself which
+//! slots it serves ([`crate::ownership`]). [`crate::json`] reads and writes the map as JSON.
 
 mod targets;
 
@@ -18,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::targets::Pace;
 use crate::json::ShardMapError;
-use crate::plan::{Change, Move, Plan, PlanError, assign};
+use crate::plan::{Change, Move, Plan, PlanError, assign_slots};
 use crate::slots::{Contender, Slot, SlotBits, WEIGHT_MAX};
 
 /// The maximum number of members. It bounds the work for a new map: one hash for each pair of slot
@@ -51,27 +54,27 @@ impl fmt::Display for Epoch {
 /// an address that can change, because the name decides which slots the cluster gets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct MemberId(String);
+pub struct ClusterName(String);
 
-impl TryFrom<String> for MemberId {
+impl TryFrom<String> for ClusterName {
     type Error = &'static str;
 
-    fn try_from(name: String) -> Result<MemberId, &'static str> {
-        MemberId::new(name).ok_or("a name needs 1 to 128 of the characters a-z A-Z 0-9 . - _ :")
+    fn try_from(name: String) -> Result<ClusterName, &'static str> {
+        ClusterName::new(name).ok_or("a name needs 1 to 128 of the characters a-z A-Z 0-9 . - _ :")
     }
 }
 
-impl From<MemberId> for String {
-    fn from(id: MemberId) -> String {
-        id.0
+impl From<ClusterName> for String {
+    fn from(name: ClusterName) -> String {
+        name.0
     }
 }
 
-impl MemberId {
+impl ClusterName {
     /// `None` if the name is empty, too long or has invalid characters.
-    pub fn new(name: impl Into<String>) -> Option<MemberId> {
+    pub fn new(name: impl Into<String>) -> Option<ClusterName> {
         let name = name.into();
-        is_valid_name(&name).then_some(MemberId(name))
+        is_valid_name(&name).then_some(ClusterName(name))
     }
 
     /// The name as text.
@@ -80,7 +83,7 @@ impl MemberId {
     }
 }
 
-impl fmt::Display for MemberId {
+impl fmt::Display for ClusterName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -107,17 +110,17 @@ impl MemberState {
     }
 }
 
-/// A cluster as a member of the shard map. The fields are public, so they are not validated until
-/// the member is added to a map.
+/// A cluster as a member of the shard map. The fields are public, so they can hold invalid values.
+/// They are validated when the member is added to a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its stable name.
-    pub id: MemberId,
+    pub id: ClusterName,
     /// How many slots it gets, relative to the weights of the others; from 1 to [`WEIGHT_MAX`].
     pub weight: u32,
-    /// The URLs of its nodes, best first: at most [`URLS_MAX`], each of at most [`URL_BYTES_MAX`]
-    /// visible ASCII characters without `"` and `\`. Without URLs, no requests can be sent to this
-    /// member.
+    /// The URLs of its nodes, in order of preference: at most [`URLS_MAX`], each of at most
+    /// [`URL_BYTES_MAX`] visible ASCII characters other than `"` and `\`. Without URLs, no requests
+    /// can be sent to this member.
     pub urls: Vec<String>,
     /// Whether it gets slots.
     pub state: MemberState,
@@ -125,7 +128,7 @@ pub struct Member {
 
 impl Member {
     /// An active member of weight 1.
-    pub fn new(id: MemberId, urls: Vec<String>) -> Member {
+    pub fn new(id: ClusterName, urls: Vec<String>) -> Member {
         Member { id, weight: 1, urls, state: MemberState::Active }
     }
 
@@ -159,14 +162,14 @@ pub enum MemberError {
     /// The weight is 0 or above [`WEIGHT_MAX`]. (To take all slots from a member, drain it.)
     Weight {
         /// The member.
-        id: MemberId,
+        id: ClusterName,
         /// Its weight.
         weight: u32,
     },
     /// Too many URLs, or one that is empty, too long or has invalid characters.
     Urls {
         /// The member.
-        id: MemberId,
+        id: ClusterName,
     },
 }
 
@@ -204,9 +207,9 @@ pub struct SlotChange<'a> {
     /// The slot.
     pub slot: Slot,
     /// Its owner in the first map.
-    pub from: &'a MemberId,
+    pub from: &'a ClusterName,
     /// Its owner in the second map.
-    pub to: &'a MemberId,
+    pub to: &'a ClusterName,
 }
 
 /// Records which cluster owns which slot. Its invariants, in the order in which they are checked:
@@ -218,7 +221,7 @@ pub struct SlotChange<'a> {
 pub struct ShardMap {
     pub(crate) name: String,
     pub(crate) epoch: Epoch,
-    pub(crate) slots: SlotBits,
+    pub(crate) slot_bits: SlotBits,
     pub(crate) seed: u64,
     pub(crate) ttl_s: u32,
     pub(crate) members: Vec<Member>,
@@ -226,10 +229,12 @@ pub struct ShardMap {
     pub(crate) slot_owners: Vec<u16>,
     /// The epoch of each slot: a number that rises whenever the slot changes owner.
     pub(crate) slot_epochs: Vec<u32>,
-    /// Where each slot is planned to move, as an index into `members`; its owner if it stays.
+    /// The planned owner of each slot, as an index into `members`. For a slot that does not move,
+    /// this is the current owner.
     pub(crate) slot_targets: Vec<u16>,
     /// The number of slots that had to move when the last plan was started.
-    pub(crate) slots_planned: u32,
+    pub(crate) planned_slot_count: u32,
+    /// Whether the moves of slots are paused, and how fast they may copy data.
     pub(crate) pace: Pace,
 }
 
@@ -238,35 +243,36 @@ impl ShardMap {
     pub const DEFAULT_TTL_S: u32 = 60;
 
     /// A new map with one member, which owns every slot. It has 16,384 slots, seed 0 and epoch 1.
-    /// `name` follows the same rules as a [`MemberId`].
-    pub fn new(name: &str, first: Member) -> Result<ShardMap, ShardMapError> {
-        ShardMap::with_members(name, SlotBits::DEFAULT, 0, vec![first])
+    /// `name` follows the same rules as a [`ClusterName`].
+    pub fn new(name: &str, first_member: Member) -> Result<ShardMap, ShardMapError> {
+        ShardMap::with_members(name, SlotBits::DEFAULT, 0, vec![first_member])
     }
 
     /// A new map with several members, each with its share of the slots.
     pub fn with_members(
         name: &str,
-        slots: SlotBits,
+        slot_bits: SlotBits,
         seed: u64,
         members: Vec<Member>,
     ) -> Result<ShardMap, ShardMapError> {
-        check_members(&members)?;
-        let slot_owners = assign(slots, &vec![None; slots.count()], &contenders(&members))
-            .ok_or(ShardMapError::NoActiveMember)?;
+        validate_members(&members)?;
+        let slot_owners =
+            assign_slots(slot_bits, &vec![None; slot_bits.slot_count()], &contenders(&members))
+                .ok_or(ShardMapError::NoActiveMember)?;
         let map = ShardMap {
             name: name.to_owned(),
             epoch: Epoch(1),
-            slots,
+            slot_bits,
             seed,
             ttl_s: ShardMap::DEFAULT_TTL_S,
-            slot_epochs: vec![1; slots.count()],
+            slot_epochs: vec![1; slot_bits.slot_count()],
             members,
             slot_targets: slot_owners.clone(),
             slot_owners,
-            slots_planned: 0,
+            planned_slot_count: 0,
             pace: Pace::default(),
         };
-        map.check()?;
+        map.validate()?;
         Ok(map)
     }
 
@@ -280,9 +286,9 @@ impl ShardMap {
         self.epoch
     }
 
-    /// The number of slots. It never changes.
-    pub fn slots(&self) -> SlotBits {
-        self.slots
+    /// The number of bits in a slot number: there are 2^bits slots. It never changes.
+    pub fn slot_bits(&self) -> SlotBits {
+        self.slot_bits
     }
 
     /// The seed for hashing keys. It never changes.
@@ -301,7 +307,7 @@ impl ShardMap {
     }
 
     /// The member with this name.
-    pub fn member(&self, id: &MemberId) -> Option<&Member> {
+    pub fn member(&self, id: &ClusterName) -> Option<&Member> {
         self.members.iter().find(|member| member.id == *id)
     }
 
@@ -314,8 +320,9 @@ impl ShardMap {
         counts
     }
 
-    /// The first member. All changes of the map go through its Raft log, so only one cluster can
-    /// create the next epoch. Requests for keys do not depend on the coordinator.
+    /// The coordinator, which is the first member. All changes of the map go through its Raft log,
+    /// so only one cluster can create the next epoch. Requests for keys do not depend on the
+    /// coordinator.
     pub fn coordinator(&self) -> &Member {
         &self.members[0]
     }
@@ -323,7 +330,7 @@ impl ShardMap {
     /// The slot of a key.
     #[inline]
     pub fn slot(&self, key: &[u8]) -> Slot {
-        self.slots.slot_of(key, self.seed)
+        self.slot_bits.slot_of(key, self.seed)
     }
 
     /// The owner of a slot; `None` if there is no such slot.
@@ -342,36 +349,38 @@ impl ShardMap {
     pub fn route(&self, key: &[u8]) -> Route<'_> {
         let slot = self.slot(key);
         // Indexing cannot panic: each slot has an owner and an epoch.
-        let at = usize::from(slot.0);
-        let member = &self.members[usize::from(self.slot_owners[at])];
-        Route { slot, member, slot_epoch: self.slot_epochs[at], epoch: self.epoch }
+        let slot_index = usize::from(slot.0);
+        let member = &self.members[usize::from(self.slot_owners[slot_index])];
+        Route { slot, member, slot_epoch: self.slot_epochs[slot_index], epoch: self.epoch }
     }
 
-    /// The first `count` members in the rendezvous-hashing order for a slot, best first. The owner
-    /// is usually, but not always, the first: giving each member its exact share of the slots takes
-    /// precedence.
+    /// The `count` members with the highest scores for a slot, best first. A score is a weighted
+    /// hash of member and slot (rendezvous hashing). The owner is usually the first. Another member
+    /// can be the owner, because each member must get exactly its share of the slots.
     pub fn rank(&self, slot: Slot, count: usize) -> Vec<&Member> {
         let order = crate::slots::rank(slot, &contenders(&self.members));
-        order.into_iter().take(count).map(|at| &self.members[at]).collect()
+        order.into_iter().take(count).map(|index| &self.members[index]).collect()
     }
 
     /// Computes what a change would move, without making the change.
     pub fn plan(&self, change: Change) -> Result<Plan, PlanError> {
-        let (members, owners) = self.members_after(change)?;
-        let current_owners: Vec<Option<u16>> = owners.iter().map(|owner| Some(*owner)).collect();
-        let slot_owners = assign(self.slots, &current_owners, &contenders(&members))
+        let (members, owners_before) = self.members_after(change)?;
+        let current_owners: Vec<Option<u16>> =
+            owners_before.iter().map(|owner| Some(*owner)).collect();
+        let owners_after = assign_slots(self.slot_bits, &current_owners, &contenders(&members))
             .ok_or(PlanError::NoActiveMember)?;
-        let moves = moves_between(&members, &owners, &slot_owners);
-        let is_exhausted = |slot: &Slot| self.slot_epochs[usize::from(slot.0)] == u32::MAX;
-        if self.epoch.0 == u64::MAX || moves.iter().flat_map(|it| &it.slots).any(is_exhausted) {
+        let moves = moves_between(&members, &owners_before, &owners_after);
+        let is_epoch_exhausted = |slot: &Slot| self.slot_epochs[usize::from(slot.0)] == u32::MAX;
+        if self.epoch.0 == u64::MAX || moves.iter().flat_map(|it| &it.slots).any(is_epoch_exhausted)
+        {
             return Err(PlanError::EpochsExhausted);
         }
         Ok(Plan {
             map_name: self.name.clone(),
             base_epoch: self.epoch,
             members,
-            owners_before: owners,
-            slot_owners,
+            owners_before,
+            owners_after,
             moves,
         })
     }
@@ -379,27 +388,27 @@ impl ShardMap {
     /// Gives the slots of a plan to their new owners at once, and increments the epoch. Use this
     /// only if the slots hold no data; otherwise use [`ShardMap::start_plan`]. The plan must have
     /// been made for the current epoch of this map.
-    pub fn apply_plan(&mut self, plan: &Plan) -> Result<(), PlanError> {
+    pub fn apply_plan_at_once(&mut self, plan: &Plan) -> Result<(), PlanError> {
         self.start_plan(plan)?;
         for slot in plan.moves.iter().flat_map(|it| &it.slots) {
             self.slot_epochs[usize::from(slot.0)] += 1;
         }
         self.slot_owners.clone_from(&self.slot_targets);
-        self.slots_planned = 0;
+        self.planned_slot_count = 0;
         Ok(())
     }
 
     /// The slots that have a different owner in `other`, in ascending order. Empty if the maps have
     /// different numbers of slots, because then their slots cannot be compared.
     pub fn diff<'a>(&'a self, other: &'a ShardMap) -> Vec<SlotChange<'a>> {
-        if self.slots != other.slots {
+        if self.slot_bits != other.slot_bits {
             return Vec::new();
         }
-        let owners = self.slots.all().filter_map(|slot| {
+        let changes = self.slot_bits.all_slots().filter_map(|slot| {
             let (from, to) = (&self.owner(slot)?.id, &other.owner(slot)?.id);
             (from != to).then_some(SlotChange { slot, from, to })
         });
-        owners.collect()
+        changes.collect()
     }
 
     /// Replaces this map by a newer one. Returns true if the map was replaced, and false if both
@@ -407,7 +416,7 @@ impl ShardMap {
     /// returns an error and changes nothing.
     pub fn replace(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
         let is_comparable =
-            newer.name == self.name && newer.slots == self.slots && newer.seed == self.seed;
+            newer.name == self.name && newer.slot_bits == self.slot_bits && newer.seed == self.seed;
         if !is_comparable {
             return Err(ShardMapError::DifferentMap {
                 ours: self.name.clone(),
@@ -425,12 +434,13 @@ impl ShardMap {
                 Err(ShardMapError::ConflictingEpoch(self.epoch))
             };
         }
-        let inconsistent_slot = self.slots.all().find(|slot| {
-            let at = usize::from(slot.0);
+        let inconsistent_slot = self.slot_bits.all_slots().find(|slot| {
+            let slot_index = usize::from(slot.0);
             let has_moved =
                 self.owner(*slot).map(|one| &one.id) != newer.owner(*slot).map(|one| &one.id);
-            let (ours, theirs) = (self.slot_epochs[at], newer.slot_epochs[at]);
-            theirs < ours || has_moved && theirs == ours
+            let (our_slot_epoch, their_slot_epoch) =
+                (self.slot_epochs[slot_index], newer.slot_epochs[slot_index]);
+            their_slot_epoch < our_slot_epoch || has_moved && their_slot_epoch == our_slot_epoch
         });
         if let Some(slot) = inconsistent_slot {
             return Err(ShardMapError::InconsistentSlotEpoch(slot));
@@ -440,20 +450,20 @@ impl ShardMap {
     }
 
     /// Checks the rules listed in the documentation of `ShardMap`.
-    pub(crate) fn check(&self) -> Result<(), ShardMapError> {
+    pub(crate) fn validate(&self) -> Result<(), ShardMapError> {
         if !is_valid_name(&self.name) {
-            return Err(ShardMapError::Name(excerpt(&self.name)));
+            return Err(ShardMapError::InvalidName(excerpt(&self.name)));
         }
         if self.epoch.0 == 0 {
             return Err(ShardMapError::EpochZero);
         }
-        check_members(&self.members)?;
+        validate_members(&self.members)?;
         for (slot, (owner, target)) in
-            self.slots.all().zip(self.slot_owners.iter().zip(&self.slot_targets))
+            self.slot_bits.all_slots().zip(self.slot_owners.iter().zip(&self.slot_targets))
         {
-            let member = *owner.max(target);
-            if self.members.len() <= usize::from(member) {
-                return Err(ShardMapError::UnknownOwner { slot, member });
+            let highest_index = *owner.max(target);
+            if self.members.len() <= usize::from(highest_index) {
+                return Err(ShardMapError::UnknownOwner { slot, member_index: highest_index });
             }
             if self.slot_epochs[usize::from(slot.0)] == 0 {
                 return Err(ShardMapError::SlotEpochZero(slot));
@@ -466,13 +476,13 @@ impl ShardMap {
     fn members_after(&self, change: Change) -> Result<(Vec<Member>, Vec<u16>), PlanError> {
         let mut members = self.members.clone();
         let mut owners = self.slot_owners.clone();
-        let index = |id: &MemberId| {
-            let found = self.members.iter().position(|member| member.id == *id);
-            found.ok_or_else(|| PlanError::UnknownMember(id.clone()))
+        let index_of = |id: &ClusterName| {
+            let position = self.members.iter().position(|member| member.id == *id);
+            position.ok_or_else(|| PlanError::UnknownMember(id.clone()))
         };
         match change {
             Change::Add(member) => {
-                if index(&member.id).is_ok() {
+                if index_of(&member.id).is_ok() {
                     return Err(PlanError::AlreadyMember(member.id));
                 }
                 if members.len() == MEMBERS_MAX {
@@ -480,24 +490,25 @@ impl ShardMap {
                 }
                 members.push(member);
             }
-            Change::Drain(id) => members[index(&id)?].state = MemberState::Draining,
+            Change::Drain(id) => members[index_of(&id)?].state = MemberState::Draining,
             Change::Weight(id, weight) => {
-                let member = &mut members[index(&id)?];
+                let member = &mut members[index_of(&id)?];
                 member.weight = weight;
                 member.state = MemberState::Active;
             }
             Change::Remove(id) => {
-                let removed_at = index(&id)?;
+                let removed_index = index_of(&id)?;
                 let involves_member = |(owner, target): &(&u16, &u16)| {
-                    [**owner, **target].map(usize::from).contains(&removed_at)
+                    [**owner, **target].map(usize::from).contains(&removed_index)
                 };
                 let pairs = self.slot_owners.iter().zip(&self.slot_targets);
-                let slots = pairs.filter(involves_member).count();
-                if 0 < slots {
-                    return Err(PlanError::StillOwnsSlots { id, slots });
+                let slot_count = pairs.filter(involves_member).count();
+                if 0 < slot_count {
+                    return Err(PlanError::StillOwnsSlots { id, slot_count });
                 }
-                members.remove(removed_at);
-                for owner in owners.iter_mut().filter(|owner| removed_at < usize::from(**owner)) {
+                members.remove(removed_index);
+                for owner in owners.iter_mut().filter(|owner| removed_index < usize::from(**owner))
+                {
                     *owner -= 1;
                 }
             }
@@ -509,7 +520,8 @@ impl ShardMap {
     }
 }
 
-/// The moves that lead from one list of owners to another. Both hold indexes into `members`.
+/// The moves that change the slot owners from `before` to `after`. Both lists hold indexes into
+/// `members`.
 fn moves_between(members: &[Member], before: &[u16], after: &[u16]) -> Vec<Move> {
     let mut moves: BTreeMap<(u16, u16), Vec<Slot>> = BTreeMap::new();
     for (slot, (before, after)) in (0..=u16::MAX).zip(before.iter().zip(after)) {
@@ -517,27 +529,27 @@ fn moves_between(members: &[Member], before: &[u16], after: &[u16]) -> Vec<Move>
             moves.entry((*before, *after)).or_default().push(Slot(slot));
         }
     }
-    let id = |at: u16| members[usize::from(at)].id.clone();
+    let id_at = |index: u16| members[usize::from(index)].id.clone();
     moves
         .into_iter()
-        .map(|((from, to), slots)| Move { from: id(from), to: id(to), slots })
+        .map(|((from, to), slots)| Move { from: id_at(from), to: id_at(to), slots })
         .collect()
 }
 
-/// The members as contenders for slots, in the same order.
+/// The name and effective weight of each member, as [`assign_slots`] needs them, in the same order.
 fn contenders(members: &[Member]) -> Vec<Contender<'_>> {
     members.iter().map(|it| Contender::new(it.id.as_str(), it.effective_weight())).collect()
 }
 
-fn check_members(members: &[Member]) -> Result<(), ShardMapError> {
+fn validate_members(members: &[Member]) -> Result<(), ShardMapError> {
     if members.is_empty() {
         return Err(ShardMapError::NoMembers);
     }
     if MEMBERS_MAX < members.len() {
         return Err(ShardMapError::TooManyMembers { found: members.len() });
     }
-    members.iter().try_for_each(Member::validate).map_err(ShardMapError::Member)?;
-    let mut ids: Vec<&MemberId> = members.iter().map(|member| &member.id).collect();
+    members.iter().try_for_each(Member::validate).map_err(ShardMapError::InvalidMember)?;
+    let mut ids: Vec<&ClusterName> = members.iter().map(|member| &member.id).collect();
     ids.sort_unstable();
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(ShardMapError::DuplicateMember(pair[0].clone()));

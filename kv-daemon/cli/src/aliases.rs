@@ -11,7 +11,7 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
     let mut is_key_command = false;
     // Where the argument of `-v` is in `translated`. The key has to come before it.
-    let mut value_at = None;
+    let mut value_index = None;
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match argument.to_str() {
@@ -27,11 +27,11 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
                 translated.push(argument);
             }
             Some("-k" | "--key") if is_key_command => {
-                let at = value_at.unwrap_or(translated.len());
-                translated.splice(at..at, arguments.next());
+                let key_index = value_index.unwrap_or(translated.len());
+                translated.splice(key_index..key_index, arguments.next());
             }
             Some("-v" | "--value") if is_key_command => {
-                value_at = Some(translated.len());
+                value_index = Some(translated.len());
                 translated.extend(arguments.next());
             }
             Some("--timeout") => {

@@ -22,7 +22,7 @@ pub use measure::{BenchArgs, Chart, DistributionArgs, KeyFamilyArg};
 pub use shard_map::*;
 
 /// The beginning of `kv --help`.
-const EXAMPLES: &str = "\
+const HELP_EXAMPLES: &str = "\
 Write and read keys, through any node (choose another with -p, -s or KV_SERVER):
     kv put color blue
     kv get color
@@ -39,7 +39,7 @@ Write only if nobody has changed the key since revision 7:
 
 /// The command line.
 #[derive(Debug, Parser)]
-#[command(name = "kv", version, about = None, before_help = EXAMPLES)]
+#[command(name = "kv", version, about = None, before_help = HELP_EXAMPLES)]
 pub struct Args {
     /// The options that every command takes.
     #[command(flatten)]
@@ -132,7 +132,7 @@ pub enum FormatArg {
     Ndjson,
 }
 
-/// The output formats that every command supports.
+/// The output formats that every command supports: those of [`FormatArg`] without NDJSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Plain,

@@ -10,7 +10,7 @@ use kv_service::backup::{BackupInfo, VerifiedBackup, verify};
 use serde_json::json;
 
 use crate::args::{BackupArgs, BackupCommand, Format};
-use crate::cluster::{Cluster, clusters};
+use crate::cluster::{Cluster, discover_clusters};
 use crate::exit::CliError;
 use crate::output;
 use crate::session::Session;
@@ -20,94 +20,94 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if let Some(BackupCommand::Verify { file }) = args.command {
-        return print(session, &file, &verify_file(&file)?);
+        return print_summary(session, &file, &verify_file(&file)?);
     }
-    let file =
+    let destination =
         args.file.ok_or_else(|| CliError::usage("specify a file, or - for standard output"))?;
     if args.every.is_some_and(|every| every < INTERVAL_MIN) {
         return Err(CliError::usage(format!("--every must be at least {INTERVAL_MIN:?}")));
     }
-    let existing = fs::metadata(&file).ok();
+    let metadata = fs::metadata(&destination).ok();
     if args.every.is_some()
-        && (file.as_os_str() == "-" || existing.as_ref().is_some_and(|it| !it.is_dir()))
+        && (destination.as_os_str() == "-" || metadata.as_ref().is_some_and(|it| !it.is_dir()))
     {
         return Err(CliError::usage("--every needs a directory"));
     }
-    if args.every.is_none() && existing.as_ref().is_some_and(|it| it.is_dir()) {
+    if args.every.is_none() && metadata.as_ref().is_some_and(|it| it.is_dir()) {
         return Err(CliError::usage("the path is a directory: specify a file, or add --every"));
     }
-    let clusters = clusters(session).await;
-    // Write directly to a device or a pipe, instead of renaming a temporary file over it.
-    let is_device_or_pipe = existing.is_some_and(|it| !it.is_file() && !it.is_dir());
-    if 1 < clusters.len() && (is_device_or_pipe || file.as_os_str() == "-") {
+    let clusters = discover_clusters(session).await;
+    // A device or a pipe is written directly, because renaming a temporary file would replace it.
+    let is_device_or_pipe = metadata.is_some_and(|it| !it.is_file() && !it.is_dir());
+    if 1 < clusters.len() && (is_device_or_pipe || destination.as_os_str() == "-") {
         let count = clusters.len();
         return Err(CliError::usage(format!(
             "there are {count} clusters, and each needs its own backup: specify a regular file"
         )));
     }
-    if file.as_os_str() == "-" {
+    if destination.as_os_str() == "-" {
         let mut backup = session.client.backup().await?;
         let mut out = output::stdout();
-        while let Some(bytes) = backup.next().await? {
+        while let Some(bytes) = backup.next_chunk().await? {
             out.write_all(&bytes)?;
         }
         return Ok(out.flush()?);
     }
     if is_device_or_pipe {
-        let file_error = |error| CliError::file(&file, error);
-        let mut out = File::options().write(true).open(&file).map_err(file_error)?;
+        let file_error = |error| CliError::file(&destination, error);
+        let mut out = File::options().write(true).open(&destination).map_err(file_error)?;
         let mut backup = session.client.backup().await?;
-        while let Some(bytes) = backup.next().await? {
+        while let Some(bytes) = backup.next_chunk().await? {
             out.write_all(&bytes).map_err(file_error)?;
         }
         return Ok(());
     }
     // Resolve symlinks, so that the backup replaces the link's target and not the link itself.
-    let file = fs::canonicalize(&file).unwrap_or(file);
-    let Some(every) = args.every else {
+    let destination = fs::canonicalize(&destination).unwrap_or(destination);
+    let Some(interval) = args.every else {
         for cluster in &clusters {
-            let mut path = file.clone();
+            let mut path = destination.clone();
             if let Some(name) = cluster.name.as_ref().filter(|_| 1 < clusters.len()) {
                 path.as_mut_os_string().push(format!(".{name}"));
             }
-            print(session, &path, &write(session, cluster, &path).await?)?;
+            print_summary(session, &path, &write_backup(session, cluster, &path).await?)?;
         }
         return Ok(());
     };
     loop {
-        let begin = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         for cluster in &clusters {
             let name = cluster.name.as_ref().filter(|_| 1 < clusters.len());
-            let dir = name.map_or_else(|| file.clone(), |name| file.join(name));
+            let dir = name.map_or_else(|| destination.clone(), |name| destination.join(name));
             // Keep going after an error: the next backup may succeed.
             if let Err(error) = write_and_prune(session, cluster, &dir, args.keep.into()).await {
                 error.print();
             }
         }
-        tokio::time::sleep_until(begin + every).await;
+        tokio::time::sleep_until(started_at + interval).await;
     }
 }
 
-/// Adds a backup to a directory, and removes the oldest ones.
+/// Adds a backup to a directory, and removes all but the newest `keep_count` backups.
 async fn write_and_prune(
     session: &Session,
     cluster: &Cluster,
     dir: &Path,
-    keep: usize,
+    keep_count: usize,
 ) -> Result<(), CliError> {
     fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
     // The name includes the process id, because another process may use the same directory.
     let temporary_path = dir.join(format!("new-{}", std::process::id()));
-    let backup = write(session, cluster, &temporary_path).await?;
+    let backup = write_backup(session, cluster, &temporary_path).await?;
     // The timestamp is zero-padded, so that sorting by name sorts by time.
     let path = dir.join(format!("{:010}-{}.backup", backup.info.created, backup.info.revision));
     rename_durably(&temporary_path, &path).map_err(|error| CliError::file(&path, error))?;
-    print(session, &path, &backup)?;
-    remove_old(dir, keep)
+    print_summary(session, &path, &backup)?;
+    remove_old_backups(dir, keep_count)
 }
 
 /// Writes a backup to a temporary file, verifies it, and then renames it to `path`.
-async fn write(
+async fn write_backup(
     session: &Session,
     cluster: &Cluster,
     path: &Path,
@@ -121,10 +121,10 @@ async fn write(
     let client = Client::new(settings);
     let file_error = |error| CliError::file(&temporary_path, error);
     let mut file = File::create(&temporary_path).map_err(file_error)?;
-    let received = async {
+    let download = async {
         let mut backup = client.backup().await?;
         let mut bytes_written = 0;
-        while let Some(bytes) = backup.next().await? {
+        while let Some(bytes) = backup.next_chunk().await? {
             file.write_all(&bytes).map_err(file_error)?;
             bytes_written += bytes.len() as u64;
             session.show_progress(&format!("{} MiB", bytes_written >> 20));
@@ -135,11 +135,11 @@ async fn write(
         rename_durably(&temporary_path, path).map_err(file_error)?;
         Ok(verified)
     };
-    let received: Result<VerifiedBackup, CliError> = received.await;
-    if received.is_err() {
+    let result: Result<VerifiedBackup, CliError> = download.await;
+    if result.is_err() {
         let _ = fs::remove_file(&temporary_path);
     }
-    received
+    result
 }
 
 /// Renames a file and syncs its directory, so that the new name survives a power loss.
@@ -154,13 +154,13 @@ fn verify_file(path: &Path) -> Result<VerifiedBackup, CliError> {
     verify(BufReader::new(file)).map_err(|error| CliError::file(path, error))
 }
 
-/// Keeps only the newest backups.
-fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
+/// Removes all periodic backups in `dir` except the newest `keep_count`.
+fn remove_old_backups(dir: &Path, keep_count: usize) -> Result<(), CliError> {
     let entries = fs::read_dir(dir).map_err(|error| CliError::file(dir, error))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut backups: Vec<PathBuf> = paths.filter(|path| is_periodic_backup(path)).collect();
     backups.sort();
-    let excess_count = backups.len().saturating_sub(keep);
+    let excess_count = backups.len().saturating_sub(keep_count);
     for path in &backups[..excess_count] {
         fs::remove_file(path).map_err(|error| CliError::file(path, error))?;
     }
@@ -168,7 +168,7 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
 }
 
 /// Whether the file is named `TIME-REVISION.backup`, like those that [`write_and_prune`] creates.
-/// `remove_old` leaves all other files alone.
+/// `remove_old_backups` leaves all other files alone.
 fn is_periodic_backup(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let numbers = name.and_then(|name| name.strip_suffix(".backup")?.split_once('-'));
@@ -177,7 +177,7 @@ fn is_periodic_backup(path: &Path) -> bool {
     })
 }
 
-fn print(session: &Session, path: &Path, backup: &VerifiedBackup) -> Result<(), CliError> {
+fn print_summary(session: &Session, path: &Path, backup: &VerifiedBackup) -> Result<(), CliError> {
     let (info, digest) = (&backup.info, format!("{:016x}", backup.digest));
     match session.format {
         Format::Json => {
@@ -186,7 +186,7 @@ fn print(session: &Session, path: &Path, backup: &VerifiedBackup) -> Result<(), 
         Format::Plain | Format::Table => {
             let BackupInfo { revision, keys, bytes, .. } = info;
             let path = path.display();
-            session.note(format!(
+            session.print_note(format!(
                 "{path}: revision {revision}, {keys} keys, {bytes} bytes, digest {digest}"
             ));
         }
@@ -209,8 +209,8 @@ mod tests {
             let args = Args::parse_from(["kv", "backup", file, "--every", "1h"]);
             let session = Session::new(&args.global, 1).unwrap();
             let Command::Backup(args) = args.command else { unreachable!("parsed `kv backup`") };
-            let refused = runtime.block_on(run(&session, args)).unwrap_err();
-            assert_eq!(refused.code, USAGE, "{file}: {refused:?}");
+            let error = runtime.block_on(run(&session, args)).unwrap_err();
+            assert_eq!(error.code, USAGE, "{file}: {error:?}");
         }
     }
 }

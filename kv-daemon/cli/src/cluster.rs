@@ -2,16 +2,17 @@
 //! reported by its leader.
 
 use futures_util::future::join_all;
-use kv_client::pool::{Call, Reply};
-use kv_client::{Client, Error, ServerUrl, problem};
+use kv_client::pool::{HttpRequest, HttpResponse};
+use kv_client::{Client, Error, ServerUrl, problem_from_response};
 use serde_json::{Value, json};
 
 use crate::exit::{CliError, UNHEALTHY, require_all_answers};
-use crate::output::{self, Table, field};
+use crate::output::{self, Table, field_text};
 use crate::session::Session;
 use crate::shard_map;
 
-/// A cluster, with its name in the shard map if there is one.
+/// A cluster. It has a name only if it is listed in a shard map, which divides the keys among
+/// several clusters.
 pub struct Cluster {
     pub name: Option<String>,
     pub servers: Vec<ServerUrl>,
@@ -21,19 +22,19 @@ pub struct Cluster {
 struct CheckedNode {
     cluster: Option<String>,
     server: ServerUrl,
-    reply: Result<Reply, Error>,
+    reply: Result<HttpResponse, Error>,
 }
 
 impl CheckedNode {
-    /// The body of the answer.
-    fn health(&self) -> Option<Value> {
+    /// The JSON object in the answer; `None` if the node did not answer with one.
+    fn health_json(&self) -> Option<Value> {
         self.reply.as_ref().ok().and_then(json_object)
     }
 }
 
 /// `kv health`: exit code 0 if all nodes are healthy, 8 if some are not, 3 if none answers.
 pub async fn health(session: &Session) -> Result<(), CliError> {
-    let clusters = clusters(session).await;
+    let clusters = discover_clusters(session).await;
     let nodes = join_all(clusters.iter().map(|cluster| check_nodes(session, cluster))).await;
     let nodes: Vec<CheckedNode> = nodes.into_iter().flatten().collect();
 
@@ -41,23 +42,23 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     let mut nodes_json = Vec::new();
     let (mut answered_count, mut healthy_count) = (0, 0);
     for node in &nodes {
-        let (health, server) = (node.health(), node.server.to_string());
+        let (health, server) = (node.health_json(), node.server.to_string());
         answered_count += usize::from(health.is_some());
         let is_healthy = health.as_ref().is_some_and(|health| health["status"] == "ok");
         healthy_count += usize::from(is_healthy);
         let status = match (&health, &node.reply) {
-            (Some(health), _) => field(&health["status"]),
+            (Some(health), _) => field_text(&health["status"]),
             (None, Ok(reply)) => format!("unexpected status {}", reply.status.as_u16()),
             (None, Err(error)) => message_without_url(error),
         };
         let health_fields = health.clone().unwrap_or_default();
-        table.row([
+        table.add_row([
             node.cluster.clone().unwrap_or_else(|| "-".to_owned()),
             server.clone(),
-            field(&health_fields["id"]),
-            field(&health_fields["role"]),
-            field(&health_fields["leader"]),
-            field(&health_fields["term"]),
+            field_text(&health_fields["id"]),
+            field_text(&health_fields["role"]),
+            field_text(&health_fields["leader"]),
+            field_text(&health_fields["term"]),
             status.clone(),
         ]);
         nodes_json.push(json!({
@@ -82,28 +83,28 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
 
 /// Checks the known servers of a cluster, and then any other members that its status lists.
 async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
-    let check = async |server: ServerUrl| {
-        let reply = session.client.request_from(&server, Call::get("/health")).await;
+    let check_node = async |server: ServerUrl| {
+        let reply = session.client.request_to_server(&server, HttpRequest::get("/health")).await;
         CheckedNode { cluster: cluster.name.clone(), server, reply }
     };
     let (mut nodes, status) = tokio::join!(
-        join_all(cluster.servers.iter().cloned().map(&check)),
+        join_all(cluster.servers.iter().cloned().map(&check_node)),
         leader_status(session, &cluster.servers)
     );
     let status = status.unwrap_or_default();
-    let healths: Vec<Value> = nodes.iter().filter_map(CheckedNode::health).collect();
+    let health_bodies: Vec<Value> = nodes.iter().filter_map(CheckedNode::health_json).collect();
     let is_unchecked =
-        |member: &&Value| healths.iter().all(|it| it["node_id"] != member["node_id"]);
-    let others = status["members"].as_array().into_iter().flatten().filter(is_unchecked);
-    let others = others.filter_map(|member| member["url"].as_str()?.parse().ok());
-    let others = others.filter(|url| !cluster.servers.contains(url));
-    nodes.extend(join_all(others.map(&check)).await);
+        |member: &&Value| health_bodies.iter().all(|it| it["node_id"] != member["node_id"]);
+    let unchecked_members = status["members"].as_array().into_iter().flatten().filter(is_unchecked);
+    let member_urls = unchecked_members.filter_map(|member| member["url"].as_str()?.parse().ok());
+    let unchecked_urls = member_urls.filter(|url| !cluster.servers.contains(url));
+    nodes.extend(join_all(unchecked_urls.map(&check_node)).await);
     nodes
 }
 
 /// `kv cluster-status`: exit code 0 if every cluster has a leader that reaches all members.
 pub async fn status(session: &Session) -> Result<(), CliError> {
-    let clusters = clusters(session).await;
+    let clusters = discover_clusters(session).await;
     let answers = join_all(clusters.iter().map(|it| leader_status(session, &it.servers))).await;
 
     let headings =
@@ -116,29 +117,29 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
             Ok(status) => {
                 for member in status["members"].as_array().into_iter().flatten() {
                     let fields = ["id", "role", "url", "reachable", "match_index", "lag", "rtt_ms"];
-                    let fields = fields.map(|name| field(&member[name]));
-                    let problem = field(&member["problem"]);
-                    table.row([name.clone()].into_iter().chain(fields).chain([problem]));
+                    let fields = fields.map(|name| field_text(&member[name]));
+                    let problem = field_text(&member["problem"]);
+                    table.add_row([name.clone()].into_iter().chain(fields).chain([problem]));
                 }
-                session.note(format!("{name}: {}", summary(status)));
+                session.print_note(format!("{name}: {}", summary(status)));
             }
-            Err(why) => session.note(format!("{name}: {why}")),
+            Err(why) => session.print_note(format!("{name}: {why}")),
         }
         let (status, error) = (answer.as_ref().ok(), answer.as_ref().err());
         clusters_json.push(json!({ "name": cluster.name, "status": status, "error": error }));
     }
     output::print_data(session.format, &table, &json!({ "clusters": clusters_json }))?;
     require_all_answers(&answers)?;
-    let faults: Vec<String> =
-        answers.iter().flatten().filter_map(|it| check_status(it).err()).collect();
-    match faults.is_empty() {
+    let problems: Vec<String> =
+        answers.iter().flatten().filter_map(|it| require_healthy(it).err()).collect();
+    match problems.is_empty() {
         true => Ok(()),
-        false => Err(CliError::new(UNHEALTHY, faults.join("; "))),
+        false => Err(CliError::new(UNHEALTHY, problems.join("; "))),
     }
 }
 
-/// Whether a cluster has a leader that reaches all members. The error says what is wrong.
-pub fn check_status(status: &Value) -> Result<(), String> {
+/// Checks that a cluster has a leader that reaches all members. The error says what is wrong.
+pub fn require_healthy(status: &Value) -> Result<(), String> {
     if status["leader"].is_null() {
         return Err("there is no leader".to_owned());
     }
@@ -146,7 +147,7 @@ pub fn check_status(status: &Value) -> Result<(), String> {
     let unreachable_members =
         members.filter(|it| it["reachable"] == false || !it["problem"].is_null());
     let unreachable_members: Vec<String> =
-        unreachable_members.map(|member| field(&member["id"])).collect();
+        unreachable_members.map(|member| field_text(&member["id"])).collect();
     match unreachable_members.is_empty() {
         true => Ok(()),
         false => Err(format!("the leader does not reach {}", unreachable_members.join(", "))),
@@ -156,55 +157,56 @@ pub fn check_status(status: &Value) -> Result<(), String> {
 /// A one-line summary: the leader and how many more node failures the cluster survives, or why
 /// there is no leader.
 fn summary(status: &Value) -> String {
-    let show = |name: &str| field(&status[name]);
+    let field_text = |name: &str| field_text(&status[name]);
     if status["leader"].is_null() {
         let members = status["members"].as_array().into_iter().flatten();
         let voters: Vec<&Value> = members.filter(|member| member["voter"] == true).collect();
         let reachable_count = voters.iter().filter(|member| member["reachable"] == true).count();
         return format!(
             "no leader: {} reaches {reachable_count} of {} voters, and {} are needed",
-            show("id"),
+            field_text("id"),
             voters.len(),
-            show("quorum")
+            field_text("quorum")
         );
     }
     format!(
         "leader {}, term {}, revision {}, failure tolerance: {}",
-        show("leader"),
-        show("term"),
-        show("revision"),
-        show("failure_tolerance")
+        field_text("leader"),
+        field_text("term"),
+        field_text("revision"),
+        field_text("failure_tolerance")
     )
 }
 
 /// The clusters of the shard map. Without a map, the servers given on the command line are one
 /// cluster.
-pub async fn clusters(session: &Session) -> Vec<Cluster> {
-    let given = || Cluster { name: None, servers: session.client.settings().servers.clone() };
-    // If the map cannot be fetched, use the given servers. The caller asks them next, and reports
-    // the failure.
+pub async fn discover_clusters(session: &Session) -> Vec<Cluster> {
+    let given_cluster =
+        || Cluster { name: None, servers: session.client.settings().servers.clone() };
+    // If the map cannot be fetched, use the given servers. The error can be dropped: the caller
+    // contacts the same servers next, and reports its own error if they still fail.
     match session.client.shard_map().await {
         Ok(Some(map)) => map
             .members()
             .iter()
             .map(|member| Cluster {
                 name: Some(member.id.to_string()),
-                servers: shard_map::servers(member),
+                servers: shard_map::server_urls(member),
             })
             .collect(),
-        Ok(None) | Err(_) => vec![given()],
+        Ok(None) | Err(_) => vec![given_cluster()],
     }
 }
 
 /// The status reported by the leader of a cluster, or by another node if the leader does not
 /// answer.
 pub async fn leader_status(session: &Session, servers: &[ServerUrl]) -> Result<Value, String> {
-    let status =
+    let fetch_status =
         async |server: &ServerUrl| get_json(&session.client, server, "/cluster/status").await;
-    let first_status = ask_until_success(servers, &status).await?;
-    let leader = first_status["leader_url"].as_str().and_then(|url| url.parse().ok());
-    match leader.filter(|_| first_status["leader"] != first_status["id"]) {
-        Some(leader) => Ok(status(&leader).await.unwrap_or(first_status)),
+    let first_status = ask_until_success(servers, &fetch_status).await?;
+    let leader_url = first_status["leader_url"].as_str().and_then(|url| url.parse().ok());
+    match leader_url.filter(|_| first_status["leader"] != first_status["id"]) {
+        Some(leader_url) => Ok(fetch_status(&leader_url).await.unwrap_or(first_status)),
         None => Ok(first_status),
     }
 }
@@ -225,21 +227,25 @@ pub async fn ask_until_success<T>(
     result
 }
 
-/// The JSON object that a server returns for a `GET` of `target` (path and query). An error message
-/// begins with the server's URL.
-pub async fn get_json(client: &Client, server: &ServerUrl, target: &str) -> Result<Value, String> {
-    let reply = client.request_from(server, Call::get(target)).await;
+/// The JSON object that a server returns for a `GET` of `path_and_query`. An error message begins
+/// with the server's URL.
+pub async fn get_json(
+    client: &Client,
+    server: &ServerUrl,
+    path_and_query: &str,
+) -> Result<Value, String> {
+    let reply = client.request_to_server(server, HttpRequest::get(path_and_query)).await;
     let reply = reply.map_err(|error| format!("{server}: {}", message_without_url(&error)))?;
     let object = json_object(&reply).filter(|_| reply.status.is_success());
-    object.ok_or_else(|| format!("{server}: {}", problem(&reply)))
+    object.ok_or_else(|| format!("{server}: {}", problem_from_response(&reply)))
 }
 
 /// The JSON object in an answer.
-fn json_object(reply: &Reply) -> Option<Value> {
+fn json_object(reply: &HttpResponse) -> Option<Value> {
     serde_json::from_slice(&reply.body).ok().filter(Value::is_object)
 }
 
-/// The reason of an error, without the server's URL at its beginning.
+/// The message of an error, without the server's URL at its beginning.
 fn message_without_url(error: &Error) -> String {
     match error {
         Error::Unavailable(why) | Error::Timeout(why) => {

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::args::{DeleteArgs, Format, GetArgs, ListArgs, PutArgs};
 use crate::exit::{CliError, KEY_NOT_FOUND};
-use crate::output::{self, Table, counted, escaped};
+use crate::output::{self, Table, count_with_noun, escaped};
 use crate::session::Session;
 
 /// The maximum number of keys to request at a time.
@@ -33,17 +33,17 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
         (None, None) => Expiry::Never,
     };
     let options = PutOptions { precondition, expiry };
-    let put = session.client.put(args.key.as_bytes(), value, options).await?;
+    let response = session.client.put(args.key.as_bytes(), value, options).await?;
     match session.format {
         Format::Json => {
             let key = args.key;
             output::print_json(&json!({
-                "key": key, "revision": put.revision, "version": put.version, "created": put.created,
+                "key": key, "revision": response.revision, "version": response.version, "created": response.created,
             }))?;
         }
         Format::Plain | Format::Table => {
-            let outcome = if put.created { "created" } else { "replaced" };
-            session.note(format!("{outcome}, revision {}", put.revision));
+            let outcome = if response.created { "created" } else { "replaced" };
+            session.print_note(format!("{outcome}, revision {}", response.revision));
         }
     }
     Ok(())
@@ -61,11 +61,11 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
     if args.rev {
         writeln!(out, "{}", record.mod_revision)?;
     } else if args.meta || (session.format == Format::Json && !args.raw) {
-        let shown = fields(key, &record, !args.meta);
+        let json_fields = record_fields(key, &record, !args.meta);
         match session.format {
-            Format::Json => writeln!(out, "{}", Value::Object(shown))?,
+            Format::Json => writeln!(out, "{}", Value::Object(json_fields))?,
             Format::Plain | Format::Table => {
-                for (name, value) in shown {
+                for (name, value) in json_fields {
                     let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                     writeln!(out, "{name}\t{}", escaped(value.as_bytes()))?;
                 }
@@ -73,7 +73,8 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
         }
     } else {
         out.write_all(&record.value)?;
-        // On a terminal the next prompt needs its own line. A pipe or file gets the exact bytes.
+        // On a terminal, add a newline so that the shell's prompt starts on a new line. A pipe or
+        // file gets the exact bytes.
         if !args.raw && io::stdout().is_terminal() && !record.value.ends_with(b"\n") {
             out.write_all(b"\n")?;
         }
@@ -84,22 +85,22 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
 
 pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {
     let key = args.key.as_bytes();
-    let deleted = match args.prefix {
+    let response = match args.prefix {
         true if key.is_empty() => return Err(CliError::usage("--prefix needs a prefix")),
         true => session.client.delete_prefix(key).await?,
         false => session.client.delete(key, precondition_of(args.if_rev)).await?,
     };
     match session.format {
         Format::Json => output::print_json(&json!({
-            "deleted": deleted.deleted, "revision": deleted.revision,
+            "deleted": response.deleted, "revision": response.revision,
         }))?,
         Format::Plain | Format::Table => {
-            let outcome = match deleted.deleted {
-                keys if args.prefix => format!("deleted {}", counted(keys, "key")),
+            let outcome = match response.deleted {
+                count if args.prefix => format!("deleted {}", count_with_noun(count, "key")),
                 0 => "the key did not exist".to_owned(),
                 _ => "deleted".to_owned(),
             };
-            session.note(format!("{outcome}, revision {}", deleted.revision));
+            session.print_note(format!("{outcome}, revision {}", response.revision));
         }
     }
     Ok(())
@@ -118,7 +119,7 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         same_revision: false,
     });
     let mut keys_left = if args.all { u64::MAX } else { args.limit };
-    // `>` aligns a column to the right.
+    // A `>` before a heading aligns that column to the right.
     let headings: &[&str] = match args.keys {
         true => &["key", ">revision", ">version"],
         false => &["key", "value", ">revision", ">version"],
@@ -126,46 +127,47 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let mut table = Table::new(headings);
     let mut out = output::stdout();
     let (mut count, mut has_more) = (0u64, true);
-    if session.format == Format::Json && !session.json_lines {
+    if session.format == Format::Json && !session.is_ndjson {
         write!(out, "{{\"items\":[")?;
     }
     while has_more && 0 < keys_left {
         if out.get_ref().is_closed {
             return Ok(());
         }
-        let page = listing.next(keys_left.min(PAGE_KEYS_MAX) as u32).await?;
-        has_more = page.more;
+        let page = listing.next_page(keys_left.min(PAGE_KEYS_MAX) as u32).await?;
+        has_more = page.has_more;
         for item in page.items {
             match session.format {
-                Format::Json if session.json_lines => {
-                    let shown = fields(&item.key, &item.record, !args.keys);
-                    writeln!(out, "{}", Value::Object(shown))?;
+                Format::Json if session.is_ndjson => {
+                    let json_fields = record_fields(&item.key, &item.record, !args.keys);
+                    writeln!(out, "{}", Value::Object(json_fields))?;
                 }
                 Format::Json => {
-                    let comma = if count == 0 { "\n" } else { ",\n" };
-                    let shown = fields(&item.key, &item.record, !args.keys);
-                    write!(out, "{comma}{}", Value::Object(shown))?;
+                    let separator = if count == 0 { "\n" } else { ",\n" };
+                    let json_fields = record_fields(&item.key, &item.record, !args.keys);
+                    write!(out, "{separator}{}", Value::Object(json_fields))?;
                 }
                 Format::Plain if args.keys => writeln!(out, "{}", escaped(&item.key))?,
                 Format::Plain => {
                     writeln!(out, "{}\t{}", escaped(&item.key), escaped(&item.record.value))?;
                 }
-                Format::Table => table.row(columns(&item, args.keys)),
+                Format::Table => table.add_row(table_row(&item, args.keys)),
             }
             count += 1;
             keys_left -= 1;
         }
     }
     match session.format {
-        Format::Json if session.json_lines => {}
+        Format::Json if session.is_ndjson => {}
         Format::Json => writeln!(out, "\n],\"count\":{count},\"more\":{has_more}}}")?,
         Format::Plain => {}
         Format::Table => table.write_columns(&mut out)?,
     }
     out.flush()?;
     if has_more {
-        session
-            .note(format!("only the first {count} keys are listed; use --limit or --all for more"));
+        session.print_note(format!(
+            "only the first {count} keys are listed; use --limit or --all for more"
+        ));
     }
     Ok(())
 }
@@ -173,11 +175,12 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
 /// All of standard input.
 pub fn read_stdin() -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
-    let read = io::stdin().read_to_end(&mut bytes);
-    read.map_err(|error| CliError::other(format!("cannot read standard input: {error}")))?;
+    let result = io::stdin().read_to_end(&mut bytes);
+    result.map_err(|error| CliError::other(format!("cannot read standard input: {error}")))?;
     Ok(bytes)
 }
 
+/// Converts the flag `--if-rev`. Revision 0 means that the key must not exist.
 fn precondition_of(if_rev: Option<u64>) -> Precondition {
     match if_rev {
         None => Precondition::Always,
@@ -186,23 +189,23 @@ fn precondition_of(if_rev: Option<u64>) -> Precondition {
     }
 }
 
-fn columns(item: &Item, keys_only: bool) -> Vec<String> {
+fn table_row(item: &Item, keys_only: bool) -> Vec<String> {
     const VALUE_CHARS_MAX: usize = 60;
-    let mut fields = vec![escaped(&item.key)];
+    let mut cells = vec![escaped(&item.key)];
     if !keys_only {
         let value = escaped(&item.record.value);
-        fields.push(match value.char_indices().nth(VALUE_CHARS_MAX) {
+        cells.push(match value.char_indices().nth(VALUE_CHARS_MAX) {
             Some((at, _)) => format!("{}... ({} bytes)", &value[..at], item.record.value.len()),
             None => value,
         });
     }
-    fields.extend([item.record.mod_revision.to_string(), item.record.version.to_string()]);
-    fields
+    cells.extend([item.record.mod_revision.to_string(), item.record.version.to_string()]);
+    cells
 }
 
-/// The JSON fields of a key. Scripts rely on their names. Bytes that are not UTF-8 are encoded as
-/// base64, in a field with the suffix `_b64`.
-pub fn fields(key: &[u8], record: &Record, with_value: bool) -> Map<String, Value> {
+/// The JSON fields of a key and its record. Do not rename the fields: users' scripts read them.
+/// Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
+pub fn record_fields(key: &[u8], record: &Record, with_value: bool) -> Map<String, Value> {
     let mut fields = Map::new();
     insert_bytes(&mut fields, "key", key);
     if with_value {

@@ -54,7 +54,7 @@ impl CliError {
         CliError::other(error.to_string())
     }
 
-    /// No server answers.
+    /// An error with the exit code `NO_SERVER`. Adds a hint on how to choose another node.
     pub fn no_server(message: impl Display) -> CliError {
         CliError::new(NO_SERVER, format!("{message} (choose another node with -s or -p)"))
     }
@@ -70,14 +70,18 @@ impl CliError {
     }
 }
 
-/// The result of a command that asked every cluster: exit code 0 if all have answered, 8 if some
-/// have not, 3 if none has.
+/// The result of a command that asked every cluster: success if all have answered, `UNHEALTHY` if
+/// only some have, and `NO_SERVER` if none has.
 pub fn require_all_answers<T, E>(answers: &[Result<T, E>]) -> Result<(), CliError> {
-    let (all, missing) = (answers.len(), answers.iter().filter(|answer| answer.is_err()).count());
-    match missing {
+    let (cluster_count, unanswered_count) =
+        (answers.len(), answers.iter().filter(|answer| answer.is_err()).count());
+    match unanswered_count {
         0 => Ok(()),
-        _ if missing == all => Err(CliError::no_server("no cluster answers")),
-        _ => Err(CliError::new(UNHEALTHY, format!("{missing} of {all} clusters do not answer"))),
+        _ if unanswered_count == cluster_count => Err(CliError::no_server("no cluster answers")),
+        _ => Err(CliError::new(
+            UNHEALTHY,
+            format!("{unanswered_count} of {cluster_count} clusters do not answer"),
+        )),
     }
 }
 
@@ -101,7 +105,7 @@ impl From<Error> for CliError {
 }
 
 impl From<io::Error> for CliError {
-    /// Treats a bare IO error as a failure to write to stdout.
+    /// Reports a failure to write to stdout. For other IO errors, use [`CliError::file`] instead.
     fn from(error: io::Error) -> CliError {
         CliError::other(format!("cannot write the output: {error}"))
     }
@@ -113,14 +117,14 @@ mod tests {
     use kv_client::Problem;
 
     #[test]
-    fn each_error_of_a_request_has_its_code() {
+    fn each_request_error_has_its_exit_code() {
         let problem = Problem::default;
         let rows = [
             (Error::Unavailable("x".into()), 3),
             (Error::NotApplied(problem()), 1),
             (Error::OutcomeUnknown("x".into()), 6),
             (Error::Timeout("x".into()), 6),
-            (Error::ConditionFailed { current: None }, 5),
+            (Error::ConditionFailed { current_revision: None }, 5),
             (Error::TooLarge(problem()), 1),
             (Error::Denied(problem()), 7),
             (Error::InvalidRequest(problem()), 1),

@@ -23,9 +23,9 @@ const EQUIVALENTS: [(&[&str], &str); 8] = [
 pub fn report_and_exit(error: &Error) -> ! {
     let command = error.get(ContextKind::InvalidSubcommand);
     let flag = error.get(ContextKind::InvalidArg).filter(|it| it.to_string().starts_with('-'));
-    let word = command.or(flag).map(ToString::to_string).unwrap_or_default();
-    let row = EQUIVALENTS.iter().find(|(words, _)| words.contains(&word.as_str()));
-    let Some((_, name)) = row else { error.exit() };
-    let _ = writeln!(io::stderr(), "error: {word}: use {name}");
+    let unknown_word = command.or(flag).map(ToString::to_string).unwrap_or_default();
+    let row = EQUIVALENTS.iter().find(|(words, _)| words.contains(&unknown_word.as_str()));
+    let Some((_, equivalent)) = row else { error.exit() };
+    let _ = writeln!(io::stderr(), "error: {unknown_word}: use {equivalent}");
     std::process::exit(i32::from(USAGE))
 }

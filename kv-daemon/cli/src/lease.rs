@@ -1,4 +1,7 @@
 //! `kv lease`: grants, renews, shows and revokes leases.
+//!
+//! Each lease belongs to one cluster. The `key` of a subcommand only selects that cluster: the
+//! request goes to the cluster that owns the key.
 
 use std::time::Duration;
 
@@ -9,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::args::{Format, LeaseCommand};
 use crate::exit::CliError;
-use crate::output::{self, counted, escaped};
+use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
 /// The pause before `keepalive` asks again when no server was available.
@@ -31,7 +34,7 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
                 Ok(lease) => Duration::from_millis(lease.ttl_ms / 3),
                 // Keep trying: the lease may still exist when a server becomes available again.
                 Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) if !once => {
-                    session.note(format!("{error}; trying again"));
+                    session.print_note(format!("{error}; trying again"));
                     RETRY_PAUSE
                 }
                 Err(error) => return Err(error.into()),
@@ -47,9 +50,11 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
             }))?;
         }
         LeaseCommand::Revoke { id, key } => {
-            let deleted = client.revoke_lease(key.as_bytes(), id).await?;
-            session
-                .note(format!("revoked the lease and deleted {}", counted(deleted.deleted, "key")));
+            let response = client.revoke_lease(key.as_bytes(), id).await?;
+            session.print_note(format!(
+                "revoked the lease and deleted {}",
+                count_with_noun(response.deleted, "key")
+            ));
         }
         LeaseCommand::List { key } => {
             for id in client.leases(key.as_bytes()).await? {

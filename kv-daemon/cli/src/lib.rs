@@ -3,7 +3,7 @@
 //!
 //! `args` parses the command line. Then the command's own module runs the command:
 //!
-//! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `transfer`,
+//! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `import_export`,
 //!   `backup`;
 //! - clusters: `cluster`, `member`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
 //! - measurements: `bench/`, `distribution/`;
@@ -26,6 +26,7 @@ mod dev;
 mod distribution;
 mod exit;
 pub mod hints;
+mod import_export;
 mod lease;
 mod lock;
 mod manual;
@@ -39,7 +40,6 @@ mod shell;
 pub mod svg;
 mod token;
 mod transaction;
-mod transfer;
 mod watch;
 
 use std::ffi::OsString;
@@ -53,46 +53,47 @@ use clap::{Arg, CommandFactory, FromArgMatches};
 use args::{Args, Command, DebugCommand, examples};
 use exit::CliError;
 use recover::ReadStoppedCluster;
-use serve::ParentEnded;
+use serve::ParentExitFuture;
 use session::Session;
 
-/// A function that runs the server with the given arguments, until it is asked to stop or
-/// `ParentEnded` completes. Returns the exit code.
-pub type Serve = fn(Vec<OsString>, ParentEnded) -> u8;
+/// A function that runs the server with the given arguments, until the server is asked to stop or
+/// its parent process ends (the future `ParentExitFuture`). Returns the exit code.
+pub type ServeFn = fn(Vec<OsString>, ParentExitFuture) -> u8;
 
-/// A function that prints the contents of a data directory. The second path is the key file, if the
-/// directory is encrypted. The error is a message for the user.
-pub type ShowDirectory = fn(&Path, Option<&Path>, &mut dyn io::Write) -> Result<(), String>;
+/// A function that prints the contents of a data directory. The first path is the directory. The
+/// second path is the file with the encryption key, if the directory is encrypted. The error is a
+/// message for the user.
+pub type ShowDirectoryFn = fn(&Path, Option<&Path>, &mut dyn io::Write) -> Result<(), String>;
 
 /// Server functions that some commands need. The caller passes them in, because the server crate
 /// depends on this crate and a dependency cycle is not allowed.
 #[derive(Clone, Copy)]
-pub struct Server {
+pub struct ServerHooks {
     /// Implements `kv serve`.
-    pub serve: Serve,
+    pub serve: ServeFn,
     /// The first step of `kv recover`: locks and reads the old data directories.
     pub read_stopped_cluster: ReadStoppedCluster,
     /// Implements `kv debug log`.
-    pub show_log: ShowDirectory,
+    pub show_log: ShowDirectoryFn,
     /// Implements `kv debug keys`.
-    pub show_keys: ShowDirectory,
+    pub show_keys: ShowDirectoryFn,
     /// The local port to connect to if no server is given.
     pub default_port: u16,
 }
 
 /// The main function of `kv`.
-pub fn main(server: Server) -> ExitCode {
+pub fn main(server_hooks: ServerHooks) -> ExitCode {
     // `kv serve` is handled before anything else is parsed, because it takes the flags of the
     // server.
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    let without_program = arguments.split_off(arguments.len().min(1));
-    arguments.extend(aliases::translate(without_program));
-    if let Some(code) = serve::run_if_requested(&arguments, server.serve) {
+    let user_arguments = arguments.split_off(arguments.len().min(1));
+    arguments.extend(aliases::translate(user_arguments));
+    if let Some(code) = serve::run_if_requested(&arguments, server_hooks.serve) {
         // `exit` does not wait for other threads, which might be blocked on a disk that hangs.
         std::process::exit(i32::from(code));
     }
     let args = parse_args(&arguments).unwrap_or_else(|error| hints::report_and_exit(&error));
-    match run(&arguments, args, server) {
+    match run(&arguments, args, server_hooks) {
         Ok(()) => ExitCode::SUCCESS,
         Err(cli_error) => {
             cli_error.print();
@@ -103,25 +104,25 @@ pub fn main(server: Server) -> ExitCode {
 
 /// Parses the command line. An environment variable with an empty value counts as unset.
 fn parse_args(arguments: &[OsString]) -> Result<Args, clap::Error> {
-    let mut command = ignore_empty_variables(examples::add(Args::command()));
+    let mut command = ignore_empty_variables(examples::add_to_help(Args::command()));
     let matches = command.try_get_matches_from_mut(arguments)?;
     Args::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
 /// Makes the options of a command and of its subcommands ignore empty environment variables.
 fn ignore_empty_variables(command: clap::Command) -> clap::Command {
-    let is_empty = |arg: &Arg| {
+    let has_empty_variable = |arg: &Arg| {
         let value = arg.get_env().and_then(std::env::var_os);
         value.is_some_and(|value| value.is_empty())
     };
-    let command = command.mut_args(|arg| match is_empty(&arg) {
+    let command = command.mut_args(|arg| match has_empty_variable(&arg) {
         true => arg.env(Resettable::Reset),
         false => arg,
     });
     command.mut_subcommands(ignore_empty_variables)
 }
 
-fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliError> {
+fn run(arguments: &[OsString], args: Args, server_hooks: ServerHooks) -> Result<(), CliError> {
     match args.command {
         Command::Shell => {
             // Each input line runs as a command, with the options that `kv shell` was given.
@@ -131,45 +132,52 @@ fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliErro
                 let words: Vec<OsString> = words.collect();
                 match parse_args(&words) {
                     Ok(Args { command: Command::Shell, .. }) => Ok(()),
-                    Ok(args) => run(&words, args, server),
+                    Ok(args) => run(&words, args, server_hooks),
                     // clap also returns the text of `--help` as an error.
                     Err(error) => Ok(error.print()?),
                 }
             })
         }
-        Command::Completions { shell } => manual::completions(shell),
-        Command::Man { dir } => manual::man(&dir),
+        Command::Completions { shell } => manual::print_completions(shell),
+        Command::Man { dir } => manual::write_man_pages(&dir),
         Command::Debug(command) => {
             let mut out = output::stdout();
-            let shown = match command {
-                DebugCommand::Log { dir, key } => (server.show_log)(&dir, key.path(), &mut out),
-                DebugCommand::Keys { dir, key } => (server.show_keys)(&dir, key.path(), &mut out),
+            let result = match command {
+                DebugCommand::Log { dir, key } => {
+                    (server_hooks.show_log)(&dir, key.path(), &mut out)
+                }
+                DebugCommand::Keys { dir, key } => {
+                    (server_hooks.show_keys)(&dir, key.path(), &mut out)
+                }
             };
-            shown.map_err(CliError::other)?;
+            result.map_err(CliError::other)?;
             Ok(out.flush()?)
         }
-        _ => run_with_session(args, server),
+        _ => run_with_session(args, server_hooks),
     }
 }
 
-/// The arguments of `kv shell` without the word `shell`. The value of an option may be that word
-/// too. To find the right one, each is moved to the end, until the line can be parsed.
+/// Removes the subcommand `shell` from the arguments, so that only the program name and the options
+/// remain. The word `shell` may also be the value of an option. To find the subcommand, this
+/// function moves each `shell` to the end of the line in turn, until the line parses.
 fn without_shell_command(arguments: &[OsString]) -> Result<Vec<OsString>, CliError> {
-    let name = [OsString::from("shell")];
-    let positions = (1..arguments.len()).filter(|at| arguments[*at] == name[0]);
-    let mut candidates = positions.map(|at| [&arguments[..at], &arguments[at + 1..]].concat());
-    let options = candidates.find(|options| parse_args(&[options, &name[..]].concat()).is_ok());
+    let shell_word = [OsString::from("shell")];
+    let positions = (1..arguments.len()).filter(|index| arguments[*index] == shell_word[0]);
+    let mut candidates =
+        positions.map(|index| [&arguments[..index], &arguments[index + 1..]].concat());
+    let options =
+        candidates.find(|options| parse_args(&[options, &shell_word[..]].concat()).is_ok());
     options
         .ok_or_else(|| CliError::usage("the options of `kv shell` conflict: give each option once"))
 }
 
 /// Runs a command that needs a `Session` and an async runtime.
-fn run_with_session(args: Args, server: Server) -> Result<(), CliError> {
+fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| CliError::other(format!("cannot start the runtime: {error}")))?;
-    let session = Session::new(&args.global, server.default_port)?;
+    let session = Session::new(&args.global, server_hooks.default_port)?;
     runtime.block_on(async {
         match args.command {
             Command::Put(put) => data::put(&session, put).await,
@@ -183,19 +191,19 @@ fn run_with_session(args: Args, server: Server) -> Result<(), CliError> {
             Command::Lock(args) => lock::lock(&session, args).await,
             Command::Incr(incr) => transaction::incr(&session, incr).await,
             Command::Backup(args) => backup::run(&session, args).await,
-            Command::Export(args) => transfer::export(&session, args).await,
-            Command::Import(args) => transfer::import(&session, args).await,
-            Command::Mirror(args) => transfer::mirror(&session, args).await,
+            Command::Export(args) => import_export::export(&session, args).await,
+            Command::Import(args) => import_export::import(&session, args).await,
+            Command::Mirror(args) => import_export::mirror(&session, args).await,
             Command::Bench(bench) => bench::bench(&session, bench).await,
             Command::Health => cluster::health(&session).await,
             Command::ClusterStatus => cluster::status(&session).await,
             Command::Carp(command) => shard_map::run(&session, command).await,
             Command::Member(command) => member::run(&session, command).await,
-            Command::Leader { command } => member::leader(&session, command).await,
-            Command::Snapshot => member::snapshot(&session).await,
+            Command::Leader { command } => member::run_leader(&session, command).await,
+            Command::Snapshot => member::run_snapshot(&session).await,
             Command::Token(command) => token::run(command),
             Command::Recover(args) => {
-                recover::run(&session, args, server.read_stopped_cluster).await
+                recover::run(&session, args, server_hooks.read_stopped_cluster).await
             }
             Command::Dev(command) => dev::run(&session, command).await,
             Command::Check(command) => check::run(&session, command).await,

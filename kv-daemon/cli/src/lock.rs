@@ -6,8 +6,8 @@
 //!
 //! A holder that is cut off from the cluster can lose its lease without noticing at once. So the
 //! command gets a fencing token in `KV_FENCE`: the revision at which the holder's key was created.
-//! The token is higher for each new holder. A service that the command writes to should refuse a
-//! token lower than the highest it has seen.
+//! The token is higher for each new holder. A service that the command writes to can shut out a
+//! former holder by refusing any token lower than the highest that the service has seen.
 
 use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
@@ -34,14 +34,15 @@ struct QueueEntry {
     prefix: String,
     key: String,
     /// The revision at which `key` was created.
-    revision: u64,
+    create_revision: u64,
 }
 
-/// Whether this is the key of a lock. Such a key must not be copied to another cluster, where no
-/// lease would delete it.
+/// Whether this is the key of a lock. Such a key must not be copied to another cluster: the copy
+/// would have no lease, so it would never expire and would block the lock forever.
 pub fn is_lock_key(key: &[u8]) -> bool {
-    let id = key.strip_prefix(b"locks/").and_then(|rest| rest.rsplit(|byte| *byte == b'/').next());
-    id.is_some_and(|id| id.len() == 16 && id.iter().all(u8::is_ascii_hexdigit))
+    let lease_id =
+        key.strip_prefix(b"locks/").and_then(|rest| rest.rsplit(|byte| *byte == b'/').next());
+    lease_id.is_some_and(|id| id.len() == 16 && id.iter().all(u8::is_ascii_hexdigit))
 }
 
 pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
@@ -51,20 +52,28 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
         false => format!("locks/{{{}}}/", args.name),
     };
     let client = session.client.clone();
-    let begin = Instant::now();
+    let grant_requested_at = Instant::now();
     let lease = client.grant_lease(prefix.as_bytes(), args.ttl).await?;
     let result = {
-        // Renew with a short timeout, so that there is time to try another server if the first does
-        // not answer.
+        // Renew the lease with a short timeout, so that there is time to try another server if the
+        // first does not answer.
         let mut settings = client.settings().clone();
         settings.timeout = (args.ttl / 8).min(settings.timeout);
         let renewal_client = Client::new(settings);
-        let has_key = Cell::new(false);
-        let lock_lost =
-            renew_until_lost(&renewal_client, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
+        let is_key_created = Cell::new(false);
+        let lock_lost = renew_until_lost(
+            &renewal_client,
+            prefix.as_bytes(),
+            lease,
+            args.ttl,
+            grant_requested_at,
+            &is_key_created,
+        );
         tokio::pin!(lock_lost);
-        match wait_for_lock(session, &args, &prefix, lease, &has_key, lock_lost.as_mut()).await {
-            Ok(entry) => run(&args, &entry, lock_lost).await,
+        match wait_for_lock(session, &args, &prefix, lease, &is_key_created, lock_lost.as_mut())
+            .await
+        {
+            Ok(entry) => run_command(&args, &entry, lock_lost).await,
             Err(error) => Err(error),
         }
     };
@@ -72,39 +81,42 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     // An access token that is limited to some prefixes cannot revoke leases, but it can delete the
     // lock's key.
     if matches!(release_result, Err(Error::Denied(_))) {
-        let key = key_of(&prefix, lease);
+        let key = lock_key(&prefix, lease);
         release_result = client.delete(key.as_bytes(), Precondition::Always).await.map(drop);
     }
     if let Err(error) = release_result {
-        session.note(format!("cannot release the lock; it expires within {:?}: {error}", args.ttl));
+        session.print_note(format!(
+            "cannot release the lock; it expires within {:?}: {error}",
+            args.ttl
+        ));
     }
     result
 }
 
-fn key_of(prefix: &str, lease: u64) -> String {
+fn lock_key(prefix: &str, lease: u64) -> String {
     format!("{prefix}{lease:016x}")
 }
 
-/// Keeps renewing a lease. `key` selects the cluster that holds the lease, and `has_key` tells
-/// whether the lock's key has been created yet. Returns when renewals have failed for so long that
-/// the lease may expire soon, or when somebody has deleted the lease or the lock's key.
+/// Keeps renewing a lease. Returns when renewals have failed for so long that the lease may expire
+/// soon, or when somebody has deleted the lease or the lock's key. The renewals go to the cluster
+/// that owns `routing_key`.
 async fn renew_until_lost(
     client: &Client,
-    key: &[u8],
+    routing_key: &[u8],
     lease: u64,
     ttl: Duration,
     mut renewed_at: Instant,
-    has_key: &Cell<bool>,
+    is_key_created: &Cell<bool>,
 ) {
     loop {
         sleep_until(renewed_at + ttl / 3).await;
         let renewal_deadline = renewed_at + ttl * 2 / 3;
-        let (begin, had_key) = (Instant::now(), has_key.get());
+        let (requested_at, was_key_created) = (Instant::now(), is_key_created.get());
         // The lock is lost if the lease no longer has its key, or if the renewal is refused or too
         // late. After any other error, try again.
-        match timeout_at(renewal_deadline, client.renew_lease(key, lease)).await {
-            Ok(Ok(info)) if had_key && info.key_count == 0 => return,
-            Ok(Ok(_)) => renewed_at = begin,
+        match timeout_at(renewal_deadline, client.renew_lease(routing_key, lease)).await {
+            Ok(Ok(info)) if was_key_created && info.key_count == 0 => return,
+            Ok(Ok(_)) => renewed_at = requested_at,
             Ok(Err(Error::InvalidRequest(_))) | Err(_) => return,
             Ok(Err(_)) => sleep(ttl / 30).await,
         }
@@ -118,60 +130,67 @@ async fn wait_for_lock(
     args: &LockArgs,
     prefix: &str,
     lease: u64,
-    has_key: &Cell<bool>,
+    is_key_created: &Cell<bool>,
     lock_lost: impl Future<Output = ()>,
 ) -> Result<QueueEntry, CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let wait = async {
-        let key = key_of(prefix, lease);
+    let acquire = async {
+        let key = lock_key(prefix, lease);
         let (precondition, expiry) = (Precondition::Absent, Expiry::WithLease { id: lease });
         let value = format!("process {}", std::process::id());
         let options = PutOptions { precondition, expiry };
-        let put = session.client.put(key.as_bytes(), value, options).await?;
-        has_key.set(true);
+        let put_result = session.client.put(key.as_bytes(), value, options).await?;
+        is_key_created.set(true);
         let client = session.client.clone();
-        let entry = QueueEntry { client, prefix: prefix.to_owned(), key, revision: put.revision };
-        let is_free = entry.key_ahead().await?.is_none();
-        let waited = async { if is_free { Ok(()) } else { entry.wait().await } };
-        match timeout(args.wait.unwrap_or(Duration::MAX), waited).await {
-            Ok(waited) => waited.map(|()| entry),
+        let entry = QueueEntry {
+            client,
+            prefix: prefix.to_owned(),
+            key,
+            create_revision: put_result.revision,
+        };
+        let is_first = entry.key_ahead().await?.is_none();
+        let wait_for_turn =
+            async { if is_first { Ok(()) } else { entry.wait_until_first().await } };
+        match timeout(args.wait.unwrap_or(Duration::MAX), wait_for_turn).await {
+            Ok(wait_result) => wait_result.map(|()| entry),
             Err(_) => {
-                let what = format!("somebody else holds the lock `{}`", args.name);
-                Err(CliError::new(CONDITION_FAILED, what))
+                let message = format!("somebody else holds the lock `{}`", args.name);
+                Err(CliError::new(CONDITION_FAILED, message))
             }
         }
     };
     tokio::select! {
-        entry = wait => entry,
-        () = lock_lost => Err(lost_error(args)),
+        entry = acquire => entry,
+        () = lock_lost => Err(lock_lost_error(args)),
         _ = interrupt.recv() => Err(CliError::new(INTERRUPTED, "")),
         _ = terminate.recv() => Err(CliError::new(INTERRUPTED, "")),
     }
 }
 
 impl QueueEntry {
-    /// Waits until no older key is left.
-    async fn wait(&self) -> Result<(), CliError> {
-        while let Some(previous_key) = self.key_ahead().await? {
-            // Start the watch at the current revision of the cluster that owns the key. An earlier
-            // revision might not exist there: a key that moves between clusters leaves its history
-            // behind.
-            let then = vec![Operation::Get(previous_key.clone())];
+    /// Waits until the queue has no key that is older than ours.
+    async fn wait_until_first(&self) -> Result<(), CliError> {
+        while let Some(key_ahead) = self.key_ahead().await? {
+            // Watch the key ahead of ours until it is deleted. The watch needs a start revision, so
+            // first read the key to learn the current revision of its cluster. An older revision
+            // might not work: if the key has moved here from another cluster, its history has
+            // stayed behind.
+            let then = vec![Operation::Get(key_ahead.clone())];
             let read = command::Command { then, ..Default::default() };
             let read_result = self.client.transaction(&read).await?;
             if !matches!(read_result.operations[..], [OperationResult::Got(Some(_))]) {
                 continue;
             }
             let from = Some(EventId { revision: read_result.revision + 1, number: 0 });
-            let range = KeyRange::of_key(&previous_key);
+            let range = KeyRange::of_key(&key_ahead);
             let options = WatchOptions { range, from, with_previous: false };
             let mut watcher = self.client.watch(options).await;
             loop {
                 match watcher.next().await {
                     Some(Ok(event)) if event.record.is_some() => {}
                     Some(Err(Error::Unavailable(_))) => {}
-                    // The key was deleted, or its deletion might have been compacted away.
+                    // The key was deleted, or the watch might have missed its deletion.
                     Some(Ok(_) | Err(Error::Compacted)) | None => break,
                     Some(Err(error)) => return Err(error.into()),
                 }
@@ -185,24 +204,26 @@ impl QueueEntry {
         let prefix = Bytes::from(self.prefix.clone());
         let mut listing =
             self.client.list(ListOptions { prefix, keys_only: true, ..Default::default() });
-        let (mut previous, mut is_own_key_listed) = (None, false);
+        let (mut nearest_ahead, mut is_own_key_listed) = (None, false);
         loop {
-            let page = listing.next(1000).await?;
+            let page = listing.next_page(1000).await?;
             for item in page.items {
                 let created_at_revision = item.record.create_revision;
                 is_own_key_listed |= item.key == self.key;
-                if created_at_revision < self.revision
-                    && previous.as_ref().is_none_or(|(last, _)| *last < created_at_revision)
+                if created_at_revision < self.create_revision
+                    && nearest_ahead
+                        .as_ref()
+                        .is_none_or(|(nearest_revision, _)| *nearest_revision < created_at_revision)
                 {
-                    previous = Some((created_at_revision, item.key));
+                    nearest_ahead = Some((created_at_revision, item.key));
                 }
             }
-            if !page.more {
+            if !page.has_more {
                 break;
             }
         }
         match is_own_key_listed {
-            true => Ok(previous.map(|(_, key)| key)),
+            true => Ok(nearest_ahead.map(|(_, key)| key)),
             false => {
                 Err(CliError::new(OUTCOME_UNKNOWN, "the lease ended while waiting for the lock"))
             }
@@ -212,7 +233,7 @@ impl QueueEntry {
 
 /// Runs the command until it exits. A nonzero exit code becomes an error. Stops the command if the
 /// lock is lost.
-async fn run(
+async fn run_command(
     args: &LockArgs,
     entry: &QueueEntry,
     mut lock_lost: impl Future<Output = ()> + Unpin,
@@ -225,7 +246,7 @@ async fn run(
     let mut command = Command::new(program);
     command.args(arguments);
     command.env("KV_LOCK", &args.name).env("KV_LOCK_KEY", &entry.key);
-    command.env("KV_FENCE", entry.revision.to_string());
+    command.env("KV_FENCE", entry.create_revision.to_string());
     let mut child = command
         .kill_on_drop(true)
         .spawn()
@@ -235,10 +256,11 @@ async fn run(
             status = child.wait() => break status?,
             () = &mut lock_lost => {
                 send_terminate(&child);
-                // After this grace period, dropping `child` kills the command, still before the
-                // lease can expire.
+                // The command must end before the lease expires. `renew_until_lost` gives up 2/3 of
+                // the TTL after the last renewal, so there is time to wait another 1/6 for the
+                // command to exit. If the command still runs then, dropping `child` kills it.
                 let _ = timeout(args.ttl / 6, child.wait()).await;
-                return Err(lost_error(args));
+                return Err(lock_lost_error(args));
             }
             _ = interrupt.recv() => {}
             _ = terminate.recv() => send_terminate(&child),
@@ -259,10 +281,10 @@ fn send_terminate(child: &Child) {
     }
 }
 
-fn lost_error(args: &LockArgs) -> CliError {
-    let what = format!(
+fn lock_lost_error(args: &LockArgs) -> CliError {
+    let message = format!(
         "lost the lock `{}`: its lease could not be renewed in time, or somebody has deleted its key",
         args.name
     );
-    CliError::new(OUTCOME_UNKNOWN, what)
+    CliError::new(OUTCOME_UNKNOWN, message)
 }

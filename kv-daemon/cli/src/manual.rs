@@ -12,7 +12,7 @@ use crate::args::Args;
 use crate::exit::CliError;
 use crate::output;
 
-pub fn completions(shell: Shell) -> Result<(), CliError> {
+pub fn print_completions(shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Args::command(), "kv", &mut script);
     let mut out = output::stdout();
@@ -21,8 +21,8 @@ pub fn completions(shell: Shell) -> Result<(), CliError> {
 }
 
 /// Writes a page for `kv` and one for each command.
-pub fn man(dir: &Path) -> Result<(), CliError> {
-    let failed = |error| CliError::file(dir, error);
-    fs::create_dir_all(dir).map_err(failed)?;
-    clap_mangen::generate_to(Args::command(), dir).map_err(failed)
+pub fn write_man_pages(dir: &Path) -> Result<(), CliError> {
+    let file_error = |error| CliError::file(dir, error);
+    fs::create_dir_all(dir).map_err(file_error)?;
+    clap_mangen::generate_to(Args::command(), dir).map_err(file_error)
 }

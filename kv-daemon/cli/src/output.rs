@@ -22,15 +22,15 @@ impl Table {
     }
 
     /// Adds a row, with one field for each heading.
-    pub fn row(&mut self, fields: impl IntoIterator<Item = String>) {
+    pub fn add_row(&mut self, fields: impl IntoIterator<Item = String>) {
         let fields: Vec<String> = fields.into_iter().collect();
         assert_eq!(fields.len(), self.headings.len(), "a row needs one field for each heading");
         self.rows.push(fields);
     }
 
-    /// Writes the table as aligned columns or as plain lines. [`Format::Json`] gives plain lines
-    /// too.
-    pub fn show(&self, format: Format, out: &mut impl Write) -> io::Result<()> {
+    /// Writes the table as aligned columns or as plain lines. A table has no JSON form, so
+    /// [`Format::Json`] gives plain lines too.
+    pub fn write_as(&self, format: Format, out: &mut impl Write) -> io::Result<()> {
         match format {
             Format::Plain | Format::Json => self.write_plain(out),
             Format::Table => self.write_columns(out),
@@ -41,26 +41,26 @@ impl Table {
     pub fn write_columns(&self, out: &mut impl Write) -> io::Result<()> {
         let titles: Vec<&str> =
             self.headings.iter().map(|title| title.trim_start_matches('>')).collect();
-        let width = |at: usize| {
-            let fields = self.rows.iter().map(|row| row[at].chars().count());
-            fields.chain([titles[at].len()]).max().unwrap_or(0)
+        let column_width = |column: usize| {
+            let fields = self.rows.iter().map(|row| row[column].chars().count());
+            fields.chain([titles[column].len()]).max().unwrap_or(0)
         };
-        let widths: Vec<usize> = (0..titles.len()).map(width).collect();
-        let line = |fields: Vec<&str>| {
+        let widths: Vec<usize> = (0..titles.len()).map(column_width).collect();
+        let format_row = |fields: Vec<&str>| {
             let mut line = String::new();
-            for (at, field) in fields.into_iter().enumerate() {
-                let width = widths[at];
-                match self.headings[at].starts_with('>') {
+            for (column, field) in fields.into_iter().enumerate() {
+                let width = widths[column];
+                match self.headings[column].starts_with('>') {
                     true => line += &format!("{field:>width$}  "),
                     false => line += &format!("{field:width$}  "),
                 }
             }
             line
         };
-        writeln!(out, "{}", line(titles.clone()).trim_end())?;
+        writeln!(out, "{}", format_row(titles.clone()).trim_end())?;
         for row in &self.rows {
             let fields = row.iter().map(String::as_str).collect();
-            writeln!(out, "{}", line(fields).trim_end())?;
+            writeln!(out, "{}", format_row(fields).trim_end())?;
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Write for Stdout {
     }
 }
 
-/// stdout with a buffer, so that a long list is not written line by line.
+/// Returns a buffered stdout, so that a long list is not written line by line.
 pub fn stdout() -> io::BufWriter<Stdout> {
     io::BufWriter::new(Stdout::default())
 }
@@ -111,20 +111,20 @@ pub fn print_json(value: &impl Serialize) -> io::Result<()> {
     out.flush()
 }
 
-/// Prints a table or, with `--format json`, a document with the same data.
+/// Prints `document` if the format is JSON, and otherwise `table`. Both hold the same data.
 pub fn print_data(format: Format, table: &Table, document: &impl Serialize) -> io::Result<()> {
     match format {
         Format::Json => print_json(document),
         format => {
             let mut out = stdout();
-            table.show(format, &mut out)?;
+            table.write_as(format, &mut out)?;
             out.flush()
         }
     }
 }
 
 /// A JSON value as a field of a table; `-` if it is null.
-pub fn field(value: &Value) -> String {
+pub fn field_text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -136,9 +136,9 @@ pub fn field(value: &Value) -> String {
 }
 
 /// A number with a singular or plural noun: `1 key`, `2 keys`.
-pub fn counted<N: Display + PartialEq + From<u8>>(number: N, noun: &str) -> String {
-    let s = if number == N::from(1) { "" } else { "s" };
-    format!("{number} {noun}{s}")
+pub fn count_with_noun<N: Display + PartialEq + From<u8>>(number: N, noun: &str) -> String {
+    let plural_suffix = if number == N::from(1) { "" } else { "s" };
+    format!("{number} {noun}{plural_suffix}")
 }
 
 /// Bytes as text on one line. Characters that cannot be printed are escaped.
@@ -166,17 +166,17 @@ pub fn escaped(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn table() -> Table {
+    fn sample_table() -> Table {
         let mut table = Table::new(&["name", ">slots"]);
-        table.row(["a".to_owned(), "5462".to_owned()]);
-        table.row(["cluster-2".to_owned(), "1".to_owned()]);
+        table.add_row(["a".to_owned(), "5462".to_owned()]);
+        table.add_row(["cluster-2".to_owned(), "1".to_owned()]);
         table
     }
 
     #[test]
     fn columns_are_aligned_and_numbers_are_on_the_right() {
         let mut out = Vec::new();
-        table().write_columns(&mut out).unwrap();
+        sample_table().write_columns(&mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         assert_eq!(text, "name       slots\na           5462\ncluster-2      1\n");
     }
@@ -184,14 +184,14 @@ mod tests {
     #[test]
     fn plain_lines_have_tabs_and_no_headings() {
         let mut out = Vec::new();
-        table().write_plain(&mut out).unwrap();
+        sample_table().write_plain(&mut out).unwrap();
         assert_eq!(out, b"a\t5462\ncluster-2\t1\n");
     }
 
     #[test]
     fn a_noun_is_singular_only_for_a_count_of_one() {
         assert_eq!(
-            [0u64, 1, 2].map(|number| counted(number, "key")),
+            [0u64, 1, 2].map(|number| count_with_noun(number, "key")),
             ["0 keys", "1 key", "2 keys"]
         );
     }

@@ -1,6 +1,6 @@
 //! `kv recover`: creates a new cluster from the surviving data directories, after a majority of the
 //! nodes is permanently lost. This file runs the steps in order and prints the messages. The server
-//! implements the steps ([`StoppedCluster`]), because it knows the file formats.
+//! implements the steps ([`StoppedCluster`]), because only the server knows the file formats.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -23,26 +23,26 @@ pub type ReadStoppedCluster =
 /// messages for the user.
 pub trait StoppedCluster {
     /// A summary of each directory, in command line order.
-    fn directories(&self) -> &[Directory];
+    fn directories(&self) -> &[DirectorySummary];
 
     /// The directory with the newest log.
-    fn best(&self) -> &Directory;
+    fn newest_directory(&self) -> &DirectorySummary;
 
-    /// Probes the addresses of all members except the `ignored` ones, and fails if any member might
-    /// still be running.
+    /// Contacts the address of each member, and fails if any member might still be running. The
+    /// addresses in `ignored_addresses` are skipped.
     fn check_all_members_stopped<'a>(
         &'a self,
-        ignored: &'a [String],
+        ignored_addresses: &'a [String],
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>>;
 
-    /// Creates the data directory `to` for the first node of a new cluster, with all data of the
-    /// `best` directory.
-    fn create_cluster(&self, to: &Path) -> Result<StartCommands, String>;
+    /// Creates the data directory `new_dir` for the first node of a new cluster, with all data of
+    /// the directory that has the newest log.
+    fn create_cluster(&self, new_dir: &Path) -> Result<StartCommands, String>;
 }
 
 /// A summary of a data directory.
 #[derive(Clone, Debug, Serialize)]
-pub struct Directory {
+pub struct DirectorySummary {
     /// The path, as given on the command line.
     pub path: PathBuf,
     /// The name of the node that used the directory.
@@ -79,39 +79,39 @@ pub async fn run(
 ) -> Result<(), CliError> {
     let cluster = read_stopped_cluster(&args.dirs, args.key.path()).map_err(CliError::other)?;
     print_directories(session, &*cluster)?;
-    let best = cluster.best();
-    session.note(explain_choice(cluster.directories(), best));
+    let newest = cluster.newest_directory();
+    session.print_note(explain_choice(cluster.directories(), newest));
     cluster.check_all_members_stopped(&args.ignore).await.map_err(CliError::other)?;
 
-    let to = match args.to {
+    let new_dir = match args.to {
         Some(to) => to,
-        None => default_new_dir(&best.path)?,
+        None => default_new_dir(&newest.path)?,
     };
-    let (from, to_shown) = (best.path.display(), to.display());
+    let (source_dir, target_dir) = (newest.path.display(), new_dir.display());
     if !args.yes {
-        session.note(format!(
-            "\nNothing was changed. With --yes, this command copies all {} keys of {from} to the new \
-             directory {to_shown}, as the first node of a new cluster.\n\
+        session.print_note(format!(
+            "\nNothing was changed. With --yes, this command copies all {} keys of {source_dir} to the new \
+             directory {target_dir}, as the first node of a new cluster.\n\
              - Writes that only the lost nodes had are lost, even acknowledged ones.\n\
              - A write that was answered with `not_applied` may still take effect.\n\
              - No member of the old cluster answers now. If one of them is only cut off, do not \
              continue: its clients would keep using the old cluster.",
-            best.keys
+            newest.keys
         ));
         return Ok(());
     }
-    let commands = cluster.create_cluster(&to).map_err(CliError::other)?;
-    session.note(format!(
-        "\n{to_shown} is ready. Start it with this node's usual flags, except --peers:\n    {}",
+    let commands = cluster.create_cluster(&new_dir).map_err(CliError::other)?;
+    session.print_note(format!(
+        "\n{target_dir} is ready. Start it with this node's usual flags, except --peers:\n    {}",
         commands.first
     ));
     if !commands.others.is_empty() {
-        session.note(format!(
+        session.print_note(format!(
             "Then add nodes with empty data directories (move old ones away):\n    {}",
             commands.others.join("\n    ")
         ));
     }
-    session.note("Never start a node on a directory of the old cluster again.");
+    session.print_note("Never start a node on a directory of the old cluster again.");
     Ok(())
 }
 
@@ -120,7 +120,7 @@ fn print_directories(session: &Session, cluster: &dyn StoppedCluster) -> Result<
         ["directory", "node", "node id", "cluster", ">last entry", ">snapshot", ">keys", "members"];
     let mut table = Table::new(&headings);
     for directory in cluster.directories() {
-        table.row([
+        table.add_row([
             directory.path.display().to_string(),
             directory.node.clone(),
             directory.node_id.clone(),
@@ -131,21 +131,22 @@ fn print_directories(session: &Session, cluster: &dyn StoppedCluster) -> Result<
             directory.members.join(", "),
         ]);
     }
-    let document = json!({ "directories": cluster.directories(), "best": cluster.best().path });
+    let document =
+        json!({ "directories": cluster.directories(), "best": cluster.newest_directory().path });
     output::print_data(session.format, &table, &document)?;
     Ok(())
 }
 
-/// Explains to the user why `best` was chosen.
-fn explain_choice(all: &[Directory], best: &Directory) -> String {
-    let (path, last) = (best.path.display(), &best.last_entry);
-    let others = all.iter().filter(|other| other.path != best.path);
+/// Explains to the user why the data of the new cluster comes from the chosen directory.
+fn explain_choice(directories: &[DirectorySummary], newest: &DirectorySummary) -> String {
+    let (path, last_entry) = (newest.path.display(), &newest.last_entry);
+    let others = directories.iter().filter(|other| other.path != newest.path);
     let others: Vec<String> =
         others.map(|other| format!("{} at {}", other.path.display(), other.last_entry)).collect();
     match others.is_empty() {
-        true => format!("{path} is the only directory; its log ends at {last} (index@term)."),
+        true => format!("{path} is the only directory; its log ends at {last_entry} (index@term)."),
         false => format!(
-            "{path} has the newest log: it ends at {last} (index@term; compared by term, then by \
+            "{path} has the newest log: it ends at {last_entry} (index@term; compared by term, then by \
              index). The other logs: {}.",
             others.join(", ")
         ),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kv_client::headers::IDEMPOTENCY_KEY;
 use kv_client::pool::ExchangeError;
-use kv_client::tls::{CertificateFiles, ClientTls, HTTP, TlsFiles};
+use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{Client, Exchange, ServerUrl, Settings};
 use kv_service::request::ReadLevel;
 
@@ -20,7 +20,7 @@ pub struct Session {
     pub client: Client,
     pub format: Format,
     /// Whether a list in JSON is printed as one object per line instead of as one document.
-    pub json_lines: bool,
+    pub is_ndjson: bool,
     /// Whether reads may return outdated data.
     pub read_level: ReadLevel,
     pub quiet: bool,
@@ -33,17 +33,17 @@ impl Session {
             return Err(CliError::usage("--timeout must be longer than 0"));
         }
         let tls = read_tls(global.ca.clone(), global.cert.clone(), global.cert_key.clone())?;
-        let local = |port| match &tls {
+        let local_url = |port| match &tls {
             None => ServerUrl::local(port),
             Some(_) => ServerUrl::local(port).with_tls(),
         };
         let mut servers = match (global.local_port, global.servers.as_slice()) {
-            (Some(port), _) => vec![local(port)],
-            (None, []) => dev::running_nodes(),
+            (Some(port), _) => vec![local_url(port)],
+            (None, []) => dev::running_node_urls(),
             (None, servers) => servers.to_vec(),
         };
         if servers.is_empty() {
-            servers.push(local(default_port));
+            servers.push(local_url(default_port));
         }
         let mut settings = Settings::new(servers);
         settings.timeout = global.timeout;
@@ -66,7 +66,7 @@ impl Session {
         Ok(Session {
             client: Client::new(settings),
             format,
-            json_lines: global.format == Some(FormatArg::Ndjson),
+            is_ndjson: global.format == Some(FormatArg::Ndjson),
             read_level: match global.consistency {
                 Consistency::Linearizable => ReadLevel::Linearizable,
                 Consistency::Stale => ReadLevel::Stale { max_stale: None },
@@ -76,7 +76,7 @@ impl Session {
     }
 
     /// Shows progress on stderr, in a line that the next call replaces. An empty text clears the
-    /// line. Prints nothing if stderr is not a terminal.
+    /// line. Prints nothing if `--quiet` is set or stderr is not a terminal.
     pub fn show_progress(&self, line: &str) {
         if self.shows_progress() {
             let _ = write!(io::stderr(), "\r\x1b[K{line}");
@@ -89,7 +89,7 @@ impl Session {
     }
 
     /// Prints a message for people to stderr, unless `--quiet` is set.
-    pub fn note(&self, text: impl AsRef<str>) {
+    pub fn print_note(&self, text: impl AsRef<str>) {
         if !self.quiet {
             // If stderr is closed, there is nobody to inform.
             let _ = writeln!(io::stderr(), "{}", text.as_ref());
@@ -97,41 +97,44 @@ impl Session {
     }
 }
 
-/// Reads the files that a client needs for TLS. Returns `None` if no file is given.
+/// Reads the files that a client needs for TLS: the certificates of the trusted certificate
+/// authorities, and the client's own certificate and key. Returns `None` if no file is given.
 pub fn read_tls(
     authorities: Option<PathBuf>,
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
 ) -> Result<Option<Arc<ClientTls>>, CliError> {
-    let own = certificate.zip(key).map(|(certificate, key)| CertificateFiles { certificate, key });
-    if authorities.is_none() && own.is_none() {
+    let client_certificate =
+        certificate.zip(key).map(|(certificate, key)| CertificateFiles { certificate, key });
+    if authorities.is_none() && client_certificate.is_none() {
         return Ok(None);
     }
-    let tls = ClientTls::read(TlsFiles { authorities, own }, HTTP, false);
+    let tls = ClientTls::read(TlsFiles { authorities, client_certificate }, ALPN_HTTP, false);
     Ok(Some(Arc::new(tls.map_err(CliError::usage)?)))
 }
 
 /// Prints a request as an equivalent curl command, followed by the result.
 fn print_exchange(exchange: &Exchange<'_>) {
-    let Exchange { server, call, result, took } = exchange;
+    let Exchange { server, request, result, elapsed } = exchange;
     let mut line = String::from("curl");
     // By default, curl removes `.` and `..` from a path.
-    if call.target.contains("/.") {
+    if request.path_and_query.contains("/.") {
         line += " --path-as-is";
     }
-    if call.method != "GET" {
-        line += &format!(" -X {}", call.method);
+    if request.method != "GET" {
+        line += &format!(" -X {}", request.method);
     }
-    // Omit `Idempotency-Key`, or the server would skip the curl command's write as a duplicate.
-    for (name, value) in call.headers.iter().filter(|(name, _)| *name != IDEMPOTENCY_KEY) {
+    // Omit `Idempotency-Key`. If a user ran the curl command with the same key, the server would
+    // treat the write as a retry and skip it.
+    for (name, value) in request.headers.iter().filter(|(name, _)| *name != IDEMPOTENCY_KEY) {
         line += &format!(" -H '{name}: {}'", String::from_utf8_lossy(value.as_bytes()));
     }
-    if !call.body.is_empty() {
-        match std::str::from_utf8(&call.body) {
+    if !request.body.is_empty() {
+        match std::str::from_utf8(&request.body) {
             Ok(text) if text.len() <= 200 && !text.starts_with('@') => {
                 line += &format!(" --data-binary '{}'", text.replace('\'', r"'\''"));
             }
-            _ => line += &format!(" --data-binary @VALUE_OF_{}_BYTES", call.body.len()),
+            _ => line += &format!(" --data-binary @VALUE_OF_{}_BYTES", request.body.len()),
         }
     }
     let outcome = match result {
@@ -139,6 +142,10 @@ fn print_exchange(exchange: &Exchange<'_>) {
         Err(ExchangeError::NothingSent(why)) => format!("nothing sent: {why}"),
         Err(ExchangeError::MaybeSent(why)) => format!("no answer: {why}"),
     };
-    let millis = took.as_secs_f64() * 1000.0;
-    let _ = writeln!(io::stderr(), "{line} '{server}{}'  # {outcome}, {millis:.1} ms", call.target);
+    let millis = elapsed.as_secs_f64() * 1000.0;
+    let _ = writeln!(
+        io::stderr(),
+        "{line} '{server}{}'  # {outcome}, {millis:.1} ms",
+        request.path_and_query
+    );
 }

@@ -13,27 +13,27 @@ use crate::exit::CliError;
 
 /// Completes the names of commands.
 #[derive(Helper, Highlighter, Hinter, Validator)]
-struct Commands(Vec<String>);
+struct CommandCompleter(Vec<String>);
 
-impl Completer for Commands {
+impl Completer for CommandCompleter {
     type Candidate = String;
 
     fn complete(
         &self,
         line: &str,
-        at: usize,
+        cursor: usize,
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
-        let typed = &line[..at];
-        let matching = self.0.iter().filter(|name| name.starts_with(typed));
+        let prefix = &line[..cursor];
+        let matching = self.0.iter().filter(|name| name.starts_with(prefix));
         Ok((0, matching.map(|name| format!("{name} ")).collect()))
     }
 }
 
-/// Calls `execute` with the words of each line. After an error, prints it and continues with the
-/// next line.
+/// Reads lines from standard input, and calls `execute` with the words of each line. If `execute`
+/// fails, the shell prints the error and continues with the next line.
 pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), CliError> {
-    let execute = |line: &str| {
+    let execute_line = |line: &str| {
         if line.trim().is_empty() || line.trim_start().starts_with('#') {
             return;
         }
@@ -47,25 +47,28 @@ pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), 
     };
     if !io::stdin().is_terminal() {
         for line in io::stdin().lines() {
-            let failed = |error| CliError::other(format!("cannot read standard input: {error}"));
-            execute(&line.map_err(failed)?);
+            let stdin_error =
+                |error| CliError::other(format!("cannot read standard input: {error}"));
+            execute_line(&line.map_err(stdin_error)?);
         }
         return Ok(());
     }
-    let failed = |error: ReadlineError| CliError::other(error.to_string());
-    let names = Args::command().get_subcommands().map(|it| it.get_name().to_owned()).collect();
-    let mut editor: Editor<Commands, DefaultHistory> = Editor::new().map_err(failed)?;
-    editor.set_helper(Some(Commands(names)));
+    let readline_error = |error: ReadlineError| CliError::other(error.to_string());
+    let command_names =
+        Args::command().get_subcommands().map(|it| it.get_name().to_owned()).collect();
+    let mut editor: Editor<CommandCompleter, DefaultHistory> =
+        Editor::new().map_err(readline_error)?;
+    editor.set_helper(Some(CommandCompleter(command_names)));
     loop {
         match editor.readline("kv> ") {
             Ok(line) if matches!(line.trim(), "exit" | "quit") => return Ok(()),
             Ok(line) => {
                 let _ = editor.add_history_entry(&line);
-                execute(&line);
+                execute_line(&line);
             }
             Err(ReadlineError::Interrupted) => {}
             Err(ReadlineError::Eof) => return Ok(()),
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(readline_error(error)),
         }
     }
 }

@@ -6,8 +6,9 @@ use std::fmt::{Display, Write as _};
 /// The width of all charts.
 pub const WIDTH: f64 = 860.0;
 
-/// The number of colors for members: the classes `owner-0` to `owner-7`.
-pub const COLORS: usize = 8;
+/// The number of colors for the members (clusters) of a shard map. Their CSS classes are `owner-0`
+/// to `owner-7`.
+pub const MEMBER_COLOR_COUNT: usize = 8;
 
 /// A chart under construction. Lengths are in pixels, from the upper left corner.
 pub struct Svg {
@@ -57,7 +58,7 @@ impl Svg {
     /// A filled rectangle with slightly rounded corners.
     pub fn rect(&mut self, class: &str, x: f64, y: f64, width: f64, height: f64) {
         let radius = 2.0f64.min(width / 4.0);
-        self.add(format_args!(
+        self.add_element(format_args!(
             r#"<rect class="{class}" x="{}" y="{}" width="{}" height="{}" rx="{}"/>"#,
             Rounded(x),
             Rounded(y),
@@ -75,33 +76,37 @@ impl Svg {
         };
         let path: String = corners.iter().map(square).collect();
         let opacity = Rounded(opacity);
-        self.add(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
+        self.add_element(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
     }
 
-    /// Draws cells of a grid. `cells` holds (column, row) pairs, sorted by row. Each cell is drawn
-    /// as a horizontal stripe, which takes only a few bytes of SVG. `thickness` is the stripe's
-    /// share of the cell height, from 0 to 1.
+    /// Draws cells of a grid. `cells` holds (column, row) pairs, sorted by row and then by column.
+    /// Neighboring cells of a row are drawn as one horizontal stripe, which takes only a few bytes
+    /// of SVG. `stripe_thickness` is the stripe's share of the cell height, from 0 to 1.
     pub fn cells(
         &mut self,
         class: &str,
         corner: (f64, f64),
         side: f64,
-        thickness: f64,
+        stripe_thickness: f64,
         cells: &[(usize, usize)],
     ) {
         let (mut path, mut pen_position) = (String::new(), None);
         for run in cells.chunk_by(|left, right| (left.0 + 1, left.1) == *right) {
             let (column, row) = run[0];
             path += &match pen_position.replace((column + run.len(), row)) {
-                Some((end, pen_row)) if pen_row == row => format!("m{} 0", column - end),
+                Some((pen_column, pen_row)) if pen_row == row => {
+                    format!("m{} 0", column - pen_column)
+                }
                 _ => format!("M{column} {row}.5"),
             };
             path += &format!("h{}", run.len());
         }
         let (x, y) = (Rounded(corner.0), Rounded(corner.1));
-        let place = format!(r#"transform="translate({x} {y}) scale({side})""#);
-        let stroke = format!(r#"stroke="currentColor" stroke-width="{thickness}""#);
-        self.add(format_args!(r#"<path class="{class}" {place} {stroke} d="{path}"/>"#));
+        let transform = format!(r#"transform="translate({x} {y}) scale({side})""#);
+        let stroke = format!(r#"stroke="currentColor" stroke-width="{stripe_thickness}""#);
+        self.add_element(format_args!(
+            r#"<path class="{class}" {transform} {stroke} d="{path}"/>"#
+        ));
     }
 
     /// A curved band from left to right, given by the upper corners of its ends.
@@ -114,21 +119,28 @@ impl Svg {
         height: f64,
     ) {
         let [left, middle, right] = [from.0, (from.0 + to.0) / 2.0, to.0].map(Rounded);
-        let [a, b, c, d] = [from.1, to.1, to.1 + height, from.1 + height].map(Rounded);
-        let upper = format!("M{left} {a}C{middle} {a} {middle} {b} {right} {b}");
-        let lower = format!("V{c}C{middle} {c} {middle} {d} {left} {d}z");
-        self.add(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{upper}{lower}"/>"#));
+        let [top_left_y, top_right_y, bottom_right_y, bottom_left_y] =
+            [from.1, to.1, to.1 + height, from.1 + height].map(Rounded);
+        let upper_edge = format!(
+            "M{left} {top_left_y}C{middle} {top_left_y} {middle} {top_right_y} {right} {top_right_y}"
+        );
+        let lower_edge = format!(
+            "V{bottom_right_y}C{middle} {bottom_right_y} {middle} {bottom_left_y} {left} {bottom_left_y}z"
+        );
+        self.add_element(format_args!(
+            r#"<path class="{class}" opacity="{opacity}" d="{upper_edge}{lower_edge}"/>"#
+        ));
     }
 
     /// A small filled circle.
     pub fn dot(&mut self, class: &str, x: f64, y: f64) {
         let (x, y) = (Rounded(x), Rounded(y));
-        self.add(format_args!(r#"<circle class="{class}" cx="{x}" cy="{y}" r="3.5"/>"#));
+        self.add_element(format_args!(r#"<circle class="{class}" cx="{x}" cy="{y}" r="3.5"/>"#));
     }
 
     /// A straight line.
     pub fn line(&mut self, class: &str, from: (f64, f64), to: (f64, f64)) {
-        self.add(format_args!(
+        self.add_element(format_args!(
             r#"<line class="{class}" x1="{}" y1="{}" x2="{}" y2="{}"/>"#,
             Rounded(from.0),
             Rounded(from.1),
@@ -139,11 +151,11 @@ impl Svg {
 
     /// A line through all points.
     pub fn path(&mut self, class: &str, points: &[(f64, f64)]) {
-        let step = |(number, (x, y)): (usize, &(f64, f64))| {
-            format!("{}{} {}", if number == 0 { 'M' } else { 'L' }, Rounded(*x), Rounded(*y))
+        let path_command = |(index, (x, y)): (usize, &(f64, f64))| {
+            format!("{}{} {}", if index == 0 { 'M' } else { 'L' }, Rounded(*x), Rounded(*y))
         };
-        let path: String = points.iter().enumerate().map(step).collect();
-        self.add(format_args!(r#"<path class="{class}" d="{path}"/>"#));
+        let path: String = points.iter().enumerate().map(path_command).collect();
+        self.add_element(format_args!(r#"<path class="{class}" d="{path}"/>"#));
     }
 
     /// A text with its baseline at `y`.
@@ -153,9 +165,12 @@ impl Svg {
             Anchor::Middle => format!("{class} middle"),
             Anchor::End => format!("{class} end"),
         };
-        let text = escaped(&text.to_string());
+        let text = escape_xml(&text.to_string());
         let (x, y) = (Rounded(x), Rounded(y));
-        self.add(format_args!(r#"<text class="{}" x="{x}" y="{y}">{text}</text>"#, class.trim()));
+        self.add_element(format_args!(
+            r#"<text class="{}" x="{x}" y="{y}">{text}</text>"#,
+            class.trim()
+        ));
     }
 
     /// The text of the SVG file.
@@ -165,21 +180,21 @@ impl Svg {
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" \
              width=\"{width}\" height=\"{height}\" role=\"img\">\n<title>{}</title>\n\
              <style>{STYLE}</style>\n{}</svg>\n",
-            escaped(&self.title),
+            escape_xml(&self.title),
             self.body
         )
     }
 
-    fn add(&mut self, element: std::fmt::Arguments<'_>) {
+    fn add_element(&mut self, element: std::fmt::Arguments<'_>) {
         writeln!(self.body, "{element}").expect("writing to a String cannot fail");
     }
 }
 
-/// Rounds `min` up to a good distance between grid lines: 1, 2 or 5 times a power of ten. The
+/// Rounds `step_min` up to a good distance between grid lines: 1, 2 or 5 times a power of ten. The
 /// result is at least 1.
-pub fn grid_step(min: f64) -> f64 {
-    let power = 10f64.powf(min.max(1.0).log10().floor());
-    let factor = [1.0, 2.0, 5.0, 10.0].into_iter().find(|factor| min <= factor * power);
+pub fn grid_step(step_min: f64) -> f64 {
+    let power = 10f64.powf(step_min.max(1.0).log10().floor());
+    let factor = [1.0, 2.0, 5.0, 10.0].into_iter().find(|factor| step_min <= factor * power);
     factor.unwrap_or(10.0) * power
 }
 
@@ -187,8 +202,8 @@ pub fn grid_step(min: f64) -> f64 {
 pub fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        if 0 < at && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.char_indices() {
+        if 0 < index && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -201,12 +216,12 @@ struct Rounded(f64);
 
 impl Display for Rounded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let tenths = (self.0 * 10.0).round() / 10.0;
-        write!(f, "{tenths}")
+        let rounded = (self.0 * 10.0).round() / 10.0;
+        write!(f, "{rounded}")
     }
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -215,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_round_and_grouped() {
+    fn grid_steps_are_round_and_digits_are_grouped() {
         let steps = [0.3, 1.0, 1.5, 30.0, 51_000.0].map(grid_step);
         assert_eq!(steps, [1.0, 1.0, 2.0, 50.0, 100_000.0]);
         assert_eq!([0, 999, 1000, 1_234_567].map(with_commas), ["0", "999", "1,000", "1,234,567"]);

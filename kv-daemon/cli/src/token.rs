@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kv_client::tls::provider;
+use kv_client::tls::crypto_provider;
 use kv_client::token::check_prefixes;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -21,10 +21,10 @@ const TOKEN_BYTES: usize = 32;
 /// Creates a token and prints it. The file stores only the token's SHA-256 digest.
 pub fn run(command: TokenCommand) -> Result<(), CliError> {
     let TokenCommand::New { name, role, prefixes, file } = command;
-    let mut random = [0; TOKEN_BYTES];
-    let filled = provider().secure_random.fill(&mut random);
-    filled.map_err(|_| CliError::other("cannot generate secure random numbers"))?;
-    let token = URL_SAFE_NO_PAD.encode(random);
+    let mut random_bytes = [0; TOKEN_BYTES];
+    let fill_result = crypto_provider().secure_random.fill(&mut random_bytes);
+    fill_result.map_err(|_| CliError::other("cannot generate secure random numbers"))?;
+    let token = URL_SAFE_NO_PAD.encode(random_bytes);
     let mut digest = String::new();
     for byte in Sha256::digest(&token) {
         let _ = write!(digest, "{byte:02x}");
@@ -34,12 +34,13 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
     // their old tokens. From then on, removing a token from the file would not revoke that token.
     check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
-    let lacks_line_end = fs::read(&file).is_ok_and(|old| old.last().is_some_and(|it| *it != b'\n'));
+    let lacks_line_end =
+        fs::read(&file).is_ok_and(|contents| contents.last().is_some_and(|it| *it != b'\n'));
     let line_end = if lacks_line_end { "\n" } else { "" };
     let mut options = OpenOptions::new();
-    let added = options.append(true).create(true).mode(0o600).open(&file);
-    let added = added.and_then(|mut file| writeln!(file, "{line_end}{line}"));
-    added.map_err(|error| CliError::file(&file, error))?;
+    let open_result = options.append(true).create(true).mode(0o600).open(&file);
+    let append_result = open_result.and_then(|mut file| writeln!(file, "{line_end}{line}"));
+    append_result.map_err(|error| CliError::file(&file, error))?;
     let mut out = output::stdout();
     writeln!(out, "{token}")?;
     Ok(out.flush()?)

@@ -6,10 +6,10 @@ use std::path::Path;
 use bytes::Bytes;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse;
-use kv_client::json::transaction_result::ResultJson;
+use kv_client::json::transaction_result::TransactionResultJson;
 use kv_client::{Error, Precondition};
 use kv_service::request::{OperationResult, TransactionResult};
-use kv_service::store::command::{Command, Compare, Keys, Operation, Relation, Test};
+use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
 use serde_json::json;
 
 use crate::args::{CasArgs, Format, IncrArgs, TxnArgs};
@@ -27,10 +27,10 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     let command = parse(&json)
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;
     let result = session.client.transaction(&command).await?;
-    output::print_json(&ResultJson(&result, ValueEncoding::Text))?;
+    output::print_json(&TransactionResultJson(&result, ValueEncoding::Text))?;
     match result.succeeded {
         true => Ok(()),
-        // No message, because the result was already printed.
+        // The error has an empty message, because the result was already printed.
         false => Err(CliError::new(CONDITION_FAILED, "")),
     }
 }
@@ -38,16 +38,16 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
 /// `kv cas`: replaces a value if the key still has the expected one.
 pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
     let key = Bytes::from(args.key);
-    let test = Test::Value(Relation::Equal, args.old.into());
+    let predicate = Predicate::Value(Relation::Equal, args.old.into());
     let command = Command {
-        compares: vec![Compare { keys: Keys::One(key.clone()), test }],
+        compares: vec![Compare { keys: KeyOrRange::One(key.clone()), predicate }],
         then: vec![Operation::Put { key: key.clone(), value: args.new.into() }],
         otherwise: vec![Operation::Get(key.clone())],
     };
     let TransactionResult { succeeded, revision, operations } =
         session.client.transaction(&command).await?;
     if succeeded {
-        session.note(format!("replaced, revision {revision}"));
+        session.print_note(format!("replaced, revision {revision}"));
         return Ok(());
     }
     let key = escaped(&key);
@@ -65,23 +65,23 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
     let key = args.key.as_bytes();
     loop {
         let record = session.client.get(key, Default::default()).await?;
-        let (old, precondition) = match &record {
+        let (old_number, precondition) = match &record {
             None => (0, Precondition::Absent),
             Some(record) => {
                 let text = String::from_utf8_lossy(&record.value);
-                let old = text.trim().parse::<i64>().map_err(|_| {
+                let old_number = text.trim().parse::<i64>().map_err(|_| {
                     let (key, value) = (escaped(key), escaped(&record.value));
                     CliError::other(format!("the value of `{key}` is not a whole number: {value}"))
                 })?;
-                (old, Precondition::AtRevision(record.mod_revision))
+                (old_number, Precondition::AtRevision(record.mod_revision))
             }
         };
-        let sum = old.checked_add(args.by).ok_or_else(|| {
-            CliError::other(format!("{old} + {} overflows a 64-bit integer", args.by))
+        let sum = old_number.checked_add(args.by).ok_or_else(|| {
+            CliError::other(format!("{old_number} + {} overflows a 64-bit integer", args.by))
         })?;
         match session.client.put(key, sum.to_string(), precondition).await {
-            Ok(put) => {
-                let json = json!({ "value": sum, "revision": put.revision });
+            Ok(put_result) => {
+                let json = json!({ "value": sum, "revision": put_result.revision });
                 match session.format {
                     Format::Json => output::print_json(&json)?,
                     Format::Plain | Format::Table => output::print_json(&sum)?,

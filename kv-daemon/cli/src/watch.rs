@@ -27,7 +27,7 @@ pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
         let event = match watcher.next().await {
             Some(Ok(event)) => event,
             Some(Err(error @ kv_client::Error::Unavailable(_))) => {
-                session.note(format!("{error}; trying again"));
+                session.print_note(format!("{error}; trying again"));
                 continue;
             }
             Some(Err(error)) => return Err(error.into()),
@@ -36,20 +36,20 @@ pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
         match &args.command[..] {
             [] => {
                 let mut out = output::stdout();
-                print(session.format, &event, args.prev, &mut out)?;
+                print_event(session.format, &event, args.prev, &mut out)?;
                 out.flush()?;
                 if out.get_ref().is_closed {
                     return Ok(());
                 }
             }
-            [program, arguments @ ..] => run(program, arguments, &event)?,
+            [program, arguments @ ..] => run_command(program, arguments, &event)?,
         }
         events_left -= 1;
     }
     Ok(())
 }
 
-fn print(
+fn print_event(
     format: Format,
     event: &Event,
     with_previous: bool,
@@ -67,10 +67,11 @@ fn print(
 }
 
 /// Runs a command with the event in its environment. The command's exit status is ignored.
-fn run(program: &str, arguments: &[String], event: &Event) -> Result<(), CliError> {
+fn run_command(program: &str, arguments: &[String], event: &Event) -> Result<(), CliError> {
     let mut command = Command::new(program);
     command.args(arguments);
     command.env("KV_EVENT", if event.record.is_some() { "put" } else { "delete" });
+    // An environment variable cannot contain a NUL byte.
     command.env("KV_KEY", String::from_utf8_lossy(&event.key).replace('\0', "\u{fffd}"));
     command.env("KV_REVISION", event.id.revision.to_string());
     if let Some(record) = &event.record {

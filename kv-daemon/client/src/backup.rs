@@ -7,9 +7,9 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 use crate::Client;
-use crate::classify::problem;
+use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::pool::{Call, ExchangeError, Reply};
+use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 
 /// A backup that is being downloaded.
 #[derive(Debug)]
@@ -22,15 +22,19 @@ impl Client {
     /// `kv_service::backup` can parse the downloaded bytes.
     ///
     /// # Errors
-    /// [`Error::Denied`] without the token of an admin, and [`Error::Unavailable`] if no server
+    /// [`Error::Denied`] if the client has no admin token, and [`Error::Unavailable`] if no server
     /// sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
         let mut last_error = Error::Unavailable("no server is configured".to_owned());
-        // Try only the configured servers. The shard map also lists servers of other clusters,
-        // which hold different keys.
+        // Try only the configured servers. The shard map (the table of which cluster owns which
+        // keys) also lists servers of other clusters, whose backups would hold different keys.
         for server in &self.settings().servers {
             let deadline = Instant::now() + self.settings().timeout;
-            let response = self.inner.pool.stream(server, &Call::get("/backup"), deadline).await;
+            let response = self
+                .inner
+                .pool
+                .open_response_stream(server, &HttpRequest::get("/backup"), deadline)
+                .await;
             last_error = match response {
                 Ok(response) if response.status().is_success() => {
                     return Ok(BackupStream { body: response.into_body() });
@@ -38,8 +42,11 @@ impl Client {
                 Ok(response) => {
                     let (head, body) = response.into_parts();
                     let body = body.collect().await.map(|it| it.to_bytes()).unwrap_or_default();
-                    let problem =
-                        problem(&Reply { status: head.status, headers: head.headers, body });
+                    let problem = problem_from_response(&HttpResponse {
+                        status: head.status,
+                        headers: head.headers,
+                        body,
+                    });
                     match problem.status {
                         401 | 403 => return Err(Error::Denied(problem)),
                         _ => Error::Unavailable(format!("{server}: {problem}")),
@@ -59,7 +66,7 @@ impl BackupStream {
     ///
     /// # Errors
     /// The connection broke.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
         loop {
             match self.body.frame().await {
                 None => return Ok(None),

@@ -9,11 +9,11 @@ use carp::Moved;
 use serde::Deserialize;
 
 use crate::error::{Error, Problem};
-use crate::pool::{ExchangeError, Reply};
+use crate::pool::{ExchangeError, HttpResponse};
 
 /// Whether a request changes something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum RequestKind {
     Read,
     Write,
 }
@@ -21,12 +21,12 @@ pub(super) enum Access {
 /// What to do after an exchange.
 #[derive(Clone, Debug)]
 pub(super) enum NextStep {
-    /// The server carried out the request (or answered 304, or 404 for a key). The caller reads the
-    /// answer.
-    Return(Reply),
-    /// Nothing was applied: try the next server. `after` is the delay that the server asked for, if
-    /// any. `error` is reported if there is no time left.
-    Retry { after: Option<Duration>, error: Error },
+    /// Return the answer to the caller. The answer is a success, a 304 (not modified), or a 404
+    /// that says that the key does not exist.
+    Return(HttpResponse),
+    /// Nothing was applied: try the next server. `delay` is the delay that the server asked for, if
+    /// any. `error` is reported if the request's deadline leaves no time for another attempt.
+    Retry { delay: Option<Duration>, error: Error },
     /// Another cluster owns the key. `moved` is `None` if the answer does not say which cluster.
     Redirect { moved: Option<Moved>, error: Error },
     /// Trying again cannot help, or could apply a write twice.
@@ -34,72 +34,78 @@ pub(super) enum NextStep {
 }
 
 /// Decides what to do after an exchange.
-pub(super) fn classify(access: Access, result: Result<Reply, ExchangeError>) -> NextStep {
-    let reply = match result {
+pub(super) fn classify(
+    request_kind: RequestKind,
+    result: Result<HttpResponse, ExchangeError>,
+) -> NextStep {
+    let response = match result {
         Ok(reply) => reply,
         Err(ExchangeError::NothingSent(why)) => {
-            return NextStep::Retry { after: None, error: Error::Unavailable(why) };
+            return NextStep::Retry { delay: None, error: Error::Unavailable(why) };
         }
         Err(ExchangeError::MaybeSent(why)) => {
-            return match access {
-                Access::Write => NextStep::Fail(Error::OutcomeUnknown(why)),
-                Access::Read => NextStep::Retry { after: None, error: Error::Timeout(why) },
+            return match request_kind {
+                RequestKind::Write => NextStep::Fail(Error::OutcomeUnknown(why)),
+                RequestKind::Read => NextStep::Retry { delay: None, error: Error::Timeout(why) },
             };
         }
     };
-    if reply.status.is_success() || reply.status.as_u16() == 304 {
-        return NextStep::Return(reply);
+    if response.status.is_success() || response.status.as_u16() == 304 {
+        return NextStep::Return(response);
     }
-    let Some(parsed) = parse_problem(&reply) else {
-        return classify_non_kv_error(access, &reply);
+    let Some(parsed) = parse_problem(&response) else {
+        return classify_non_kv_error(request_kind, &response);
     };
     let ParsedProblem { problem, outcome, current_revision, retry_after_ms } = parsed;
     if problem.kind == "no-key" {
-        return NextStep::Return(reply);
+        return NextStep::Return(response);
     }
-    if access == Access::Write && outcome == Outcome::Unknown {
+    if request_kind == RequestKind::Write && outcome == Outcome::Unknown {
         return NextStep::Fail(Error::OutcomeUnknown(problem.to_string()));
     }
-    let may_send_again = access == Access::Read || outcome == Outcome::NotApplied;
+    let may_send_again = request_kind == RequestKind::Read || outcome == Outcome::NotApplied;
     match problem.status {
-        412 => NextStep::Fail(Error::ConditionFailed { current: current_revision }),
+        412 => NextStep::Fail(Error::ConditionFailed { current_revision }),
         413 | 414 => NextStep::Fail(Error::TooLarge(problem)),
         401 | 403 => NextStep::Fail(Error::Denied(problem)),
         421 if may_send_again => {
-            let moved = Moved::from_json(&reply.body);
+            let moved = Moved::from_json(&response.body);
             NextStep::Redirect { moved, error: Error::NotApplied(problem) }
         }
         408 | 429 | 500..=599 if may_send_again => {
-            let after = retry_after_ms.map(Duration::from_millis);
-            NextStep::Retry { after, error: temporary_error(access, problem) }
+            let delay = retry_after_ms.map(Duration::from_millis);
+            NextStep::Retry { delay, error: temporary_error(request_kind, problem) }
         }
         408 | 421 | 429 | 500..=599 => NextStep::Fail(Error::OutcomeUnknown(problem.to_string())),
         _ => NextStep::Fail(Error::InvalidRequest(problem)),
     }
 }
 
-/// The error to report for a failure that may be retried. 503 means that the server cannot serve
-/// requests now: it knows no leader, or is starting or stopping. With other statuses the server
-/// refuses only this request, for example because it is busy or its disk is full.
-fn temporary_error(access: Access, problem: Problem) -> Error {
-    match (problem.status, access) {
+/// The error to report for a failure that may be retried. Status 503 means that the server cannot
+/// serve requests now: it knows no leader, or is starting or stopping. Status 504 for a read means
+/// that the read timed out. In the other cases the server refuses only this request, for example
+/// because the server is busy or its disk is full.
+fn temporary_error(request_kind: RequestKind, problem: Problem) -> Error {
+    match (problem.status, request_kind) {
         (503, _) => Error::Unavailable(problem.to_string()),
-        (504, Access::Read) => Error::Timeout(problem.to_string()),
+        (504, RequestKind::Read) => Error::Timeout(problem.to_string()),
         _ => Error::NotApplied(problem),
     }
 }
 
 /// Handles an error response that comes from a proxy or another program, not from a kv server.
-fn classify_non_kv_error(access: Access, reply: &Reply) -> NextStep {
-    let status = reply.status.as_u16();
+fn classify_non_kv_error(request_kind: RequestKind, response: &HttpResponse) -> NextStep {
+    let status = response.status.as_u16();
     let problem = Problem { status, ..Problem::default() };
-    match (status, access) {
+    match (status, request_kind) {
         (401 | 403, _) => NextStep::Fail(Error::Denied(problem)),
-        (502..=504, Access::Read) => {
-            NextStep::Retry { after: None, error: Error::Unavailable(problem.to_string()) }
+        (502..=504, RequestKind::Read) => {
+            NextStep::Retry { delay: None, error: Error::Unavailable(problem.to_string()) }
         }
         // A proxy may have forwarded the write.
-        (500..=599, Access::Write) => NextStep::Fail(Error::OutcomeUnknown(problem.to_string())),
+        (500..=599, RequestKind::Write) => {
+            NextStep::Fail(Error::OutcomeUnknown(problem.to_string()))
+        }
         _ => NextStep::Fail(Error::InvalidAnswer(problem.to_string())),
     }
 }
@@ -122,10 +128,11 @@ struct ParsedProblem {
     retry_after_ms: Option<u64>,
 }
 
-/// Reads the `problem+json` of an answer; `None` if it does not come from a kv server.
-fn parse_problem(reply: &Reply) -> Option<ParsedProblem> {
+/// Parses the body of an error answer, which a kv server sends as `application/problem+json`.
+/// Returns `None` if the answer does not come from a kv server.
+fn parse_problem(response: &HttpResponse) -> Option<ParsedProblem> {
     #[derive(Deserialize)]
-    struct Text {
+    struct ProblemJson {
         r#type: String,
         #[serde(default)]
         title: String,
@@ -136,23 +143,23 @@ fn parse_problem(reply: &Reply) -> Option<ParsedProblem> {
         current_revision: Option<u64>,
         retry_after_ms: Option<u64>,
     }
-    let text: Text = serde_json::from_slice(&reply.body).ok()?;
-    let kind = text.r#type.strip_prefix("urn:kv:")?.to_owned();
-    let (status, title, detail) = (reply.status.as_u16(), text.title, text.detail);
+    let json: ProblemJson = serde_json::from_slice(&response.body).ok()?;
+    let kind = json.r#type.strip_prefix("urn:kv:")?.to_owned();
+    let (status, title, detail) = (response.status.as_u16(), json.title, json.detail);
     Some(ParsedProblem {
         problem: Problem { status, kind, title, detail },
-        outcome: text.outcome,
-        current_revision: text.current_revision,
-        retry_after_ms: text.retry_after_ms,
+        outcome: json.outcome,
+        current_revision: json.current_revision,
+        retry_after_ms: json.retry_after_ms,
     })
 }
 
 /// The problem that an answer reports. If the body is not a kv server's `problem+json`, only the
 /// status is set.
-pub fn problem(reply: &Reply) -> Problem {
-    match parse_problem(reply) {
+pub fn problem_from_response(response: &HttpResponse) -> Problem {
+    match parse_problem(response) {
         Some(parsed) => parsed.problem,
-        None => Problem { status: reply.status.as_u16(), ..Problem::default() },
+        None => Problem { status: response.status.as_u16(), ..Problem::default() },
     }
 }
 
@@ -162,8 +169,8 @@ mod tests {
 
     use super::*;
 
-    fn reply(status: u16, body: &str) -> Reply {
-        Reply {
+    fn response(status: u16, body: &str) -> HttpResponse {
+        HttpResponse {
             status: StatusCode::from_u16(status).unwrap(),
             headers: HeaderMap::new(),
             body: body.to_owned().into(),
@@ -171,7 +178,7 @@ mod tests {
     }
 
     fn classify_problem(
-        access: Access,
+        request_kind: RequestKind,
         status: u16,
         problem_kind: &str,
         outcome: &str,
@@ -181,38 +188,43 @@ mod tests {
             outcome => format!(",\"outcome\":\"{outcome}\""),
         };
         let body = format!("{{\"type\":\"urn:kv:{problem_kind}\",\"title\":\"t\"{outcome}}}");
-        classify(access, Ok(reply(status, &body)))
+        classify(request_kind, Ok(response(status, &body)))
     }
 
-    /// Checks that no error status causes a write to be resent unless the outcome is `not_applied`.
+    /// Whatever the error status is, resending a write requires the outcome `not_applied`.
     #[test]
     fn a_write_is_sent_again_only_if_it_was_not_applied() {
         for status in 400..=599 {
             for outcome in ["", "something-new"] {
-                let next = classify_problem(Access::Write, status, "x", outcome);
+                let next = classify_problem(RequestKind::Write, status, "x", outcome);
                 assert!(matches!(next, NextStep::Fail(_)), "{status} {outcome}: {next:?}");
             }
-            let next = classify_problem(Access::Write, status, "x", "unknown");
+            let next = classify_problem(RequestKind::Write, status, "x", "unknown");
             let is_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
             assert!(is_unknown, "{status}: {next:?}");
-            let next = classify(Access::Write, Ok(reply(status, "bad gateway")));
+            let next = classify(RequestKind::Write, Ok(response(status, "bad gateway")));
             assert!(matches!(next, NextStep::Fail(_)), "{status} without problem+json: {next:?}");
         }
-        let sent = classify(Access::Write, Err(ExchangeError::MaybeSent("x".into())));
-        assert!(matches!(sent, NextStep::Fail(Error::OutcomeUnknown(_))));
-        let unsent = classify(Access::Write, Err(ExchangeError::NothingSent("x".into())));
-        assert!(matches!(unsent, NextStep::Retry { .. }));
+        let after_maybe_sent =
+            classify(RequestKind::Write, Err(ExchangeError::MaybeSent("x".into())));
+        assert!(matches!(after_maybe_sent, NextStep::Fail(Error::OutcomeUnknown(_))));
+        let after_nothing_sent =
+            classify(RequestKind::Write, Err(ExchangeError::NothingSent("x".into())));
+        assert!(matches!(after_nothing_sent, NextStep::Retry { .. }));
     }
 
     #[test]
     fn answers_are_classified() {
-        use Access::{Read, Write};
-        let retries = |next| matches!(next, NextStep::Retry { .. });
-        for (status, name) in
+        use RequestKind::{Read, Write};
+        let is_retry = |next| matches!(next, NextStep::Retry { .. });
+        for (status, problem_kind) in
             [(503, "no-leader"), (429, "busy"), (507, "no-space"), (504, "deadline")]
         {
-            assert!(retries(classify_problem(Write, status, name, "not_applied")), "{name}");
-            assert!(retries(classify_problem(Read, status, name, "")), "{name}");
+            assert!(
+                is_retry(classify_problem(Write, status, problem_kind, "not_applied")),
+                "{problem_kind}"
+            );
+            assert!(is_retry(classify_problem(Read, status, problem_kind, "")), "{problem_kind}");
         }
         let unknown = classify_problem(Write, 503, "leader-lost", "unknown");
         assert!(matches!(unknown, NextStep::Fail(Error::OutcomeUnknown(_))));
@@ -229,9 +241,9 @@ mod tests {
             classify_problem(Write, 403, "denied", ""),
             NextStep::Fail(Error::Denied(_))
         ));
-        assert!(matches!(classify(Read, Ok(reply(200, "x"))), NextStep::Return(_)));
+        assert!(matches!(classify(Read, Ok(response(200, "x"))), NextStep::Return(_)));
         assert!(matches!(
-            classify(Read, Ok(reply(404, "<html>"))),
+            classify(Read, Ok(response(404, "<html>"))),
             NextStep::Fail(Error::InvalidAnswer(_))
         ));
     }
@@ -239,31 +251,36 @@ mod tests {
     #[test]
     fn a_failed_condition_names_the_revision() {
         let body = r#"{"type":"urn:kv:precondition","current_revision":7}"#;
-        let next = classify(Access::Write, Ok(reply(412, body)));
-        assert!(matches!(next, NextStep::Fail(Error::ConditionFailed { current: Some(7) })));
+        let next = classify(RequestKind::Write, Ok(response(412, body)));
+        assert!(matches!(
+            next,
+            NextStep::Fail(Error::ConditionFailed { current_revision: Some(7) })
+        ));
     }
 
     #[test]
     fn a_busy_server_says_how_long_to_wait() {
         let body = r#"{"type":"urn:kv:busy","outcome":"not_applied","retry_after_ms":500}"#;
-        let NextStep::Retry { after, error } = classify(Access::Write, Ok(reply(429, body))) else {
+        let NextStep::Retry { delay, error } =
+            classify(RequestKind::Write, Ok(response(429, body)))
+        else {
             panic!("the request is not retried");
         };
-        assert_eq!(after, Some(Duration::from_millis(500)));
+        assert_eq!(delay, Some(Duration::from_millis(500)));
         assert!(matches!(error, Error::NotApplied(problem) if problem.kind == "busy"));
     }
 
     #[test]
-    fn a_redirect_inside_a_problem_is_read() {
+    fn a_moved_problem_becomes_a_redirect() {
         let body = r#"{"type":"urn:kv:moved","outcome":"not_applied","slot":7,"owner":"two",
             "slot_epoch":2,"epoch":5,"urls":["http://10.0.0.2:7001"]}"#;
         let NextStep::Redirect { moved: Some(moved), .. } =
-            classify(Access::Write, Ok(reply(421, body)))
+            classify(RequestKind::Write, Ok(response(421, body)))
         else {
             panic!("not a redirect");
         };
         assert_eq!((moved.owner.as_str(), moved.epoch.0), ("two", 5));
-        let bare = classify_problem(Access::Read, 421, "moved", "");
-        assert!(matches!(bare, NextStep::Redirect { moved: None, .. }));
+        let without_owner = classify_problem(RequestKind::Read, 421, "moved", "");
+        assert!(matches!(without_owner, NextStep::Redirect { moved: None, .. }));
     }
 }

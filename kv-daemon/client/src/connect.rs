@@ -22,41 +22,42 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// network works again.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why there is no connection.
+/// Why connecting failed.
 #[derive(Debug)]
 pub struct ConnectError {
-    /// Every address refused the connection, so nothing listens on the port.
-    pub refused_everywhere: bool,
+    /// Whether every address of the host refused the connection. If so, nothing listens on the
+    /// port.
+    pub is_refused_everywhere: bool,
     /// A human-readable reason.
-    pub text: String,
+    pub message: String,
 }
 
-/// Connects to the first address behind `host:port` that accepts the connection, and encrypts the
-/// connection if `tls` is given.
+/// Resolves `address` (`host:port`) and connects to the first IP address that accepts the
+/// connection. Encrypts the connection if `tls` is given.
 pub async fn connect(address: &str, tls: Option<&ClientTls>) -> Result<Stream, ConnectError> {
     let stream = connect_tcp(address).await?;
     let Some(tls) = tls else { return Ok(Stream::Plain(stream)) };
     let encrypted = timeout(HANDSHAKE_TIMEOUT, tls.encrypt(address, stream)).await;
     let encrypted = encrypted.unwrap_or_else(|_| Err("the TLS handshake timed out".to_owned()));
-    encrypted.map_err(|text| ConnectError { refused_everywhere: false, text })
+    encrypted.map_err(|message| ConnectError { is_refused_everywhere: false, message })
 }
 
 async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
     let lookup = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
     let candidates = match lookup {
         Ok(Ok(candidates)) => candidates,
-        Ok(Err(error)) => return Err(lookup_failed(address, &error.to_string())),
-        Err(_) => return Err(lookup_failed(address, "no answer in time")),
+        Ok(Err(error)) => return Err(lookup_error(address, &error.to_string())),
+        Err(_) => return Err(lookup_error(address, "no answer in time")),
     };
-    let mut refused_everywhere = true;
+    let mut is_refused_everywhere = true;
     let mut last_error = None;
     for candidate in candidates {
-        let error = match timeout(CONNECT_TIMEOUT, connect_to(candidate)).await {
+        let error = match timeout(CONNECT_TIMEOUT, race_connection_attempts(candidate)).await {
             Ok(Ok(stream)) => {
                 let configure_result = configure_socket(&stream);
                 configure_result.map_err(|error| ConnectError {
-                    refused_everywhere: false,
-                    text: error_text(&error),
+                    is_refused_everywhere: false,
+                    message: error_text(&error),
                 })?;
                 return Ok(stream);
             }
@@ -65,18 +66,18 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
                 io::Error::new(io::ErrorKind::TimedOut, "no answer to the connection attempt")
             }
         };
-        refused_everywhere &= error.kind() == io::ErrorKind::ConnectionRefused;
+        is_refused_everywhere &= error.kind() == io::ErrorKind::ConnectionRefused;
         last_error = Some(error);
     }
     match last_error {
-        Some(error) => Err(ConnectError { refused_everywhere, text: error_text(&error) }),
-        None => Err(lookup_failed(address, "the host name has no address")),
+        Some(error) => Err(ConnectError { is_refused_everywhere, message: error_text(&error) }),
+        None => Err(lookup_error(address, "the host name has no address")),
     }
 }
 
 /// Starts a new connection attempt every `ATTEMPT_INTERVAL`, and returns the result of the attempt
 /// that finishes first.
-async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
+async fn race_connection_attempts(address: SocketAddr) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
     loop {
         attempts.push(TcpStream::connect(address));
@@ -86,13 +87,13 @@ async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-/// Configures a connection, on either end. Messages are small and urgent, so Nagle's algorithm is
-/// disabled.
+/// Configures a connection, on the client side or the server side. Disables Nagle's algorithm,
+/// which would delay small messages.
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     enable_keep_alive(stream)?;
-    // Fail the connection if sent data stays unacknowledged for 5000 ms. By default that can take
-    // minutes.
+    // Fail the connection if sent data stays unacknowledged for 5000 ms. By default, the kernel may
+    // wait for minutes.
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, 5000)?;
     Ok(())
@@ -108,8 +109,11 @@ pub fn enable_keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn lookup_failed(address: &str, why: &str) -> ConnectError {
-    ConnectError { refused_everywhere: false, text: format!("cannot look up {address}: {why}") }
+fn lookup_error(address: &str, why: &str) -> ConnectError {
+    ConnectError {
+        is_refused_everywhere: false,
+        message: format!("cannot look up {address}: {why}"),
+    }
 }
 
 /// A short text for an error: `connection refused` rather than `Connection refused (os error 111)`.

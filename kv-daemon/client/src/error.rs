@@ -21,12 +21,12 @@ pub enum Error {
     /// The condition of a write did not hold. Nothing was changed.
     ConditionFailed {
         /// The current revision of the key; `None` if it does not exist.
-        current: Option<u64>,
+        current_revision: Option<u64>,
     },
     /// The key or value is larger than the server allows. Nothing was changed.
     TooLarge(Problem),
-    /// The token is missing or invalid or does not allow the request, or a proxy has denied access.
-    /// Nothing was changed.
+    /// Access was denied, either by a proxy or because the token is missing, invalid or lacks the
+    /// permission. Nothing was changed.
     Denied(Problem),
     /// The server rejected the request as invalid, so a retry cannot help. Nothing was changed.
     InvalidRequest(Problem),
@@ -37,7 +37,7 @@ pub enum Error {
     InvalidAnswer(String),
 }
 
-/// An error as the server reports it, in `problem+json`.
+/// An error as the server reports it, in the format `application/problem+json` (RFC 9457).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problem {
     /// The HTTP status.
@@ -76,10 +76,10 @@ impl fmt::Display for Error {
                 )
             }
             Error::Timeout(why) => write!(f, "no answer in time: {why}"),
-            Error::ConditionFailed { current: Some(revision) } => {
+            Error::ConditionFailed { current_revision: Some(revision) } => {
                 write!(f, "the condition failed: the key is at revision {revision}")
             }
-            Error::ConditionFailed { current: None } => {
+            Error::ConditionFailed { current_revision: None } => {
                 write!(f, "the condition failed: the key does not exist")
             }
             Error::TooLarge(problem) | Error::Denied(problem) | Error::InvalidRequest(problem) => {

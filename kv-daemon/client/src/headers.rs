@@ -12,7 +12,8 @@ pub static CREATE_REVISION: HeaderName = HeaderName::from_static("kv-create-revi
 pub static VERSION: HeaderName = HeaderName::from_static("kv-version");
 /// The id of the lease of the key, if it has one.
 pub static LEASE: HeaderName = HeaderName::from_static("kv-lease");
-/// The name of the node that answers. A response without it is not from a node.
+/// The name of the node that answers. A response without this header comes from something else,
+/// such as a proxy.
 pub static SERVED_BY: HeaderName = HeaderName::from_static("kv-served-by");
 /// A unique id that the client gives to a write. A write that is resent with the same id is applied
 /// only once.
@@ -28,15 +29,16 @@ pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 
 /// Parses the revisions in an `If-Match` or `If-None-Match` header, such as `"7", W/"9"`. `None` if
 /// the header is not a list of ETags. Weak tags (`W/`) are skipped unless `accepts_weak` is set.
-pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
-    let (mut revisions, mut rest) = (Vec::new(), line.trim());
+pub fn parse_etags(header_value: &str, accepts_weak: bool) -> Option<Vec<u64>> {
+    let (mut revisions, mut rest) = (Vec::new(), header_value.trim());
     while !rest.is_empty() {
         let after_weak_prefix = rest.strip_prefix("W/");
-        let (tag, after) = after_weak_prefix.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
+        let (tag, after_tag) =
+            after_weak_prefix.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
         // Our ETags are revisions. Any other tag is valid syntax, but matches no key.
         let tag_revision = tag.parse::<u64>().ok().filter(|revision| revision.to_string() == tag);
         revisions.extend(tag_revision.filter(|_| accepts_weak || after_weak_prefix.is_none()));
-        rest = after.trim_start();
+        rest = after_tag.trim_start();
         if !rest.is_empty() {
             rest = Some(rest.strip_prefix(',')?.trim_start()).filter(|it| !it.is_empty())?;
         }
@@ -45,7 +47,8 @@ pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
 }
 
 /// Where a watch resumes: the position right after the event in `Last-Event-ID`. An event id has
-/// the form `revision.number`. A bare `revision` resumes after all events of that revision.
+/// the form `revision.number`, where `number` counts the events within the revision. For example,
+/// `7.2` resumes at `7.3`, and a bare `7` resumes at `8.0`.
 pub fn position_after_event(last_event_id: &str) -> Option<EventId> {
     let EventId { revision, number } = match last_event_id.parse() {
         Ok(revision) => EventId { revision, number: u32::MAX },

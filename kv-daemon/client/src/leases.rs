@@ -1,4 +1,4 @@
-//! Leases: grants, renews, shows and revokes them.
+//! The client's methods to grant, renew, look up and revoke leases.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::Client;
-use crate::classify::Access;
+use crate::classify::RequestKind;
 use crate::error::Error;
 use crate::json::lease::{GrantRequest, LeaseJson};
-use crate::keys::{Deleted, parse_json};
-use crate::pool::Call;
+use crate::keys::{DeleteResult, parse_json};
+use crate::pool::HttpRequest;
 use crate::url::push_param;
 use kv_service::request::LeaseInfo;
 
@@ -20,53 +20,57 @@ impl Client {
     /// its id. Attach keys to the lease with [`PutOptions`](crate::PutOptions). If the lease is not
     /// renewed in time, it ends, and its keys are deleted.
     ///
-    /// If several clusters share a shard map, a lease belongs to the slot (group of keys) that
-    /// contains `key`, and moves with that slot. Pass the same `key` to the other lease methods,
-    /// and attach only keys with the same hash tag `{tag}`, which puts them in the same slot. If a
-    /// lease has keys in other slots, neither those slots nor the lease's slot can move to another
-    /// cluster. With a single cluster, `key` may be empty.
+    /// `key` only selects the cluster that stores the lease; the key is not attached to the lease.
+    /// Pass the same `key` to the other lease methods. With a single cluster, `key` may be empty.
+    ///
+    /// If several clusters share a shard map, the lease belongs to the slot (group of keys) that
+    /// contains `key`, and moves between clusters with that slot. So attach only keys of the same
+    /// slot: attaching a key of another slot prevents both slots from moving. Keys are in the same
+    /// slot if they have the same hash tag (the part in braces), such as `{job1}/a` and `{job1}/b`.
     ///
     /// # Errors
     /// As [`Client::put`].
     pub async fn grant_lease(&self, key: &[u8], ttl: Duration) -> Result<u64, Error> {
         #[derive(Deserialize)]
-        struct Granted {
+        struct GrantResponse {
             id: u64,
         }
-        let mut call = lease_call(Method::POST, "/leases", key);
+        let mut call = lease_request(Method::POST, "/leases", key);
         let ttl = format!("{}ms", ttl.as_millis());
         call.body = json!(GrantRequest { ttl, id: 0 }).to_string().into();
-        self.add_retry_key(&mut call);
-        let granted: Granted =
-            parse_json(&self.request(non_empty(key), Access::Write, call).await?)?;
-        Ok(granted.id)
+        self.add_idempotency_key(&mut call);
+        let response: GrantResponse =
+            parse_json(&self.request(non_empty(key), RequestKind::Write, call).await?)?;
+        Ok(response.id)
     }
 
-    /// Restarts a lease's time to live.
+    /// Restarts a lease's time to live. `key` is the key that was passed to
+    /// [`Client::grant_lease`].
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if there is no such lease (any more).
     pub async fn renew_lease(&self, key: &[u8], id: u64) -> Result<LeaseInfo, Error> {
-        let call = lease_call(Method::POST, &format!("/leases/{id}/keepalive"), key);
+        let call = lease_request(Method::POST, &format!("/leases/{id}/keepalive"), key);
         self.request_lease_info(call, key).await
     }
 
-    /// Shows a lease with its keys, and its remaining time to live.
+    /// Returns a lease with its keys and its remaining time to live.
     ///
     /// # Errors
     /// As [`Client::renew_lease`].
     pub async fn lease(&self, key: &[u8], id: u64) -> Result<LeaseInfo, Error> {
-        self.request_lease_info(lease_call(Method::GET, &format!("/leases/{id}"), key), key).await
+        self.request_lease_info(lease_request(Method::GET, &format!("/leases/{id}"), key), key)
+            .await
     }
 
     /// Ends a lease and deletes its keys.
     ///
     /// # Errors
     /// As [`Client::put`] and [`Client::renew_lease`].
-    pub async fn revoke_lease(&self, key: &[u8], id: u64) -> Result<Deleted, Error> {
-        let mut call = lease_call(Method::DELETE, &format!("/leases/{id}"), key);
-        self.add_retry_key(&mut call);
-        parse_json(&self.request(non_empty(key), Access::Write, call).await?)
+    pub async fn revoke_lease(&self, key: &[u8], id: u64) -> Result<DeleteResult, Error> {
+        let mut call = lease_request(Method::DELETE, &format!("/leases/{id}"), key);
+        self.add_idempotency_key(&mut call);
+        parse_json(&self.request(non_empty(key), RequestKind::Write, call).await?)
     }
 
     /// The ids of all leases of the cluster that owns `key`.
@@ -79,28 +83,30 @@ impl Client {
             leases: Vec<u64>,
             next: Option<u64>,
         }
-        let (mut all, mut after) = (Vec::new(), Some(0));
-        while let Some(last) = after {
-            let mut call = lease_call(Method::GET, "/leases", key);
-            push_param(&mut call.target, "after", last.to_string().as_bytes());
-            let page: Page = parse_json(&self.request(non_empty(key), Access::Read, call).await?)?;
-            all.extend(page.leases);
-            after = page.next;
+        let (mut ids, mut cursor) = (Vec::new(), Some(0));
+        while let Some(last_id) = cursor {
+            let mut call = lease_request(Method::GET, "/leases", key);
+            push_param(&mut call.path_and_query, "after", last_id.to_string().as_bytes());
+            let page: Page =
+                parse_json(&self.request(non_empty(key), RequestKind::Read, call).await?)?;
+            ids.extend(page.leases);
+            cursor = page.next;
         }
-        Ok(all)
+        Ok(ids)
     }
 
-    /// Sends a show or renew request. Both are safe to retry, so both use `Access::Read`.
-    async fn request_lease_info(&self, call: Call, key: &[u8]) -> Result<LeaseInfo, Error> {
-        let reply = self.request(non_empty(key), Access::Read, call).await?;
+    /// Sends a request that looks up or renews a lease. A renewal is as safe to retry as a read, so
+    /// both use `RequestKind::Read`.
+    async fn request_lease_info(&self, call: HttpRequest, key: &[u8]) -> Result<LeaseInfo, Error> {
+        let reply = self.request(non_empty(key), RequestKind::Read, call).await?;
         LeaseJson::parse(&reply.body).map_err(Error::InvalidAnswer)
     }
 }
 
-fn lease_call(method: Method, path: &str, key: &[u8]) -> Call {
-    let mut call = Call::new(method, path);
+fn lease_request(method: Method, path: &str, key: &[u8]) -> HttpRequest {
+    let mut call = HttpRequest::new(method, path);
     if !key.is_empty() {
-        push_param(&mut call.target, "key", key);
+        push_param(&mut call.path_and_query, "key", key);
     }
     call
 }

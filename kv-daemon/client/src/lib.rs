@@ -14,7 +14,9 @@
 //! // Write only if nobody has changed the value in the meantime.
 //! match client.put(b"color", "red", Precondition::AtRevision(put.revision)).await {
 //!     Ok(put) => println!("now at revision {}", put.revision),
-//!     Err(Error::ConditionFailed { current }) => println!("changed already: {current:?}"),
+//!     Err(Error::ConditionFailed { current_revision }) => {
+//!         println!("changed already: {current_revision:?}")
+//!     }
 //!     // Whether it was written is unknown: read the key before writing again.
 //!     Err(Error::OutcomeUnknown(why)) => println!("{why}"),
 //!     Err(other) => return Err(other.into()),
@@ -31,14 +33,15 @@
 //!   duplicate and apply the write only once.
 //! - After all servers have failed, the client waits before the next round, with exponential
 //!   backoff and jitter.
-//! - If several clusters share a shard map (`docs/carp.md`), the client fetches the map before its
-//!   first request and sends each key to its owner, with the map's epoch in `Carp-Epoch`. If an
-//!   answer names a larger epoch (version of the map), the client fetches the newer map in the
-//!   background. Status 421 is a redirect that names the key's owner: the client corrects its copy
-//!   of the map and asks that owner. If the redirect is outdated, the node that sent it is lagging,
-//!   and the client asks the next node. In this way a request reaches its key even while slots
-//!   (groups of keys) move between clusters. Without a map, all requests go to the configured
-//!   servers.
+//! - Several clusters may share a shard map, which says which cluster owns each key
+//!   (`docs/carp.md`). The client fetches the map before its first request, and sends each request
+//!   to the key's owner, with the map's epoch (version) in the header `Carp-Epoch`. If an answer
+//!   names a larger epoch, the client fetches the newer map in the background. Without a map, all
+//!   requests go to the configured servers.
+//! - Status 421 is a redirect that names the key's owner: the client corrects its copy of the map
+//!   and asks that owner. A lagging node can send a redirect that the client knows to be outdated.
+//!   The client then asks the next node instead. In this way a request reaches the right cluster
+//!   even while keys move between clusters.
 //! - Servers are tried in the order given, starting with the one that answered most recently.
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
@@ -75,16 +78,16 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use backup::BackupStream;
-pub use classify::problem;
+pub use classify::problem_from_response;
 pub use error::{Error, Problem};
-pub use keys::{Deleted, Precondition, Put, PutOptions};
+pub use keys::{DeleteResult, Precondition, PutOptions, PutResult};
 pub use list::{Item, ListOptions, ListPage, Listing};
 pub use members::NewLeader;
 pub use shard_map::{InstalledMap, MapChange};
 pub use url::ServerUrl;
 pub use watch::{WatchOptions, Watcher};
 
-use pool::{Call, ExchangeError, Pool, Reply};
+use pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use route_cache::RouteCache;
 use tls::ClientTls;
 
@@ -102,16 +105,18 @@ pub struct Settings {
     /// forward requests.
     pub use_shard_map: bool,
     /// Whether to give each write an `Idempotency-Key` and retry the write if its outcome is
-    /// unknown, so that [`Error::OutcomeUnknown`] is rare. Default: false, because this setting
-    /// makes the cluster keep the answer to each write for ten minutes. The cluster has room for
-    /// the answers to about 300 writes per second. Writes beyond that rate are sent without that
-    /// header, and are not retried if their outcome is unknown.
+    /// unknown, so that [`Error::OutcomeUnknown`] is rare.
+    ///
+    /// Default: false, because the cluster has to keep the answer to each such write for ten
+    /// minutes. The cluster has room for the answers to about 300 writes per second. The client
+    /// sends any further writes without an `Idempotency-Key`, and does not retry them if their
+    /// outcome is unknown.
     pub idempotent_writes: bool,
     /// The certificates for `https://` URLs. Default: those that this machine trusts.
     pub tls: Option<Arc<ClientTls>>,
     /// The token that is sent with every request, for servers that need one (`docs/secure.md`).
     pub token: Option<String>,
-    /// Called after every exchange over HTTP.
+    /// Called after every exchange (one request to one server) over HTTP.
     pub observer: Option<Observer>,
     /// The protocol for putting, reading, deleting and listing keys. All other requests use HTTP.
     pub protocol: Protocol,
@@ -123,7 +128,8 @@ pub enum Protocol {
     /// The HTTP API (`docs/http-api.md`).
     #[default]
     Http,
-    /// etcd's gRPC API (`docs/etcd.md`). It has no shard map, and cannot repeat writes safely.
+    /// etcd's gRPC API (`docs/etcd.md`). With this API the client uses no shard map, and cannot
+    /// safely retry a write whose outcome is unknown.
     Grpc,
 }
 
@@ -136,15 +142,15 @@ pub struct Exchange<'a> {
     /// The server.
     pub server: &'a ServerUrl,
     /// The request.
-    pub call: &'a Call,
+    pub request: &'a HttpRequest,
     /// The response, or why there is none.
-    pub result: &'a Result<Reply, ExchangeError>,
-    /// How long it took.
-    pub took: Duration,
+    pub result: &'a Result<HttpResponse, ExchangeError>,
+    /// How long the exchange took.
+    pub elapsed: Duration,
 }
 
 impl Settings {
-    /// Settings for these servers, with the defaults above.
+    /// Settings for these servers, with the default value in every other field.
     pub fn new(servers: Vec<ServerUrl>) -> Settings {
         Settings {
             servers,
@@ -181,7 +187,7 @@ struct Inner {
     settings: Settings,
     pool: Pool,
     /// The connections for [`Protocol::Grpc`].
-    channels: tokio::sync::Mutex<HashMap<ServerUrl, grpc::Channel>>,
+    grpc_channels: tokio::sync::Mutex<HashMap<ServerUrl, grpc::Channel>>,
     routes: RouteCache,
     /// Whether a task is fetching the shard map in the background.
     is_fetching_map: AtomicBool,
@@ -195,9 +201,9 @@ impl Client {
     pub fn new(settings: Settings) -> Client {
         let routes = RouteCache::new(settings.servers.clone());
         let pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
-        let channels = Default::default();
+        let grpc_channels = Default::default();
         let is_fetching_map = AtomicBool::new(false);
-        Client { inner: Arc::new(Inner { settings, pool, channels, routes, is_fetching_map }) }
+        Client { inner: Arc::new(Inner { settings, pool, grpc_channels, routes, is_fetching_map }) }
     }
 
     /// Opens a dedicated connection to a server, for programs that speak HTTP themselves.

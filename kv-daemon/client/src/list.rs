@@ -1,14 +1,14 @@
 //! Lists keys in order, page by page. If there are several clusters, the server that is asked
-//! merges their keys (`?scatter`); if any cluster does not answer, the request fails rather than
-//! return an incomplete page.
+//! merges their keys (`?scatter`); if any cluster does not answer, the request fails, so a page is
+//! never incomplete.
 
 use bytes::Bytes;
 
-use crate::classify::Access;
+use crate::classify::RequestKind;
 use crate::error::Error;
 use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use crate::keys::{parse_json, push_read_level};
-use crate::pool::Call;
+use crate::pool::HttpRequest;
 use crate::url::push_param;
 use crate::{Client, grpc};
 use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
@@ -22,14 +22,14 @@ pub struct ListOptions {
     pub start: Bytes,
     /// Only keys before this key. Empty means no upper bound.
     pub end: Bytes,
-    /// In descending order.
+    /// List the keys in descending order.
     pub reverse: bool,
     /// Leave out the values.
     pub keys_only: bool,
     /// How fresh each page has to be.
     pub level: ReadLevel,
     /// Read all pages at the revision of the first page. Has no effect if several clusters share a
-    /// shard map, because each has its own revisions.
+    /// shard map, because each cluster has its own revisions.
     pub same_revision: bool,
 }
 
@@ -45,10 +45,10 @@ pub struct Item {
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListPage {
-    /// In the order of the list.
+    /// The keys of this page with their records, in the requested order.
     pub items: Vec<Item>,
     /// Whether there are more keys after this page.
-    pub more: bool,
+    pub has_more: bool,
     /// The revision of the store; `None` if the keys may come from several clusters.
     pub revision: Option<u64>,
 }
@@ -61,13 +61,13 @@ pub struct Listing {
     /// Where the next page begins; `None` if the next page is the first one.
     cursor: Option<String>,
     /// The revision of the first page.
-    revision: Option<u64>,
+    first_page_revision: Option<u64>,
 }
 
 impl Client {
     /// Lists keys. Nothing is sent before the first page is asked for.
     pub fn list(&self, options: ListOptions) -> Listing {
-        Listing { client: self.clone(), options, cursor: None, revision: None }
+        Listing { client: self.clone(), options, cursor: None, first_page_revision: None }
     }
 }
 
@@ -77,41 +77,46 @@ impl Listing {
     /// pages can have different revisions, unless [`ListOptions::same_revision`] is set.
     ///
     /// # Errors
-    /// The page could not be read. Call `next` again to retry the same page.
-    pub async fn next(&mut self, limit: u32) -> Result<ListPage, Error> {
+    /// The page could not be read. Call `next_page` again to retry the same page.
+    pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
         if self.client.uses_grpc() {
-            return self.next_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await;
+            return self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await;
         }
         let mut is_sharded = self.client.is_sharded().await;
-        let mut page = self.fetch(limit, is_sharded).await?;
+        let mut page = self.fetch_page(limit, is_sharded).await?;
         if page.cluster.is_some() {
-            // The client did not know that the keys are sharded. Ask again, across all clusters.
+            // A server names its cluster only if the keys are sharded and the page has just that
+            // cluster's keys. The client did not know of the sharding, so it asks again, this time
+            // for the keys of all clusters.
             is_sharded = true;
-            page = self.fetch(limit, is_sharded).await?;
+            page = self.fetch_page(limit, is_sharded).await?;
         }
-        let item = |it: ReceivedItem| it.decode().map(|(key, record)| Item { key, record });
-        let items: Option<Vec<Item>> = page.items.into_iter().map(item).collect();
+        let decode_item = |it: ReceivedItem| it.decode().map(|(key, record)| Item { key, record });
+        let items: Option<Vec<Item>> = page.items.into_iter().map(decode_item).collect();
         let items =
             items.ok_or_else(|| Error::InvalidAnswer("a list item has no key".to_owned()))?;
-        let more = page.next.is_some();
+        let has_more = page.next.is_some();
         if self.cursor.is_none() {
-            self.revision = Some(page.revision);
+            self.first_page_revision = Some(page.revision);
         }
         self.cursor = page.next;
-        Ok(ListPage { items, more, revision: Some(page.revision).filter(|_| !is_sharded) })
+        Ok(ListPage { items, has_more, revision: Some(page.revision).filter(|_| !is_sharded) })
     }
 
-    async fn next_over_grpc(&mut self, limit: u32) -> Result<ListPage, Error> {
-        let after = self.cursor.as_deref().and_then(|it| decode_cursor(it.as_bytes()));
-        let revision = self.revision.filter(|_| after.is_some() && self.options.same_revision);
-        let page = grpc::keys::list(&self.client, &self.options, after, revision, limit).await?;
-        self.cursor = page.items.last().filter(|_| page.more).map(|last| encode_cursor(&last.key));
-        self.revision = page.revision;
+    async fn next_page_over_grpc(&mut self, limit: u32) -> Result<ListPage, Error> {
+        let after_key = self.cursor.as_deref().and_then(|it| decode_cursor(it.as_bytes()));
+        let revision =
+            self.first_page_revision.filter(|_| after_key.is_some() && self.options.same_revision);
+        let page =
+            grpc::keys::list(&self.client, &self.options, after_key, revision, limit).await?;
+        self.cursor =
+            page.items.last().filter(|_| page.has_more).map(|last| encode_cursor(&last.key));
+        self.first_page_revision = page.revision;
         Ok(page)
     }
 
     /// Fetches the next page: merged from all clusters if `is_sharded`, else from a single cluster.
-    async fn fetch(&self, limit: u32, is_sharded: bool) -> Result<ReceivedPage, Error> {
+    async fn fetch_page(&self, limit: u32, is_sharded: bool) -> Result<ReceivedPage, Error> {
         let limit = limit.clamp(1, LIST_ITEMS_MAX);
         let mut target = format!("/kv?limit={limit}");
         let ListOptions { prefix, start, end, .. } = &self.options;
@@ -132,12 +137,12 @@ impl Listing {
         }
         if is_sharded {
             push_param(&mut target, "scatter", b"true");
-        } else if let Some(revision) = self.revision
+        } else if let Some(revision) = self.first_page_revision
             && self.cursor.is_some()
             && self.options.same_revision
         {
             push_param(&mut target, "rev", revision.to_string().as_bytes());
         }
-        parse_json(&self.client.request(None, Access::Read, Call::get(target)).await?)
+        parse_json(&self.client.request(None, RequestKind::Read, HttpRequest::get(target)).await?)
     }
 }

@@ -1,6 +1,6 @@
-//! Changes the membership of the cluster that `Settings::servers` belong to. Any node accepts these
-//! requests, and the leader decides. Unlike other requests, membership and snapshot requests never
-//! go to another cluster of the shard map.
+//! Requests that change the membership, transfer leadership or take a snapshot. They go to the
+//! servers in `Settings::servers`; unlike other requests, they never go to another cluster of the
+//! shard map. Any node accepts a request to change the membership, and the leader decides on it.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::Client;
 use crate::error::Error;
-use crate::json::members::{AddRequest, TransferRequest, UpdateRequest};
+use crate::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
 use crate::keys::parse_json;
-use crate::pool::{Call, Reply};
-use crate::url::member_path;
+use crate::pool::{HttpRequest, HttpResponse};
+use crate::url::node_path;
 
 /// The result of [`Client::transfer_leadership`].
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -24,9 +24,9 @@ pub struct NewLeader {
 }
 
 impl Client {
-    /// Adds the node `name` at `host:port`, which must be running. It becomes a voter if `is_voter`
-    /// is true. Returns the member once it has its final role (voter or read replica). If that
-    /// takes longer than the request's timeout, returns the member's progress so far.
+    /// Adds the node `name`, which must be running at `address` (`host:port`). The node becomes a
+    /// voter if `is_voter` is true, and a read replica otherwise. Returns the member as JSON once
+    /// it has that role. If the request's timeout passes first, returns the member's progress.
     ///
     /// # Errors
     /// After [`Error::InvalidRequest`], the node was not added, and the error says why.
@@ -36,10 +36,13 @@ impl Client {
         address: &str,
         is_voter: bool,
     ) -> Result<Value, Error> {
-        let body =
-            json!(AddRequest { address: address.into(), id: Some(name.into()), voter: is_voter });
+        let body = json!(AddMemberRequest {
+            address: address.into(),
+            id: Some(name.into()),
+            voter: is_voter
+        });
         parse_json(
-            &self.send_to_first_server(Method::POST, "/cluster/nodes?wait", Some(&body)).await?,
+            &self.send_to_first_reachable(Method::POST, "/cluster/nodes?wait", Some(&body)).await?,
         )
     }
 
@@ -48,9 +51,11 @@ impl Client {
     /// # Errors
     /// As [`Client::add_member`].
     pub async fn promote_member(&self, name: &str) -> Result<Value, Error> {
-        let target = format!("{}?wait", member_path(name));
-        let body = json!(UpdateRequest { address: None, voter: Some(true) });
-        parse_json(&self.send_to_first_server(Method::PATCH, &target, Some(&body)).await?)
+        let path_and_query = format!("{}?wait", node_path(name));
+        let body = json!(UpdateMemberRequest { address: None, voter: Some(true) });
+        parse_json(
+            &self.send_to_first_reachable(Method::PATCH, &path_and_query, Some(&body)).await?,
+        )
     }
 
     /// Removes a member. Returns true if the removal is complete, false if it is still in progress.
@@ -58,8 +63,8 @@ impl Client {
     /// # Errors
     /// As [`Client::add_member`]. Removing a member that does not exist is an error too.
     pub async fn remove_member(&self, name: &str) -> Result<bool, Error> {
-        let target = format!("{}?existing", member_path(name));
-        let reply = self.send_to_first_server(Method::DELETE, &target, None).await?;
+        let path_and_query = format!("{}?existing", node_path(name));
+        let reply = self.send_to_first_reachable(Method::DELETE, &path_and_query, None).await?;
         Ok(reply.status.as_u16() == 204)
     }
 
@@ -69,8 +74,10 @@ impl Client {
     /// # Errors
     /// As [`Client::add_member`].
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<NewLeader, Error> {
-        let body = json!(TransferRequest { id: to.map(str::to_owned) });
-        parse_json(&self.send_to_first_server(Method::POST, "/cluster/leader", Some(&body)).await?)
+        let body = json!(TransferLeaderRequest { id: to.map(str::to_owned) });
+        parse_json(
+            &self.send_to_first_reachable(Method::POST, "/cluster/leader", Some(&body)).await?,
+        )
     }
 
     /// Makes the first configured server that can be reached take a snapshot and compact its log.
@@ -79,21 +86,21 @@ impl Client {
     /// # Errors
     /// After [`Error::OutcomeUnknown`], the server may still be writing the snapshot.
     pub async fn take_snapshot(&self) -> Result<Value, Error> {
-        parse_json(&self.send_to_first_server(Method::POST, "/cluster/snapshot", None).await?)
+        parse_json(&self.send_to_first_reachable(Method::POST, "/cluster/snapshot", None).await?)
     }
 
     /// Sends the request to the first configured server that can be reached.
-    async fn send_to_first_server(
+    async fn send_to_first_reachable(
         &self,
         method: Method,
-        target: &str,
+        path_and_query: &str,
         body: Option<&Value>,
-    ) -> Result<Reply, Error> {
-        let mut call = Call::new(method, target);
-        call.body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
+    ) -> Result<HttpResponse, Error> {
+        let mut request = HttpRequest::new(method, path_and_query);
+        request.body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
         let mut last_error = Error::Unavailable("no server is configured".to_owned());
         for server in &self.settings().servers {
-            match self.write_to_server(server, call.clone()).await {
+            match self.write_to_server(server, request.clone()).await {
                 Err(error @ Error::Unavailable(_)) => last_error = error,
                 result => return result,
             }

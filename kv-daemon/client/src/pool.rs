@@ -18,17 +18,17 @@ use tokio::time::timeout_at;
 
 use crate::connect::connect;
 use crate::stream::Stream;
-use crate::tls::{ClientTls, HTTP, TlsFiles};
+use crate::tls::{ALPN_HTTP, ClientTls, TlsFiles};
 use crate::url::ServerUrl;
 use kv_service::request::VALUE_BYTES_MAX;
 
 /// A connection that was idle for this long is not used again. The server closes idle connections
-/// after 75 s, and a write that is sent while the server closes the connection would have an
-/// unknown outcome.
+/// after 75 s, and the pool must stop using them well before that. Otherwise the pool might send a
+/// write just as the server closes the connection, and the write's outcome would be unknown.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(45);
 
-/// The maximum number of idle connections, across all servers. Further connections are closed after
-/// use.
+/// The maximum number of idle connections, across all servers. While the pool is full, a
+/// connection is closed after its request instead of being kept.
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// The longest body that is read: the largest possible value, with room for its JSON encoding.
@@ -36,32 +36,37 @@ const BODY_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX as usize;
 
 /// An HTTP request.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct HttpRequest {
     /// The method.
     pub method: Method,
     /// Path and query.
-    pub target: String,
+    pub path_and_query: String,
     /// All headers except `Host`, the token, and those that describe the length of the body.
     pub headers: HeaderMap,
     /// The body; may be empty.
     pub body: Bytes,
 }
 
-impl Call {
+impl HttpRequest {
     /// A request without headers or body.
-    pub fn new(method: Method, target: impl Into<String>) -> Call {
-        Call { method, target: target.into(), headers: HeaderMap::new(), body: Bytes::new() }
+    pub fn new(method: Method, target: impl Into<String>) -> HttpRequest {
+        HttpRequest {
+            method,
+            path_and_query: target.into(),
+            headers: HeaderMap::new(),
+            body: Bytes::new(),
+        }
     }
 
     /// `GET target`.
-    pub fn get(target: impl Into<String>) -> Call {
-        Call::new(Method::GET, target)
+    pub fn get(target: impl Into<String>) -> HttpRequest {
+        HttpRequest::new(Method::GET, target)
     }
 }
 
 /// An HTTP response, read completely.
 #[derive(Clone, Debug)]
-pub struct Reply {
+pub struct HttpResponse {
     /// The status code.
     pub status: StatusCode,
     /// All headers.
@@ -70,14 +75,14 @@ pub struct Reply {
     pub body: Bytes,
 }
 
-impl Reply {
+impl HttpResponse {
     /// The value of a header; `None` if it is missing or not text.
     pub fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
     /// The value of a header that is a whole number; `None` if it is missing or not a number.
-    pub fn number(&self, name: &HeaderName) -> Option<u64> {
+    pub fn numeric_header(&self, name: &HeaderName) -> Option<u64> {
         self.header(name).and_then(|value| value.parse().ok())
     }
 }
@@ -93,14 +98,14 @@ pub enum ExchangeError {
 
 type Sender = http1::SendRequest<Full<Bytes>>;
 
-/// An idle connection, and when it became idle.
+/// An idle connection, and the time at which it became idle.
 type IdleConnection = (Sender, Instant);
 
-/// The idle connections of one client.
+/// Sends the requests of one client, and keeps its idle connections.
 #[derive(Default)]
 pub struct Pool {
     tls: Option<Arc<ClientTls>>,
-    /// Sent with every request.
+    /// The `Authorization` header that is sent with every request.
     authorization: Option<HeaderValue>,
     /// The idle connections to each server. The most recently used one is last.
     idle: Mutex<HashMap<ServerUrl, Vec<IdleConnection>>>,
@@ -121,28 +126,29 @@ impl Pool {
         Pool { tls, authorization, idle: Mutex::default() }
     }
 
-    /// Sends `call` to `server` and reads the response. Gives up at `deadline`.
+    /// Sends `http_request` to `server` and reads the response. Gives up at `deadline`.
     ///
     /// # Errors
-    /// There is no response. The error says whether the server may have received the request.
+    /// Fails if no complete response arrives. The error says whether the server may have received
+    /// the request.
     pub async fn exchange(
         &self,
         server: &ServerUrl,
-        call: &Call,
+        http_request: &HttpRequest,
         deadline: Instant,
-    ) -> Result<Reply, ExchangeError> {
+    ) -> Result<HttpResponse, ExchangeError> {
         use ExchangeError::{MaybeSent, NothingSent};
 
-        let no_answer = || "no answer in time".to_owned();
-        let mut request = Some(self.build_request(server, call).map_err(NothingSent)?);
+        let timeout_message = || "no answer in time".to_owned();
+        let mut request = Some(self.build_request(server, http_request).map_err(NothingSent)?);
         loop {
-            let idle = self.take_idle(server);
-            let is_new_connection = idle.is_none();
-            let sender = match idle {
+            let idle_sender = self.take_idle(server);
+            let is_new_connection = idle_sender.is_none();
+            let open_result = match idle_sender {
                 Some(sender) => Ok(Ok(sender)),
-                None => timeout_at(deadline.into(), self.open(server)).await,
+                None => timeout_at(deadline.into(), self.open_sender(server)).await,
             };
-            let mut sender = match sender {
+            let mut sender = match open_result {
                 Ok(Ok(sender)) => sender,
                 Ok(Err(why)) => return Err(NothingSent(why)),
                 Err(_) => {
@@ -157,13 +163,14 @@ impl Pool {
                     return Err(NothingSent("no connection in time".to_owned()));
                 }
             }
-            let to_send =
+            let unsent_request =
                 request.take().expect("the loop repeats only while the request is unsent");
-            let send_result = timeout_at(deadline.into(), sender.try_send_request(to_send)).await;
+            let send_result =
+                timeout_at(deadline.into(), sender.try_send_request(unsent_request)).await;
             let response = match send_result {
                 Ok(Ok(response)) => response,
                 Ok(Err(mut error)) => match error.take_message() {
-                    // The server closed the connection before the first byte was sent. That is
+                    // The server closed the connection before the first byte was sent. This is
                     // normal for an idle connection: use the next idle one, or open a new one.
                     Some(unsent) if !is_new_connection => {
                         request = Some(unsent);
@@ -174,36 +181,36 @@ impl Pool {
                     }
                     None => return Err(MaybeSent(error_text(&error.into_error()))),
                 },
-                Err(_) => return Err(MaybeSent(no_answer())),
+                Err(_) => return Err(MaybeSent(timeout_message())),
             };
             let (head, body) = response.into_parts();
             let body = timeout_at(deadline.into(), Limited::new(body, BODY_BYTES_MAX).collect());
             let body = match body.await {
                 Ok(Ok(body)) => body.to_bytes(),
                 Ok(Err(error)) => return Err(MaybeSent(error.to_string())),
-                Err(_) => return Err(MaybeSent(no_answer())),
+                Err(_) => return Err(MaybeSent(timeout_message())),
             };
             self.return_to_pool(server, sender);
-            return Ok(Reply { status: head.status, headers: head.headers, body });
+            return Ok(HttpResponse { status: head.status, headers: head.headers, body });
         }
     }
 
-    /// Sends `call` to `server` over a dedicated connection, and returns as soon as the response
+    /// Sends `http_request` to `server` over a dedicated connection, and returns as soon as the response
     /// begins.
     ///
     /// # Errors
     /// The request failed, or no response arrived before `deadline`.
-    pub(crate) async fn stream(
+    pub(crate) async fn open_response_stream(
         &self,
         server: &ServerUrl,
-        call: &Call,
+        http_request: &HttpRequest,
         deadline: Instant,
     ) -> Result<Response<Incoming>, ExchangeError> {
         use ExchangeError::{MaybeSent, NothingSent};
 
-        let request = self.build_request(server, call).map_err(NothingSent)?;
-        let sender = timeout_at(deadline.into(), self.open(server)).await;
-        let mut sender = match sender {
+        let request = self.build_request(server, http_request).map_err(NothingSent)?;
+        let open_result = timeout_at(deadline.into(), self.open_sender(server)).await;
+        let mut sender = match open_result {
             Ok(sender) => sender.map_err(NothingSent)?,
             Err(_) => return Err(NothingSent("no connection in time".to_owned())),
         };
@@ -217,8 +224,8 @@ impl Pool {
     /// idle for too long or are known to be closed.
     fn take_idle(&self, server: &ServerUrl) -> Option<Sender> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let list = idle.get_mut(server)?;
-        while let Some(connection) = list.pop() {
+        let connections = idle.get_mut(server)?;
+        while let Some(connection) = connections.pop() {
             if is_usable(&connection) {
                 return Some(connection.0);
             }
@@ -237,25 +244,25 @@ impl Pool {
                 return;
             }
         }
-        let list = match idle.get_mut(server) {
+        let connections = match idle.get_mut(server) {
             Some(list) => list,
             None => idle.entry(server.clone()).or_default(),
         };
-        list.push((sender, Instant::now()));
+        connections.push((sender, Instant::now()));
     }
 
     fn build_request(
         &self,
         server: &ServerUrl,
-        call: &Call,
+        http_request: &HttpRequest,
     ) -> Result<Request<Full<Bytes>>, String> {
         let mut request = Request::builder()
-            .method(call.method.clone())
-            .uri(call.target.as_str())
+            .method(http_request.method.clone())
+            .uri(http_request.path_and_query.as_str())
             .header(HOST, server.authority())
-            .body(Full::new(call.body.clone()))
+            .body(Full::new(http_request.body.clone()))
             .map_err(|error| format!("the request is invalid: {error}"))?;
-        for (name, value) in &call.headers {
+        for (name, value) in &http_request.headers {
             request.headers_mut().append(name, value.clone());
         }
         if let Some(authorization) = &self.authorization {
@@ -264,7 +271,7 @@ impl Pool {
         Ok(request)
     }
 
-    async fn open(&self, server: &ServerUrl) -> Result<Sender, String> {
+    async fn open_sender(&self, server: &ServerUrl) -> Result<Sender, String> {
         let stream = self.connect(server).await?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
@@ -284,14 +291,14 @@ impl Pool {
     pub async fn connect(&self, server: &ServerUrl) -> Result<Stream, String> {
         static SYSTEM_TLS: OnceLock<Result<ClientTls, String>> = OnceLock::new();
         let tls = match &self.tls {
-            Some(tls) if server.uses_tls() || tls.always => Some(&**tls),
+            Some(tls) if server.uses_tls() || tls.always_encrypt => Some(&**tls),
             None if server.uses_tls() => {
-                let read = || ClientTls::read(TlsFiles::default(), HTTP, false);
-                Some(SYSTEM_TLS.get_or_init(read).as_ref().map_err(String::clone)?)
+                let read_system_tls = || ClientTls::read(TlsFiles::default(), ALPN_HTTP, false);
+                Some(SYSTEM_TLS.get_or_init(read_system_tls).as_ref().map_err(String::clone)?)
             }
             _ => None,
         };
-        connect(server.authority(), tls).await.map_err(|error| error.text)
+        connect(server.authority(), tls).await.map_err(|error| error.message)
     }
 }
 
@@ -306,8 +313,8 @@ fn connection_count(idle: &HashMap<ServerUrl, Vec<IdleConnection>>) -> usize {
     idle.values().map(Vec::len).sum()
 }
 
-fn is_usable((sender, since): &IdleConnection) -> bool {
-    since.elapsed() < IDLE_TIME_MAX && !sender.is_closed()
+fn is_usable((sender, idle_since): &IdleConnection) -> bool {
+    idle_since.elapsed() < IDLE_TIME_MAX && !sender.is_closed()
 }
 
 /// The message for an error, with hyper's jargon for a closed connection replaced by plain words.

@@ -24,18 +24,19 @@ impl<T> Reloadable<T> {
     /// Loads the value by calling `load`, which must read the files at `paths`.
     ///
     /// # Errors
-    /// `load` has failed.
-    pub fn read(
+    /// Returns the error of `load`.
+    pub fn load(
         paths: Vec<PathBuf>,
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Reloadable<T>, String> {
-        // Take the stamps before reading, so that `refresh` notices a change made during the read.
-        let stamps = Mutex::new(stamps(&paths));
+        // Take the stamps before reading the files, so that `reload_if_changed` notices a change
+        // made during the read.
+        let stamps = Mutex::new(read_stamps(&paths));
         let value = RwLock::new(Arc::new(load()?));
         Ok(Reloadable { paths, load: Box::new(load), value, stamps })
     }
 
-    /// The current value. The caller can keep it after the files have changed.
+    /// The current value. A later reload does not affect the returned `Arc`.
     pub fn get(&self) -> Arc<T> {
         Arc::clone(&self.value.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -43,10 +44,10 @@ impl<T> Reloadable<T> {
     /// Reloads the value if a file has changed. Returns whether the value was reloaded.
     ///
     /// # Errors
-    /// `load`, the function given to `read`, has failed. The old value stays in use until the files
-    /// change again.
-    pub fn refresh(&self) -> Result<bool, String> {
-        let current_stamps = stamps(&self.paths);
+    /// Loading the new value has failed. The old value stays in use, and the next attempt is made
+    /// only when the files change again.
+    pub fn reload_if_changed(&self) -> Result<bool, String> {
+        let current_stamps = read_stamps(&self.paths);
         let mut known_stamps = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
         if *known_stamps == current_stamps {
             return Ok(false);
@@ -64,7 +65,7 @@ impl<T> fmt::Debug for Reloadable<T> {
     }
 }
 
-fn stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
+fn read_stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
     let stamp = |path: &PathBuf| {
         let metadata = fs::File::open(path).ok()?.metadata().ok()?;
         Some((metadata.modified().ok()?, metadata.len()))
@@ -86,13 +87,17 @@ mod tests {
             let text = fs::read_to_string(&path_to_read).map_err(|error| error.to_string())?;
             text.parse::<u32>().map_err(|error| error.to_string())
         };
-        let value = Reloadable::read(vec![path.clone()], load).unwrap();
-        assert_eq!((*value.get(), value.refresh()), (1, Ok(false)));
+        let value = Reloadable::load(vec![path.clone()], load).unwrap();
+        assert_eq!((*value.get(), value.reload_if_changed()), (1, Ok(false)));
         write("no number");
-        value.refresh().unwrap_err();
-        assert_eq!((*value.get(), value.refresh()), (1, Ok(false)), "the error is reported once");
+        value.reload_if_changed().unwrap_err();
+        assert_eq!(
+            (*value.get(), value.reload_if_changed()),
+            (1, Ok(false)),
+            "the error is reported once"
+        );
         write("23");
-        assert_eq!((value.refresh(), *value.get()), (Ok(true), 23));
+        assert_eq!((value.reload_if_changed(), *value.get()), (Ok(true), 23));
         fs::remove_file(&path).unwrap();
     }
 }

@@ -8,20 +8,21 @@ use std::time::{Duration, Instant};
 use carp::{Epoch, ShardMap, ShardMapError};
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
 
-use crate::classify::{Access, NextStep, classify, problem};
+use crate::classify::{NextStep, RequestKind, classify, problem_from_response};
 use crate::error::Error;
 use crate::headers::{EPOCH, IDEMPOTENCY_KEY};
-use crate::pool::{Call, ExchangeError, Reply};
+use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::route_cache::{Freshness, Route};
 use crate::url::{ServerUrl, push_param};
 use crate::{Client, Exchange};
 
-/// How much longer the client waits than the timeout it sends to the server. The server's answer to
-/// a request that timed out is useful: it says whether a write was applied.
-const ANSWER_GRACE: Duration = Duration::from_millis(500);
+/// Extra time for the server's answer to arrive. Each request carries a timeout, after which the
+/// server gives up and answers with an error. That error can tell the client that a write was not
+/// applied, so it is worth waiting for. With a timeout of 2 s, the client waits 2.5 s.
+const ANSWER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// How long to wait for one server when fetching the shard map.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for one server when fetching the shard map (which cluster owns which keys).
+const MAP_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first wait before all servers are asked again. It doubles with each round, up to
 /// `BACKOFF_MAX`.
@@ -34,54 +35,57 @@ impl Client {
     pub(super) async fn request(
         &self,
         key: Option<&[u8]>,
-        access: Access,
-        mut call: Call,
-    ) -> Result<Reply, Error> {
+        request_kind: RequestKind,
+        mut request: HttpRequest,
+    ) -> Result<HttpResponse, Error> {
         let routes = &self.inner.routes;
         let deadline = Instant::now() + self.settings().timeout;
         self.refresh_map(deadline).await;
-        let (mut attempt, mut rounds) = (0, 0);
+        let (mut attempt, mut backoff_count) = (0, 0);
         // A write with a retry key (`Idempotency-Key`) is safe to resend. `may_be_applied` is set
         // once the outcome of an attempt is unknown.
         let (mut has_retry_key, mut may_be_applied) =
-            (call.headers.contains_key(&IDEMPOTENCY_KEY), false);
+            (request.headers.contains_key(&IDEMPOTENCY_KEY), false);
         loop {
             let route = match key {
                 Some(key) => routes.route(key),
                 None => Route { servers: routes.all_servers(), epoch: None },
             };
             let server_count = route.servers.list().len();
-            let index = route.servers.index(attempt);
-            let server = &route.servers.list()[index];
+            let server_index = route.servers.index_for_attempt(attempt);
+            let server = &route.servers.list()[server_index];
             let time_left = deadline.saturating_duration_since(Instant::now());
-            let is_unsafe_to_resend = access == Access::Write && !has_retry_key;
+            let is_unsafe_to_resend = request_kind == RequestKind::Write && !has_retry_key;
             let timeout = attempt_timeout(is_unsafe_to_resend, time_left, server_count);
-            let attempt_call = with_timeout_and_epoch(&call, timeout, route.epoch);
-            let until = Instant::now() + timeout + ANSWER_GRACE;
-            let result = self.exchange(server, &attempt_call, until).await;
-            let next = classify(access, result);
-            let is_outcome_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
+            let attempt_request = with_timeout_and_epoch(&request, timeout, route.epoch);
+            let attempt_deadline = Instant::now() + timeout + ANSWER_GRACE_PERIOD;
+            let result = self.exchange(server, &attempt_request, attempt_deadline).await;
+            let next_step = classify(request_kind, result);
+            let is_outcome_unknown = matches!(next_step, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_outcome_unknown;
-            let final_error =
+            let to_final_error =
                 |error| add_server_url(server, error_to_report(error, may_be_applied));
-            let (retry_after, error) = match next {
+            let (retry_after, error) = match next_step {
                 NextStep::Return(reply) => {
-                    route.servers.prefer(index);
+                    route.servers.prefer(server_index);
                     return Ok(reply);
                 }
                 NextStep::Fail(error) if is_outcome_unknown && has_retry_key => (None, error),
-                NextStep::Fail(error) => return Err(final_error(error)),
-                // A redirect is followed only if it is newer than what we know about the key's slot
-                // (group of keys), so redirects cannot loop. Resending a write to the new owner is
-                // safe: a cluster detects duplicate writes by the answers that it has stored, and
-                // those answers move with their slot.
+                NextStep::Fail(error) => return Err(to_final_error(error)),
+                // The key's slot (group of keys) has moved to another cluster. The client follows
+                // the redirect only if it names a later owner than the client knows, so redirects
+                // cannot loop.
+                //
+                // The new owner will not apply a write a second time. A cluster recognizes a
+                // repeated write by the answer that it has stored under the write's retry key, and
+                // stored answers move with their slot.
                 NextStep::Redirect { moved: Some(moved), .. }
                     if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
                     attempt = 0;
                     continue;
                 }
-                // Another request has followed the same redirect in the meantime.
+                // Another request has already updated the key's route. Use the new route.
                 NextStep::Redirect { .. }
                     if key.is_some_and(|key| {
                         routes.route(key).servers.list() != route.servers.list()
@@ -90,29 +94,30 @@ impl Client {
                     attempt = 0;
                     continue;
                 }
-                // An outdated redirect: the server does not know yet that its own cluster now owns
-                // the slot.
+                // The redirect gives no new route. For example, a slot has just moved from cluster
+                // A to B, and a lagging server of B still redirects to A. Try the next server.
                 NextStep::Redirect { error, .. } => (None, error),
-                // The cluster has no room to store the answer for retries. Send the write without a
+                // To detect duplicates, the cluster stores the answer to each write that has a
+                // retry key. The cluster has no room for more answers, so send the write without a
                 // retry key.
                 NextStep::Retry { error: Error::NotApplied(problem), .. }
                     if problem.kind == "retry-keys-full" && !may_be_applied =>
                 {
-                    call.headers.remove(&IDEMPOTENCY_KEY);
+                    request.headers.remove(&IDEMPOTENCY_KEY);
                     has_retry_key = false;
                     continue;
                 }
-                NextStep::Retry { after, error } => (after, error),
+                NextStep::Retry { delay, error } => (delay, error),
             };
             attempt += 1;
             let is_busy = matches!(&error, Error::NotApplied(problem) if problem.status == 429);
             let mut wait = Duration::ZERO;
             if is_busy || attempt % server_count == 0 {
-                wait = backoff(rounds, random()).max(retry_after.unwrap_or_default());
-                rounds += 1;
+                wait = backoff(backoff_count, random_u64()).max(retry_after.unwrap_or_default());
+                backoff_count += 1;
             }
             if deadline <= Instant::now() + wait {
-                return Err(final_error(error));
+                return Err(to_final_error(error));
             }
             tokio::time::sleep(wait).await;
             // No server of the cluster that owns the key could answer: perhaps another cluster owns
@@ -129,8 +134,12 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Timeout`] if there is no answer. Any answer is `Ok`,
     /// whatever its status.
-    pub async fn request_from(&self, server: &ServerUrl, call: Call) -> Result<Reply, Error> {
-        self.exchange_once(server, &call).await.map_err(|error| match error {
+    pub async fn request_to_server(
+        &self,
+        server: &ServerUrl,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, Error> {
+        self.exchange_with_timeout(server, &request).await.map_err(|error| match error {
             ExchangeError::NothingSent(why) => add_server_url(server, Error::Unavailable(why)),
             ExchangeError::MaybeSent(why) => add_server_url(server, Error::Timeout(why)),
         })
@@ -140,9 +149,9 @@ impl Client {
     pub(super) async fn write_to_server(
         &self,
         server: &ServerUrl,
-        call: Call,
-    ) -> Result<Reply, Error> {
-        match classify(Access::Write, self.exchange_once(server, &call).await) {
+        request: HttpRequest,
+    ) -> Result<HttpResponse, Error> {
+        match classify(RequestKind::Write, self.exchange_with_timeout(server, &request).await) {
             NextStep::Return(reply) => Ok(reply),
             NextStep::Fail(error)
             | NextStep::Retry { error, .. }
@@ -150,10 +159,15 @@ impl Client {
         }
     }
 
-    async fn exchange_once(&self, server: &ServerUrl, call: &Call) -> Result<Reply, ExchangeError> {
+    async fn exchange_with_timeout(
+        &self,
+        server: &ServerUrl,
+        request: &HttpRequest,
+    ) -> Result<HttpResponse, ExchangeError> {
         let timeout = self.settings().timeout;
-        let sent = with_timeout_and_epoch(call, timeout, None);
-        self.exchange(server, &sent, Instant::now() + timeout + ANSWER_GRACE).await
+        let attempt_request = with_timeout_and_epoch(request, timeout, None);
+        self.exchange(server, &attempt_request, Instant::now() + timeout + ANSWER_GRACE_PERIOD)
+            .await
     }
 
     /// Fetches the shard map. Returns `None` if the servers have no map, which means that they are
@@ -195,22 +209,24 @@ impl Client {
         }
     }
 
-    /// Asks the servers in turn for the shard map, until one sends it. If the client has seen no
-    /// sign that a map exists, it also stops at the first server that says it has none. Servers
-    /// with an outdated map are skipped. If the search fails, returns [`Error::Denied`] if any
-    /// server refused the token, and otherwise the error of the last server.
+    /// Asks the servers in turn for the shard map, until one sends the map or confirms the client's
+    /// copy. Servers with an outdated map are skipped. If a server has no map, the client concludes
+    /// that there is none, unless an earlier answer has carried a map or a map's epoch (version).
+    ///
+    /// A failed search returns the error of the last server, unless a server refused the token. In
+    /// that case the error is [`Error::Denied`].
     pub(super) async fn fetch_map(&self, deadline: Instant) -> Result<(), Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
-        let (mut refusal, mut last_error, mut has_found_map) = (None, None, false);
+        let (mut denied_error, mut last_error, mut has_seen_outdated_map) = (None, None, false);
         for attempt in 0..servers.list().len() {
-            let server = &servers.list()[servers.index(attempt)];
-            let mut call = Call::get("/carp");
+            let server = &servers.list()[servers.index_for_attempt(attempt)];
+            let mut request = HttpRequest::get("/carp");
             if let Some(etag) = routes.etag().and_then(|etag| HeaderValue::from_str(&etag).ok()) {
-                call.headers.insert(IF_NONE_MATCH, etag);
+                request.headers.insert(IF_NONE_MATCH, etag);
             }
-            let until = deadline.min(Instant::now() + FETCH_TIMEOUT);
-            let reply = match self.exchange(server, &call, until).await {
+            let attempt_deadline = deadline.min(Instant::now() + MAP_FETCH_TIMEOUT);
+            let reply = match self.exchange(server, &request, attempt_deadline).await {
                 Ok(reply) => reply,
                 Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
                     last_error = Some(add_server_url(server, Error::Unavailable(why)));
@@ -218,40 +234,42 @@ impl Client {
                 }
             };
             match reply.status.as_u16() {
-                200 => match ShardMap::from_json(&reply.body).and_then(|map| routes.update(map)) {
-                    Ok(()) => return Ok(()),
-                    Err(ShardMapError::OlderEpoch { .. }) => has_found_map = true,
-                    Err(error) => {
-                        log::warn!("{server} sent a shard map that cannot be used: {error}");
-                        let error = Error::InvalidAnswer(error.to_string());
-                        last_error = Some(add_server_url(server, error));
+                200 => {
+                    match ShardMap::from_json(&reply.body).and_then(|map| routes.update_map(map)) {
+                        Ok(()) => return Ok(()),
+                        Err(ShardMapError::OlderEpoch { .. }) => has_seen_outdated_map = true,
+                        Err(error) => {
+                            log::warn!("{server} sent a shard map that cannot be used: {error}");
+                            let error = Error::InvalidAnswer(error.to_string());
+                            last_error = Some(add_server_url(server, error));
+                        }
                     }
-                },
-                304 if routes.knows_of_newer_map() => has_found_map = true,
+                }
+                304 if routes.has_seen_newer_epoch() => has_seen_outdated_map = true,
                 304 => {
                     routes.on_not_modified();
                     return Ok(());
                 }
                 // This server's cluster has no map, but another cluster might have one. Keep
                 // asking.
-                404 if routes.knows_of_map() => {}
+                404 if routes.knows_map_exists() => {}
                 404 => {
                     routes.on_no_map();
                     return Ok(());
                 }
-                401 | 403 => refusal = Some(Error::Denied(problem(&reply))),
+                401 | 403 => denied_error = Some(Error::Denied(problem_from_response(&reply))),
                 _ => {
-                    let problem = problem(&reply);
+                    let problem = problem_from_response(&reply);
                     last_error =
                         Some(add_server_url(server, Error::Unavailable(problem.to_string())));
                 }
             }
         }
-        if has_found_map {
+        if has_seen_outdated_map {
             routes.on_not_modified();
             return Ok(());
         }
-        let Some(error) = refusal.or(last_error) else {
+        let Some(error) = denied_error.or(last_error) else {
             routes.on_no_map();
             return Ok(());
         };
@@ -262,16 +280,16 @@ impl Client {
     pub(super) async fn exchange(
         &self,
         server: &ServerUrl,
-        call: &Call,
+        request: &HttpRequest,
         deadline: Instant,
-    ) -> Result<Reply, ExchangeError> {
-        let begin = Instant::now();
-        let result = self.inner.pool.exchange(server, call, deadline).await;
+    ) -> Result<HttpResponse, ExchangeError> {
+        let started_at = Instant::now();
+        let result = self.inner.pool.exchange(server, request, deadline).await;
         if let Some(observer) = &self.settings().observer {
-            observer(&Exchange { server, call, result: &result, took: begin.elapsed() });
+            observer(&Exchange { server, request, result: &result, elapsed: started_at.elapsed() });
         }
         if let Ok(reply) = &result
-            && let Some(epoch) = reply.number(&EPOCH)
+            && let Some(epoch) = reply.numeric_header(&EPOCH)
         {
             self.inner.routes.note_server_epoch(Epoch(epoch));
         }
@@ -279,24 +297,32 @@ impl Client {
     }
 }
 
-/// A copy of the request for one attempt. It carries the time left, and the epoch of the shard map
-/// that was used to route it.
-fn with_timeout_and_epoch(call: &Call, time_left: Duration, epoch: Option<Epoch>) -> Call {
-    let mut call = call.clone();
+/// A copy of the request for one attempt. The copy carries the time left, and the epoch (version)
+/// of the shard map that was used to choose the server.
+fn with_timeout_and_epoch(
+    request: &HttpRequest,
+    time_left: Duration,
+    epoch: Option<Epoch>,
+) -> HttpRequest {
+    let mut request = request.clone();
     // A server refuses `0ms` and more than ten minutes.
     let millis = time_left.as_millis().clamp(1, 600_000);
-    push_param(&mut call.target, "timeout", format!("{millis}ms").as_bytes());
+    push_param(&mut request.path_and_query, "timeout", format!("{millis}ms").as_bytes());
     if let Some(epoch) = epoch {
-        call.headers.insert(&EPOCH, HeaderValue::from(epoch.0));
+        request.headers.insert(&EPOCH, HeaderValue::from(epoch.0));
     }
-    call
+    request
 }
 
 /// How long to wait for one server. A write without a retry key (`is_unsafe_to_resend`) gets all
 /// the time that is left, because sending it to another server could apply it twice. Other requests
 /// leave time to ask another server, if there is one.
-fn attempt_timeout(is_unsafe_to_resend: bool, time_left: Duration, servers: usize) -> Duration {
-    if is_unsafe_to_resend || servers == 1 { time_left } else { time_left / 2 }
+fn attempt_timeout(
+    is_unsafe_to_resend: bool,
+    time_left: Duration,
+    server_count: usize,
+) -> Duration {
+    if is_unsafe_to_resend || server_count == 1 { time_left } else { time_left / 2 }
 }
 
 /// The error to report for a request. If an earlier attempt might have been applied, the error
@@ -313,15 +339,15 @@ fn error_to_report(error: Error, may_be_applied: bool) -> Error {
 /// How long to wait before the servers are asked again: exponential backoff with jitter. The wait
 /// doubles each round. It is then shortened by a random 0 to 50 %, so that clients that failed
 /// together do not retry together.
-pub(super) fn backoff(round: u32, random: u64) -> Duration {
-    let full = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
+pub(super) fn backoff(round: u32, random_bits: u64) -> Duration {
+    let wait_max = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
     // A number in `0.0..1.0`, made of the top 53 bits, which is the precision of an `f64`.
-    let fraction = (random >> 11) as f64 / (1u64 << 53) as f64;
-    full.mul_f64(0.5 + fraction / 2.0)
+    let fraction = (random_bits >> 11) as f64 / (1u64 << 53) as f64;
+    wait_max.mul_f64(0.5 + fraction / 2.0)
 }
 
 /// 64 random bits, different in each call.
-pub(super) fn random() -> u64 {
+pub(super) fn random_u64() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
@@ -343,24 +369,27 @@ mod tests {
     #[test]
     fn the_backoff_grows_and_stays_within_its_bounds() {
         for round in 0..40 {
-            let full = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
-            assert_eq!(backoff(round, 0), full / 2);
-            assert!(backoff(round, u64::MAX) <= full);
+            let wait_max = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
+            assert_eq!(backoff(round, 0), wait_max / 2);
+            assert!(backoff(round, u64::MAX) <= wait_max);
         }
     }
 
     #[test]
     fn an_attempt_sends_the_time_left_and_the_epoch() {
-        let call = with_timeout_and_epoch(
-            &Call::get("/kv/a"),
+        let request = with_timeout_and_epoch(
+            &HttpRequest::get("/kv/a"),
             Duration::from_millis(4980),
             Some(Epoch(7)),
         );
-        assert_eq!(call.target, "/kv/a?timeout=4980ms");
-        assert_eq!(call.headers[&EPOCH], "7");
-        let call =
-            with_timeout_and_epoch(&Call::get("/kv?prefix=a"), Duration::from_secs(9999), None);
-        assert_eq!(call.target, "/kv?prefix=a&timeout=600000ms");
+        assert_eq!(request.path_and_query, "/kv/a?timeout=4980ms");
+        assert_eq!(request.headers[&EPOCH], "7");
+        let call = with_timeout_and_epoch(
+            &HttpRequest::get("/kv?prefix=a"),
+            Duration::from_secs(9999),
+            None,
+        );
+        assert_eq!(call.path_and_query, "/kv?prefix=a&timeout=600000ms");
         assert!(!call.headers.contains_key(&EPOCH));
     }
 

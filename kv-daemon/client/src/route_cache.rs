@@ -1,33 +1,38 @@
 //! Where a client sends its requests: the servers it was given and, if there is one, the shard map.
-//! This module updates the client's copy of the map from answers, and never sends a request itself.
+//! The map assigns each slot (a group of keys) to one of its members, which are clusters. The map's
+//! version number is called its epoch.
+//!
+//! This module uses the servers' answers to update the client's copy of the map. It never sends a
+//! request itself.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
-use carp::{Epoch, Member, MemberId, Moved, Router, ShardMap};
+use carp::{ClusterName, Epoch, Member, Moved, Router, ShardMap};
 
 use crate::url::ServerUrl;
 
 /// How long to wait before asking for the shard map again, after no server could send it.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// While slots (groups of keys) move between clusters, the map changes many times a second. This is
-/// the minimum interval between background fetches. In between, redirects correct single slots.
+/// The minimum interval between background fetches of the map. While slots move between clusters,
+/// the map changes many times a second. Between two fetches, the client learns the new owners of
+/// individual slots from redirects.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// Servers that can all answer a request: those the client was given, or those of one cluster.
+/// The servers to try for a request, for example the servers of one cluster.
 #[derive(Debug)]
 pub(super) struct Servers {
     list: Vec<ServerUrl>,
     /// The index of the server that answered most recently. The next request tries it first.
-    preferred: AtomicUsize,
+    preferred_index: AtomicUsize,
 }
 
 impl Servers {
     pub(super) fn new(list: Vec<ServerUrl>) -> Servers {
-        Servers { list, preferred: AtomicUsize::new(0) }
+        Servers { list, preferred_index: AtomicUsize::new(0) }
     }
 
     /// The servers at these URLs; `None` if no URL can be used.
@@ -37,7 +42,7 @@ impl Servers {
     }
 
     /// Whether these are the servers at `urls`.
-    pub(super) fn have_urls(&self, urls: &[String]) -> bool {
+    pub(super) fn matches_urls(&self, urls: &[String]) -> bool {
         Servers::from_urls(urls).is_some_and(|other| other.list == self.list)
     }
 
@@ -46,12 +51,12 @@ impl Servers {
     }
 
     /// The index of the server to use for this attempt. Attempt 0 uses the preferred server.
-    pub(super) fn index(&self, attempt: usize) -> usize {
-        (self.preferred.load(Ordering::Relaxed) + attempt) % self.list.len()
+    pub(super) fn index_for_attempt(&self, attempt: usize) -> usize {
+        (self.preferred_index.load(Ordering::Relaxed) + attempt) % self.list.len()
     }
 
     pub(super) fn prefer(&self, index: usize) {
-        self.preferred.store(index, Ordering::Relaxed);
+        self.preferred_index.store(index, Ordering::Relaxed);
     }
 }
 
@@ -60,9 +65,9 @@ impl Servers {
 pub(super) struct Route {
     /// Never empty.
     pub(super) servers: Arc<Servers>,
-    /// The value for the `Carp-Epoch` header. `None` if the client does not know the servers of the
-    /// key's owner. The header is then left out, so the receiving server forwards the request to
-    /// the owner.
+    /// The value for the `Carp-Epoch` header. The header tells a server that the client has a map
+    /// and can follow redirects. `None` if the client does not know the servers of the key's owner.
+    /// Without the header, the server itself forwards the request to the owner.
     pub(super) epoch: Option<Epoch>,
 }
 
@@ -73,7 +78,7 @@ pub(super) enum Freshness {
     Unknown,
     /// There may be a newer map. It can be fetched in the background.
     Stale,
-    /// There is no reason to fetch the map.
+    /// Do not fetch the map now: no newer map is expected, or a fetch has just failed.
     Fresh,
 }
 
@@ -82,18 +87,19 @@ pub(super) enum Freshness {
 pub(super) struct RouteCache {
     /// The servers the client was given.
     given_servers: Arc<Servers>,
-    cached: RwLock<Cached>,
+    state: RwLock<CacheState>,
 }
 
 #[derive(Debug, Default)]
-struct Cached {
-    /// When a server last sent the map, or said that the map has not changed or does not exist.
+struct CacheState {
+    /// The time of the last successful fetch: a server sent the map, or said that the map has not
+    /// changed or does not exist.
     fetched_at: Option<Instant>,
-    /// When an attempt to fetch the map last failed at all servers.
+    /// The time of the last fetch in which no server could send the map.
     failed_at: Option<Instant>,
     router: Option<Router>,
     /// The servers of each cluster that a request has been routed to so far.
-    clusters: HashMap<MemberId, Arc<Servers>>,
+    servers_by_cluster: HashMap<ClusterName, Arc<Servers>>,
     /// The servers the client was given, then those of every cluster in the map.
     all_servers: Option<Arc<Servers>>,
     /// Set when the client has no map, but an answer carries an epoch, which shows that a map
@@ -104,7 +110,7 @@ struct Cached {
 impl RouteCache {
     pub(super) fn new(servers: Vec<ServerUrl>) -> RouteCache {
         assert!(!servers.is_empty(), "a client needs at least one server");
-        RouteCache { given_servers: Arc::new(Servers::new(servers)), cached: RwLock::default() }
+        RouteCache { given_servers: Arc::new(Servers::new(servers)), state: RwLock::default() }
     }
 
     /// All known servers, for requests that are not about a single key.
@@ -116,7 +122,7 @@ impl RouteCache {
     pub(super) fn freshness(&self) -> Freshness {
         let cached = self.read();
         let has_failed_recently =
-            cached.failed_at.is_some_and(|failed_at| failed_at.elapsed() < RETRY_PAUSE);
+            cached.failed_at.is_some_and(|failed_at| failed_at.elapsed() < FETCH_RETRY_DELAY);
         match (&cached.fetched_at, &cached.router) {
             (None, _) => Freshness::Unknown,
             (Some(_), _) if has_failed_recently => Freshness::Fresh,
@@ -145,14 +151,14 @@ impl RouteCache {
     }
 
     /// Routes a request about this key to the owner's servers. If there is no map, or the owner has
-    /// no usable URL, routes it to the configured servers, which forward it.
+    /// no usable URL, routes it to the servers the client was given, which forward it.
     pub(super) fn route(&self, key: &[u8]) -> Route {
         let via_given_servers = || Route { servers: Arc::clone(&self.given_servers), epoch: None };
         {
             let cached = self.read();
             let Some(router) = &cached.router else { return via_given_servers() };
             let target = router.route(key);
-            if let Some(servers) = cached.clusters.get(target.owner) {
+            if let Some(servers) = cached.servers_by_cluster.get(target.owner) {
                 return Route { servers: Arc::clone(servers), epoch: Some(target.epoch) };
             }
         }
@@ -161,13 +167,13 @@ impl RouteCache {
         let target = router.route(key);
         let Some(servers) = Servers::from_urls(target.urls) else { return via_given_servers() };
         let (owner, epoch, servers) = (target.owner.clone(), Some(target.epoch), Arc::new(servers));
-        cached.clusters.insert(owner, Arc::clone(&servers));
+        cached.servers_by_cluster.insert(owner, Arc::clone(&servers));
         Route { servers, epoch }
     }
 
     /// Records the shard map epoch from the `Carp-Epoch` header of an answer.
     pub(super) fn note_server_epoch(&self, epoch: Epoch) {
-        // The epoch is nearly always the known one. Then a read lock is enough.
+        // The client nearly always knows the epoch already, so check with a read lock first.
         let is_new = match &self.read().router {
             Some(router) => router.shard_map().epoch() < epoch && !router.needs_refresh(),
             None => true,
@@ -181,16 +187,20 @@ impl RouteCache {
         }
     }
 
-    /// Corrects the owner of one slot from a redirect. Returns false if the redirect is not newer
-    /// than what the client knows.
+    /// Records the new owner of one slot, as reported by a redirect. Returns false if the redirect
+    /// is not newer than what the client knows.
     pub(super) fn on_redirect(&self, moved: &Moved) -> bool {
         let mut cached = self.write();
         let Some(router) = &mut cached.router else { return false };
         let is_new = router.on_redirect(moved);
         // Drop the owner's cached servers if the redirect lists different URLs.
-        if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.have_urls(&moved.urls))
+        if is_new
+            && cached
+                .servers_by_cluster
+                .get(&moved.owner)
+                .is_some_and(|it| !it.matches_urls(&moved.urls))
         {
-            cached.clusters.remove(&moved.owner);
+            cached.servers_by_cluster.remove(&moved.owner);
         }
         is_new
     }
@@ -204,7 +214,7 @@ impl RouteCache {
     ///
     /// # Errors
     /// The new map is older than the current map or contradicts it. The current map is kept.
-    pub(super) fn update(&self, map: ShardMap) -> Result<(), carp::ShardMapError> {
+    pub(super) fn update_map(&self, map: ShardMap) -> Result<(), carp::ShardMapError> {
         let mut cached = self.write();
         cached.fetched_at = Some(Instant::now());
         cached.has_seen_map_epoch = false;
@@ -212,16 +222,16 @@ impl RouteCache {
         let (all_servers, members) = (self.merge_servers(&map), map.members().to_vec());
         let is_new = match &mut cached.router {
             Some(router) => router.update(map)?,
-            none => {
-                *none = Some(Router::new(map));
+            empty_router => {
+                *empty_router = Some(Router::new(map));
                 true
             }
         };
         if is_new {
             // Keep the server lists that have not changed, because they remember which server to
             // try first.
-            cached.clusters.retain(|id, servers| {
-                members.iter().any(|member| member.id == *id && servers.have_urls(&member.urls))
+            cached.servers_by_cluster.retain(|id, servers| {
+                members.iter().any(|member| member.id == *id && servers.matches_urls(&member.urls))
             });
             if cached.all_servers.as_ref().is_none_or(|old| old.list != all_servers.list) {
                 cached.all_servers = Some(Arc::new(all_servers));
@@ -233,9 +243,9 @@ impl RouteCache {
     /// The servers the client was given and those of every cluster in the map, without duplicates.
     fn merge_servers(&self, map: &ShardMap) -> Servers {
         let urls = map.members().iter().flat_map(|member| &member.urls);
-        let members = urls.filter_map(|url| url.parse().ok());
+        let member_servers = urls.filter_map(|url| url.parse().ok());
         let mut seen = HashSet::new();
-        let all = self.given_servers.list.iter().cloned().chain(members);
+        let all = self.given_servers.list.iter().cloned().chain(member_servers);
         Servers::new(all.filter(|server: &ServerUrl| seen.insert(server.clone())).collect())
     }
 
@@ -254,28 +264,28 @@ impl RouteCache {
         }
     }
 
-    /// Whether a server has sent a map, or has named the epoch of one.
-    pub(super) fn knows_of_map(&self) -> bool {
+    /// Whether a server has sent a map, or an answer has carried the epoch of a map.
+    pub(super) fn knows_map_exists(&self) -> bool {
         let cached = self.read();
         cached.router.is_some() || cached.has_seen_map_epoch
     }
 
     /// Whether an answer has carried an epoch that is newer than the client's map.
-    pub(super) fn knows_of_newer_map(&self) -> bool {
+    pub(super) fn has_seen_newer_epoch(&self) -> bool {
         self.read().router.as_ref().is_some_and(Router::needs_refresh)
     }
 
     /// Records that there is no map, and drops all cached routes.
     pub(super) fn on_no_map(&self) {
-        *self.write() = Cached { fetched_at: Some(Instant::now()), ..Cached::default() };
+        *self.write() = CacheState { fetched_at: Some(Instant::now()), ..CacheState::default() };
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Cached> {
-        self.cached.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> RwLockReadGuard<'_, CacheState> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Cached> {
-        self.cached.write().unwrap_or_else(PoisonError::into_inner)
+    fn write(&self) -> RwLockWriteGuard<'_, CacheState> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -287,7 +297,7 @@ mod tests {
 
     fn member(name: &str, port: u16) -> Member {
         let url = format!("http://127.0.0.1:{port}");
-        Member::new(MemberId::new(name).unwrap(), vec![url])
+        Member::new(ClusterName::new(name).unwrap(), vec![url])
     }
 
     fn map() -> ShardMap {
@@ -295,37 +305,37 @@ mod tests {
         ShardMap::with_members("kv", carp::SlotBits::DEFAULT, 0, members).unwrap()
     }
 
-    fn routes() -> RouteCache {
+    fn new_cache() -> RouteCache {
         RouteCache::new(vec!["127.0.0.1:9".parse().unwrap()])
     }
 
-    fn authority(route: &Route) -> &str {
-        route.servers.list()[route.servers.index(0)].authority()
+    fn preferred_address(route: &Route) -> &str {
+        route.servers.list()[route.servers.index_for_attempt(0)].authority()
     }
 
-    fn freshness_after_pause(routes: &RouteCache) -> Freshness {
+    fn freshness_after_refresh_interval(routes: &RouteCache) -> Freshness {
         routes.write().fetched_at = Some(Instant::now() - REFRESH_INTERVAL_MIN);
         routes.freshness()
     }
 
     #[test]
     fn a_newer_map_keeps_preferring_the_server_that_answered_last() {
-        let mut only = member("a", 1);
-        only.urls.push("http://127.0.0.1:2".to_owned());
-        let (routes, mut map) = (routes(), ShardMap::new("kv", only).unwrap());
-        routes.update(map.clone()).unwrap();
+        let mut only_member = member("a", 1);
+        only_member.urls.push("http://127.0.0.1:2".to_owned());
+        let (routes, mut map) = (new_cache(), ShardMap::new("kv", only_member).unwrap());
+        routes.update_map(map.clone()).unwrap();
         routes.route(b"k").servers.prefer(1);
         map.start_plan(&map.plan(Change::Add(member("b", 3))).unwrap()).unwrap();
-        routes.update(map).unwrap();
-        assert_eq!(authority(&routes.route(b"k")), "127.0.0.1:2");
+        routes.update_map(map).unwrap();
+        assert_eq!(preferred_address(&routes.route(b"k")), "127.0.0.1:2");
     }
 
     #[test]
     fn without_a_map_the_given_servers_are_asked_and_no_epoch_is_sent() {
-        let routes = routes();
+        let routes = new_cache();
         assert_eq!(routes.freshness(), Freshness::Unknown);
         assert_eq!(
-            (authority(&routes.route(b"k")), routes.route(b"k").epoch),
+            (preferred_address(&routes.route(b"k")), routes.route(b"k").epoch),
             ("127.0.0.1:9", None)
         );
         routes.on_no_map();
@@ -336,15 +346,15 @@ mod tests {
 
     #[test]
     fn with_a_map_each_key_goes_to_its_owner() {
-        let routes = routes();
-        routes.update(map()).unwrap();
+        let routes = new_cache();
+        routes.update_map(map()).unwrap();
         let map = map();
         for number in 0..100 {
             let key = format!("key{number}");
             let route = routes.route(key.as_bytes());
             let owner = &map.route(key.as_bytes()).member.urls[0];
             assert_eq!(
-                (format!("http://{}", authority(&route)), route.epoch),
+                (format!("http://{}", preferred_address(&route)), route.epoch),
                 (owner.clone(), Some(Epoch(1)))
             );
         }
@@ -352,45 +362,49 @@ mod tests {
 
     #[test]
     fn a_redirect_changes_one_slot_and_makes_the_map_stale() {
-        let routes = routes();
-        routes.update(map()).unwrap();
+        let routes = new_cache();
+        routes.update_map(map()).unwrap();
         let key = (0..)
             .map(|n| format!("key{n}"))
-            .find(|key| authority(&routes.route(key.as_bytes())) == "127.0.0.1:1");
+            .find(|key| preferred_address(&routes.route(key.as_bytes())) == "127.0.0.1:1");
         let key = key.unwrap();
         let slot = map().slot(key.as_bytes());
         let urls = vec!["http://127.0.0.1:3".to_owned()];
-        let owner = MemberId::new("c").unwrap();
+        let owner = ClusterName::new("c").unwrap();
         let moved = Moved { slot, owner, slot_epoch: 2, epoch: Epoch(2), urls };
         assert!(routes.on_redirect(&moved));
         assert!(!routes.on_redirect(&moved), "a repeated redirect is not new");
-        assert_eq!(authority(&routes.route(key.as_bytes())), "127.0.0.1:3");
-        assert_eq!(freshness_after_pause(&routes), Freshness::Stale);
+        assert_eq!(preferred_address(&routes.route(key.as_bytes())), "127.0.0.1:3");
+        assert_eq!(freshness_after_refresh_interval(&routes), Freshness::Stale);
     }
 
     #[test]
-    fn the_members_of_the_map_are_asked_too() {
-        let routes = routes();
-        routes.update(map()).unwrap();
+    fn all_servers_includes_the_members_of_the_map() {
+        let routes = new_cache();
+        routes.update_map(map()).unwrap();
         let servers = routes.all_servers();
-        let asked: Vec<&str> = servers.list().iter().map(ServerUrl::authority).collect();
-        assert_eq!(asked, ["127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:2"]);
+        let addresses: Vec<&str> = servers.list().iter().map(ServerUrl::authority).collect();
+        assert_eq!(addresses, ["127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:2"]);
         routes.note_server_epoch(Epoch(2));
         routes.on_fetch_failed();
-        assert_eq!(freshness_after_pause(&routes), Freshness::Fresh, "the next fetch must wait");
+        assert_eq!(
+            freshness_after_refresh_interval(&routes),
+            Freshness::Fresh,
+            "the next fetch must wait"
+        );
     }
 
     #[test]
     fn only_a_newer_map_replaces_the_current_one() {
-        let routes = routes();
-        routes.update(map()).unwrap();
+        let routes = new_cache();
+        routes.update_map(map()).unwrap();
         let mut newer = map();
-        newer.apply_plan(&newer.plan(Change::Add(member("c", 3))).unwrap()).unwrap();
+        newer.apply_plan_at_once(&newer.plan(Change::Add(member("c", 3))).unwrap()).unwrap();
         routes.note_server_epoch(Epoch(2));
-        assert_eq!(freshness_after_pause(&routes), Freshness::Stale);
-        routes.update(newer).unwrap();
-        assert_eq!(freshness_after_pause(&routes), Freshness::Fresh);
-        assert!(routes.update(map()).is_err());
+        assert_eq!(freshness_after_refresh_interval(&routes), Freshness::Stale);
+        routes.update_map(newer).unwrap();
+        assert_eq!(freshness_after_refresh_interval(&routes), Freshness::Fresh);
+        assert!(routes.update_map(map()).is_err());
         assert_eq!(routes.shard_map().unwrap().epoch(), Epoch(2));
     }
 }

@@ -1,4 +1,4 @@
-//! A connection between two programs, encrypted or not. Clients and servers use it.
+//! A TCP connection with or without TLS. Both clients and servers use this type.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

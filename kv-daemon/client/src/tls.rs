@@ -1,4 +1,5 @@
-//! TLS: reads certificates, for clients and servers, and encrypts outgoing connections.
+//! TLS: encrypts outgoing connections, and reads certificate files. Servers also use this module
+//! to read their certificates.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::reloadable::Reloadable;
 use crate::stream::Stream;
 
 /// The name of HTTP in the TLS handshake (ALPN).
-pub const HTTP: &[u8] = b"http/1.1";
+pub const ALPN_HTTP: &[u8] = b"http/1.1";
 
 /// A certificate chain and its private key, each in a PEM file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,11 +29,11 @@ pub struct CertificateFiles {
 /// The certificate files for outgoing connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// A PEM file with the certificate authorities (CAs) that sign the certificates of servers;
-    /// `None`: the authorities that this machine trusts.
+    /// A PEM file with the certificate authorities (CAs) that sign the certificates of servers.
+    /// With `None`, the authorities that this machine trusts are used.
     pub authorities: Option<PathBuf>,
     /// The certificate of this program, for servers that ask for one.
-    pub own: Option<CertificateFiles>,
+    pub client_certificate: Option<CertificateFiles>,
 }
 
 /// Makes encrypted connections.
@@ -40,32 +41,39 @@ pub struct TlsFiles {
 pub struct ClientTls {
     config: Reloadable<ClientConfig>,
     /// Whether to encrypt all connections, also to servers with an `http://` URL.
-    pub always: bool,
+    pub always_encrypt: bool,
 }
 
 impl ClientTls {
-    /// Reads the files. `protocol` is the ALPN protocol name, such as [`HTTP`]. If `always` is set,
-    /// connections to `http://` URLs are encrypted too.
+    /// Reads the files. `protocol` is the ALPN protocol name, such as [`ALPN_HTTP`]. If
+    /// `always_encrypt` is set, connections to `http://` URLs are encrypted too.
     ///
     /// # Errors
     /// A file cannot be read or is not valid.
-    pub fn read(files: TlsFiles, protocol: &[u8], always: bool) -> Result<ClientTls, String> {
-        let own = files.own.iter().flat_map(|own| [&own.certificate, &own.key]);
-        let paths = files.authorities.iter().chain(own).cloned().collect();
+    pub fn read(
+        files: TlsFiles,
+        protocol: &[u8],
+        always_encrypt: bool,
+    ) -> Result<ClientTls, String> {
+        let client_paths =
+            files.client_certificate.iter().flat_map(|own| [&own.certificate, &own.key]);
+        let paths = files.authorities.iter().chain(client_paths).cloned().collect();
         let protocol = protocol.to_vec();
-        let config = Reloadable::read(paths, move || client_config(&files, &protocol))?;
-        Ok(ClientTls { config, always })
+        let config = Reloadable::load(paths, move || client_config(&files, &protocol))?;
+        Ok(ClientTls { config, always_encrypt })
     }
 
-    /// Reads the files again if they have changed; see [`Reloadable::refresh`].
+    /// Reads the files again if they have changed, and returns whether they were read. See
+    /// [`Reloadable::reload_if_changed`].
     ///
     /// # Errors
     /// A file is not valid. The previously loaded certificates stay in use.
-    pub fn refresh(&self) -> Result<bool, String> {
-        self.config.refresh()
+    pub fn reload_if_changed(&self) -> Result<bool, String> {
+        self.config.reload_if_changed()
     }
 
-    /// Encrypts a connection to `host:port`, and checks that the server is that host.
+    /// Encrypts `stream`, a connection to `address` (`host:port`). Checks that the server's
+    /// certificate is valid for that host.
     ///
     /// # Errors
     /// A human-readable message that says why the TLS connection could not be set up.
@@ -89,25 +97,26 @@ fn client_config(files: &TlsFiles, protocol: &[u8]) -> Result<ClientConfig, Stri
             store
         }
     };
-    let builder = ClientConfig::builder_with_provider(provider())
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .with_root_certificates(authorities);
-    let mut config = match &files.own {
+    let mut config = match &files.client_certificate {
         None => builder.with_no_client_auth(),
-        Some(own) => {
-            let (certificates, key) = read_certificate(own)?;
-            let built = builder.with_client_auth_cert(certificates, key);
-            built.map_err(|error| format!("{}: {error}", own.certificate.display()))?
+        Some(client_files) => {
+            let (certificates, key) = read_certificate_and_key(client_files)?;
+            let config_result = builder.with_client_auth_cert(certificates, key);
+            config_result
+                .map_err(|error| format!("{}: {error}", client_files.certificate.display()))?
         }
     };
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(config)
 }
 
-/// The implementation of the cryptography.
+/// The cryptography library that rustls uses: `ring`.
 #[expect(deprecated, reason = "the alternative, aws-lc-rs, needs cmake and takes minutes to build")]
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -127,7 +136,7 @@ pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
 ///
 /// # Errors
 /// The certificate or the key cannot be read.
-pub fn read_certificate(
+pub fn read_certificate_and_key(
     files: &CertificateFiles,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
     let key = PrivateKeyDer::from_pem_file(&files.key);
@@ -136,9 +145,9 @@ pub fn read_certificate(
 }
 
 fn read_certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, String> {
-    let failed = |error| format!("{}: no certificate: {error}", path.display());
-    let certificates = CertificateDer::pem_file_iter(path).map_err(failed)?;
-    let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(failed)?;
+    let describe_error = |error| format!("{}: no certificate: {error}", path.display());
+    let certificates = CertificateDer::pem_file_iter(path).map_err(describe_error)?;
+    let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(describe_error)?;
     match certificates.is_empty() {
         true => Err(format!("{} has no certificate in PEM format", path.display())),
         false => Ok(certificates),

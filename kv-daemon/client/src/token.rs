@@ -1,5 +1,6 @@
-//! Tokens: how a request carries one, and the rules for a line of `--auth-file`. `kv token new`
-//! writes such lines, and servers read them.
+//! Access tokens: parses the token in a request, and validates the key prefixes to which a token is
+//! limited. A server reads these prefixes from its `--auth-file`, which has one line per token.
+//! `kv token new` generates such lines.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,8 +15,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the value of `Authorization`: `Bearer TOKEN`, the token alone, or the name and the token
-    /// as a browser sends them (`Basic`).
+    /// Parses the value of an `Authorization` header. Three forms are accepted: `Bearer TOKEN`, the
+    /// token alone, and `Basic` followed by `NAME:TOKEN` in base64, which browsers send.
     pub fn parse(authorization: &str) -> Option<Credentials> {
         let (scheme, value) = authorization.split_once(' ').unwrap_or(("bearer", authorization));
         if scheme.eq_ignore_ascii_case("basic") {
@@ -40,7 +41,9 @@ pub fn check_prefixes(prefixes: &[String], is_admin: bool) -> Result<(), String>
         return Err("an empty prefix covers all keys: omit it to allow all keys".to_owned());
     }
     match prefixes.iter().find(|prefix| prefix.ends_with(char::is_alphanumeric)) {
-        Some(it) => Err(format!("the prefix `{it}` also covers `{it}x`: write `{it}/`")),
+        Some(prefix) => {
+            Err(format!("the prefix `{prefix}` also covers `{prefix}x`: write `{prefix}/`"))
+        }
         None => Ok(()),
     }
 }

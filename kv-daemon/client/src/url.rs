@@ -1,5 +1,5 @@
-//! Server URLs, and the encoding of keys and parameters in a request target. Nothing here opens a
-//! socket.
+//! Server URLs, and the encoding of keys and parameters in a request target (the path and the
+//! query of an HTTP request).
 
 use std::fmt;
 use std::str::FromStr;
@@ -77,21 +77,22 @@ impl FromStr for ServerUrl {
 pub fn key_path(key: &[u8]) -> String {
     let mut path = String::with_capacity(4 + key.len());
     path.push_str("/kv/");
-    encode(&mut path, key, b"-._~/");
+    percent_encode(&mut path, key, b"-._~/");
     path
 }
 
 /// The path of the cluster member (a node) with this name or node id.
-pub(super) fn member_path(member: &str) -> String {
+pub(super) fn node_path(member: &str) -> String {
     let mut path = "/cluster/nodes/".to_owned();
-    encode(&mut path, member.as_bytes(), b"-._~");
+    percent_encode(&mut path, member.as_bytes(), b"-._~");
     path
 }
 
-/// The path of a member of the shard map, which is a whole cluster.
+/// The path of a member of the shard map (the table of which cluster owns which keys). Each such
+/// member is a whole cluster.
 pub(super) fn map_member_path(member: &str) -> String {
     let mut path = "/carp/members/".to_owned();
-    encode(&mut path, member.as_bytes(), b"-._~");
+    percent_encode(&mut path, member.as_bytes(), b"-._~");
     path
 }
 
@@ -100,13 +101,13 @@ pub(super) fn push_param(target: &mut String, name: &str, value: &[u8]) {
     target.push(if target.contains('?') { '&' } else { '?' });
     target.push_str(name);
     target.push('=');
-    encode(target, value, b"-._~");
+    percent_encode(target, value, b"-._~");
 }
 
-/// Writes letters, digits and the bytes in `plain` as they are, and every other byte as `%xx`.
-fn encode(out: &mut String, bytes: &[u8], plain: &[u8]) {
+/// Writes letters, digits and the bytes in `unescaped` as they are, and every other byte as `%xx`.
+fn percent_encode(out: &mut String, bytes: &[u8], unescaped: &[u8]) {
     for byte in bytes {
-        if byte.is_ascii_alphanumeric() || plain.contains(byte) {
+        if byte.is_ascii_alphanumeric() || unescaped.contains(byte) {
             out.push(char::from(*byte));
         } else {
             out.push('%');
@@ -134,11 +135,11 @@ mod tests {
         for (text, authority) in rows {
             assert_eq!(text.parse::<ServerUrl>().unwrap().authority(), authority, "{text}");
         }
-        for wrong in
+        for invalid_url in
             ["", "kv", "http://", "http://a:0", "a:b", ":8001", "http://a/kv", "a:1:2", "a b:1"]
         {
-            let error = wrong.parse::<ServerUrl>().unwrap_err();
-            assert!(error.contains("http://127.0.0.1:8001"), "{wrong}: {error}");
+            let error = invalid_url.parse::<ServerUrl>().unwrap_err();
+            assert!(error.contains("http://127.0.0.1:8001"), "{invalid_url}: {error}");
         }
         let url: ServerUrl = "https://a/".parse().unwrap();
         assert_eq!((url.authority(), url.to_string().as_str()), ("a:443", "https://a:443"));

@@ -4,50 +4,59 @@
 //! 3.4) or a list of addresses. etcd ignores the value, and so does this server, but the h2 crate
 //! refuses a call unless the value is `host:port`.
 //!
-//! Each byte of the value becomes an `X`, so frames keep their lengths. Header compression (HPACK,
-//! RFC 7541) still works. HPACK relies on a table of recent headers; client and server each keep a
-//! copy of that table. The overwritten header takes no more space in the server's table than the
-//! original does in the client's. So the server evicts no entry earlier than the client does, and
-//! the client's table indexes stay valid.
+//! Each byte of the value becomes an `X`, so frames keep their lengths.
+//!
+//! The overwriting does not break header compression (HPACK, RFC 7541). In HPACK, client and server
+//! each keep a table of recent headers, and the client may send a table index instead of a header.
+//! A full table evicts its oldest entries. The overwritten header takes no more space in the
+//! server's table than the original does in the client's. So the server still has every entry that
+//! the client can refer to.
 
+/// The length of the fixed text that a client sends before its first frame.
 const PREFACE_BYTES: usize = 24;
-const FRAME_HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// The frame type HEADERS, and two of its flags.
-const HEADERS: u8 = 1;
-const PADDED: u8 = 0x08;
-const PRIORITY: u8 = 0x20;
+const HEADERS_FRAME: u8 = 1;
+const PADDED_FLAG: u8 = 0x08;
+const PRIORITY_FLAG: u8 = 0x20;
+/// The length of the priority fields, which precede the headers if `PRIORITY_FLAG` is set.
 const PRIORITY_BYTES: usize = 5;
 
-const NAME: &[u8] = b":authority";
-/// The index of that name in the static table of HPACK.
-const NAME_INDEX: u8 = 1;
+const AUTHORITY_NAME: &[u8] = b":authority";
+/// The index of `:authority` in the static table of HPACK.
+const AUTHORITY_INDEX: u8 = 1;
 /// `X` in the Huffman code of HPACK.
 const HUFFMAN_X: u8 = 0xfc;
 
-/// Overwrites `:authority` on one connection. Must see every byte, starting with the first.
+/// Overwrites `:authority` on one connection. The caller must pass it every byte of the
+/// connection, starting with the first.
 #[derive(Debug)]
 pub struct AuthorityHeaderRewriter {
     /// How many of the next bytes to pass through unchanged.
     bytes_to_skip: usize,
-    /// How many bytes of HPACK-encoded headers are left in this frame. They follow the bytes that
-    /// have to be skipped.
+    /// How many bytes of HPACK-encoded headers are left in this frame, not counting
+    /// `bytes_to_skip`.
     hpack_bytes_left: usize,
     expected: Expected,
     /// The part of the next 9-byte frame header that has arrived so far.
-    head: Vec<u8>,
+    partial_frame_header: Vec<u8>,
 }
 
-/// The state of the HPACK parser: what it expects the next byte to be.
+/// The state of the HPACK parser: what it expects the next byte to be. An encoded header begins
+/// with a table index. Up to two strings follow (the name and the value), each as a length and then
+/// its bytes. An index or a length can take several bytes.
 #[derive(Clone, Copy, Debug)]
 enum Expected {
-    Header,
+    StartOfHeader,
     RestOfIndex { has_value: bool },
     Length(HpackString),
-    RestOfLength { text: HpackString, length: usize, shift: u32 },
-    Bytes { text: HpackString, left: usize },
+    RestOfLength { string: HpackString, length: usize, shift: u32 },
+    Bytes { string: HpackString, bytes_left: usize },
 }
 
-/// The string that is being parsed: a header's name or its value.
+/// The string that is being parsed: a header's name or its value. `is_authority` says whether the
+/// name matches `:authority` so far. `replacement` is the byte that overwrites each byte of the
+/// value; `None` leaves the value unchanged.
 #[derive(Clone, Copy, Debug)]
 enum HpackString {
     Name { is_authority: bool },
@@ -59,8 +68,8 @@ impl Default for AuthorityHeaderRewriter {
         AuthorityHeaderRewriter {
             bytes_to_skip: PREFACE_BYTES,
             hpack_bytes_left: 0,
-            expected: Expected::Header,
-            head: Vec::new(),
+            expected: Expected::StartOfHeader,
+            partial_frame_header: Vec::new(),
         }
     }
 }
@@ -69,109 +78,122 @@ impl AuthorityHeaderRewriter {
     /// Overwrites, in place, any `:authority` value in the next bytes of the connection.
     pub fn rewrite(&mut self, mut bytes: &mut [u8]) {
         loop {
-            let skipped = self.bytes_to_skip.min(bytes.len());
-            self.bytes_to_skip -= skipped;
-            let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return };
+            let skipped_bytes = self.bytes_to_skip.min(bytes.len());
+            self.bytes_to_skip -= skipped_bytes;
+            let Some((byte, rest)) = bytes[skipped_bytes..].split_first_mut() else { return };
             if self.hpack_bytes_left == 0 {
-                self.read_head(*byte);
+                self.read_frame_header_byte(*byte);
             } else {
                 self.hpack_bytes_left -= 1;
-                self.expected = self.expected.after(byte);
+                self.expected = self.expected.consume_byte(byte);
             }
-            if let Expected::Bytes { text: HpackString::Value { replacement: None }, left } =
-                self.expected
+            // The value of any other header stays unchanged, so skip it in one step.
+            if let Expected::Bytes {
+                string: HpackString::Value { replacement: None },
+                bytes_left,
+            } = self.expected
             {
-                self.bytes_to_skip = left.min(self.hpack_bytes_left);
+                self.bytes_to_skip = bytes_left.min(self.hpack_bytes_left);
                 (self.hpack_bytes_left, self.expected) =
-                    (self.hpack_bytes_left - self.bytes_to_skip, Expected::Header);
+                    (self.hpack_bytes_left - self.bytes_to_skip, Expected::StartOfHeader);
             }
             bytes = rest;
         }
     }
 
-    fn read_head(&mut self, byte: u8) {
-        self.head.push(byte);
-        let Some(&[a, b, c, kind, flags, ..]) = self.head.first_chunk::<FRAME_HEAD_BYTES>() else {
+    fn read_frame_header_byte(&mut self, byte: u8) {
+        self.partial_frame_header.push(byte);
+        let Some(&[length_high, length_middle, length_low, frame_type, flags, ..]) =
+            self.partial_frame_header.first_chunk::<FRAME_HEADER_BYTES>()
+        else {
             return;
         };
-        self.head.clear();
-        let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        // Skip padded frames and CONTINUATION frames: gRPC clients use no padding, and send
-        // `:authority` in the first frame of a call.
-        self.bytes_to_skip = match (kind, flags & (PADDED | PRIORITY)) {
-            (HEADERS, 0) => 0,
-            (HEADERS, PRIORITY) => PRIORITY_BYTES.min(length),
+        self.partial_frame_header.clear();
+        let length = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
+        // Parse only HEADERS frames without padding. That is enough: gRPC clients use no padding,
+        // and send `:authority` in the first frame of a call, never in a CONTINUATION frame.
+        self.bytes_to_skip = match (frame_type, flags & (PADDED_FLAG | PRIORITY_FLAG)) {
+            (HEADERS_FRAME, 0) => 0,
+            (HEADERS_FRAME, PRIORITY_FLAG) => PRIORITY_BYTES.min(length),
             _ => length,
         };
-        (self.hpack_bytes_left, self.expected) = (length - self.bytes_to_skip, Expected::Header);
+        (self.hpack_bytes_left, self.expected) =
+            (length - self.bytes_to_skip, Expected::StartOfHeader);
     }
 }
 
 impl Expected {
     /// Returns the parser state after `byte`, and overwrites `byte` if it is part of the
     /// `:authority` value. See RFC 7541, sections 5 and 6.
-    fn after(self, byte: &mut u8) -> Expected {
+    fn consume_byte(self, byte: &mut u8) -> Expected {
         let (has_high_bit, low_bits) = (0x80 <= *byte, usize::from(*byte & 0x7f));
         match self {
-            Expected::Header => {
-                let (mask, has_value) = match *byte {
+            Expected::StartOfHeader => {
+                // The high bits say what follows: a whole header from the table (0x80), a change of
+                // the table size (0x20), or a header with a literal value. The low bits are a table
+                // index (or the size). If all low bits are set, the number continues in the next
+                // byte. The index 0 means that the header's name is a literal too.
+                let (index_mask, has_value) = match *byte {
                     0x80.. => (0x7f, false),
                     0x40.. => (0x3f, true),
                     0x20.. => (0x1f, false),
                     _ => (0x0f, true),
                 };
-                match *byte & mask {
-                    index if index == mask => Expected::RestOfIndex { has_value },
-                    _ if !has_value => Expected::Header,
+                match *byte & index_mask {
+                    index if index == index_mask => Expected::RestOfIndex { has_value },
+                    _ if !has_value => Expected::StartOfHeader,
                     0 => Expected::Length(HpackString::Name { is_authority: false }),
-                    index => Expected::value(index == NAME_INDEX),
+                    index => Expected::start_of_value(index == AUTHORITY_INDEX),
                 }
             }
             Expected::RestOfIndex { .. } if has_high_bit => self,
-            Expected::RestOfIndex { has_value: true } => Expected::value(false),
-            Expected::RestOfIndex { has_value: false } => Expected::Header,
-            // In the first byte of a length, the high bit means that the text is Huffman-coded.
-            Expected::Length(mut text) => {
-                match &mut text {
+            Expected::RestOfIndex { has_value: true } => Expected::start_of_value(false),
+            Expected::RestOfIndex { has_value: false } => Expected::StartOfHeader,
+            // In the first byte of a length, the high bit means that the string is Huffman-coded.
+            Expected::Length(mut string) => {
+                match &mut string {
                     HpackString::Name { is_authority } => {
-                        *is_authority = usize::from(*byte) == NAME.len()
+                        *is_authority = usize::from(*byte) == AUTHORITY_NAME.len()
                     }
-                    HpackString::Value { replacement: Some(x) } if has_high_bit => *x = HUFFMAN_X,
+                    HpackString::Value { replacement: Some(replacement) } if has_high_bit => {
+                        *replacement = HUFFMAN_X
+                    }
                     HpackString::Value { .. } => {}
                 }
                 match low_bits {
-                    0x7f => Expected::RestOfLength { text, length: low_bits, shift: 0 },
-                    length => Expected::bytes(text, length),
+                    0x7f => Expected::RestOfLength { string, length: low_bits, shift: 0 },
+                    length => Expected::rest_of_string(string, length),
                 }
             }
-            Expected::RestOfLength { text, length, shift } => {
+            Expected::RestOfLength { string, length, shift } => {
                 let length = length.saturating_add(low_bits.unbounded_shl(shift));
                 match has_high_bit {
-                    true => Expected::RestOfLength { text, length, shift: shift + 7 },
-                    false => Expected::bytes(text, length),
+                    true => Expected::RestOfLength { string, length, shift: shift + 7 },
+                    false => Expected::rest_of_string(string, length),
                 }
             }
-            Expected::Bytes { mut text, left } => {
-                match &mut text {
+            Expected::Bytes { mut string, bytes_left } => {
+                match &mut string {
                     HpackString::Name { is_authority } => {
-                        *is_authority = *is_authority && NAME[NAME.len() - left] == *byte;
+                        *is_authority = *is_authority
+                            && AUTHORITY_NAME[AUTHORITY_NAME.len() - bytes_left] == *byte;
                     }
                     HpackString::Value { replacement } => *byte = replacement.unwrap_or(*byte),
                 }
-                Expected::bytes(text, left - 1)
+                Expected::rest_of_string(string, bytes_left - 1)
             }
         }
     }
 
-    fn value(is_authority: bool) -> Expected {
+    fn start_of_value(is_authority: bool) -> Expected {
         Expected::Length(HpackString::Value { replacement: is_authority.then_some(b'X') })
     }
 
-    fn bytes(text: HpackString, left: usize) -> Expected {
-        match (text, left) {
-            (HpackString::Name { is_authority }, 0) => Expected::value(is_authority),
-            (HpackString::Value { .. }, 0) => Expected::Header,
-            _ => Expected::Bytes { text, left },
+    fn rest_of_string(string: HpackString, bytes_left: usize) -> Expected {
+        match (string, bytes_left) {
+            (HpackString::Name { is_authority }, 0) => Expected::start_of_value(is_authority),
+            (HpackString::Value { .. }, 0) => Expected::StartOfHeader,
+            _ => Expected::Bytes { string, bytes_left },
         }
     }
 }
@@ -182,32 +204,41 @@ mod tests {
 
     #[test]
     fn only_the_authority_changes_however_the_bytes_arrive() {
-        let connection = |plain: &[u8], huffman: &[u8]| {
+        let connection_bytes = |plain_authority: &[u8], huffman_authority: &[u8]| {
             let frame = |kind, flags, payload: &[u8]| {
                 [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, 1], payload].concat()
             };
             [
                 vec![1; PREFACE_BYTES],
+                // A DATA frame whose payload looks like an `:authority` header.
                 frame(0, 0, b"\x41\x03a/b"),
+                // `:authority` by its index, after a two-byte index and a two-byte length.
                 frame(
-                    HEADERS,
+                    HEADERS_FRAME,
                     4,
-                    &[b"\x83\xff\x01\x44\x7f\x01", &[1; 128][..], b"\x41\x03", plain].concat(),
+                    &[b"\x83\xff\x01\x44\x7f\x01", &[1; 128][..], b"\x41\x03", plain_authority]
+                        .concat(),
                 ),
-                frame(HEADERS, PRIORITY, &[b"AAAAA\x01\x82", huffman].concat()),
+                // A Huffman-coded value, after the priority fields.
                 frame(
-                    HEADERS,
+                    HEADERS_FRAME,
+                    PRIORITY_FLAG,
+                    &[b"AAAAA\x01\x82", huffman_authority].concat(),
+                ),
+                // `:authority` by its name, after another name of the same length.
+                frame(
+                    HEADERS_FRAME,
                     4,
-                    &[b"\0\x0auser-agent\x01/\x40\x0a:authority\x03", plain].concat(),
+                    &[b"\0\x0auser-agent\x01/\x40\x0a:authority\x03", plain_authority].concat(),
                 ),
             ]
             .concat()
         };
-        for size in [1, 2, 7, 1000] {
+        for chunk_bytes in [1, 2, 7, 1000] {
             let (mut bytes, mut rewriter) =
-                (connection(b"a/b", b"ab"), AuthorityHeaderRewriter::default());
-            bytes.chunks_mut(size).for_each(|piece| rewriter.rewrite(piece));
-            assert_eq!(bytes, connection(b"XXX", &[HUFFMAN_X; 2]));
+                (connection_bytes(b"a/b", b"ab"), AuthorityHeaderRewriter::default());
+            bytes.chunks_mut(chunk_bytes).for_each(|piece| rewriter.rewrite(piece));
+            assert_eq!(bytes, connection_bytes(b"XXX", &[HUFFMAN_X; 2]));
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Messages as bytes: as Protocol Buffers in the frames of gRPC, or as JSON.
+//! Encodes and decodes the messages of etcd's API: as Protocol Buffers in gRPC frames, or as JSON.
 //!
 //! A frame consists of a compression flag (1 byte), the message length (4 bytes, big-endian), and
 //! the message.
 //!
-//! An operation that is encoded in two bytes can take 150 bytes of memory once decoded. To bound
-//! memory, the operations of a request are counted before the request is decoded.
+//! An operation in a transaction can take only two bytes when encoded, but 150 bytes of memory when
+//! decoded. To bound memory, the operations of a request are counted before the request is decoded.
 
 use std::any::TypeId;
 
@@ -17,14 +17,14 @@ use serde_json::{Deserializer, Value};
 use crate::TxnRequest;
 use crate::status::{Code, Status};
 
-const FRAME_HEAD_BYTES: usize = 5;
+const FRAME_HEADER_BYTES: usize = 5;
 
 /// The maximum number of compares (conditions) and operations in a transaction, including those of
 /// nested transactions.
 pub const OPERATIONS_MAX: usize = 20_000;
-/// The maximum number of objects, arrays and commas in a JSON request. Each put operation contains
-/// four of them.
-const JSON_PARTS_MAX: usize = 4 * OPERATIONS_MAX;
+/// How many of the characters `{`, `[` and `,` a JSON request may contain. This limits the number
+/// of operations without parsing the request: a put operation has four such characters.
+const JSON_DELIMITERS_MAX: usize = 4 * OPERATIONS_MAX;
 
 /// A request or a response.
 pub trait Message: prost::Message + Default + Serialize + DeserializeOwned + 'static {}
@@ -34,23 +34,23 @@ impl<T: prost::Message + Default + Serialize + DeserializeOwned + 'static> Messa
 /// How the messages of a call are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// In frames of gRPC.
+    /// As Protocol Buffers in gRPC frames.
     Grpc,
     /// As one JSON document.
     Json,
-    /// Requests as JSON documents, one after the other, and each response as a line `{"result":...}`.
+    /// The requests are consecutive JSON documents. Each response is a line `{"result":...}`.
     JsonStream,
 }
 
 impl Encoding {
-    /// Encodes a message, with its frame.
+    /// Encodes a message. For gRPC, the result is a whole frame.
     ///
     /// # Panics
     /// If the message is larger than 4 GiB or, for JSON, an enum field holds an undefined number.
     pub fn encode(self, message: &impl Message) -> Vec<u8> {
         let length = message.encoded_len();
-        let mut out = Vec::with_capacity(FRAME_HEAD_BYTES + length);
-        let (before, after) = match self {
+        let mut out = Vec::with_capacity(FRAME_HEADER_BYTES + length);
+        let (prefix, suffix) = match self {
             Encoding::Grpc => {
                 out.put_u8(0);
                 out.put_u32(u32::try_from(length).expect("a message is smaller than 4 GiB"));
@@ -60,13 +60,13 @@ impl Encoding {
             Encoding::Json => ("", ""),
             Encoding::JsonStream => ("{\"result\":", "}\n"),
         };
-        out.put_slice(before.as_bytes());
+        out.put_slice(prefix.as_bytes());
         serde_json::to_writer(&mut out, message).expect("enum fields are valid");
-        out.put_slice(after.as_bytes());
+        out.put_slice(suffix.as_bytes());
         out
     }
 
-    /// Decodes what [`take_frame`] or [`take_document`] has returned. Unknown fields are ignored.
+    /// Decodes what [`take_frame`] or [`take_json_message`] has returned. Unknown fields are ignored.
     ///
     /// # Errors
     /// The bytes are not a valid `T`, or contain too many operations.
@@ -86,18 +86,18 @@ impl Encoding {
 /// # Errors
 /// The message is compressed, or longer than `bytes_max`.
 pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
-    let Some(mut head) = buffer.get(..FRAME_HEAD_BYTES) else { return Ok(None) };
-    if head.get_u8() != 0 {
+    let Some(mut header) = buffer.get(..FRAME_HEADER_BYTES) else { return Ok(None) };
+    if header.get_u8() != 0 {
         return Err(Status::new(Code::Unimplemented, "compressed messages are not supported"));
     }
-    let length = head.get_u32() as usize;
+    let length = header.get_u32() as usize;
     if bytes_max < length {
         return Err(Status::TOO_LARGE);
     }
-    if buffer.len() - FRAME_HEAD_BYTES < length {
+    if buffer.len() - FRAME_HEADER_BYTES < length {
         return Ok(None);
     }
-    buffer.advance(FRAME_HEAD_BYTES);
+    buffer.advance(FRAME_HEADER_BYTES);
     Ok(Some(buffer.split_to(length).freeze()))
 }
 
@@ -105,7 +105,7 @@ pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Byte
 ///
 /// # Errors
 /// The body is not valid JSON.
-pub fn take_document(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
+pub fn take_json_message(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
     let mut documents = Deserializer::from_slice(body).into_iter::<IgnoredAny>();
     let first = documents.next().transpose().map_err(Status::invalid)?;
     let length = documents.byte_offset();
@@ -115,7 +115,7 @@ pub fn take_document(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
 /// Parses JSON as etcd does: empty input is an empty message, and `null` fields are ignored.
 fn parse_json(text: &[u8]) -> Result<Value, Status> {
     // Keys and values do not inflate the count: they are base64, which has no `{`, `[` or `,`.
-    if JSON_PARTS_MAX < text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() {
+    if JSON_DELIMITERS_MAX < text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() {
         return Err(Status::TOO_MANY_OPERATIONS);
     }
     let text = if text.trim_ascii().is_empty() { b"{}" } else { text };
@@ -137,24 +137,26 @@ fn remove_nulls(json: &mut Value) {
 
 /// Refuses an encoded transaction with more than [`OPERATIONS_MAX`] compares and operations.
 fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
-    // The numbers of the fields in `etcd.proto`.
+    // Field numbers in `etcd.proto`: the two branches of a `TxnRequest`, and the nested transaction
+    // in a `RequestOp`.
     const SUCCESS: u32 = 2;
     const FAILURE: u32 = 3;
     const REQUEST_TXN: u32 = 4;
-    let (mut unread, mut count) = (vec![transaction], 0);
+    let (mut pending_transactions, mut count) = (vec![transaction], 0);
     let mut count_one = || {
         count += 1;
         if OPERATIONS_MAX < count { Err(Status::TOO_MANY_OPERATIONS) } else { Ok(()) }
     };
-    while let Some(mut transaction) = unread.pop() {
-        while let Some((number, mut part)) = next_length_delimited(&mut transaction)? {
+    while let Some(mut transaction) = pending_transactions.pop() {
+        while let Some((field_number, mut operation)) = next_length_delimited(&mut transaction)? {
             count_one()?;
-            while matches!(number, SUCCESS | FAILURE)
-                && let Some((kind, request)) = next_length_delimited(&mut part)?
+            while matches!(field_number, SUCCESS | FAILURE)
+                && let Some((request_field_number, request)) =
+                    next_length_delimited(&mut operation)?
             {
-                if kind == REQUEST_TXN {
+                if request_field_number == REQUEST_TXN {
                     count_one()?;
-                    unread.push(request);
+                    pending_transactions.push(request);
                 }
             }
         }
@@ -162,16 +164,18 @@ fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Reads past the next length-delimited field. Returns its field number and its content.
+/// Advances `message` past its next length-delimited field, skipping fields of other types. Returns
+/// the number and the content of that field.
 fn next_length_delimited<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
-        let (number, kind) = decode_key(message).map_err(Status::invalid)?;
-        let begin = *message;
-        skip_field(kind, number, message, DecodeContext::default()).map_err(Status::invalid)?;
-        if kind == WireType::LengthDelimited {
-            let mut content = &begin[..begin.len() - message.len()];
+        let (field_number, wire_type) = decode_key(message).map_err(Status::invalid)?;
+        let before_skip = *message;
+        skip_field(wire_type, field_number, message, DecodeContext::default())
+            .map_err(Status::invalid)?;
+        if wire_type == WireType::LengthDelimited {
+            let mut content = &before_skip[..before_skip.len() - message.len()];
             decode_varint(&mut content).map_err(Status::invalid)?;
-            return Ok(Some((number, content)));
+            return Ok(Some((field_number, content)));
         }
     }
     Ok(None)
@@ -193,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_operations_of_nested_transactions_count_too() {
-        let decode = |count| {
+        let decode_nested = |count| {
             let inner =
                 TxnRequest { failure: vec![RequestOp::default(); count], ..Default::default() };
             let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
@@ -201,7 +205,7 @@ mod tests {
             let message = take_frame(&mut frame[..].into(), usize::MAX).unwrap().unwrap();
             Encoding::Grpc.decode::<TxnRequest>(message).map(drop)
         };
-        assert_eq!(decode(OPERATIONS_MAX / 2 - 2), Ok(()));
-        assert_eq!(decode(OPERATIONS_MAX / 2), Err(Status::TOO_MANY_OPERATIONS));
+        assert_eq!(decode_nested(OPERATIONS_MAX / 2 - 2), Ok(()));
+        assert_eq!(decode_nested(OPERATIONS_MAX / 2), Err(Status::TOO_MANY_OPERATIONS));
     }
 }

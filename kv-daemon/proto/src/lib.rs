@@ -2,8 +2,8 @@
 //!
 //! `etcd.proto` describes the messages. A test generates the Rust types in `generated` from that
 //! file. The generated code is checked in, so that a build needs no `protoc`. [`encoding`] encodes
-//! the messages for gRPC or as JSON, and [`status`] has the errors. [`authority`] corrects a header
-//! that many clients get wrong.
+//! the messages for gRPC or as JSON, and [`status`] has the errors. [`authority`] overwrites the
+//! HTTP/2 header `:authority`, in which many gRPC clients send an invalid value.
 
 pub mod authority;
 pub mod encoding;
@@ -17,7 +17,7 @@ mod generated {
 
 pub use generated::*;
 
-/// The version of etcd whose API this is. Clients use it to decide which features are available.
+/// The etcd version that the server reports. Clients use it to decide which features are available.
 /// For example, Kubernetes sends watch progress requests only to version 3.5.13 or later.
 pub const ETCD_VERSION: &str = "3.5.13";
 /// The etcd version reported for the cluster. Its patch level is always 0.

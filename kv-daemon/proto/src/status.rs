@@ -1,4 +1,4 @@
-//! The errors of calls: a gRPC status code and a message. Clients recognize etcd's errors by their
+//! The errors of gRPC calls: a status code and a message. Clients recognize etcd's errors by their
 //! exact messages, so the messages must not change.
 
 use std::borrow::Cow;
@@ -50,62 +50,68 @@ impl From<u16> for Code {
 pub struct Status {
     /// The kind of the error.
     pub code: Code,
-    /// The text.
+    /// The description of the error that the client receives.
     pub message: Cow<'static, str>,
 }
 
 #[expect(missing_docs, reason = "the message of each constant describes it")]
 impl Status {
-    pub const EMPTY_KEY: Status = fixed(Code::InvalidArgument, "etcdserver: key is not provided");
-    pub const KEY_NOT_FOUND: Status = fixed(Code::InvalidArgument, "etcdserver: key not found");
+    pub const EMPTY_KEY: Status =
+        const_status(Code::InvalidArgument, "etcdserver: key is not provided");
+    pub const KEY_NOT_FOUND: Status =
+        const_status(Code::InvalidArgument, "etcdserver: key not found");
     pub const VALUE_PROVIDED: Status =
-        fixed(Code::InvalidArgument, "etcdserver: value is provided");
+        const_status(Code::InvalidArgument, "etcdserver: value is provided");
     pub const LEASE_PROVIDED: Status =
-        fixed(Code::InvalidArgument, "etcdserver: lease is provided");
+        const_status(Code::InvalidArgument, "etcdserver: lease is provided");
     pub const INVALID_SORT: Status =
-        fixed(Code::InvalidArgument, "etcdserver: invalid sort option");
+        const_status(Code::InvalidArgument, "etcdserver: invalid sort option");
     pub const TOO_MANY_OPERATIONS: Status =
-        fixed(Code::InvalidArgument, "etcdserver: too many operations in txn request");
+        const_status(Code::InvalidArgument, "etcdserver: too many operations in txn request");
     pub const DUPLICATE_KEY: Status =
-        fixed(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
-    pub const TOO_LARGE: Status = fixed(Code::InvalidArgument, "etcdserver: request is too large");
+        const_status(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
+    pub const TOO_LARGE: Status =
+        const_status(Code::InvalidArgument, "etcdserver: request is too large");
     pub const COMPACTED: Status =
-        fixed(Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
+        const_status(Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
     pub const FUTURE_REVISION: Status =
-        fixed(Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
+        const_status(Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
     pub const NO_SPACE: Status =
-        fixed(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
+        const_status(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
     pub const TOO_MANY_REQUESTS: Status =
-        fixed(Code::ResourceExhausted, "etcdserver: too many requests");
+        const_status(Code::ResourceExhausted, "etcdserver: too many requests");
     pub const LEASE_NOT_FOUND: Status =
-        fixed(Code::NotFound, "etcdserver: requested lease not found");
+        const_status(Code::NotFound, "etcdserver: requested lease not found");
     pub const LEASE_EXISTS: Status =
-        fixed(Code::FailedPrecondition, "etcdserver: lease already exists");
-    pub const TTL_TOO_LARGE: Status = fixed(Code::OutOfRange, "etcdserver: too large lease TTL");
-    pub const MEMBER_NOT_FOUND: Status = fixed(Code::NotFound, "etcdserver: member not found");
+        const_status(Code::FailedPrecondition, "etcdserver: lease already exists");
+    pub const TTL_TOO_LARGE: Status =
+        const_status(Code::OutOfRange, "etcdserver: too large lease TTL");
+    pub const MEMBER_NOT_FOUND: Status =
+        const_status(Code::NotFound, "etcdserver: member not found");
     pub const INVALID_URLS: Status =
-        fixed(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+        const_status(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
     pub const AUTH_NOT_ENABLED: Status =
-        fixed(Code::FailedPrecondition, "etcdserver: authentication is not enabled");
-    pub const AUTH_FAILED: Status = fixed(
+        const_status(Code::FailedPrecondition, "etcdserver: authentication is not enabled");
+    pub const AUTH_FAILED: Status = const_status(
         Code::InvalidArgument,
         "etcdserver: authentication failed, invalid user ID or password",
     );
-    pub const NO_TOKEN: Status = fixed(Code::InvalidArgument, "etcdserver: user name is empty");
+    pub const NO_TOKEN: Status =
+        const_status(Code::InvalidArgument, "etcdserver: user name is empty");
     pub const INVALID_TOKEN: Status =
-        fixed(Code::Unauthenticated, "etcdserver: invalid auth token");
+        const_status(Code::Unauthenticated, "etcdserver: invalid auth token");
     pub const PERMISSION_DENIED: Status =
-        fixed(Code::PermissionDenied, "etcdserver: permission denied");
-    pub const NO_LEADER: Status = fixed(Code::Unavailable, "etcdserver: no leader");
-    pub const STOPPED: Status = fixed(Code::Unavailable, "etcdserver: server stopped");
-    pub const TIMED_OUT: Status = fixed(Code::Unavailable, "etcdserver: request timed out");
-    pub const LEADER_LOST: Status = fixed(
+        const_status(Code::PermissionDenied, "etcdserver: permission denied");
+    pub const NO_LEADER: Status = const_status(Code::Unavailable, "etcdserver: no leader");
+    pub const STOPPED: Status = const_status(Code::Unavailable, "etcdserver: server stopped");
+    pub const TIMED_OUT: Status = const_status(Code::Unavailable, "etcdserver: request timed out");
+    pub const LEADER_LOST: Status = const_status(
         Code::Unavailable,
         "etcdserver: request timed out, possibly due to previous leader failure",
     );
 }
 
-const fn fixed(code: Code, message: &'static str) -> Status {
+const fn const_status(code: Code, message: &'static str) -> Status {
     Status { code, message: Cow::Borrowed(message) }
 }
 
@@ -115,8 +121,8 @@ impl Status {
         Status { code, message: message.into() }
     }
 
-    /// The request breaks a rule, which `why` states. The message is truncated to 200 characters,
-    /// because it may quote the request.
+    /// An error for an invalid request, with `why` as its message. The message is truncated to 200
+    /// characters, because it may quote a large request.
     pub fn invalid(why: impl fmt::Display) -> Status {
         Status::new(Code::InvalidArgument, format!("{:.200}", why.to_string()))
     }

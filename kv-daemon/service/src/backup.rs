@@ -7,7 +7,7 @@
 //! | 8 | `KVBACKUP` |
 //! | | a block with the [`BackupInfo`] as JSON |
 //! | | the snapshot of the store, in blocks |
-//! | | an empty block |
+//! | | an empty block, which marks the end of the snapshot |
 //! | | a block with the XXH64 of the snapshot (8 bytes), padded with zeros until the file length is 32 modulo 512, as `etcdctl` requires |
 //!
 //! Each block consists of:
@@ -18,15 +18,15 @@
 //! | 4 | CRC-32 over the block's file offset (as 8 bytes), its length and its content |
 //! | n | content |
 //!
-//! Numbers are little-endian. The checksums show at which byte a block is damaged, missing or
-//! misplaced, and the last two blocks show that the file is complete.
+//! Numbers are little-endian. Each CRC covers the block's offset, so a reader detects a missing or
+//! misplaced block as well as a damaged one. The last two blocks show that the file is complete.
 
 use std::fmt;
 use std::hash::Hasher;
 use std::io::{ErrorKind, Read};
 
 use bytes::{BufMut, Bytes};
-use raft_core::state_machine::{Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
@@ -39,7 +39,7 @@ const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 
 /// The version of the backup format.
-const FORMAT: u32 = 3;
+const FORMAT_VERSION: u32 = 3;
 
 /// What a backup contains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct BackupInfo {
     pub format: u32,
     /// The id of the cluster.
     pub cluster: String,
-    /// When the backup was made, in seconds since 1970.
+    /// The time at which the backup was made, in seconds since 1970.
     pub created: u64,
     /// The revision of the store.
     pub revision: u64,
@@ -74,105 +74,113 @@ pub struct VerifiedBackup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupError {
     /// The byte offset in the file at which the problem was found.
-    pub position: u64,
+    pub offset: u64,
     /// What is wrong.
-    pub what: String,
+    pub reason: String,
 }
 
 impl BackupInfo {
-    /// Describes this store. `last` is the last log entry that the store has applied, or a later
-    /// one.
-    pub fn new(store: &Store, cluster: String, created: u64, last: LogPosition) -> BackupInfo {
+    /// Describes a backup of `store`. `last_entry` is the position of the last log entry that the
+    /// store has applied, or of a later entry.
+    pub fn new(
+        store: &Store,
+        cluster: String,
+        created_unix_secs: u64,
+        last_entry: LogPosition,
+    ) -> BackupInfo {
         BackupInfo {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             cluster,
-            created,
+            created: created_unix_secs,
             revision: store.revision(),
             keys: store.key_count(),
             bytes: store.bytes(),
-            last: (last.index.0, last.term.0),
+            last: (last_entry.index.0, last_entry.term.0),
         }
     }
 
     /// The entry after which the log of a restored cluster begins.
-    pub fn last(&self) -> LogPosition {
+    pub fn last_entry(&self) -> LogPosition {
         LogPosition::new(Index(self.last.0), Term(self.last.1))
     }
 }
 
-/// Writes a backup, one piece (chunk of bytes) at a time.
+/// Produces the bytes of a backup file, one piece at a time.
 pub struct BackupEncoder {
     snapshot: SnapshotEncoder,
-    digest: XxHash64,
-    position: u64,
-    next: NextPart,
+    snapshot_hasher: XxHash64,
+    offset: u64,
+    next_part: NextPart,
 }
 
 /// The part of the file that the encoder writes next.
 enum NextPart {
     Info(Box<BackupInfo>),
     Snapshot,
-    End,
-    Nothing,
+    Digest,
+    Done,
 }
 
 impl BackupEncoder {
-    /// The backup of this store, without its history.
+    /// Begins a backup of `store`. The backup leaves out the store's history of changes.
     pub fn new(store: &Store, info: BackupInfo) -> BackupEncoder {
         BackupEncoder {
             snapshot: SnapshotEncoder::new(store.without_history()),
-            digest: XxHash64::with_seed(0),
-            position: 0,
-            next: NextPart::Info(Box::new(info)),
+            snapshot_hasher: XxHash64::with_seed(0),
+            offset: 0,
+            next_part: NextPart::Info(Box::new(info)),
         }
     }
 
-    /// The next bytes of the file; `None` after the last. Takes about a millisecond, except for the
-    /// beginning of the snapshot: all leases, and all answers kept for retried writes, are encoded
-    /// at once.
+    /// Returns the next bytes of the file, or `None` at the end. A call takes about a millisecond.
+    /// The first piece of the snapshot can take longer, because that piece encodes all leases and
+    /// all answers that the store keeps for retried writes.
     pub fn next_piece(&mut self) -> Option<Bytes> {
         let mut out = Vec::new();
-        match &self.next {
+        match &self.next_part {
             NextPart::Info(info) => {
                 let json = serde_json::to_vec(info).expect("numbers and strings can be encoded");
                 out.put_slice(MAGIC);
                 self.put_block(&mut out, &json);
-                self.next = NextPart::Snapshot;
+                self.next_part = NextPart::Snapshot;
             }
             NextPart::Snapshot => {
                 let piece = self.snapshot.next_piece().unwrap_or_default();
-                self.digest.write(&piece);
+                self.snapshot_hasher.write(&piece);
                 if piece.is_empty() {
-                    self.next = NextPart::End;
+                    self.next_part = NextPart::Digest;
                 }
                 self.put_block(&mut out, &piece);
             }
-            NextPart::End => {
-                let mut content = self.digest.finish().to_le_bytes().to_vec();
+            NextPart::Digest => {
+                let mut content = self.snapshot_hasher.finish().to_le_bytes().to_vec();
                 // `etcdctl snapshot save` only keeps a file whose length is 32 modulo 512.
-                let length = self.position + 8 + content.len() as u64;
-                content.resize(content.len() + (32u64.wrapping_sub(length) % 512) as usize, 0);
+                let unpadded_file_bytes = self.offset + 8 + content.len() as u64;
+                content.resize(
+                    content.len() + (32u64.wrapping_sub(unpadded_file_bytes) % 512) as usize,
+                    0,
+                );
                 self.put_block(&mut out, &content);
-                self.next = NextPart::Nothing;
+                self.next_part = NextPart::Done;
             }
-            NextPart::Nothing => return None,
+            NextPart::Done => return None,
         }
-        self.position += out.len() as u64;
+        self.offset += out.len() as u64;
         Some(out.into())
     }
 
     fn put_block(&self, out: &mut Vec<u8>, content: &[u8]) {
-        let position = self.position + out.len() as u64;
+        let offset = self.offset + out.len() as u64;
         let length = (content.len() as u32).to_le_bytes();
         out.put_slice(&length);
-        out.put_u32_le(checksum(position, length, content));
+        out.put_u32_le(block_checksum(offset, length, content));
         out.put_slice(content);
     }
 }
 
-fn checksum(position: u64, length: [u8; 4], content: &[u8]) -> u32 {
+fn block_checksum(offset: u64, length: [u8; 4], content: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&position.to_le_bytes());
+    crc.update(&offset.to_le_bytes());
     crc.update(&length);
     crc.update(content);
     crc.finalize()
@@ -183,102 +191,106 @@ fn checksum(position: u64, length: [u8; 4], content: &[u8]) -> u32 {
 /// # Errors
 /// The file is damaged or not a backup. The error says where.
 pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
-    read(file, |_| Ok(()))
+    read_backup(file, |_| Ok(()))
 }
 
 /// Reads the store from a backup.
 ///
 /// # Errors
-/// As [`verify`].
+/// The same errors as in [`verify`], or the snapshot cannot be decoded.
 pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError> {
     let mut store = SharedStore::new();
-    let mut step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
-    step(Restore::Begin).expect("an empty store can be restored");
-    let info = read(file, |piece| step(Restore::Piece(piece)))?.info;
-    let restored = step(Restore::End).map_err(|what| BackupError { position: 0, what });
-    restored.map(|()| (info, store))
+    let mut restore_step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
+    restore_step(RestoreStep::Begin).expect("an empty store can be restored");
+    let info = read_backup(file, |piece| restore_step(RestoreStep::Piece(piece)))?.info;
+    let end_result =
+        restore_step(RestoreStep::End).map_err(|reason| BackupError { offset: 0, reason });
+    end_result.map(|()| (info, store))
 }
 
 /// Reads a backup, and passes each block of the snapshot to `on_block`.
-fn read(
+fn read_backup(
     file: impl Read,
     mut on_block: impl FnMut(Bytes) -> Result<(), String>,
 ) -> Result<VerifiedBackup, BackupError> {
-    let mut reader = Reader { file, position: 0 };
-    if reader.take(MAGIC.len())? != MAGIC[..] {
-        return Err(BackupError { position: 0, what: "this is not a kv backup".to_owned() });
+    let mut reader = BlockReader { file, offset: 0 };
+    if reader.read_bytes(MAGIC.len())? != MAGIC[..] {
+        return Err(BackupError { offset: 0, reason: "this is not a kv backup".to_owned() });
     }
-    let (position, json) = reader.block()?;
-    let error_here = |what| BackupError { position, what };
+    let (offset, json) = reader.read_block()?;
+    let info_error = |reason| BackupError { offset, reason };
     let info: BackupInfo =
-        serde_json::from_slice(&json).map_err(|why| error_here(why.to_string()))?;
-    if info.format != FORMAT {
-        let what = format!("it has format {}; this program needs format {FORMAT}", info.format);
-        return Err(error_here(what));
+        serde_json::from_slice(&json).map_err(|why| info_error(why.to_string()))?;
+    if info.format != FORMAT_VERSION {
+        let reason =
+            format!("it has format {}; this program needs format {FORMAT_VERSION}", info.format);
+        return Err(info_error(reason));
     }
-    let mut digest = XxHash64::with_seed(0);
+    let mut snapshot_hasher = XxHash64::with_seed(0);
     loop {
-        let (position, piece) = reader.block()?;
+        let (offset, piece) = reader.read_block()?;
         if piece.is_empty() {
             break;
         }
-        digest.write(&piece);
-        on_block(piece).map_err(|what| BackupError { position, what })?;
+        snapshot_hasher.write(&piece);
+        on_block(piece).map_err(|reason| BackupError { offset, reason })?;
     }
-    let (position, expected) = reader.block()?;
-    if !expected.starts_with(&digest.finish().to_le_bytes()) {
+    let (offset, digest_block) = reader.read_block()?;
+    if !digest_block.starts_with(&snapshot_hasher.finish().to_le_bytes()) {
         return Err(BackupError {
-            position,
-            what: "the digest of the snapshot is wrong".to_owned(),
+            offset,
+            reason: "the digest of the snapshot is wrong".to_owned(),
         });
     }
     match reader.file.read(&mut [0]) {
-        Ok(0) => Ok(VerifiedBackup { info, digest: digest.finish() }),
-        _ => Err(reader.error("there are extra bytes after the end")),
+        Ok(0) => Ok(VerifiedBackup { info, digest: snapshot_hasher.finish() }),
+        _ => Err(reader.error_at_offset("there are extra bytes after the end")),
     }
 }
 
-struct Reader<R> {
+struct BlockReader<R> {
     file: R,
-    position: u64,
+    offset: u64,
 }
 
-impl<R: Read> Reader<R> {
-    /// The next block and its position.
-    fn block(&mut self) -> Result<(u64, Bytes), BackupError> {
-        let position = self.position;
-        let head = self.take(8)?;
-        let (length, expected) = ([head[0], head[1], head[2], head[3]], &head[4..]);
-        let bytes = u32::from_le_bytes(length) as usize;
-        if BLOCK_BYTES_MAX < bytes {
-            let what = format!("a block of {bytes} bytes is too large");
-            return Err(BackupError { position, what });
+impl<R: Read> BlockReader<R> {
+    /// Returns the file offset of the next block, and the block's content.
+    fn read_block(&mut self) -> Result<(u64, Bytes), BackupError> {
+        let offset = self.offset;
+        let header = self.read_bytes(8)?;
+        let (length, stored_checksum) =
+            ([header[0], header[1], header[2], header[3]], &header[4..]);
+        let content_bytes = u32::from_le_bytes(length) as usize;
+        if BLOCK_BYTES_MAX < content_bytes {
+            let reason = format!("a block of {content_bytes} bytes is too large");
+            return Err(BackupError { offset, reason });
         }
-        let content = self.take(bytes).map_err(|error| BackupError { position, ..error })?;
-        if checksum(position, length, &content).to_le_bytes() != *expected {
-            return Err(BackupError { position, what: "the checksum is wrong".to_owned() });
+        let content =
+            self.read_bytes(content_bytes).map_err(|error| BackupError { offset, ..error })?;
+        if block_checksum(offset, length, &content).to_le_bytes() != *stored_checksum {
+            return Err(BackupError { offset, reason: "the checksum is wrong".to_owned() });
         }
-        Ok((position, content.into()))
+        Ok((offset, content.into()))
     }
 
-    fn take(&mut self, length: usize) -> Result<Vec<u8>, BackupError> {
+    fn read_bytes(&mut self, length: usize) -> Result<Vec<u8>, BackupError> {
         let mut bytes = vec![0; length];
         self.file.read_exact(&mut bytes).map_err(|error| match error.kind() {
-            ErrorKind::UnexpectedEof => self.error("the file ends too early"),
-            _ => self.error(&error.to_string()),
+            ErrorKind::UnexpectedEof => self.error_at_offset("the file ends too early"),
+            _ => self.error_at_offset(&error.to_string()),
         })?;
-        self.position += length as u64;
+        self.offset += length as u64;
         Ok(bytes)
     }
 
-    fn error(&self, what: &str) -> BackupError {
-        BackupError { position: self.position, what: what.to_owned() }
+    fn error_at_offset(&self, reason: &str) -> BackupError {
+        BackupError { offset: self.offset, reason: reason.to_owned() }
     }
 }
 
 impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the backup is not valid, at byte {}: {}", self.position, self.what)
+        write!(f, "the backup is not valid, at byte {}: {}", self.offset, self.reason)
     }
 }
 

@@ -4,13 +4,13 @@
 //! version u8 | head | values
 //! ```
 //!
-//! In this file, *values* are all fields that can be large. The head is the rest of the request or
-//! result in bincode, followed by the length of each value. Values never pass through bincode: they
-//! follow the head as raw bytes. So decoding copies no value, and encoding copies none if there is
-//! only one. Integers are little-endian and of fixed width. The order of variants and fields in
-//! [`crate::request`] is part of the format.
+//! In this file, *values* are all fields that can be large. The *head* is encoded with bincode. It
+//! holds all other fields, followed by the length of each value. Values never pass through bincode:
+//! they follow the head as raw bytes. So decoding never copies a value, and encoding copies values
+//! only if there are several. Integers are little-endian and of fixed width. The order of variants
+//! and fields in [`crate::request`] is part of the format.
 //!
-//! Decoding returns [`Malformed`] for bytes that are not a valid message and never panics. Decoding
+//! Decoding never panics; it returns [`Malformed`] for bytes that are not a valid message. Decoding
 //! allocates at most 64 MiB at a time (`HEAD_BYTES_MAX`). The transport limits the size of the
 //! whole message.
 
@@ -23,7 +23,7 @@ use raft_core::state_machine::Malformed;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::request::{Answer, Failure, LIST_ITEMS_MAX, Listed, OperationResult, Request};
+use crate::request::{Answer, Failure, LIST_ITEMS_MAX, ListResult, OperationResult, Request};
 use crate::sharding::ShardAnswer;
 
 /// The only version of the format that this program reads and writes.
@@ -33,12 +33,12 @@ const VERSION: u8 = 5;
 /// keys of 4096 bytes each.
 const HEAD_BYTES_MAX: usize = 64 << 20;
 
-const FORMAT: Configuration<LittleEndian, Fixint, Limit<HEAD_BYTES_MAX>> =
+const BINCODE_CONFIG: Configuration<LittleEndian, Fixint, Limit<HEAD_BYTES_MAX>> =
     bincode::config::standard().with_fixed_int_encoding().with_limit::<HEAD_BYTES_MAX>();
 
 /// An encoded message. The two parts are sent one after the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parts {
+pub struct EncodedMessage {
     /// The version and the head.
     pub head: Bytes,
     /// All values, one after the other. If there is only one value, it is shared with the original
@@ -46,13 +46,13 @@ pub struct Parts {
     pub values: Bytes,
 }
 
-impl Parts {
+impl EncodedMessage {
     /// The length of both parts together.
     pub fn len(&self) -> usize {
         self.head.len() + self.values.len()
     }
 
-    /// Whether both parts are empty, which an encoded message never is.
+    /// Whether both parts are empty. This is always false for an encoded message.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -64,7 +64,7 @@ impl Parts {
 }
 
 /// Encodes a request.
-pub fn encode_request(request: &Request) -> Parts {
+pub fn encode_request(request: &Request) -> EncodedMessage {
     encode(request.clone(), request_values)
 }
 
@@ -76,7 +76,7 @@ pub fn decode_request(bytes: &Bytes) -> Result<Request, Malformed> {
 }
 
 /// Encodes the result of a request.
-pub fn encode_result(result: &Result<Answer, Failure>) -> Parts {
+pub fn encode_result(result: &Result<Answer, Failure>) -> EncodedMessage {
     encode(result.clone(), result_values)
 }
 
@@ -97,7 +97,7 @@ fn request_values(request: &mut Request) -> Vec<&mut Bytes> {
     match request {
         Request::Put { value, .. } => vec![value],
         Request::Transaction { command, .. } => vec![command],
-        Request::SetMap { text, .. } => vec![text],
+        Request::SetMap { map_json, .. } => vec![map_json],
         Request::Get { .. }
         | Request::Shard(_)
         | Request::Delete { .. }
@@ -109,7 +109,7 @@ fn request_values(request: &mut Request) -> Vec<&mut Bytes> {
 
 /// The fields of a result that are sent as raw bytes.
 fn result_values(result: &mut Result<Answer, Failure>) -> Vec<&mut Bytes> {
-    fn values_of(listed: &mut Listed) -> impl Iterator<Item = &mut Bytes> {
+    fn values_of(listed: &mut ListResult) -> impl Iterator<Item = &mut Bytes> {
         listed.items.iter_mut().map(|(_, record)| &mut record.value)
     }
     match result {
@@ -131,72 +131,89 @@ fn result_values(result: &mut Result<Answer, Failure>) -> Vec<&mut Bytes> {
     }
 }
 
-fn encode<T: Serialize>(mut message: T, values_of: fn(&mut T) -> Vec<&mut Bytes>) -> Parts {
+fn encode<T: Serialize>(
+    mut message: T,
+    values_of: fn(&mut T) -> Vec<&mut Bytes>,
+) -> EncodedMessage {
     let mut values: Vec<Bytes> = values_of(&mut message).into_iter().map(mem::take).collect();
-    let length = |value: &Bytes| u32::try_from(value.len()).expect("a value is at most 1 GiB long");
-    let lengths: Vec<u32> = values.iter().map(length).collect();
+    let length_of =
+        |value: &Bytes| u32::try_from(value.len()).expect("a value is at most 1 GiB long");
+    let lengths: Vec<u32> = values.iter().map(length_of).collect();
     let mut head = Vec::with_capacity(128);
     head.push(VERSION);
-    let head_length = bincode::serde::encode_into_std_write((message, lengths), &mut head, FORMAT)
-        .expect("requests and results can be encoded, and writing to memory cannot fail");
+    let head_length =
+        bincode::serde::encode_into_std_write((message, lengths), &mut head, BINCODE_CONFIG)
+            .expect("requests and results can be encoded, and writing to memory cannot fail");
     assert!(
         head_length <= HEAD_BYTES_MAX,
         "the message head has {head_length} bytes; the limit is 64 MiB"
     );
     let values = if values.len() == 1 { values.remove(0) } else { values.concat().into() };
-    Parts { head: head.into(), values }
+    EncodedMessage { head: head.into(), values }
 }
 
 fn decode<T: DeserializeOwned>(
-    what: &str,
+    message_kind: &str,
     bytes: &Bytes,
     values_of: fn(&mut T) -> Vec<&mut Bytes>,
 ) -> Result<T, Malformed> {
-    let head = match bytes.split_first() {
+    let head_and_values = match bytes.split_first() {
         Some((&VERSION, head)) => head,
         Some((version, _)) => {
-            return Err(malformed(what, format_args!("version {version}, expected {VERSION}")));
+            return Err(malformed(
+                message_kind,
+                format_args!("version {version}, expected {VERSION}"),
+            ));
         }
-        None => return Err(malformed(what, "no bytes")),
+        None => return Err(malformed(message_kind, "no bytes")),
     };
     let ((mut message, lengths), head_length): ((T, Vec<u32>), usize) =
-        decode_head(head).map_err(|why| malformed(what, why))?;
+        decode_head(head_and_values).map_err(|why| malformed(message_kind, why))?;
     let mut rest = bytes.slice(1 + head_length..);
-    let values = values_of(&mut message);
-    if values.len() != lengths.len() || values.iter().any(|value| !value.is_empty()) {
-        return Err(malformed(what, "the lengths do not match the values"));
+    let value_fields = values_of(&mut message);
+    if value_fields.len() != lengths.len() || value_fields.iter().any(|value| !value.is_empty()) {
+        return Err(malformed(message_kind, "the lengths do not match the values"));
     }
-    for (value, length) in values.into_iter().zip(lengths) {
+    for (value, length) in value_fields.into_iter().zip(lengths) {
         let length = length as usize;
         if rest.len() < length {
-            let left = rest.len();
-            return Err(malformed(what, format_args!("a value of {length} bytes, {left} left")));
+            let bytes_left = rest.len();
+            return Err(malformed(
+                message_kind,
+                format_args!("a value of {length} bytes, {bytes_left} left"),
+            ));
         }
         *value = rest.split_to(length);
     }
     if !rest.is_empty() {
-        return Err(malformed(what, format_args!("{} bytes after the end", rest.len())));
+        return Err(malformed(message_kind, format_args!("{} bytes after the end", rest.len())));
     }
     Ok(message)
 }
 
-/// Decodes the head. bincode allocates as much memory as a length field claims before it checks
-/// that the bytes exist. Its only safeguard is a size limit, which must be a constant. Short
-/// messages get a lower limit, so that a corrupt length wastes little memory.
-fn decode_head<T: DeserializeOwned>(head: &[u8]) -> Result<(T, usize), DecodeError> {
-    const SHORT_BYTES_MAX: usize = 1 << 20;
-    match head.len() <= SHORT_BYTES_MAX {
-        true => bincode::serde::decode_from_slice(head, FORMAT.with_limit::<SHORT_BYTES_MAX>()),
-        false => bincode::serde::decode_from_slice(head, FORMAT),
+/// Decodes the head, and keeps a corrupt length field from wasting much memory.
+///
+/// bincode allocates as much memory as a length field says, up to a configured limit, before it
+/// checks that the bytes exist. The ideal limit would be the size of the message, but bincode needs
+/// a compile-time constant. So there are two limits: 1 MiB for messages up to that size, and
+/// `HEAD_BYTES_MAX` for longer ones.
+fn decode_head<T: DeserializeOwned>(head_and_values: &[u8]) -> Result<(T, usize), DecodeError> {
+    const SHORT_MESSAGE_BYTES_MAX: usize = 1 << 20;
+    match head_and_values.len() <= SHORT_MESSAGE_BYTES_MAX {
+        true => bincode::serde::decode_from_slice(
+            head_and_values,
+            BINCODE_CONFIG.with_limit::<SHORT_MESSAGE_BYTES_MAX>(),
+        ),
+        false => bincode::serde::decode_from_slice(head_and_values, BINCODE_CONFIG),
     }
 }
 
-fn malformed(what: &str, why: impl std::fmt::Display) -> Malformed {
-    Malformed::new(format!("invalid {what}: {why}"))
+fn malformed(message_kind: &str, why: impl std::fmt::Display) -> Malformed {
+    Malformed::new(format!("invalid {message_kind}: {why}"))
 }
 
-/// [`carp::Moved`] is encoded as the JSON that clients get: parsing that JSON also validates the
-/// value.
+/// Encodes a [`carp::Moved`] (a redirect to the cluster that owns a key) as the same JSON that
+/// clients get. JSON is used here because its parser also validates the redirect.
 pub(crate) mod moved_as_json {
     use carp::Moved;
     use serde::de::Error;

@@ -1,9 +1,14 @@
 //! Decides which cluster a request belongs to, based on this node's applied state. That state may
 //! lag behind the leader's, so the store checks ownership again when it applies a write or serves a
 //! read.
+//!
+//! The shard map assigns each slot (a group of keys) to a cluster. When a slot moves, the new owner
+//! copies it from the *source*, the previous owner. The source then *releases* the slot, which
+//! means that it stops serving the slot for good. Just before the release, the slot is *frozen*:
+//! the source still serves reads, but no writes.
 
 use bytes::Bytes;
-use carp::{MemberId, Moved, Ownership, SlotState};
+use carp::{ClusterName, Moved, Ownership, SlotState};
 
 use crate::request::{Reason, Request};
 use crate::store::command::Command;
@@ -19,25 +24,27 @@ pub(crate) enum Destination {
     /// Forward it to another cluster.
     Forward {
         /// The name of that cluster.
-        to: MemberId,
+        cluster: ClusterName,
         /// The URLs of its nodes; any of them will do.
         urls: Vec<String>,
     },
-    /// The key is just being handed over between two clusters: try again in a moment.
+    /// The key is moving between two clusters right now: try again in a moment.
     Moving,
     /// No cluster can serve the request, for this reason.
-    Nowhere(Reason),
+    Refuse(Reason),
 }
 
 /// How a request reached this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arrival {
-    /// The epoch of the client's own shard map, if it keeps one.
+    /// The epoch (version number) of the client's own shard map, if the client keeps a map.
     pub client_epoch: Option<u64>,
     /// Whether another node has forwarded the request.
     pub is_forwarded: bool,
-    /// Whether the request has already waited as long as it normally takes to hand over a slot
-    /// (group of keys) from one cluster to another.
+    /// Whether the request has used up its time to wait for a move. While a slot is handed over,
+    /// there is a moment in which neither cluster serves it. A request for that slot gets
+    /// [`Destination::Moving`], pauses, and tries again. The wait is over after about 100 ms of
+    /// such pauses, which is enough for a normal handover.
     pub is_move_wait_over: bool,
 }
 
@@ -50,10 +57,10 @@ pub(crate) fn destination(
     let transaction_key;
     let key = match request {
         Request::Transaction { command, retry_key, .. } => {
-            match key_of_transaction(ownership, command, retry_key.is_some()) {
+            match transaction_routing_key(ownership, command, retry_key.is_some()) {
                 Ok(Some(key)) => transaction_key = key,
                 Ok(None) => return Destination::ThisCluster,
-                Err(reason) => return Destination::Nowhere(reason),
+                Err(reason) => return Destination::Refuse(reason),
             }
             &transaction_key
         }
@@ -67,37 +74,38 @@ pub(crate) fn destination(
         SlotState::Serving | SlotState::Exporting | SlotState::Frozen => {
             return Destination::ThisCluster;
         }
-        // This cluster has copied the slot, but does not serve it yet. Wait before forwarding: the
-        // source (the slot's previous owner) might have released the slot already, and would send
-        // the request back. But do not wait for long: the source may have cancelled the move
-        // instead, and this cluster may be slow to learn that.
+        // This cluster has copied the slot, but has not heard yet how the move has ended. Usually
+        // the source releases the slot, and would send a forwarded request back here. So the
+        // request waits first. If the wait runs out, the source may have cancelled the move and
+        // still own the slot, so the request goes to the source after all.
         SlotState::Ready => !arrival.is_move_wait_over,
-        // This node thinks that the slot is still being copied. If the request was forwarded here,
-        // the sender knows that the source has released the slot, so this node is merely lagging
-        // and should wait.
+        // This node thinks that the slot is still being copied. But another node forwards a
+        // request here only if it knows that the source has released the slot. In that case this
+        // node is merely lagging, and should wait.
         SlotState::Importing => arrival.is_forwarded && !arrival.is_move_wait_over,
         SlotState::Released | SlotState::Dropping | SlotState::Elsewhere => false,
     };
     let Some(moved) = ownership.redirect(key).filter(|_| !is_moving) else {
         return Destination::Moving;
     };
-    // Only clients are redirected, and only if their map is not newer than ours.
+    // Redirect only a request that comes directly from a client. If the client's map is newer than
+    // ours, our redirect would be out of date, so forward the request instead.
     let may_redirect = arrival.client_epoch.is_some_and(|epoch| epoch <= moved.epoch.0);
     match may_redirect && !arrival.is_forwarded {
         true => Destination::Redirect(Box::new(moved)),
-        false => Destination::Forward { to: moved.owner, urls: moved.urls },
+        false => Destination::Forward { cluster: moved.owner, urls: moved.urls },
     }
 }
 
 /// The key that decides where to serve a transaction; `None` if this cluster serves all its keys
 /// now. The error says why no cluster can serve it.
-fn key_of_transaction(
+fn transaction_routing_key(
     ownership: &Ownership,
     command: &Bytes,
     has_retry_key: bool,
 ) -> Result<Option<Bytes>, Reason> {
     let command = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
-    if command.spans_clusters(ownership) {
+    if command.may_span_clusters(ownership) {
         let why =
             "a range in a transaction needs a {tag} in its prefix if there are several clusters";
         return Err(Reason::Invalid { why: why.to_owned() });
@@ -111,9 +119,10 @@ fn key_of_transaction(
     match check_ownership(ownership, &keys, access) {
         Ok(()) => Ok(None),
         Err(WrongCluster::Frozen) => Ok(first_key_where(|state| state == SlotState::Frozen)),
-        Err(WrongCluster::Elsewhere) => Ok(first_key_where(|state| !state.is_served())),
-        // This might be a retry of a transaction that ran before some of its keys moved away. In
-        // that case the owner of the first key has the stored answer.
+        Err(WrongCluster::Elsewhere) => Ok(first_key_where(|state| !state.serves_reads())),
+        // The keys belong to several clusters, so the transaction cannot run now. But it has a
+        // retry key (an idempotency key), so it may be a retry of a transaction that ran while one
+        // cluster still had all the keys. The owner of the first key would have the stored answer.
         Err(WrongCluster::SeveralClusters(_)) if has_retry_key && access == Access::Write => {
             Ok(first_key_where(|_| true))
         }

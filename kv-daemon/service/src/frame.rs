@@ -25,12 +25,12 @@ use raft_core::codec::FRAME_BYTES_MAX;
 use raft_core::transport::stream::PeerLink;
 use raft_core::types::{ClusterId, NodeId};
 
-use crate::codec::Parts;
+use crate::codec::EncodedMessage;
 
-/// The fields `len` and `crc`.
+/// The size of the fields `len` and `crc`.
 const PREFIX_BYTES: usize = 8;
-/// The fields from `cluster` to `hops`.
-const REQUEST_HEAD_BYTES: usize = 37;
+/// The size of the fields from `cluster` to `hops`.
+const REQUEST_HEADER_BYTES: usize = 37;
 
 /// Appends the frame of a request.
 pub fn append_request_frame(
@@ -39,17 +39,17 @@ pub fn append_request_frame(
     id: u64,
     time_left: Duration,
     hops: u8,
-    request: &Parts,
+    request: &EncodedMessage,
 ) {
-    let mut head = [0; REQUEST_HEAD_BYTES];
-    let mut out = &mut head[..];
+    let mut header = [0; REQUEST_HEADER_BYTES];
+    let mut out = &mut header[..];
     out.put_u64_le(link.cluster.0);
     out.put_u64_le(link.from.0);
     out.put_u64_le(link.to.0);
     out.put_u64_le(id);
     out.put_u32_le(u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX));
     out.put_u8(hops);
-    append_frame(buffer, &head, request);
+    append_frame(buffer, &header, request);
 }
 
 /// A request that a peer has forwarded to this node.
@@ -57,19 +57,19 @@ pub fn append_request_frame(
 pub struct ForwardedRequest {
     /// The cluster, sender and receiver of the request.
     pub link: PeerLink,
-    /// The answer has the same id.
+    /// Identifies the request. The answer has the same id.
     pub id: u64,
     /// The time until the request's deadline.
     pub time_left: Duration,
     /// How many times the request has been forwarded, including this time.
     pub hops: u8,
-    /// Encoded by [`crate::codec`].
+    /// The request, as encoded by [`crate::codec`].
     pub request: Bytes,
 }
 
-/// Decodes the frame of a request.
+/// Decodes the frame of a request, as [`take_frame`] returns it.
 pub fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String> {
-    if frame.len() < REQUEST_HEAD_BYTES {
+    if frame.len() < REQUEST_HEADER_BYTES {
         return Err(format!("a forwarded request is too short: {} bytes", frame.len()));
     }
     let link = PeerLink {
@@ -84,7 +84,7 @@ pub fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String> {
 }
 
 /// Appends the frame of the answer to the request with this id.
-pub fn append_answer_frame(buffer: &mut BytesMut, id: u64, result: &Parts) {
+pub fn append_answer_frame(buffer: &mut BytesMut, id: u64, result: &EncodedMessage) {
     append_frame(buffer, &id.to_le_bytes(), result);
 }
 
@@ -97,16 +97,16 @@ pub fn read_answer(mut frame: Bytes) -> Result<(u64, Bytes), String> {
     Ok((id, frame))
 }
 
-fn append_frame(buffer: &mut BytesMut, head: &[u8], encoded: &Parts) {
-    let len = head.len() + encoded.len();
+fn append_frame(buffer: &mut BytesMut, header: &[u8], encoded: &EncodedMessage) {
+    let len = header.len() + encoded.len();
     let mut crc = crc32fast::Hasher::new();
-    crc.update(head);
+    crc.update(header);
     crc.update(&encoded.head);
     crc.update(&encoded.values);
     buffer.reserve(PREFIX_BYTES + len);
     buffer.put_u32_le(u32::try_from(len).expect("values are far below 4 GiB"));
     buffer.put_u32_le(crc.finalize());
-    buffer.put_slice(head);
+    buffer.put_slice(header);
     buffer.put_slice(&encoded.head);
     buffer.put_slice(&encoded.values);
 }
@@ -124,12 +124,14 @@ pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
     if buffer.len() < PREFIX_BYTES + len {
         return Ok(None);
     }
-    let stored = u32::from_le_bytes([buffer[4], buffer[5], buffer[6], buffer[7]]);
+    let stored_crc = u32::from_le_bytes([buffer[4], buffer[5], buffer[6], buffer[7]]);
     let mut frame = buffer.split_to(PREFIX_BYTES + len).freeze();
     frame.advance(PREFIX_BYTES);
-    let computed = crc32fast::hash(&frame);
-    if computed != stored {
-        return Err(format!("wrong frame CRC: stored {stored:08x}, computed {computed:08x}"));
+    let computed_crc = crc32fast::hash(&frame);
+    if computed_crc != stored_crc {
+        return Err(format!(
+            "wrong frame CRC: stored {stored_crc:08x}, computed {computed_crc:08x}"
+        ));
     }
     Ok(Some(frame))
 }
@@ -151,8 +153,15 @@ mod tests {
 
     fn request_frame() -> BytesMut {
         let mut buffer = BytesMut::new();
-        let parts = encode_request(&put(b"value"));
-        append_request_frame(&mut buffer, link(), 7, Duration::from_secs(3600), 2, &parts);
+        let encoded_request = encode_request(&put(b"value"));
+        append_request_frame(
+            &mut buffer,
+            link(),
+            7,
+            Duration::from_secs(3600),
+            2,
+            &encoded_request,
+        );
         buffer
     }
 
@@ -174,19 +183,20 @@ mod tests {
         assert_eq!((id, decode_result(&bytes)), (7, Ok(result)));
     }
 
-    /// Damaged frames are errors. Incomplete ones wait for the rest.
+    /// A damaged frame is never returned. For an incomplete frame, `take_frame` returns `None`, so
+    /// that the caller waits for the rest.
     #[test]
     fn frames_with_changed_or_missing_bytes_are_not_decoded() {
-        let whole = request_frame();
-        for at in 0..whole.len() {
-            let mut changed = whole.clone();
-            changed[at] ^= 0x10;
-            let taken = take_frame(&mut changed);
-            assert!(!matches!(taken, Ok(Some(_))), "byte {at}");
-            let taken = take_frame(&mut BytesMut::from(&whole[..at]));
-            assert_eq!(taken, Ok(None), "cut at {at}");
+        let intact_frame = request_frame();
+        for offset in 0..intact_frame.len() {
+            let mut damaged_frame = intact_frame.clone();
+            damaged_frame[offset] ^= 0x10;
+            let result = take_frame(&mut damaged_frame);
+            assert!(!matches!(result, Ok(Some(_))), "byte {offset}");
+            let result = take_frame(&mut BytesMut::from(&intact_frame[..offset]));
+            assert_eq!(result, Ok(None), "cut at {offset}");
         }
         take_frame(&mut BytesMut::from(&[0xff; 8][..])).expect_err("no frame is that large");
-        read_request(Bytes::from_static(b"short")).expect_err("the frame is shorter than a head");
+        read_request(Bytes::from_static(b"short")).expect_err("the frame is shorter than a header");
     }
 }

@@ -17,9 +17,9 @@ impl KeyRange {
     pub fn with_prefix(prefix: &[u8]) -> KeyRange {
         let end = match prefix.iter().rposition(|byte| *byte != 0xff) {
             None => Bytes::new(),
-            Some(last) => {
-                let mut end = prefix[..=last].to_vec();
-                end[last] += 1;
+            Some(last_index) => {
+                let mut end = prefix[..=last_index].to_vec();
+                end[last_index] += 1;
                 end.into()
             }
         };
@@ -59,21 +59,23 @@ impl KeyRange {
         self.end.is_empty() || key < self.end.as_ref()
     }
 
-    /// The longest prefix that all keys of the range have.
+    /// The longest prefix that all keys of the range share.
     pub fn common_prefix(&self) -> &[u8] {
         let KeyRange { start, end } = self;
         let common_len = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-        // Special case: the bounds of the range `a1..a2` share only `a`. But `a2` is the first key
-        // after all keys that begin with `a1`, so all keys of the range share the longer prefix
-        // `a1`.
-        let ends_after_prefix = match end.get(common_len) {
+        // Usually the result is the prefix that `start` and `end` share. The result is longer if
+        // `end` is the successor of a prefix of `start`: the first key after all keys with that
+        // prefix. For example, `a2` is the successor of `a1`, so every key in `a1..a2` begins with
+        // `a1`. An empty `end` (no upper bound) counts as the successor of the empty prefix.
+        let is_end_prefix_successor = match end.get(common_len) {
             None => end.is_empty(),
-            Some(last) => {
-                let next = start.get(common_len).and_then(|byte| byte.checked_add(1));
-                end.len() == common_len + 1 && next == Some(*last)
+            Some(end_byte) => {
+                let start_byte_plus_one =
+                    start.get(common_len).and_then(|byte| byte.checked_add(1));
+                end.len() == common_len + 1 && start_byte_plus_one == Some(*end_byte)
             }
         };
-        if !ends_after_prefix {
+        if !is_end_prefix_successor {
             return &start[..common_len];
         }
         let prefix_len = if end.is_empty() { 0 } else { common_len + 1 };
@@ -128,8 +130,8 @@ mod tests {
             b in any_range(),
             key in any_key(),
         ) {
-            let both = a.contains(&key) && b.contains(&key);
-            prop_assert_eq!(a.intersection(b).contains(&key), both);
+            let is_in_both = a.contains(&key) && b.contains(&key);
+            prop_assert_eq!(a.intersection(b).contains(&key), is_in_both);
         }
 
         #[test]

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::request::KEY_BYTES_MAX;
 
-/// A request has at most this many parameters. The limit bounds the check for duplicates, which
-/// takes quadratic time.
+/// A request has at most this many parameters. The limit is needed because the check for
+/// duplicates takes quadratic time.
 const PARAMS_MAX: usize = 64;
 
 /// Why a path has no valid key.
@@ -23,7 +23,7 @@ pub enum KeyError {
 }
 
 /// The key of a `/kv/{key}` path: everything after `/kv/`, percent-decoded once.
-pub fn key(raw: &str) -> Result<Bytes, KeyError> {
+pub fn decode_key(raw: &str) -> Result<Bytes, KeyError> {
     let key = percent_decode(raw.as_bytes(), false).ok_or(KeyError::BadEscape)?;
     match key.len() {
         0 => Err(KeyError::Empty),
@@ -36,8 +36,8 @@ pub fn key(raw: &str) -> Result<Bytes, KeyError> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadParam(pub String);
 
-/// The parameters of a query. Each handler takes the parameters it knows; [`Params::finish`]
-/// returns an error that names a leftover parameter, so that a misspelt condition is never ignored.
+/// The parameters of a query. Each handler removes the parameters that it knows. If one is left,
+/// [`Params::finish`] returns an error that names it, so that a misspelt name is never ignored.
 #[derive(Debug, Default)]
 pub struct Params<'a> {
     /// The parameters that have not been taken yet.
@@ -59,13 +59,13 @@ impl<'a> Params<'a> {
         let mut remaining: Vec<Param<'a>> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let decoded = |text: &'a str| {
+            let decode = |text: &'a str| {
                 percent_decode(text.as_bytes(), true).ok_or_else(|| {
                     BadParam(format!("`{text}` has a % without two hex digits after it"))
                 })
             };
-            let (name, value) = (decoded(name)?, decoded(value)?);
-            if remaining.iter().any(|(other, _)| *other == name) {
+            let (name, value) = (decode(name)?, decode(value)?);
+            if remaining.iter().any(|(existing_name, _)| *existing_name == name) {
                 return Err(BadParam(format!(
                     "`{}` is given twice",
                     String::from_utf8_lossy(&name)
@@ -84,8 +84,11 @@ impl<'a> Params<'a> {
         if self.remaining.is_empty() {
             return None;
         }
-        let at = self.remaining.iter().position(|(other, _)| other.as_ref() == name.as_bytes())?;
-        Some(self.remaining.swap_remove(at).1)
+        let index = self
+            .remaining
+            .iter()
+            .position(|(param_name, _)| param_name.as_ref() == name.as_bytes())?;
+        Some(self.remaining.swap_remove(index).1)
     }
 
     /// Removes a parameter and returns its value as text, if the parameter is present.
@@ -110,7 +113,7 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// The value of a parameter as a whole number, if the parameter is present.
+    /// Removes a parameter and returns its value as a whole number, if the parameter is present.
     pub fn take_number(&mut self, name: &str) -> Result<Option<u64>, BadParam> {
         let Some(text) = self.take_text(name)? else { return Ok(None) };
         match text.parse::<u64>() {
@@ -119,7 +122,7 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// Refuses the parameters that the handler has not taken.
+    /// Fails if a parameter is left that the handler has not taken.
     pub fn finish(self) -> Result<(), BadParam> {
         match self.remaining.first() {
             None => Ok(()),
@@ -133,26 +136,27 @@ impl<'a> Params<'a> {
     }
 }
 
-/// Replaces each `%xx` by its byte (and `+` by a space in a query); `None` for a broken escape.
+/// Replaces each `%xx` by its byte. If `plus_is_space`, also replaces `+` by a space. Returns
+/// `None` if a `%` is not followed by two hex digits.
 pub fn percent_decode(raw: &[u8], plus_is_space: bool) -> Option<Cow<'_, [u8]>> {
     if !raw.iter().any(|b| *b == b'%' || (plus_is_space && *b == b'+')) {
         return Some(Cow::Borrowed(raw));
     }
-    let hex = |b: Option<&u8>| b.and_then(|b| char::from(*b).to_digit(16));
+    let hex_digit = |b: Option<&u8>| b.and_then(|b| char::from(*b).to_digit(16));
     let mut decoded = Vec::with_capacity(raw.len());
-    let mut at = 0;
-    while let Some(byte) = raw.get(at) {
+    let mut offset = 0;
+    while let Some(byte) = raw.get(offset) {
         match byte {
             b'%' => {
-                let value = hex(raw.get(at + 1))? << 4 | hex(raw.get(at + 2))?;
+                let value = hex_digit(raw.get(offset + 1))? << 4 | hex_digit(raw.get(offset + 2))?;
                 decoded.push(u8::try_from(value).ok()?);
-                at += 3;
+                offset += 3;
                 continue;
             }
             b'+' if plus_is_space => decoded.push(b' '),
             other => decoded.push(*other),
         }
-        at += 1;
+        offset += 1;
     }
     Some(Cow::Owned(decoded))
 }
@@ -176,20 +180,20 @@ mod tests {
             ("%252F", b"%2F"),
             ("a%2Fb%3Fc", b"a/b?c"),
         ];
-        for (raw, wanted) in rows {
-            assert_eq!(key(raw).unwrap(), wanted, "{raw}");
+        for (raw, expected) in rows {
+            assert_eq!(decode_key(raw).unwrap(), expected, "{raw}");
         }
     }
 
     #[test]
     fn keys_outside_the_rules_are_refused() {
-        assert_eq!(key(""), Err(KeyError::Empty));
-        assert_eq!(key("%"), Err(KeyError::BadEscape));
-        assert_eq!(key("a%2"), Err(KeyError::BadEscape));
-        assert_eq!(key("a%zz"), Err(KeyError::BadEscape));
-        assert_eq!(key("%+1"), Err(KeyError::BadEscape));
-        assert_eq!(key(&"k".repeat(KEY_BYTES_MAX + 1)), Err(KeyError::TooLong));
-        assert!(key(&"%6b".repeat(KEY_BYTES_MAX)).is_ok());
+        assert_eq!(decode_key(""), Err(KeyError::Empty));
+        assert_eq!(decode_key("%"), Err(KeyError::BadEscape));
+        assert_eq!(decode_key("a%2"), Err(KeyError::BadEscape));
+        assert_eq!(decode_key("a%zz"), Err(KeyError::BadEscape));
+        assert_eq!(decode_key("%+1"), Err(KeyError::BadEscape));
+        assert_eq!(decode_key(&"k".repeat(KEY_BYTES_MAX + 1)), Err(KeyError::TooLong));
+        assert!(decode_key(&"%6b".repeat(KEY_BYTES_MAX)).is_ok());
     }
 
     #[test]
@@ -218,13 +222,13 @@ mod tests {
     #[test]
     fn broken_queries_are_refused() {
         assert!(Params::parse("a=%2").unwrap_err().0.contains('%'));
-        let many: Vec<String> = (0..=PARAMS_MAX).map(|name| name.to_string()).collect();
-        assert!(Params::parse(&many[1..].join("&")).is_ok());
-        assert!(Params::parse(&many.join("&")).unwrap_err().0.contains("64"));
+        let names: Vec<String> = (0..=PARAMS_MAX).map(|name| name.to_string()).collect();
+        assert!(Params::parse(&names[1..].join("&")).is_ok());
+        assert!(Params::parse(&names.join("&")).unwrap_err().0.contains("64"));
         assert!(Params::parse("cas=1&cas=2").unwrap_err().0.contains("twice"));
-        let number = |text| Params::parse(text).unwrap().take_number("n").unwrap_err();
+        let number_error = |text| Params::parse(text).unwrap().take_number("n").unwrap_err();
         for text in ["n=", "n=-1", "n=%2B1", "n=1.5", "n=99999999999999999999"] {
-            assert!(number(text).0.contains("whole number"), "{text}");
+            assert!(number_error(text).0.contains("whole number"), "{text}");
         }
         let mut params = Params::parse("keys=maybe").unwrap();
         assert!(params.take_flag("keys").unwrap_err().0.contains("switch"));

@@ -1,4 +1,4 @@
-//! How much memory the store takes, and which writes need more of it.
+//! How much memory the store takes, and which writes need more memory.
 //!
 //! The store itself does not check the quota: nodes with different quotas would end up with
 //! different data. Instead, the leader refuses writes before it proposes them. The leader never
@@ -10,21 +10,21 @@ use bytes::Bytes;
 
 use crate::request::{LeaseAction, Request};
 use crate::store::Store;
-use crate::store::command::{Command, Keys, Operation};
+use crate::store::command::{Command, KeyOrRange, Operation};
 use crate::store::shared::SharedStore;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 const KEY_OVERHEAD_BYTES: u64 = 200;
 
 impl Store {
-    /// About how much memory all keys, values and leases take, in bytes. The history and the
-    /// answers kept for retries have limits of their own.
+    /// About how much memory all keys, values and leases take, in bytes. The history of changes and
+    /// the saved answers to retried writes are not counted, because they have limits of their own.
     pub fn used_bytes(&self) -> u64 {
         self.bytes() + KEY_OVERHEAD_BYTES * (self.key_count() + self.lease_count())
     }
 
     /// The memory that a key and its value take; 0 if the key does not exist.
-    fn bytes_of(&self, key: &[u8]) -> u64 {
+    fn used_bytes_of(&self, key: &[u8]) -> u64 {
         let stored = self.map.get(key);
         stored.map_or(0, |stored| KEY_OVERHEAD_BYTES + (key.len() + stored.value.len()) as u64)
     }
@@ -36,15 +36,18 @@ impl Store {
         // Count the freed bytes of a key only once, even if several operations touch the key.
         let mut freed_keys = BTreeSet::new();
         let mut bytes_freed_by =
-            |key: &Bytes| if freed_keys.insert(key.clone()) { self.bytes_of(key) } else { 0 };
+            |key: &Bytes| if freed_keys.insert(key.clone()) { self.used_bytes_of(key) } else { 0 };
         for operation in operations {
             match operation {
-                Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
+                Operation::Put { key, value }
+                | Operation::PutKeepingExpiry { key, value: Some(value) } => {
                     added_bytes += KEY_OVERHEAD_BYTES + (key.len() + value.len()) as u64;
                     freed_bytes += bytes_freed_by(key);
                 }
-                Operation::Delete(Keys::One(key)) => freed_bytes += bytes_freed_by(key),
-                Operation::Transaction(inner) if self.may_grow(inner) => return true,
+                Operation::Delete(KeyOrRange::One(key)) => freed_bytes += bytes_freed_by(key),
+                Operation::Transaction(inner) if self.either_branch_would_grow(inner) => {
+                    return true;
+                }
                 _ => {}
             }
         }
@@ -52,13 +55,13 @@ impl Store {
     }
 
     /// Whether either branch of the transaction adds more bytes than it frees.
-    fn may_grow(&self, command: &Command) -> bool {
+    fn either_branch_would_grow(&self, command: &Command) -> bool {
         self.would_grow(&command.then) || self.would_grow(&command.otherwise)
     }
 }
 
 /// An upper bound for the size of the values that a request writes.
-pub fn written_bytes(request: &Request) -> u64 {
+pub fn written_bytes_max(request: &Request) -> u64 {
     match request {
         Request::Put { value, .. } => value.len() as u64,
         Request::Transaction { command, .. } => command.len() as u64,
@@ -69,19 +72,24 @@ pub fn written_bytes(request: &Request) -> u64 {
 /// Whether a write might make the store use more memory. Such a write is refused once the store has
 /// reached its quota.
 pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
-    // If the store has kept an answer for this retry key (idempotency key), the write was applied
-    // before. It is not applied again, so it needs no memory.
-    if request.retry_key().is_some_and(|key| store.with(|store| store.answers.contains(key))) {
+    // A retry of a write that was already applied needs no memory: the store only repeats the
+    // answer that it has saved under the request's retry key (idempotency key).
+    if request
+        .retry_key()
+        .is_some_and(|key| store.with_store(|store| store.saved_answers.contains(key)))
+    {
         return false;
     }
     let put_operation =
         |key: &Bytes, value: &Bytes| Operation::Put { key: key.clone(), value: value.clone() };
     match request {
         Request::Put { key, value, .. } => {
-            store.with(|store| store.would_grow(&[put_operation(key, value)]))
+            store.with_store(|store| store.would_grow(&[put_operation(key, value)]))
         }
         Request::Transaction { command, only_reads: false, .. } => Command::decode(command)
-            .is_ok_and(|command| store.with(|store| store.may_grow(&command))),
+            .is_ok_and(|command| {
+                store.with_store(|store| store.either_branch_would_grow(&command))
+            }),
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => true,
         Request::Get { .. }
         | Request::List { .. }

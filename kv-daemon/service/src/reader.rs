@@ -23,36 +23,37 @@ pub(crate) fn varint_length(value: u64) -> usize {
     bits.div_ceil(7)
 }
 
-/// Reads the fields of a buffer from front to back.
+/// Reads the fields of a buffer from front to back. The `field` parameter of each method is the
+/// name of the field, for error messages.
 pub(crate) struct Reader<'a> {
     bytes: &'a Bytes,
-    at: usize,
+    offset: usize,
     /// The offset of the most recently read field.
-    field_at: usize,
+    last_field_offset: usize,
     /// What the buffer contains, for error messages; for example "command".
-    what: &'static str,
+    format_name: &'static str,
 }
 
 impl<'a> Reader<'a> {
     /// Starts at the first byte.
-    pub fn new(what: &'static str, bytes: &'a Bytes) -> Reader<'a> {
-        Reader { bytes, at: 0, field_at: 0, what }
+    pub fn new(format_name: &'static str, bytes: &'a Bytes) -> Reader<'a> {
+        Reader { bytes, offset: 0, last_field_offset: 0, format_name }
     }
 
     pub fn u8(&mut self, field: &str) -> Result<u8, Malformed> {
         self.check_remaining(1, field)?;
-        (self.field_at, self.at) = (self.at, self.at + 1);
-        Ok(self.bytes[self.field_at])
+        (self.last_field_offset, self.offset) = (self.offset, self.offset + 1);
+        Ok(self.bytes[self.last_field_offset])
     }
 
-    /// Reads an integer in LEB128. Only the shortest form is accepted, so that each command has one
-    /// encoding.
+    /// Reads an integer in LEB128. Only the shortest form is accepted, so that each value has
+    /// exactly one encoding.
     #[inline]
     pub fn varint(&mut self, field: &str) -> Result<u64, Malformed> {
-        // Most lengths and counts have one byte.
-        if let Some(byte) = self.bytes.get(self.at).filter(|byte| **byte < 0x80) {
-            self.field_at = self.at;
-            self.at += 1;
+        // Most lengths and counts fit into one byte.
+        if let Some(byte) = self.bytes.get(self.offset).filter(|byte| **byte < 0x80) {
+            self.last_field_offset = self.offset;
+            self.offset += 1;
             return Ok(u64::from(*byte));
         }
         self.long_varint(field)
@@ -60,7 +61,7 @@ impl<'a> Reader<'a> {
 
     #[inline(never)]
     fn long_varint(&mut self, field: &str) -> Result<u64, Malformed> {
-        let (begin, mut value) = (self.at, 0);
+        let (start_offset, mut value) = (self.offset, 0);
         for shift in (0..64).step_by(7) {
             let byte = self.u8(field)?;
             let bits = u64::from(byte & 0x7f);
@@ -70,26 +71,26 @@ impl<'a> Reader<'a> {
                 if (byte == 0 && shift != 0) || bits << shift >> shift != bits {
                     break;
                 }
-                self.field_at = begin;
+                self.last_field_offset = start_offset;
                 return Ok(value);
             }
         }
-        Err(self.malformed_at(begin, format_args!("{field} is not a valid integer")))
+        Err(self.malformed_at(start_offset, format_args!("{field} is not a valid integer")))
     }
 
     /// Reads the next `len` bytes, as a slice of the buffer.
     pub fn bytes(&mut self, len: usize, field: &str) -> Result<Bytes, Malformed> {
         self.check_remaining(len, field)?;
-        let taken = self.bytes.slice(self.at..self.at + len);
-        self.field_at = self.at;
-        self.at += len;
-        Ok(taken)
+        let slice = self.bytes.slice(self.offset..self.offset + len);
+        self.last_field_offset = self.offset;
+        self.offset += len;
+        Ok(slice)
     }
 
     /// Reads all remaining bytes, as a slice of the buffer.
     pub fn rest(&mut self) -> Bytes {
-        let rest = self.bytes.slice(self.at..);
-        self.at = self.bytes.len();
+        let rest = self.bytes.slice(self.offset..);
+        self.offset = self.bytes.len();
         rest
     }
 
@@ -99,30 +100,30 @@ impl<'a> Reader<'a> {
             0 => Ok(()),
             remaining => Err(Malformed::new(format!(
                 "{}: {remaining} unexpected bytes after byte {}",
-                self.what, self.at
+                self.format_name, self.offset
             ))),
         }
     }
 
-    /// An error in the field that was read last.
+    /// Creates an error that points at the field that was read last.
     pub fn malformed(&self, text: impl std::fmt::Display) -> Malformed {
-        self.malformed_at(self.field_at, text)
+        self.malformed_at(self.last_field_offset, text)
     }
 
     #[cold]
-    fn malformed_at(&self, at: usize, text: impl std::fmt::Display) -> Malformed {
-        Malformed::new(format!("{} at byte {at}: {text}", self.what))
+    fn malformed_at(&self, offset: usize, text: impl std::fmt::Display) -> Malformed {
+        Malformed::new(format!("{} at byte {offset}: {text}", self.format_name))
     }
 
     fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.offset
     }
 
     fn check_remaining(&self, len: usize, field: &str) -> Result<(), Malformed> {
         if self.remaining() < len {
             let remaining = self.remaining();
             return Err(self.malformed_at(
-                self.at,
+                self.offset,
                 format_args!("{field} needs {len} bytes, {remaining} remain"),
             ));
         }
@@ -147,8 +148,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn integers_survive_encoding(value in any::<u64>(), bits in 0..64u32) {
-            let value = value >> bits;
+        fn integers_survive_encoding(value in any::<u64>(), shift in 0..64u32) {
+            let value = value >> shift;
             let mut out = Vec::new();
             put_varint(&mut out, value);
             prop_assert_eq!(out.len(), varint_length(value));

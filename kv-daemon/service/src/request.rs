@@ -3,6 +3,9 @@
 //! The HTTP server converts an HTTP request to a [`Request`], and an [`Answer`] or [`Failure`] to
 //! an HTTP response. A follower that forwards a request to the leader sends and receives the same
 //! types.
+//!
+//! The store's *revision* is a counter of its changes. Several clusters can share a *shard map*,
+//! which assigns each *slot* (a group of keys) to one of them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::json::JSON_BYTES_MAX;
-use carp::{MemberId, Moved};
+use carp::{ClusterName, Moved};
 use serde::{Deserialize, Serialize};
 
 use crate::key_range::KeyRange;
@@ -20,7 +23,7 @@ use crate::sharding::{ShardAnswer, ShardRequest};
 /// The longest key, in bytes. The shortest is 1.
 pub const KEY_BYTES_MAX: usize = 4096;
 
-/// The upper bound on the size of a value, whatever a node's own limit is: 1 GiB.
+/// The largest value that any node can accept: 1 GiB. A node's own limit may be lower.
 pub const VALUE_BYTES_MAX: u64 = 1 << 30;
 
 /// The longest retry key (idempotency key), in bytes. The shortest is 1.
@@ -50,17 +53,17 @@ pub enum Request {
         key: Bytes,
         /// Any bytes; may be empty.
         value: Bytes,
-        /// The write is carried out only if this holds.
+        /// The write is carried out only if this condition holds.
         condition: Condition,
     },
     /// Deletes a key. Deleting a key that does not exist is not an error.
     Delete {
         /// 1 to [`KEY_BYTES_MAX`] bytes.
         key: Bytes,
-        /// The write is carried out only if this holds.
+        /// The key is deleted only if this condition holds.
         condition: Condition,
     },
-    /// Reads and writes several keys in one atomic step. Made by
+    /// Reads and writes several keys in one atomic step. Create this request with
     /// [`Command::into_request`](crate::store::command::Command::into_request).
     Transaction {
         /// The encoded [`Command`](crate::store::command::Command).
@@ -74,8 +77,8 @@ pub enum Request {
     Lease {
         /// What to do.
         action: LeaseAction,
-        /// Selects the cluster, if several clusters share a shard map. This can be any key owned by
-        /// the cluster that holds the lease.
+        /// Used only for routing, if several clusters share a shard map: the request goes to the
+        /// cluster that owns this key. Pass any key of the cluster that holds the lease.
         key: Option<Bytes>,
         /// See [`Condition::retry_key`].
         retry_key: Option<Bytes>,
@@ -89,12 +92,12 @@ pub enum Request {
         /// Whether the answer may be stale.
         level: ReadLevel,
     },
-    /// Replaces the shard map that this cluster follows.
+    /// Replaces this cluster's shard map.
     SetMap {
         /// The name of this cluster.
-        cluster: MemberId,
+        cluster: ClusterName,
         /// The `carp::ShardMap` as JSON, at most [`JSON_BYTES_MAX`] bytes.
-        text: Bytes,
+        map_json: Bytes,
     },
     /// Discards the history before a revision. If there are very many changes to discard, only the
     /// oldest are discarded, and the request has to be repeated.
@@ -106,7 +109,8 @@ pub enum Request {
     Shard(Box<ShardRequest>),
 }
 
-/// A request about leases. The ids are chosen by clients or by the store, and never 0.
+/// A request about leases. The client or the store chooses the id of a lease. No lease has the id
+/// 0, so `Grant` uses 0 to mean "no id given".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseAction {
     /// Creates a lease.
@@ -131,7 +135,7 @@ pub enum LeaseAction {
         /// The id of the lease.
         id: u64,
     },
-    /// Lists the ids of leases, at most 10,000.
+    /// Lists the ids of up to 10,000 leases.
     List {
         /// Continue after this id.
         after: u64,
@@ -189,12 +193,14 @@ pub enum ReadLevel {
 /// The condition under which a write is carried out. The default is unconditional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// `If-Match`, `?cas=N`: the key exists and its `mod_revision` is among these.
+    /// Requires that the key exists and that its `mod_revision` matches. In HTTP, this is
+    /// `If-Match` or `?cas=N`.
     pub if_match: Option<RevisionMatch>,
-    /// `If-None-Match`, `?cas=0`: the key does not exist or its `mod_revision` is not among these.
+    /// Requires that the key is absent or that its `mod_revision` does not match. In HTTP, this is
+    /// `If-None-Match` or `?cas=0`.
     pub if_none_match: Option<RevisionMatch>,
-    /// `Idempotency-Key`: 1 to [`RETRY_KEY_BYTES_MAX`] bytes. A write that is repeated with the
-    /// same retry key is not carried out again, and gets the same answer.
+    /// 1 to [`RETRY_KEY_BYTES_MAX`] bytes. A write that is repeated with the same retry key is not
+    /// carried out again, and gets the same answer. In HTTP, this is `Idempotency-Key`.
     pub retry_key: Option<Bytes>,
 }
 
@@ -210,15 +216,15 @@ pub enum RevisionMatch {
 /// Selects the keys of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListQuery {
-    /// Only these keys.
+    /// Only the keys in this range are listed.
     pub range: KeyRange,
-    /// In descending order.
+    /// Whether the keys are listed in descending order.
     pub reverse: bool,
     /// Continue after this key, in the order of the list: the last key of the previous page.
     pub after: Option<Bytes>,
     /// The maximum number of items in the page: 1 to 10,000.
     pub limit: u32,
-    /// What the list contains.
+    /// Whether the list contains whole items, only keys, or only their number.
     pub shape: ListShape,
 }
 
@@ -234,7 +240,7 @@ pub enum ListShape {
     Count,
 }
 
-/// A key's value and its revisions. The store's revision counts the changes of the store.
+/// A key's value and its revisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The value.
@@ -245,7 +251,8 @@ pub struct Record {
     pub mod_revision: u64,
     /// The number of writes since the key was created; 1 after the first.
     pub version: u64,
-    /// The id of the key's lease; 0 if the key has no lease, or only its own time to live.
+    /// The id of the key's lease; 0 if the key never expires, or has its own time to live instead
+    /// of a lease.
     pub lease: u64,
 }
 
@@ -345,10 +352,10 @@ pub enum Answer {
     /// The answer to [`LeaseAction::List`].
     Leases(Vec<u64>),
     /// The answer to [`Request::List`].
-    Listed(Listed),
+    Listed(ListResult),
     /// The answer to [`Request::SetMap`].
     MapSet {
-        /// The epoch of the current map.
+        /// The epoch (version number) of the current map.
         epoch: u64,
         /// Whether this request replaced the map; `false` if the cluster already had it.
         changed: bool,
@@ -389,18 +396,18 @@ pub enum OperationResult {
         /// The number of deleted keys.
         deleted: u64,
     },
-    /// A key was read. `None` if it does not exist.
+    /// A key was read. The record is `None` if the key does not exist.
     Got(Option<Record>),
     /// Keys were listed.
-    Listed(Box<Listed>),
+    Listed(Box<ListResult>),
     /// The expiry of a key was set.
     ExpirySet {
         /// Whether the key exists.
         found: bool,
     },
     /// A nested transaction. The results of its operations follow this entry in the same flat list.
-    /// The list is flat because decoding nested lists is recursive, so a malformed message from
-    /// another node could overflow the stack.
+    /// Nested lists would have to be decoded recursively, and then a malformed message from another
+    /// node could overflow the stack.
     Transaction {
         /// Whether all its compares held.
         succeeded: bool,
@@ -411,21 +418,24 @@ pub enum OperationResult {
 
 /// A page of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
-    /// What the list contains, as it was asked for.
+pub struct ListResult {
+    /// The shape that the query asked for.
     pub shape: ListShape,
-    /// In the order of the list. Without values for [`ListShape::Keys`]; empty for
-    /// [`ListShape::Count`].
+    /// The keys and their records, in the requested order. For [`ListShape::Keys`], the values are
+    /// left out. For [`ListShape::Count`], there are no items.
     pub items: Vec<(Bytes, Record)>,
     /// The number of items in this page; for [`ListShape::Count`], the number of all matching keys.
     pub count: u64,
-    /// The last key of this page if more pages follow.
+    /// The last key of this page, if more pages follow. Pass it as [`ListQuery::after`] to get the
+    /// next page.
     pub next: Option<Bytes>,
     /// The store's revision.
     pub revision: u64,
-    /// Identifies the slots (groups of keys) that the page covers
-    /// ([`carp::Ownership::slots_digest`]), so that the pages of several clusters can be combined
-    /// while slots move. It is 0 without a shard map, in a transaction, and for an older revision.
+    /// A hash of the set of slots that this cluster served when it read the page
+    /// ([`carp::Ownership::slots_digest`]). A node that merges the pages of several clusters uses
+    /// their digests to check that no moving slot was missed or listed twice. The digest is 0 if
+    /// there is no shard map, if the list is part of a transaction, or if the request names a
+    /// revision.
     pub slots_digest: u64,
 }
 
@@ -439,8 +449,8 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The failure of a read, which has no outcome.
-    pub fn without_outcome(reason: Reason) -> Failure {
+    /// A failure whose `outcome` is `None`. Use it where no write is in doubt, such as for a read.
+    pub fn from_reason(reason: Reason) -> Failure {
         Failure { reason, outcome: None }
     }
 }
@@ -480,12 +490,12 @@ pub enum Reason {
         /// The time since the last contact with a leader; `None` if there was none.
         last_contact: Option<Duration>,
     },
-    /// The revision is older than the history of the store.
+    /// The requested revision is so old that the store has discarded it from its history.
     Compacted {
         /// The oldest revision that can be read.
         oldest: u64,
     },
-    /// The revision is newer than the store of this node.
+    /// The store of this node has not reached the requested revision.
     FutureRevision {
         /// The revision of the store.
         current: u64,
@@ -500,13 +510,13 @@ pub enum Reason {
         /// The id of the lease.
         id: u64,
     },
-    /// Another write was carried out with the same retry key.
+    /// The retry key was already used for a different write.
     RetryKeyReused,
-    /// The write has a retry key, so the store would have to keep the answer for retries, but it
-    /// has no room for more answers.
+    /// The write has a retry key, so its answer must be saved for retries, but the store has no
+    /// room for more saved answers.
     TooManyRetryKeys,
-    /// The request was forwarded too many times, because nodes disagreed about who leads, or
-    /// clusters about who owns the key.
+    /// The request was forwarded too many times, because nodes disagreed about the leader, or
+    /// clusters disagreed about the owner of the key.
     TooManyHops,
     /// This node is stopping.
     ShuttingDown,
@@ -530,16 +540,17 @@ pub enum Reason {
     /// The keys of the request belong to more than one cluster.
     SeveralClusters {
         /// The keys of each cluster.
-        owners: BTreeMap<MemberId, Vec<Bytes>>,
+        owners: BTreeMap<ClusterName, Vec<Bytes>>,
     },
-    /// The key is moving to another cluster, and the last step of the move takes too long.
+    /// The key is moving to another cluster, and the request could not wait any longer for the last
+    /// step of that move.
     Moving,
     /// No node of the cluster that owns the key could be reached.
     Unreachable {
         /// The name of that cluster.
-        cluster: MemberId,
+        cluster: ClusterName,
     },
-    /// Another cluster uses a newer shard map than this one. This cluster must get that map first.
+    /// Another cluster has a newer shard map. This cluster must get that map before it can answer.
     MapBehind {
         /// The epoch of the newer map.
         epoch: u64,
@@ -548,16 +559,17 @@ pub enum Reason {
     /// belong to other clusters.
     MapMissing {
         /// The name of that cluster.
-        cluster: MemberId,
+        cluster: ClusterName,
     },
     /// The shard map was rejected; the previous one stays in use.
     MapRefused {
         /// The reason, as a sentence for the client.
         why: String,
     },
-    /// This node has lost its disk and started a cluster of its own, but another cluster still
-    /// lists this node as a member.
-    MemberOfOtherCluster {
+    /// This node started with an empty disk and formed a cluster of its own, but another cluster
+    /// expects a member at this node's address. This node is probably that member and has lost its
+    /// disk, so it refuses to answer from its own store.
+    ExpectedByOtherCluster {
         /// The id of the other cluster.
         cluster: String,
     },
@@ -566,9 +578,9 @@ pub enum Reason {
         /// The URLs of the other members at the time of the removal.
         others: Vec<String>,
     },
-    /// A transaction has a `Rewrite` operation (an update of an existing key) for a key that does
-    /// not exist.
-    NoKey,
+    /// A transaction has a `PutKeepingExpiry` operation for a key that does not exist. That
+    /// operation can only update an existing key.
+    KeyNotFound,
     /// A transaction puts a key more than once.
     DuplicateKey {
         /// The key.
@@ -577,7 +589,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The request breaks a rule, which `why` states.
+    /// Creates a [`Reason::Invalid`]. `why` states the rule that the request breaks.
     pub fn invalid(why: impl Into<String>) -> Reason {
         Reason::Invalid { why: why.into() }
     }
@@ -603,7 +615,7 @@ impl Request {
         )
     }
 
-    /// Whether the answer to a read may be stale.
+    /// The consistency that a read asks for. Requests that have no such setting are linearizable.
     pub(crate) fn read_level(&self) -> ReadLevel {
         match self {
             Request::Get { level, .. } | Request::List { level, .. } => *level,
@@ -677,8 +689,11 @@ impl Request {
     pub fn validate(&self) -> Result<(), &'static str> {
         let require = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
         if let Some(retry_key) = self.retry_key() {
-            let length = 1..=RETRY_KEY_BYTES_MAX;
-            require(length.contains(&retry_key.len()), "a retry key must be 1 to 128 bytes long")?;
+            let valid_lengths = 1..=RETRY_KEY_BYTES_MAX;
+            require(
+                valid_lengths.contains(&retry_key.len()),
+                "a retry key must be 1 to 128 bytes long",
+            )?;
         }
         if let Some(key) = self.key() {
             require(!key.is_empty(), "a key must not be empty")?;
@@ -698,8 +713,8 @@ impl Request {
             },
             Request::Transaction { .. } | Request::Compact { .. } | Request::Shard(_) => Ok(()),
             Request::List { query, .. } => query.validate(),
-            Request::SetMap { text, .. } => {
-                require(text.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")
+            Request::SetMap { map_json, .. } => {
+                require(map_json.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")
             }
         }
     }

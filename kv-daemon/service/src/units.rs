@@ -14,11 +14,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         ("m", 60_000_000_000),
         ("h", 3_600_000_000_000),
     ];
-    let invalid =
+    let error_message =
         || format!("`{text}` is not a duration; write a number and a unit, like 75ms or 5s");
-    let (number, unit) = split(text).ok_or_else(invalid)?;
-    let (_, nanos) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
-    scale(number, *nanos).map(Duration::from_nanos).ok_or_else(invalid)
+    let (number, unit) = split_number_and_unit(text).ok_or_else(error_message)?;
+    let (_, nanos_per_unit) =
+        UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error_message)?;
+    multiply_decimal(number, *nanos_per_unit).map(Duration::from_nanos).ok_or_else(error_message)
 }
 
 /// Parses a size such as `4096`, `512B`, `64KiB` or `1.5GiB`. The units `kB`, `MB` and `GB` are
@@ -35,14 +36,15 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         ("MiB", 1 << 20),
         ("GiB", 1 << 30),
     ];
-    let invalid = || {
+    let error_message = || {
         format!(
             "`{text}` is not a size; write a number of bytes, or a number and a unit, like 64MiB"
         )
     };
-    let (number, unit) = split(text).ok_or_else(invalid)?;
-    let (_, bytes) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
-    scale(number, *bytes).ok_or_else(invalid)
+    let (number, unit) = split_number_and_unit(text).ok_or_else(error_message)?;
+    let (_, bytes_per_unit) =
+        UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error_message)?;
+    multiply_decimal(number, *bytes_per_unit).ok_or_else(error_message)
 }
 
 /// Formats a size exactly, in the largest unit that needs no fraction: `64MiB`, `1000B`.
@@ -55,28 +57,28 @@ pub fn format_size(bytes: u64) -> String {
 }
 
 /// Splits a text into its number, with at most one decimal point, and its unit.
-fn split(text: &str) -> Option<(&str, &str)> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let digits = number.bytes().filter(u8::is_ascii_digit).count();
-    let points = number.len() - digits;
-    (digits > 0 && points <= 1 && !number.starts_with('.') && !number.ends_with('.'))
+fn split_number_and_unit(text: &str) -> Option<(&str, &str)> {
+    let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (number, unit) = text.split_at(number_end);
+    let digit_count = number.bytes().filter(u8::is_ascii_digit).count();
+    let point_count = number.len() - digit_count;
+    (digit_count > 0 && point_count <= 1 && !number.starts_with('.') && !number.ends_with('.'))
         .then_some((number, unit))
 }
 
-/// Multiplies `number` by `unit`. Returns `None` if the result is too large or not a whole number.
-fn scale(number: &str, unit: u64) -> Option<u64> {
+/// Multiplies `number` by `factor`. Returns `None` if the result is too large or not a whole number.
+fn multiply_decimal(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let whole = whole.parse::<u64>().ok()?.checked_mul(unit)?;
+    let whole = whole.parse::<u64>().ok()?.checked_mul(factor)?;
     if fraction.is_empty() {
         return Some(whole);
     }
     let denominator = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let scaled = fraction.parse::<u128>().ok()?.checked_mul(u128::from(unit))?;
-    if !scaled.is_multiple_of(denominator) {
+    let numerator = fraction.parse::<u128>().ok()?.checked_mul(u128::from(factor))?;
+    if !numerator.is_multiple_of(denominator) {
         return None;
     }
-    whole.checked_add(u64::try_from(scaled / denominator).ok()?)
+    whole.checked_add(u64::try_from(numerator / denominator).ok()?)
 }
 
 #[cfg(test)]
@@ -89,9 +91,10 @@ mod tests {
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
         assert_eq!(parse_duration("0s"), Ok(Duration::ZERO));
-        for wrong in ["", "5", "s", "-5s", "1..5s", ".5s", "5.s", "5 s", "5S", "1e3s", "999999999h"]
+        for invalid_text in
+            ["", "5", "s", "-5s", "1..5s", ".5s", "5.s", "5 s", "5S", "1e3s", "999999999h"]
         {
-            assert!(parse_duration(wrong).unwrap_err().contains("75ms"), "{wrong}");
+            assert!(parse_duration(invalid_text).unwrap_err().contains("75ms"), "{invalid_text}");
         }
     }
 
@@ -101,8 +104,8 @@ mod tests {
         assert_eq!(parse_size("64MiB"), Ok(64 << 20));
         assert_eq!(parse_size("64MB"), Ok(64_000_000));
         assert_eq!(parse_size("1.5KiB"), Ok(1536));
-        for wrong in ["", "MiB", "64mib", "64 MiB", "0.3B", "99999999999GiB", "-1"] {
-            assert!(parse_size(wrong).unwrap_err().contains("64MiB"), "{wrong}");
+        for invalid_text in ["", "MiB", "64mib", "64 MiB", "0.3B", "99999999999GiB", "-1"] {
+            assert!(parse_size(invalid_text).unwrap_err().contains("64MiB"), "{invalid_text}");
         }
     }
 

@@ -1,23 +1,29 @@
-//! Maintenance commands that the leader proposes on its own: ending expired leases, compacting the
-//! history, forgetting the answers saved for retried writes, cancelling moves whose slots have been
-//! frozen (closed to writes) for too long, and dropping the keys of slots that have moved away. A
-//! slot is a group of keys that moves between clusters as a unit.
+//! Maintenance commands that the leader proposes on its own. They:
+//!
+//! - end expired leases;
+//! - compact the history of changes;
+//! - forget the answers that were saved for retried writes;
+//! - drop the keys of slots that have moved away (a slot is a group of keys that moves between
+//!   clusters as a unit);
+//! - cancel moves whose slots have been frozen (closed to writes) for too long.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
 //! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
 //! times exist only in the leader's memory (`LeaderTimers`). A new leader restarts all timers, so
 //! leases and answers may live longer than requested, but never shorter.
 //!
-//! Several nodes may believe that they are the leader. Even then, a renewed lease does not end
-//! early, for these reasons:
+//! A renewed lease must never end early, even if several nodes believe that they are the leader.
+//! A renewal only resets a timer, whereas a lease ends through an `End` command in the log. Three
+//! rules keep the two consistent:
 //!
 //! - A leader renews a lease only after a quorum has confirmed its leadership, so any later leader
 //!   starts its timer after the renewal.
-//! - A leader does not renew a lease for which it has proposed an `End` command. The `End` commands
-//!   of earlier leaders either precede this leader's first log entry or are lost.
-//! - An `End` command carries the term in which the leader saw the lease expire, and is ignored if
-//!   it was appended in another term. Between the expiry and the proposal, the leader may have lost
-//!   and regained its leadership.
+//! - A leader does not renew a lease for which it has proposed an `End` command. An `End` command
+//!   from an earlier leader is no danger either. If that command commits at all, it lies before the
+//!   new leader's first log entry, so the new leader applies it before renewing any lease.
+//! - An `End` command carries the term in which the lease expired. The store ignores the command if
+//!   it was appended in another term. For example, A sees a lease expire in term 2, B renews the
+//!   lease in term 3, and A, leader again in term 4, only then proposes its outdated command.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -37,31 +43,32 @@ use crate::store::shared::SharedStore;
 /// The minimum time for which the answer to a write is saved, so that a retry gets the same answer.
 pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 
-/// How long slots may be frozen (closed to writes) before their move is cancelled. Writes to the
-/// slots wait that long if the destination fails in the last steps of a move. With a shorter time,
-/// no move could finish between clusters with slow disks or a slow network.
+/// How long slots may be frozen (closed to writes) before their move is cancelled. If the
+/// destination fails in the last steps of a move, writes to the slots wait this long. A shorter
+/// timeout would cancel every move between clusters with slow disks or a slow network.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of changes that one compaction drops, unless a single transaction has more.
-/// Dropping them takes about a millisecond. The next call of `Upkeep::due` compacts further.
-const CHANGES_PER_COMPACTION: usize = 10_000;
+/// Dropping them takes about a millisecond. The next call of `Upkeep::due_commands` compacts
+/// further.
+const CHANGES_PER_COMPACTION_MAX: usize = 10_000;
 
 /// The maximum number of leases in one `End` command.
-const LEASES_PER_END: usize = 5000;
+const END_COMMAND_LEASES_MAX: usize = 5000;
 
 /// No more leases are added to an `End` command once its leases have this many keys in total.
-const KEYS_PER_END: u64 = 20_000;
+const END_COMMAND_KEYS_MAX: u64 = 20_000;
 
-/// The maximum number of lease timers that one call of `Upkeep::due` starts. Starting them takes
-/// about 20 ms. A new leader with more leases starts the remaining timers in later calls.
-const TIMERS_PER_CALL: usize = 50_000;
+/// The maximum number of lease timers that one call of `Upkeep::due_commands` starts. Starting them
+/// takes about 20 ms. A new leader with more leases starts the remaining timers later.
+const TIMERS_PER_CALL_MAX: usize = 50_000;
 
 /// An `End` command that has not been applied after this time is proposed again.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+const END_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many times the applied index is sampled during [`Upkeep::answers_kept_for`]. The samples
-/// show which saved answers are old enough to be forgotten.
-const SAMPLES_PER_PERIOD: u32 = 10;
+/// The leader notes its applied index at regular intervals, to learn which saved answers are old
+/// enough to be forgotten. The interval is [`Upkeep::answers_kept_for`] divided by this number.
+const SAMPLES_PER_RETENTION: u32 = 10;
 
 /// Decides which maintenance commands are due. Every node has an `Upkeep`, because any node may
 /// become the leader.
@@ -79,53 +86,58 @@ pub struct Upkeep {
 /// The leader's timers for leases and saved answers. They are not replicated.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderTimers {
-    /// The term in which the other fields were filled.
+    /// The term to which the timers belong. They are reset when a new term begins.
     term: Term,
-    /// The number of the newest lease for which `expired_leases` has started a timer. A lease
+    /// The number of the newest lease for which `take_expired_leases` has started a timer. A lease
     /// number is internal: the store assigns numbers in order of creation. Clients see only lease
     /// ids.
-    last_timed_lease: u64,
-    /// When each lease ends, by its number.
-    ends: BTreeMap<u64, Time>,
-    /// The entries of `ends`, ordered by time.
-    ends_by_time: BTreeSet<(Time, u64)>,
+    newest_lease_with_timer: u64,
+    /// The time at which each lease ends, by lease number.
+    expiry_by_lease: BTreeMap<u64, Time>,
+    /// The entries of `expiry_by_lease`, ordered by time.
+    expiry_queue: BTreeSet<(Time, u64)>,
     /// For each lease whose `End` command was proposed: the time of the proposal, by lease number.
-    proposed: BTreeMap<u64, Time>,
+    end_proposed_at: BTreeMap<u64, Time>,
     /// Samples of the applied index, each with the time it was taken, oldest first.
     applied_samples: VecDeque<(Time, Index)>,
-    /// The moves whose slots are frozen, and when this leader first saw them frozen.
+    /// The moves whose slots are frozen, each with the time at which this leader first saw that.
     frozen_since: BTreeMap<MoveId, Time>,
 }
 
 impl Upkeep {
     /// The commands to propose now. Call this regularly, but only on a leader that has committed an
-    /// entry in `term`. `applied` is the index of the last applied entry.
-    pub fn due(
+    /// entry in `term`. `applied_index` is the index of the last applied entry.
+    pub fn due_commands(
         &self,
         store: &SharedStore,
         clock: impl FnOnce() -> Time,
         term: Term,
-        applied: Index,
+        applied_index: Index,
     ) -> Vec<Bytes> {
         let compact_to =
-            store.due_compaction_revision(self.history_bytes_max, CHANGES_PER_COMPACTION);
+            store.due_compaction_revision(self.history_bytes_max, CHANGES_PER_COMPACTION_MAX);
         let mut timers = store.leader_timers();
         timers.begin_term(term);
-        let view = store.view();
+        let store_view = store.view();
         // Read the clock after the store, so that no lease's timer starts before its grant.
         let now = clock();
-        let (expired, oldest_answer) = (timers.expired_leases(&view, now), view.answers.oldest());
-        let overdue = timers.overdue_moves(&view, now, self.freeze_timeout);
-        let mut due = Vec::from_iter(overdue.map(|id| MoveCommand::Cancel(id.clone()).encode()));
-        due.extend(compact_to.map(encode_compact));
-        if !expired.is_empty() {
-            due.push(LeaseCommand::End { term, numbers: expired }.encode());
+        let (expired_lease_numbers, oldest_answer_index) =
+            (timers.take_expired_leases(&store_view, now), store_view.saved_answers.oldest_index());
+        let overdue_moves = timers.overdue_moves(&store_view, now, self.freeze_timeout);
+        let mut commands =
+            Vec::from_iter(overdue_moves.map(|id| MoveCommand::CancelExport(id.clone()).encode()));
+        commands.extend(compact_to.map(encode_compact));
+        if !expired_lease_numbers.is_empty() {
+            commands
+                .push(LeaseCommand::End { term, lease_numbers: expired_lease_numbers }.encode());
         }
-        let forget_below = timers.sample_applied(now, applied, self.answers_kept_for);
-        let is_due = |below: &Index| oldest_answer.is_some_and(|oldest| oldest < *below);
-        due.extend(forget_below.filter(is_due).map(encode_forget_answers));
-        due.extend(view.has_keys_to_drop().then(|| MoveCommand::Drop.encode()));
-        due
+        let forget_below =
+            timers.advance_applied_samples(now, applied_index, self.answers_kept_for);
+        let has_answers_below =
+            |index: &Index| oldest_answer_index.is_some_and(|oldest| oldest < *index);
+        commands.extend(forget_below.filter(has_answers_below).map(encode_forget_answers));
+        commands.extend(store_view.has_keys_to_drop().then(|| MoveCommand::DropKeys.encode()));
+        commands
     }
 }
 
@@ -137,7 +149,8 @@ impl LeaderTimers {
         }
     }
 
-    /// The moves whose slots have been frozen for `freeze_timeout`.
+    /// Updates `frozen_since`, and returns the moves whose slots have been frozen for at least
+    /// `freeze_timeout`.
     fn overdue_moves(
         &mut self,
         store: &Store,
@@ -146,89 +159,111 @@ impl LeaderTimers {
     ) -> impl Iterator<Item = &MoveId> + use<'_> {
         let exports = store.ownership().into_iter().flat_map(|ownership| ownership.open_exports());
         let frozen = exports.filter(|(_, export)| export.state == ExportState::Frozen);
-        let since = |id: &MoveId| self.frozen_since.get(id).copied().unwrap_or(now);
-        self.frozen_since = frozen.map(|(id, _)| (id.clone(), since(&id))).collect();
+        let first_seen_frozen = |id: &MoveId| self.frozen_since.get(id).copied().unwrap_or(now);
+        self.frozen_since = frozen.map(|(id, _)| (id.clone(), first_seen_frozen(&id))).collect();
         let overdue = self.frozen_since.iter().filter(move |(_, it)| **it + freeze_timeout <= now);
         overdue.map(|(id, _)| id)
     }
 
-    /// The numbers of the leases for which an `End` command must be proposed now.
-    fn expired_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
-        for (number, lease) in store.leases.after(self.last_timed_lease).take(TIMERS_PER_CALL) {
-            self.last_timed_lease = *number;
-            self.set_end(*number, now + Duration::from_millis(lease.ttl_ms));
+    /// Starts the timers of new leases. Returns the numbers of the leases for which the caller must
+    /// propose an `End` command now, and records them as proposed.
+    fn take_expired_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
+        for (number, lease) in
+            store.leases.granted_after(self.newest_lease_with_timer).take(TIMERS_PER_CALL_MAX)
+        {
+            self.newest_lease_with_timer = *number;
+            self.extend_expiry(*number, now + Duration::from_millis(lease.ttl_ms));
         }
         // A key with its own TTL gets a new lease on each write, and the old lease vanishes. Drop
-        // the timers of vanished leases once they pile up.
-        if 2 * store.leases.len() + TIMERS_PER_CALL < self.ends.len() {
-            self.ends.retain(|number, _| store.leases.get(*number).is_some());
-            self.ends_by_time.retain(|(_, number)| store.leases.get(*number).is_some());
+        // the timers of vanished leases once there are far more timers than leases.
+        if 2 * store.leases.len() + TIMERS_PER_CALL_MAX < self.expiry_by_lease.len() {
+            self.expiry_by_lease.retain(|number, _| store.leases.get(*number).is_some());
+            self.expiry_queue.retain(|(_, number)| store.leases.get(*number).is_some());
         }
-        let (mut expired, mut keys) = (Vec::new(), 0);
-        while let Some(&(end, number)) = self.ends_by_time.first()
-            && end <= now
-            && expired.len() < LEASES_PER_END
-            && keys < KEYS_PER_END
+        let (mut expired, mut key_count) = (Vec::new(), 0);
+        while let Some(&(expires_at, number)) = self.expiry_queue.first()
+            && expires_at <= now
+            && expired.len() < END_COMMAND_LEASES_MAX
+            && key_count < END_COMMAND_KEYS_MAX
         {
-            self.ends_by_time.pop_first();
-            self.ends.remove(&number);
+            self.expiry_queue.pop_first();
+            self.expiry_by_lease.remove(&number);
             if let Some(lease) = store.leases.get(number) {
-                self.proposed.insert(number, now);
+                self.end_proposed_at.insert(number, now);
                 expired.push(number);
-                keys += lease.key_count;
+                key_count += lease.key_count;
             }
         }
-        // An earlier `End` command may have been lost, so propose it again after `END_TIMEOUT`.
-        self.proposed.retain(|number, _| store.leases.get(*number).is_some());
-        for (number, proposed) in &mut self.proposed {
-            if *proposed + END_TIMEOUT <= now
-                && expired.len() < LEASES_PER_END
-                && keys < KEYS_PER_END
+        // An earlier `End` command may have been lost, so propose it again after
+        // `END_COMMAND_TIMEOUT`.
+        self.end_proposed_at.retain(|number, _| store.leases.get(*number).is_some());
+        for (number, proposed_at) in &mut self.end_proposed_at {
+            if *proposed_at + END_COMMAND_TIMEOUT <= now
+                && expired.len() < END_COMMAND_LEASES_MAX
+                && key_count < END_COMMAND_KEYS_MAX
             {
-                *proposed = now;
+                *proposed_at = now;
                 expired.push(*number);
-                keys += store.leases.get(*number).map_or(0, |lease| lease.key_count);
+                key_count += store.leases.get(*number).map_or(0, |lease| lease.key_count);
             }
         }
         expired
     }
 
-    /// Sets when a lease ends. The end never moves to an earlier time, because a thread that was
-    /// paused after reading the clock may pass an outdated `end`.
-    fn set_end(&mut self, number: u64, end: Time) {
-        let end = self.ends.get(&number).map_or(end, |before| end.max(*before));
-        if let Some(before) = self.ends.insert(number, end) {
-            self.ends_by_time.remove(&(before, number));
+    /// Makes a lease end at `expires_at`, unless the lease already ends later. The exception is
+    /// needed because a thread may be paused between reading the clock and calling this method. Its
+    /// outdated `expires_at` must not undo a newer renewal.
+    fn extend_expiry(&mut self, number: u64, expires_at: Time) {
+        let expires_at = self
+            .expiry_by_lease
+            .get(&number)
+            .map_or(expires_at, |previous_expiry| expires_at.max(*previous_expiry));
+        if let Some(previous_expiry) = self.expiry_by_lease.insert(number, expires_at) {
+            self.expiry_queue.remove(&(previous_expiry, number));
         }
-        self.ends_by_time.insert((end, number));
+        self.expiry_queue.insert((expires_at, number));
     }
 
-    /// Samples the applied index from time to time. Removes the samples that are at least
-    /// `kept_for` old, and returns the index in the newest removed sample.
-    fn sample_applied(&mut self, now: Time, applied: Index, kept_for: Duration) -> Option<Index> {
-        let last = self.applied_samples.back().map(|(sampled_at, _)| *sampled_at);
-        if last.is_none_or(|last| last + kept_for / SAMPLES_PER_PERIOD <= now) {
-            self.applied_samples.push_back((now, applied));
+    /// Returns a log index below which all saved answers are old enough to be forgotten, or `None`
+    /// if there is no new such index.
+    ///
+    /// To find that index, this method adds a sample of `applied_index` at regular intervals. When
+    /// a sample's age reaches `retention`, the method removes the sample and returns its index.
+    fn advance_applied_samples(
+        &mut self,
+        now: Time,
+        applied_index: Index,
+        retention: Duration,
+    ) -> Option<Index> {
+        let last_sampled_at = self.applied_samples.back().map(|(sampled_at, _)| *sampled_at);
+        if last_sampled_at.is_none_or(|last| last + retention / SAMPLES_PER_RETENTION <= now) {
+            self.applied_samples.push_back((now, applied_index));
         }
-        let is_old = |(sampled_at, _): &(Time, Index)| *sampled_at + kept_for <= now;
-        let old = self.applied_samples.iter().take_while(|it| is_old(it)).count();
-        self.applied_samples.drain(..old).next_back().map(|(_, index)| index)
+        let is_old = |(sampled_at, _): &(Time, Index)| *sampled_at + retention <= now;
+        let old_count = self.applied_samples.iter().take_while(|it| is_old(it)).count();
+        self.applied_samples.drain(..old_count).next_back().map(|(_, index)| index)
     }
 
-    /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
-    /// lease does not exist, or if an `End` command for it has been proposed.
-    pub fn lease(&mut self, store: &Store, id: u64, now: Time, renew: bool) -> Option<LeaseInfo> {
-        let info = store.lease(id)?;
+    /// Returns a lease with its remaining time, after renewing it if `should_renew` is set. Returns
+    /// `None` if the lease does not exist, or if an `End` command for it has been proposed.
+    pub fn show_or_renew_lease(
+        &mut self,
+        store: &Store,
+        id: u64,
+        now: Time,
+        should_renew: bool,
+    ) -> Option<LeaseInfo> {
+        let info = store.lease_info(id)?;
         let number = store.leases.number_of(id)?;
-        if self.proposed.contains_key(&number) {
+        if self.end_proposed_at.contains_key(&number) {
             return None;
         }
-        let full_time = now + Duration::from_millis(info.ttl_ms);
-        if renew {
-            self.set_end(number, full_time);
+        let expiry_if_renewed = now + Duration::from_millis(info.ttl_ms);
+        if should_renew {
+            self.extend_expiry(number, expiry_if_renewed);
         }
-        let end = self.ends.get(&number).copied().unwrap_or(full_time);
-        let left_ms = u64::try_from(end.since(now).as_millis()).unwrap_or(u64::MAX);
+        let expires_at = self.expiry_by_lease.get(&number).copied().unwrap_or(expiry_if_renewed);
+        let left_ms = u64::try_from(expires_at.since(now).as_millis()).unwrap_or(u64::MAX);
         Some(LeaseInfo { left_ms: Some(left_ms), ..info })
     }
 }
@@ -247,11 +282,15 @@ mod tests {
         let put = Operation::Put { key: key.clone(), value: Bytes::new() };
         let expire = Operation::Expire { key, expiry: Expiry::After { ttl_ms: 1 << 40 } };
         let write = Command { then: vec![put, expire], ..Command::default() }.encode();
-        for _ in 0..3 * TIMERS_PER_CALL {
+        for _ in 0..3 * TIMERS_PER_CALL_MAX {
             store.apply(&write);
-            timers.expired_leases(&store, Time(0));
+            timers.take_expired_leases(&store, Time(0));
         }
-        assert_eq!(timers.ends.len(), timers.ends_by_time.len());
-        assert!(timers.ends.len() <= TIMERS_PER_CALL + 2, "{}", timers.ends.len());
+        assert_eq!(timers.expiry_by_lease.len(), timers.expiry_queue.len());
+        assert!(
+            timers.expiry_by_lease.len() <= TIMERS_PER_CALL_MAX + 2,
+            "{}",
+            timers.expiry_by_lease.len()
+        );
     }
 }

@@ -2,5 +2,5 @@
 
 fn main() -> std::process::ExitCode {
     const DEFAULT_PORT: u16 = 8001;
-    kv_daemon::program::command_line(DEFAULT_PORT)
+    kv_daemon::program::run_cli(DEFAULT_PORT)
 }

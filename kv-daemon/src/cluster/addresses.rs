@@ -1,8 +1,9 @@
 //! Keeps the addresses of the members up to date. A node that was started with a new address tells
-//! the cluster. If several members have moved and do not find each other any more, each sends a
-//! hello request ("who are you?") to every address it knows, including the addresses in `--peers`
-//! and `--join`. The answers also list the members. From them, a node can learn that it was removed
-//! before it received any log entries.
+//! the cluster. If several members have new addresses and cannot find each other any more, each
+//! sends a hello request ("who are you?") to every address it knows, including the addresses in
+//! `--peers` and `--join`. Each answer also lists the members. A node that was removed before it
+//! received any log entries cannot read of its removal in its log. Instead, the node notices that
+//! these lists do not include it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,73 +11,90 @@ use std::time::Duration;
 
 use hyper::{HeaderMap, Method};
 use kv_client::tls::ClientTls;
-use raft_core::bootstrap::address::canonical;
+use raft_core::bootstrap::address::canonical_address;
 use raft_core::bootstrap::{NodeState, PeerSpec};
 use raft_core::consensus::event::MembershipChange;
 use raft_core::membership::Member;
 use tokio::time::{Instant, sleep};
 
 use super::discovery;
-use crate::node::{KvNode, Serving};
+use crate::node::{KvNode, RaftParts};
 
 /// How often this node announces its new address, or searches for members.
-const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a leader, this node starts to search for members.
 const SEARCH_DELAY: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs until the node stops. `known` holds the addresses from `--peers` and `--join`.
+/// Runs until the node stops. `configured_peers` holds the addresses from `--peers` and `--join`.
 /// `new_address` is this node's address, if the other members do not know it yet.
-pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Option<String>) {
+pub async fn run(
+    node: Arc<KvNode>,
+    configured_peers: Vec<PeerSpec>,
+    mut new_address: Option<String>,
+) {
     let mut leader_seen_at = Instant::now();
     while !node.is_stopping() {
-        sleep(INTERVAL).await;
-        let Some(serving) = node.serving() else { return };
-        let status = serving.handle.status();
+        sleep(RETRY_INTERVAL).await;
+        let Some(raft_parts) = node.raft_parts() else { return };
+        let status = raft_parts.handle.status();
         let has_leader = status.leader().is_some();
         if has_leader {
             leader_seen_at = Instant::now();
-            serving.set_listed_as_member(true);
+            raft_parts.set_listed_as_member(true);
         } else if SEARCH_DELAY <= leader_seen_at.elapsed() {
-            let listed_address = search(serving, &known, node.tls.nodes.as_deref()).await;
-            if listed_address.is_some_and(|it| canonical(&it) != canonical(&node.me.address)) {
+            let listed_address = search_for_members(
+                raft_parts,
+                &configured_peers,
+                node.tls.between_nodes.as_deref(),
+            )
+            .await;
+            if listed_address
+                .is_some_and(|it| canonical_address(&it) != canonical_address(&node.me.address))
+            {
                 new_address = Some(node.me.address.clone());
             }
         }
         if let Some(address) = &new_address {
             let member = status.core.membership.member(node.me.node_id);
-            // A new member may not have received the log entry that adds it yet, so it may be
-            // missing from its own membership. Such a member stops announcing its address as soon
-            // as it knows a leader.
+            // The announcing ends when this node's membership shows the new address. A new member
+            // cannot check that until it has received the log entry that adds it. For such a
+            // member it is enough to know a leader: the leader has evidently reached it.
             if member.map_or(has_leader, |member| member.address == *address) {
                 log::info!("the cluster has recorded this node's new address, {address}");
                 new_address = None;
             } else {
-                announce(&node, serving, &known, address).await;
+                announce_address(&node, raft_parts, &configured_peers, address).await;
             }
         }
     }
 }
 
-/// Asks the leader to record `address` for this node. Also tries the `known` addresses, in case the
-/// leader has moved too.
-async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address: &str) {
-    let (status, id) = (serving.handle.status(), node.me.node_id);
+/// Asks the leader to record `address` for this node. Also tries the addresses in
+/// `configured_peers`, in case the leader has a new address too.
+async fn announce_address(
+    node: &KvNode,
+    raft_parts: &RaftParts,
+    configured_peers: &[PeerSpec],
+    address: &str,
+) {
+    let (status, id) = (raft_parts.handle.status(), node.me.node_id);
     if status.is_leader() {
         let member = Member { name: node.me.name.clone(), address: address.to_owned() };
         let deadline = Some(std::time::Instant::now() + ANSWER_TIMEOUT);
         // If the change fails, `run` tries again.
         let change = MembershipChange::Update { id, member };
-        let _ = serving.handle.change_membership(change, deadline).await;
+        let _ = raft_parts.handle.change_membership(change, deadline).await;
         return;
     }
     let path = format!("/cluster/nodes/{:016x}", id.0);
     let body = serde_json::json!({ "address": address }).to_string();
     let members = status.core.membership.members().filter(|(other, _)| *other != id);
-    let members = members.map(|(_, member)| &member.address);
-    for member_address in known.iter().map(|spec| &spec.address).chain(members) {
+    let member_addresses = members.map(|(_, member)| &member.address);
+    for member_address in configured_peers.iter().map(|spec| &spec.address).chain(member_addresses)
+    {
         let body = body.clone().into();
-        let (tls, headers) = (node.tls.nodes.as_deref(), HeaderMap::new());
+        let (tls, headers) = (node.tls.between_nodes.as_deref(), HeaderMap::new());
         let answer = discovery::send_request(
             member_address,
             tls,
@@ -93,27 +111,32 @@ async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address:
     }
 }
 
-/// Searches for members at the known addresses, and at the addresses in the membership. If a member
+/// Searches for members at the addresses in `configured_peers` and in the membership. If a member
 /// is found at a new address, messages to it go there without waiting for a leader to record the
 /// change. Returns the address at which the cluster lists this node.
-async fn search(serving: &Serving, known: &[PeerSpec], tls: Option<&ClientTls>) -> Option<String> {
-    let status = serving.handle.status();
-    let (me, membership) = (status.core.id, &status.core.membership);
-    let members = membership.members().map(|(_, member)| member.address.clone());
-    let known = known.iter().map(|spec| spec.address.clone());
+async fn search_for_members(
+    raft_parts: &RaftParts,
+    configured_peers: &[PeerSpec],
+    tls: Option<&ClientTls>,
+) -> Option<String> {
+    let status = raft_parts.handle.status();
+    let (own_id, membership) = (status.core.id, &status.core.membership);
+    let member_addresses = membership.members().map(|(_, member)| member.address.clone());
+    let configured_addresses = configured_peers.iter().map(|spec| spec.address.clone());
     let mut listed_address = None;
-    for address in members.chain(known).collect::<BTreeSet<String>>() {
-        let Ok(hello) = discovery::hello(&address, tls).await else { continue };
+    for address in member_addresses.chain(configured_addresses).collect::<BTreeSet<String>>() {
+        let Ok(hello) = discovery::fetch_hello(&address, tls).await else { continue };
         let id = hello.identity.node_id;
-        if id == me || hello.state != (NodeState::Formed { cluster: serving.cluster }) {
+        if id == own_id || hello.state != (NodeState::Formed { cluster: raft_parts.cluster }) {
             continue;
         }
-        if let Some(listed) = hello.known_nodes.iter().find(|it| it.node_id == me) {
-            listed_address = Some(listed.address.clone());
+        if let Some(own_identity) = hello.known_nodes.iter().find(|it| it.node_id == own_id) {
+            listed_address = Some(own_identity.address.clone());
         }
-        serving.set_listed_as_member(hello.known_nodes.is_empty() || listed_address.is_some());
+        // An empty list proves nothing: the peer has not read its log yet.
+        raft_parts.set_listed_as_member(hello.known_nodes.is_empty() || listed_address.is_some());
         if membership.member(id).is_some_and(|member| member.address != address) {
-            serving.peers.set_address(id, address);
+            raft_parts.peers.set_address(id, address);
         }
     }
     listed_address

@@ -52,14 +52,14 @@ pub struct SecurityFlags {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityConfig {
     /// The certificate that this node presents to clients. If clients must present a certificate
-    /// too, the second element is the CA file that verifies them.
-    pub clients: Option<(CertificateFiles, Option<PathBuf>)>,
+    /// too, the second element is the CA file that verifies the clients' certificates.
+    pub client_tls: Option<(CertificateFiles, Option<PathBuf>)>,
     /// The certificates for connections between nodes.
-    pub nodes: Option<PeerCertificates>,
+    pub node_tls: Option<PeerCertificates>,
     /// The file with the tokens of clients.
-    pub tokens: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
     /// The file with the secret that encrypts the data directory.
-    pub encryption_key: Option<PathBuf>,
+    pub encryption_key_file: Option<PathBuf>,
     /// Whether `--insecure` was given.
     pub insecure: bool,
     /// Whether only programs on this machine can connect.
@@ -72,50 +72,50 @@ pub struct PeerCertificates {
     /// The certificate of this node.
     pub own: CertificateFiles,
     /// The CA file that verifies the certificates of all nodes.
-    pub authorities: PathBuf,
+    pub ca_file: PathBuf,
 }
 
 impl SecurityFlags {
     /// Checks that the node is not open to a network by accident. `is_local` means that only
-    /// programs on this machine can connect, and `has_peers` that `--peers` or `--join` is given.
-    /// The error says what to do.
+    /// programs on this machine can connect. `has_peers` means that `--peers` or `--join` is given.
+    /// The error tells the user which flags to set.
     pub fn check(&self, is_local: bool, has_peers: bool) -> Result<SecurityConfig, String> {
-        let pair = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
+        let certificate_files = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
             let (certificate, key) = (certificate.clone()?, key.clone()?);
             Some(CertificateFiles { certificate, key })
         };
-        let clients = pair(&self.tls_cert, &self.tls_key);
-        let nodes = pair(&self.peer_cert, &self.peer_key);
-        if has_peers && clients.is_some() && nodes.is_none() {
+        let client_tls = certificate_files(&self.tls_cert, &self.tls_key);
+        let node_tls = certificate_files(&self.peer_cert, &self.peer_key);
+        if has_peers && client_tls.is_some() && node_tls.is_none() {
             return Err("with --tls-cert, connections between nodes need certificates too: set \
                  --peer-cert, --peer-key and --peer-ca"
                 .to_owned());
         }
-        if has_peers && nodes.is_none() && self.auth_file.is_some() {
+        if has_peers && node_tls.is_none() && self.auth_file.is_some() {
             let why = "with --auth-file, nodes must authenticate each other: set --peer-cert, \
                 --peer-key and --peer-ca";
             return Err(why.to_owned());
         }
         if !self.insecure {
-            if !is_local && clients.is_none() && self.auth_file.is_none() {
+            if !is_local && client_tls.is_none() && self.auth_file.is_none() {
                 return Err("this node would be open to the network with neither TLS nor tokens: \
                     set --tls-cert and --tls-key, or --auth-file, or --insecure if that is \
                     intended"
                     .to_owned());
             }
-            if has_peers && nodes.is_none() && !is_local {
+            if has_peers && node_tls.is_none() && !is_local {
                 return Err("anyone on the network could act as a node of this cluster: set \
                     --peer-cert, --peer-key and --peer-ca, or --insecure if that is intended"
                     .to_owned());
             }
         }
         Ok(SecurityConfig {
-            clients: clients.map(|own| (own, self.tls_client_ca.clone())),
-            nodes: nodes
+            client_tls: client_tls.map(|own| (own, self.tls_client_ca.clone())),
+            node_tls: node_tls
                 .zip(self.peer_ca.clone())
-                .map(|(own, authorities)| PeerCertificates { own, authorities }),
-            tokens: self.auth_file.clone(),
-            encryption_key: self.encryption_key_file.clone(),
+                .map(|(own, ca_file)| PeerCertificates { own, ca_file }),
+            token_file: self.auth_file.clone(),
+            encryption_key_file: self.encryption_key_file.clone(),
             insecure: self.insecure,
             is_local,
         })
@@ -123,10 +123,12 @@ impl SecurityFlags {
 }
 
 impl SecurityConfig {
-    /// Whether anyone who can connect may act as a node. Never true if tokens are required: nodes
-    /// send no token, so a client could bypass the check by acting as a node.
+    /// Whether anyone who can connect may act as a node.
+    ///
+    /// Never true if clients need tokens. Requests between nodes carry no token, so a client that
+    /// could act as a node would bypass the token check.
     pub fn trusts_all_peers(&self) -> bool {
-        self.nodes.is_none() && self.tokens.is_none() && (self.insecure || self.is_local)
+        self.node_tls.is_none() && self.token_file.is_none() && (self.insecure || self.is_local)
     }
 }
 
@@ -134,7 +136,7 @@ impl SecurityConfig {
 mod tests {
     use super::*;
 
-    /// Checks the flags, and returns whether the node then trusts everybody.
+    /// Checks the flags, and returns whether anyone who can connect may then act as a node.
     fn trusts_all_peers(
         flags: &SecurityFlags,
         is_local: bool,
@@ -146,23 +148,29 @@ mod tests {
     #[test]
     fn nothing_is_open_to_a_network_by_accident() {
         let file = || Some(PathBuf::from("x"));
-        let none = SecurityFlags::default();
-        assert_eq!(trusts_all_peers(&none, true, true), Ok(true));
-        assert!(trusts_all_peers(&none, false, false).unwrap_err().contains("--tls-cert"));
-        let insecure = SecurityFlags { insecure: true, ..none.clone() };
+        let no_flags = SecurityFlags::default();
+        assert_eq!(trusts_all_peers(&no_flags, true, true), Ok(true));
+        assert!(trusts_all_peers(&no_flags, false, false).unwrap_err().contains("--tls-cert"));
+        let insecure = SecurityFlags { insecure: true, ..no_flags.clone() };
         assert_eq!(trusts_all_peers(&insecure, false, true), Ok(true));
 
-        let tokens = SecurityFlags { auth_file: file(), ..none.clone() };
-        assert_eq!(trusts_all_peers(&tokens, false, false), Ok(false));
-        assert!(trusts_all_peers(&tokens, true, true).unwrap_err().contains("--peer-cert"));
-        let both = SecurityFlags { insecure: true, ..tokens.clone() };
-        assert_eq!(trusts_all_peers(&both, false, false), Ok(false));
-        assert!(trusts_all_peers(&both, false, true).unwrap_err().contains("--peer-cert"));
-        let tls = SecurityFlags { tls_cert: file(), tls_key: file(), ..none };
-        assert_eq!(trusts_all_peers(&tls, false, false), Ok(false));
-        assert!(trusts_all_peers(&tls, false, true).unwrap_err().contains("--peer-cert"));
-        let nodes =
-            SecurityFlags { peer_cert: file(), peer_key: file(), peer_ca: file(), ..tokens };
-        assert_eq!(trusts_all_peers(&nodes, false, true), Ok(false));
+        let with_tokens = SecurityFlags { auth_file: file(), ..no_flags.clone() };
+        assert_eq!(trusts_all_peers(&with_tokens, false, false), Ok(false));
+        assert!(trusts_all_peers(&with_tokens, true, true).unwrap_err().contains("--peer-cert"));
+        let insecure_with_tokens = SecurityFlags { insecure: true, ..with_tokens.clone() };
+        assert_eq!(trusts_all_peers(&insecure_with_tokens, false, false), Ok(false));
+        assert!(
+            trusts_all_peers(&insecure_with_tokens, false, true)
+                .unwrap_err()
+                .contains("--peer-cert")
+        );
+        let with_client_tls = SecurityFlags { tls_cert: file(), tls_key: file(), ..no_flags };
+        assert_eq!(trusts_all_peers(&with_client_tls, false, false), Ok(false));
+        assert!(
+            trusts_all_peers(&with_client_tls, false, true).unwrap_err().contains("--peer-cert")
+        );
+        let with_node_tls =
+            SecurityFlags { peer_cert: file(), peer_key: file(), peer_ca: file(), ..with_tokens };
+        assert_eq!(trusts_all_peers(&with_node_tls, false, true), Ok(false));
     }
 }

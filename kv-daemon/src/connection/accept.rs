@@ -1,6 +1,6 @@
-//! Accepts connections, applies their limits, and closes them. Requests are passed to warp. warp's
-//! own server is not used, because it has no timeouts, does not set `TCP_NODELAY`, and panics if
-//! the port is in use.
+//! Accepts connections, applies their limits, and closes them. Requests are passed to the web
+//! framework warp. Its own server is not used, because it has no timeouts, does not set
+//! `TCP_NODELAY`, and panics if the port is in use.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -38,17 +38,17 @@ use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
 use crate::connection::body::{ReservedMemory, with_reservation};
-use crate::connection::http2::{self, ConnectionHandler};
+use crate::connection::http2::{self, StreamHandlerFactory};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
-use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES};
+use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES_ERROR};
 use crate::connection::workers::{Workers, spawn_on};
 
-const TOO_MANY_CONNECTIONS: &str = "{\"type\":\"urn:kv:connections\",\
+const TOO_MANY_CONNECTIONS_BODY: &str = "{\"type\":\"urn:kv:connections\",\
 \"title\":\"too many connections\",\
 \"status\":503,\"detail\":\"Close idle connections or try again in a second.\",\
 \"outcome\":\"not_applied\",\"retry_after_ms\":1000}\n";
 
-const CROSS_SITE_DENIED: &str = "{\"type\":\"urn:kv:denied\",\
+const CROSS_SITE_DENIED_BODY: &str = "{\"type\":\"urn:kv:denied\",\
 \"title\":\"cross-site requests from a web page are not allowed\",\
 \"status\":403,\"detail\":\"Send it from a program, without an Origin header.\",\
 \"outcome\":\"not_applied\"}\n";
@@ -56,16 +56,16 @@ const CROSS_SITE_DENIED: &str = "{\"type\":\"urn:kv:denied\",\
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
 /// used up the connection limit.
 pub const RESERVED_CONNECTIONS_MAX: usize = 256;
-/// After closing a reserved connection to make room, how long to wait until that connection has
-/// released its semaphore permit.
+/// If all reserved connections are in use, the server may close one to make room for a new one. The
+/// server then waits at most this long for the closed connection to release its semaphore permit.
 const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a reserved connection may take to send its first request, which shows whether it comes
-/// from another node.
+/// How long a reserved connection may take to send its first request. That request shows
+/// whether the connection comes from another node.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many unsent bytes the kernel buffers for a client that does not read. With the kernel's
-/// default of 4 MiB, filling the buffers of many clients could take longer than an election
-/// timeout. During that time, the thread that serves these clients would not read the answers of
-/// other nodes.
+/// How many unsent bytes the kernel buffers for a client that does not read. The limit keeps such
+/// clients from causing an election. The thread that writes to clients also reads the answers of
+/// other nodes. With the kernel's default of 4 MiB, that thread could spend more than an election
+/// timeout on filling the buffers of many clients.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
@@ -73,8 +73,8 @@ const PEER_PATH_PREFIX: &str = "/raft/";
 /// fail its liveness check, and its supervisor would restart it.
 const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health/live"];
 
-/// The path prefixes of frequent requests: those about a single key, and those that other clusters
-/// forward.
+/// The path prefixes of fast, frequent requests: those about a single key, and those that other
+/// clusters forward. See [`is_fast`].
 const FAST_PATH_PREFIXES: [&str; 2] = ["/kv/", "/carp/ask"];
 
 /// The paths of etcd's API as JSON: `/v3/`, `/v3beta/` and `/v3alpha/`.
@@ -91,21 +91,22 @@ impl<F> ResponseFilter for F where
 {
 }
 
-/// The request handlers. The path selects one warp filter, so a request is never tried against
-/// several.
+/// The request handlers. The path of a request selects one warp filter, so the request is never
+/// tried against several filters.
 #[derive(Clone)]
 pub struct Handlers<F> {
-    /// For [`PEER_PATH_PREFIX`].
+    /// For requests from other nodes, whose paths begin with [`PEER_PATH_PREFIX`].
     pub peers: BoxedFilter<(Response,)>,
-    /// For [`ETCD_PATH_PREFIX`].
+    /// For etcd's JSON API, whose paths begin with [`ETCD_PATH_PREFIX`].
     pub etcd_json: BoxedFilter<(Response,)>,
     /// For all other paths.
     pub clients: F,
     /// For connections that use HTTP/2.
-    pub grpc: ConnectionHandler,
+    pub grpc: StreamHandlerFactory,
 }
 
-/// Added to the extensions of a response that streams until the client disconnects.
+/// Marks a response that streams until the client disconnects. The handler adds this marker to the
+/// extensions of the response.
 #[derive(Clone, Copy, Debug)]
 pub struct EndlessResponse;
 
@@ -113,7 +114,7 @@ pub struct EndlessResponse;
 /// [`AcceptLoop::stop`] and [`AcceptLoop::finish`] shut it down cleanly.
 #[derive(Debug)]
 pub struct AcceptLoop {
-    stop: watch::Sender<bool>,
+    stop_sender: watch::Sender<bool>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -141,14 +142,21 @@ impl AcceptLoop {
         security: Arc<ConnectionSecurity>,
         handlers: Handlers<impl ResponseFilter>,
     ) -> AcceptLoop {
-        let (stop, stopped) = watch::channel(false);
-        let task = tokio::spawn(accept(listeners, limits, workers, security, handlers, stopped));
-        AcceptLoop { stop, task }
+        let (stop_sender, stop_receiver) = watch::channel(false);
+        let task = tokio::spawn(accept_connections(
+            listeners,
+            limits,
+            workers,
+            security,
+            handlers,
+            stop_receiver,
+        ));
+        AcceptLoop { stop_sender, task }
     }
 
     /// Stops accepting connections and closes idle ones. Requests in progress continue.
     pub fn stop(&self) {
-        let _ = self.stop.send(true);
+        let _ = self.stop_sender.send(true);
     }
 
     /// Waits until all connections are closed. After `timeout`, the remaining ones are closed at
@@ -175,26 +183,26 @@ async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketA
     .await
 }
 
-async fn accept(
+async fn accept_connections(
     listeners: Vec<TcpListener>,
     limits: HttpLimits,
     workers: Workers,
     security: Arc<ConnectionSecurity>,
     handlers: Handlers<impl ResponseFilter>,
-    mut stopped: watch::Receiver<bool>,
+    mut stop_receiver: watch::Receiver<bool>,
 ) {
     let client_permits = Arc::new(Semaphore::new(limits.connections_max));
-    let peer_permits = Arc::new(Semaphore::new(RESERVED_CONNECTIONS_MAX));
+    let reserved_permits = Arc::new(Semaphore::new(RESERVED_CONNECTIONS_MAX));
     // This runtime serves no connections, so slow requests may run on it.
-    let background = Handle::current();
+    let background_runtime = Handle::current();
     let mut connections = JoinSet::new();
-    // The reserved connections, oldest first. The flag says whether one has sent a request.
-    let mut reserved: VecDeque<(AbortHandle, Arc<AtomicBool>)> = VecDeque::new();
+    // The reserved connections, oldest first. The flag is set once a connection sends a request.
+    let mut reserved_connections: VecDeque<(AbortHandle, Arc<AtomicBool>)> = VecDeque::new();
     let mut is_at_limit = false;
-    let stopping = stopped.clone();
+    let stop_receiver_for_connections = stop_receiver.clone();
     loop {
-        let (stream, from) = tokio::select! {
-            _ = stopped.changed() => break,
+        let (stream, remote_address) = tokio::select! {
+            _ = stop_receiver.changed() => break,
             Some(_) = connections.join_next() => continue,
             accepted = accept_any(&listeners) => match accepted {
                 Ok(accepted) => accepted,
@@ -208,7 +216,7 @@ async fn accept(
             },
         };
         let mut limits = limits.clone();
-        let (permit, allowed) = match Arc::clone(&client_permits).try_acquire_owned() {
+        let (permit, allowed_requests) = match Arc::clone(&client_permits).try_acquire_owned() {
             Ok(permit) => {
                 is_at_limit = false;
                 (permit, AllowedRequests::All)
@@ -224,55 +232,67 @@ async fn accept(
                 is_at_limit = true;
                 // If all reserved connections are in use, close the oldest one that has not sent a
                 // request, to make room for another node.
-                let mut wait = Duration::ZERO;
-                if peer_permits.available_permits() == 0 {
+                let mut permit_timeout = Duration::ZERO;
+                if reserved_permits.available_permits() == 0 {
                     let is_silent = |(_, has_request): &(AbortHandle, Arc<AtomicBool>)| {
                         !has_request.load(Ordering::Relaxed)
                     };
-                    let oldest =
-                        reserved.iter().position(is_silent).and_then(|at| reserved.remove(at));
-                    if let Some((connection, _)) = oldest {
+                    let oldest_silent = reserved_connections
+                        .iter()
+                        .position(is_silent)
+                        .and_then(|at| reserved_connections.remove(at));
+                    if let Some((connection, _)) = oldest_silent {
                         connection.abort();
-                        wait = MAKE_ROOM_TIMEOUT;
+                        permit_timeout = MAKE_ROOM_TIMEOUT;
                     }
                 }
-                let permit = Arc::clone(&peer_permits).acquire_owned();
-                let Ok(Ok(permit)) = tokio::time::timeout(wait, permit).await else {
-                    refuse(stream);
+                let permit = Arc::clone(&reserved_permits).acquire_owned();
+                let Ok(Ok(permit)) = tokio::time::timeout(permit_timeout, permit).await else {
+                    refuse_connection(stream);
                     continue;
                 };
-                reserved.retain(|(connection, _)| !connection.is_finished());
-                limits.head_timeout = limits.head_timeout.min(FIRST_REQUEST_TIMEOUT);
+                reserved_connections.retain(|(connection, _)| !connection.is_finished());
+                limits.header_timeout = limits.header_timeout.min(FIRST_REQUEST_TIMEOUT);
                 limits.idle_timeout = limits.idle_timeout.min(FIRST_REQUEST_TIMEOUT);
-                (permit, AllowedRequests::FromPeers)
+                (permit, AllowedRequests::PeersAndLiveness)
             }
         };
         let has_request = Arc::new(AtomicBool::new(false));
-        let admission = Admission { allowed, has_request: Arc::clone(&has_request) };
+        let admission = Admission { allowed_requests, has_request: Arc::clone(&has_request) };
         // The socket must be registered with the runtime of the worker thread, not with this one.
         let Ok(stream) = stream.into_std() else { continue };
-        let (handlers, stopping) = (handlers.clone(), stopping.clone());
-        let (background, security) = (background.clone(), Arc::clone(&security));
+        let (handlers, stop_receiver) = (handlers.clone(), stop_receiver_for_connections.clone());
+        let (background_runtime, security) = (background_runtime.clone(), Arc::clone(&security));
         let connection = workers.spawn(&mut connections, async move {
             if let Ok(stream) = TcpStream::from_std(stream) {
                 // Keep-alive detects clients and other nodes whose machine has failed.
                 let _ = stream.set_nodelay(true).and_then(|()| enable_keep_alive(&stream));
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-                let accepted = security.accept(stream, from);
-                match tokio::time::timeout(limits.head_timeout, accepted).await {
+                let handshake = security.accept(stream, remote_address);
+                match tokio::time::timeout(limits.header_timeout, handshake).await {
                     Ok(Ok((stream, caller))) => {
-                        serve(stream, caller, &limits, &admission, handlers, background, stopping)
-                            .await;
+                        serve(
+                            stream,
+                            caller,
+                            &limits,
+                            &admission,
+                            handlers,
+                            background_runtime,
+                            stop_receiver,
+                        )
+                        .await;
                     }
-                    Ok(Err(error)) => log::debug!("connection from {from}: {error}"),
-                    Err(_) => log::debug!("connection from {from}: no TLS handshake in time"),
+                    Ok(Err(error)) => log::debug!("connection from {remote_address}: {error}"),
+                    Err(_) => {
+                        log::debug!("connection from {remote_address}: no TLS handshake in time")
+                    }
                 }
             }
             drop(permit);
         });
-        if allowed == AllowedRequests::FromPeers {
-            reserved.push_back((connection, has_request));
+        if allowed_requests == AllowedRequests::PeersAndLiveness {
+            reserved_connections.push_back((connection, has_request));
         }
     }
     drop(listeners);
@@ -283,24 +303,24 @@ async fn accept(
 enum AllowedRequests {
     All,
     /// Only requests from other nodes of the cluster, and liveness checks.
-    FromPeers,
+    PeersAndLiveness,
 }
 
 /// Which requests a connection may send, and whether it has sent one.
 struct Admission {
-    allowed: AllowedRequests,
+    allowed_requests: AllowedRequests,
     has_request: Arc<AtomicBool>,
 }
 
-/// Refuses a client that exceeds the connection limit. The response is lost if the socket does not
-/// accept it at once, because the server must not wait for this client.
-fn refuse(stream: TcpStream) {
+/// Refuses a client that exceeds the connection limit. The server must not wait for this client,
+/// so it drops the response if the socket cannot take the bytes at once.
+fn refuse_connection(stream: TcpStream) {
     let _ = stream.try_write(
         format!(
             "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/problem+json\r\n\
              retry-after: 1\r\nconnection: close\r\ncontent-length: {}\r\n\r\n\
-             {TOO_MANY_CONNECTIONS}",
-            TOO_MANY_CONNECTIONS.len()
+             {TOO_MANY_CONNECTIONS_BODY}",
+            TOO_MANY_CONNECTIONS_BODY.len()
         )
         .as_bytes(),
     );
@@ -313,29 +333,36 @@ async fn serve(
     limits: &HttpLimits,
     admission: &Admission,
     handlers: Handlers<impl ResponseFilter>,
-    background: Handle,
-    mut stopping: watch::Receiver<bool>,
+    background_runtime: Handle,
+    mut stop_receiver: watch::Receiver<bool>,
 ) {
     let timer = PhaseTimer::new();
     let mut stream = TimedStream::new(stream, Arc::clone(&timer));
     let is_http2 = tokio::select! {
         biased;
         is_http2 = stream.is_http2() => is_http2,
-        _ = stopping.changed() => return,
-        _ = timer.wait_until_overdue(limits) => return,
+        _ = stop_receiver.changed() => return,
+        _ = timer.wait_for_timeout(limits) => return,
     };
     // The futures are boxed, so that a connection takes only the memory for its own protocol.
     match is_http2 {
         Ok(false) => {
-            let stream = (stream, timer);
+            let stream_and_timer = (stream, timer);
             Box::pin(serve_http1(
-                stream, caller, limits, admission, handlers, background, stopping,
+                stream_and_timer,
+                caller,
+                limits,
+                admission,
+                handlers,
+                background_runtime,
+                stop_receiver,
             ))
             .await;
         }
-        Ok(true) if admission.allowed == AllowedRequests::All => {
-            let served = http2::serve(stream, &timer, limits, (handlers.grpc)(caller), stopping);
-            if let Err(error) = Box::pin(served).await {
+        Ok(true) if admission.allowed_requests == AllowedRequests::All => {
+            let serve_future =
+                http2::serve(stream, &timer, limits, (handlers.grpc)(caller), stop_receiver);
+            if let Err(error) = Box::pin(serve_future).await {
                 log::debug!("connection from {}: {error}", caller.address);
             }
         }
@@ -349,12 +376,12 @@ async fn serve_http1(
     limits: &HttpLimits,
     admission: &Admission,
     handlers: Handlers<impl ResponseFilter>,
-    background: Handle,
-    mut stopping: watch::Receiver<bool>,
+    background_runtime: Handle,
+    mut stop_receiver: watch::Receiver<bool>,
 ) {
-    let (allowed, from) = (admission.allowed, caller.address);
-    let clients = TowerToHyperService::new(warp::service(handlers.clients));
-    let [peers, etcd_json] =
+    let (allowed_requests, remote_address) = (admission.allowed_requests, caller.address);
+    let client_service = TowerToHyperService::new(warp::service(handlers.clients));
+    let [peer_service, etcd_json_service] =
         [handlers.peers, handlers.etcd_json].map(|it| TowerToHyperService::new(warp::service(it)));
     let service = service_fn(|mut request: Request<Incoming>| {
         timer.begin_request();
@@ -363,44 +390,50 @@ async fn serve_http1(
         let has_body = !request.body().is_end_stream();
         let path = request.uri().path();
         let refusal = if is_from_another_site(&request) {
-            Some((StatusCode::FORBIDDEN, CROSS_SITE_DENIED.into()))
+            Some((StatusCode::FORBIDDEN, CROSS_SITE_DENIED_BODY.into()))
         } else if path.starts_with(PEER_PATH_PREFIX) {
-            (!caller.may_act_as_node).then(|| (StatusCode::FORBIDDEN, only_for_nodes().into()))
+            (!caller.may_use_node_routes)
+                .then(|| (StatusCode::FORBIDDEN, only_for_nodes_body().into()))
         } else {
-            let is_allowed = allowed == AllowedRequests::All || LIVENESS_PATHS.contains(&path);
-            (!is_allowed).then(|| (StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_CONNECTIONS.into()))
+            let is_allowed =
+                allowed_requests == AllowedRequests::All || LIVENESS_PATHS.contains(&path);
+            (!is_allowed)
+                .then(|| (StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_CONNECTIONS_BODY.into()))
         };
         let is_fast = is_fast(path, request.headers());
-        let other_service = if path.starts_with(PEER_PATH_PREFIX) {
-            Some(&peers)
+        let peer_or_etcd_service = if path.starts_with(PEER_PATH_PREFIX) {
+            Some(&peer_service)
         } else {
-            path.starts_with(ETCD_PATH_PREFIX).then_some(&etcd_json)
+            path.starts_with(ETCD_PATH_PREFIX).then_some(&etcd_json_service)
         };
-        let stays_on_thread = has_body || is_fast;
-        // Handlers find the `Caller` in the request's extensions. To save time, it is not added to
-        // fast requests that need no access check.
-        if caller.needs_token || !caller.may_act_as_node || !is_fast {
+        let runs_on_connection_thread = has_body || is_fast;
+        // Handlers find the `Caller` in the request's extensions. To save time, the `Caller` is not
+        // added to fast requests that need no access check.
+        if caller.needs_token || !caller.may_use_node_routes || !is_fast {
             request.extensions_mut().insert(caller);
         }
-        let answer = match (refusal, other_service) {
-            (None, None) => Ok(clients.call(request).left_future()),
+        let response_future_or_refusal = match (refusal, peer_or_etcd_service) {
+            (None, None) => Ok(client_service.call(request).left_future()),
             (None, Some(other_service)) => Ok(other_service.call(request).right_future()),
             (Some(refusal), _) => Err(refusal),
         };
-        let (timer, background) = (&timer, &background);
+        let (timer, background_runtime) = (&timer, &background_runtime);
         async move {
-            let answer = match answer {
-                Ok(answer) => answer,
-                Err((status, problem)) => {
+            let response_future = match response_future_or_refusal {
+                Ok(future) => future,
+                Err((status, problem_body)) => {
                     if has_body {
-                        timer.expect_unread_body();
+                        timer.mark_body_possibly_unread();
                     }
-                    return Ok(refusal_response(status, problem, guard));
+                    return Ok(refusal_response(status, problem_body, guard));
                 }
             };
-            let mut response =
-                if stays_on_thread { answer.await } else { spawn_on(background, answer).await }?;
-            if allowed == AllowedRequests::FromPeers
+            let mut response = if runs_on_connection_thread {
+                response_future.await
+            } else {
+                spawn_on(background_runtime, response_future).await
+            }?;
+            if allowed_requests == AllowedRequests::PeersAndLiveness
                 && response.status() != StatusCode::SWITCHING_PROTOCOLS
             {
                 // Close a reserved connection after one response, to make room for another
@@ -409,11 +442,11 @@ async fn serve_http1(
             }
             // An error response may be sent before the whole request body has been read.
             if has_body && response.status().as_u16() >= 400 {
-                timer.expect_unread_body();
+                timer.mark_body_possibly_unread();
             }
-            let memory = response.extensions_mut().remove::<ReservedMemory>();
+            let reserved_memory = response.extensions_mut().remove::<ReservedMemory>();
             let response =
-                response.map(|body| ResponseBody::new(Either::Left(body), memory, guard));
+                response.map(|body| ResponseBody::new(Either::Left(body), reserved_memory, guard));
             if response.extensions().get::<EndlessResponse>().is_some() {
                 timer.begin_endless_response();
             }
@@ -425,34 +458,39 @@ async fn serve_http1(
         // Use `PhaseTimer` instead of hyper's timeout, which cannot tell an idle connection from
         // slow headers.
         .header_read_timeout(None)
-        .max_header_size(limits.head_bytes_max)
-        .max_buf_size(limits.head_bytes_max.max(128 << 10))
+        .max_header_size(limits.header_bytes_max)
+        .max_buf_size(limits.header_bytes_max.max(128 << 10))
         // Otherwise hyper copies each chunk of a body into a buffer that never shrinks.
         .writev(true)
-        // A client may close its sending side and still get its response. This also saves one read
-        // per request, which would only detect that a client has disconnected early.
+        // A client may close its sending side and still get its response. The option also saves one
+        // read per request, because hyper no longer checks whether the client has disconnected.
         .half_close(true)
         .serve_connection(io, service)
         .with_upgrades();
 
     let mut connection = std::pin::pin!(connection);
 
-    // The two futures that end the connection: shutdown and timeout. In a `FuturesUnordered` they
-    // are polled only when they are woken, not for each request.
-    let stopped = async {
-        let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
+    // Two futures can end the connection: the shutdown signal (which yields `None`) and the timeout
+    // (which yields `Some`). A `FuturesUnordered` polls them only when they are woken, instead of
+    // once for each request.
+    let shutdown_signal = async {
+        let _ = stop_receiver.wait_for(|is_stopping| *is_stopping).await;
         None
     };
     let mut end_signals = FuturesUnordered::from_iter([
-        stopped.boxed(),
-        timer.wait_until_overdue(limits).map(Some).boxed(),
+        shutdown_signal.boxed(),
+        timer.wait_for_timeout(limits).map(Some).boxed(),
     ]);
     loop {
         match select(connection.as_mut(), end_signals.next()).await {
             Left((Ok(()), _)) => return,
-            Left((Err(error), _)) => return log::debug!("connection from {from}: {error}"),
-            Right((Some(Some(what)), _)) => {
-                return log::debug!("connection from {from}: closed after a timeout ({what:?})");
+            Left((Err(error), _)) => {
+                return log::debug!("connection from {remote_address}: {error}");
+            }
+            Right((Some(Some(timeout_kind)), _)) => {
+                return log::debug!(
+                    "connection from {remote_address}: closed after a timeout ({timeout_kind:?})"
+                );
             }
             Right(_) => connection.as_mut().graceful_shutdown(),
         }
@@ -463,12 +501,12 @@ async fn serve_http1(
 /// reads that return JSON, and rarely used endpoints may be slow. They run on another runtime, so
 /// that they do not delay other clients and the answers of other nodes.
 ///
-/// Requests with a body always start on the connection's thread. Otherwise the connection could
-/// close in the middle of the body, before an error response has come back from the other thread.
-/// That response would be lost.
+/// Requests with a body always start on the connection's thread, fast or not. If a body breaks off,
+/// the handler must return its error response before the connection closes. A handler on another
+/// thread could be too late, and the client would get no response.
 fn is_fast(path: &str, headers: &HeaderMap) -> bool {
-    let names_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
-    let wants_json = || headers.get_all(ACCEPT).iter().any(names_json);
+    let mentions_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
+    let wants_json = || headers.get_all(ACCEPT).iter().any(mentions_json);
     FAST_PATH_PREFIXES.iter().any(|it| path.starts_with(it)) && !wants_json()
 }
 
@@ -491,8 +529,8 @@ impl Drop for ResponseGuard {
     }
 }
 
-fn only_for_nodes() -> String {
-    let (title, detail) = ONLY_FOR_NODES;
+fn only_for_nodes_body() -> String {
+    let (title, detail) = ONLY_FOR_NODES_ERROR;
     format!(
         "{{\"type\":\"urn:kv:only-for-nodes\",\"title\":\"{title}\",\"status\":403,\"detail\":\"{detail}\",\
          \"outcome\":\"not_applied\"}}\n"
@@ -502,11 +540,11 @@ fn only_for_nodes() -> String {
 /// The response to a request that this connection may not send.
 fn refusal_response<B>(
     status: StatusCode,
-    problem: Bytes,
+    problem_body: Bytes,
     guard: ResponseGuard,
 ) -> http::Response<ResponseBody<B>> {
     let mut response =
-        http::Response::new(ResponseBody::new(Either::Right(Full::new(problem)), None, guard));
+        http::Response::new(ResponseBody::new(Either::Right(Full::new(problem_body)), None, guard));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
@@ -517,20 +555,20 @@ fn refusal_response<B>(
     response
 }
 
-/// A response body, with the memory reservation and the guard that must live until it is sent.
+/// A response body. It keeps its memory reservation and its guard alive until the body is sent.
 struct ResponseBody<B> {
     body: Either<B, Full<Bytes>>,
-    memory: Option<ReservedMemory>,
+    reserved_memory: Option<ReservedMemory>,
     _guard: ResponseGuard,
 }
 
 impl<B> ResponseBody<B> {
     fn new(
         body: Either<B, Full<Bytes>>,
-        memory: Option<ReservedMemory>,
+        reserved_memory: Option<ReservedMemory>,
         guard: ResponseGuard,
     ) -> ResponseBody<B> {
-        ResponseBody { body, memory, _guard: guard }
+        ResponseBody { body, reserved_memory, _guard: guard }
     }
 }
 
@@ -546,7 +584,7 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
-        let Some(memory) = &self.memory else { return frame };
+        let Some(memory) = &self.reserved_memory else { return frame };
         frame.map_ok(|frame| frame.map_data(|data| with_reservation(data, memory.clone())))
     }
 
@@ -554,7 +592,7 @@ where
         self.body.is_end_stream()
     }
 
-    /// hyper asks for the size before the first chunk, to send the `content-length`.
+    /// hyper calls this before it sends the first chunk, to set the `content-length` header.
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
@@ -568,15 +606,15 @@ mod tests {
     /// the leader lost its leadership.
     #[test]
     fn only_single_keys_are_served_on_the_thread_of_the_connection() {
-        let (plain, mut json) = (HeaderMap::new(), HeaderMap::new());
-        json.insert(ACCEPT, HeaderValue::from_static("text/html, application/json"));
-        for (fast, path, headers) in [
-            (true, "/kv/color", &plain),
-            (false, "/kv/color", &json),
-            (false, "/kv", &plain),
-            (false, "/metrics", &plain),
+        let (no_headers, mut json_headers) = (HeaderMap::new(), HeaderMap::new());
+        json_headers.insert(ACCEPT, HeaderValue::from_static("text/html, application/json"));
+        for (should_be_fast, path, headers) in [
+            (true, "/kv/color", &no_headers),
+            (false, "/kv/color", &json_headers),
+            (false, "/kv", &no_headers),
+            (false, "/metrics", &no_headers),
         ] {
-            assert_eq!(is_fast(path, headers), fast, "{path}");
+            assert_eq!(is_fast(path, headers), should_be_fast, "{path}");
         }
     }
 }

@@ -13,8 +13,8 @@ use tokio::time::{self, Instant};
 use warp::http::HeaderMap;
 use warp::http::header::CONTENT_LENGTH;
 
-/// Bodies up to this size do not count against the `Budget`, because the limit on the number of
-/// connections already bounds their total size.
+/// Bodies up to this size do not count against the `MemoryBudget`, because the limit on the number
+/// of connections already bounds their total size.
 pub const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The budget is counted in units of this many bytes.
 const UNIT_BYTES: u64 = 4 << 10;
@@ -23,13 +23,13 @@ const UNIT_BYTES: u64 = 4 << 10;
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 /// After reading this many bytes, the task yields, so that the thread can serve its other
-/// connections. These may include connections to other nodes.
+/// connections, which may include connections to other nodes.
 const BYTES_PER_YIELD: usize = 1 << 20;
 
 pub type BodyStream<'a> = dyn Stream<Item = Result<Bytes, warp::Error>> + Send + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BodyFault {
+pub enum BodyError {
     TooLarge {
         bytes_max: u64,
     },
@@ -43,39 +43,42 @@ pub enum BodyFault {
 
 /// The limit on the total size of all large bodies in memory. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Budget {
-    units: Arc<Semaphore>,
+pub struct MemoryBudget {
+    free_units: Arc<Semaphore>,
     pub(super) bytes_max: u64,
 }
 
-/// A body and its share of the budget, which is released when this is dropped. Only bytes that have
-/// arrived count, so a slow client cannot keep others out by announcing a large body.
+/// A request body and its share of the budget. Dropping the `Body` releases the share. Only bytes
+/// that have arrived count, so a slow client cannot use up the budget by announcing a large body.
 #[derive(Debug)]
 pub struct Body {
     pub bytes: Bytes,
     /// How long the body took to arrive after the headers.
-    pub took: Duration,
+    pub upload_time: Duration,
     _share: Option<OwnedSemaphorePermit>,
 }
 
-/// A response's share of the budget. It is released when all clones are dropped. This is `Clone`
-/// because the extensions of a response must be `Clone`.
+/// A response's share of the budget. The share is released when all clones are dropped. The type is
+/// `Clone` because it is stored in the response's `http::Extensions`, which require that.
 #[derive(Clone, Debug)]
 pub struct ReservedMemory {
     _share: Arc<OwnedSemaphorePermit>,
 }
 
-impl Budget {
-    pub fn new(bytes_max: u64) -> Budget {
+impl MemoryBudget {
+    pub fn new(bytes_max: u64) -> MemoryBudget {
         let units = usize::try_from(bytes_max / UNIT_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let units = units.min(Semaphore::MAX_PERMITS);
-        Budget { units: Arc::new(Semaphore::new(units)), bytes_max: units as u64 * UNIT_BYTES }
+        MemoryBudget {
+            free_units: Arc::new(Semaphore::new(units)),
+            bytes_max: units as u64 * UNIT_BYTES,
+        }
     }
 
     /// Reserves a share of the budget for a response of this size; `None` if the response is small.
-    /// A response larger than the budget takes the whole budget instead of failing, because the
-    /// value in the response might have been stored when the budget was larger.
-    pub fn reserve(&self, bytes: u64) -> Result<Option<ReservedMemory>, BodyFault> {
+    /// A response larger than the budget takes the whole budget instead of failing. Otherwise a
+    /// value that was stored while the budget was larger could never be read again.
+    pub fn reserve(&self, bytes: u64) -> Result<Option<ReservedMemory>, BodyError> {
         let mut share = None;
         self.enlarge(&mut share, bytes.min(self.bytes_max))?;
         Ok(share.map(|share| ReservedMemory { _share: Arc::new(share) }))
@@ -86,10 +89,10 @@ impl Budget {
         &self,
         share: &mut Option<OwnedSemaphorePermit>,
         bytes: u64,
-    ) -> Result<(), BodyFault> {
+    ) -> Result<(), BodyError> {
         if let Some(share) = share {
-            let needed = usize::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(usize::MAX);
-            drop(share.split(share.num_permits().saturating_sub(needed)));
+            let needed_units = usize::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(usize::MAX);
+            drop(share.split(share.num_permits().saturating_sub(needed_units)));
         }
         self.enlarge(share, bytes)
     }
@@ -99,7 +102,7 @@ impl Budget {
         &self,
         share: &mut Option<OwnedSemaphorePermit>,
         bytes: u64,
-    ) -> Result<(), BodyFault> {
+    ) -> Result<(), BodyError> {
         if bytes <= SMALL_BODY_BYTES {
             return Ok(());
         }
@@ -108,18 +111,18 @@ impl Budget {
         if missing_units == 0 {
             return Ok(());
         }
-        let missing_units = u32::try_from(missing_units).map_err(|_| BodyFault::Busy)?;
-        let more = Arc::clone(&self.units).try_acquire_many_owned(missing_units);
-        let more = more.map_err(|_| BodyFault::Busy)?;
+        let missing_units = u32::try_from(missing_units).map_err(|_| BodyError::Busy)?;
+        let extra_share = Arc::clone(&self.free_units).try_acquire_many_owned(missing_units);
+        let extra_share = extra_share.map_err(|_| BodyError::Busy)?;
         match share {
-            Some(share) => share.merge(more),
-            None => *share = Some(more),
+            Some(share) => share.merge(extra_share),
+            None => *share = Some(extra_share),
         }
         Ok(())
     }
 }
 
-/// Wraps `bytes` so that `share`, a memory reservation, is held until they are sent or dropped.
+/// Wraps `bytes` so that the memory reservation `share` lasts until the bytes are sent or dropped.
 pub fn with_reservation(bytes: Bytes, share: impl Send + 'static) -> Bytes {
     struct ReservedBytes<S> {
         bytes: Bytes,
@@ -140,71 +143,72 @@ pub fn into_bytes(mut chunk: impl Buf) -> Bytes {
 
 /// Reads a whole body of at most `bytes_max` bytes. `timeout` limits each pause between two chunks.
 ///
-/// A body that arrived together with the headers is returned as a slice of the connection's read
-/// buffer, so a caller that keeps it must copy it. Any other body is collected in a separate
-/// buffer. A `content-length` above the limit is refused before anything is read, so that a client
-/// that sent `Expect: 100-continue` does not send the body.
+/// A caller that keeps the body for long must copy it. A body that arrived together with the
+/// headers is a slice of the connection's read buffer, and would keep that whole buffer in memory.
+///
+/// If the `content-length` is above the limit, this function fails before it reads anything. A
+/// client that waits for permission (`Expect: 100-continue`) then never sends the body.
 pub async fn read(
     mut stream: Pin<&mut BodyStream<'_>>,
     headers: &HeaderMap,
     bytes_max: u64,
     timeout: Duration,
-    budget: &Budget,
-) -> Result<Body, BodyFault> {
+    budget: &MemoryBudget,
+) -> Result<Body, BodyError> {
     let declared_length = headers
         .get(CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok())
         .and_then(|value| value.parse::<u64>().ok());
     if declared_length.is_some_and(|declared_length| bytes_max < declared_length) {
-        return Err(BodyFault::TooLarge { bytes_max });
+        return Err(BodyError::TooLarge { bytes_max });
     }
     let mut share = None;
-    let first = stream.next().now_or_never();
-    if let Some(Some(Ok(whole))) = &first
-        && declared_length == Some(whole.len() as u64)
+    let first_poll = stream.next().now_or_never();
+    if let Some(Some(Ok(first_chunk))) = &first_poll
+        && declared_length == Some(first_chunk.len() as u64)
     {
-        budget.enlarge(&mut share, whole.len() as u64)?;
-        return Ok(Body { bytes: whole.clone(), took: Duration::ZERO, _share: share });
+        budget.enlarge(&mut share, first_chunk.len() as u64)?;
+        return Ok(Body { bytes: first_chunk.clone(), upload_time: Duration::ZERO, _share: share });
     }
-    // The slow path is rare, so it is boxed to keep the future of each request small.
-    Box::pin(collect(stream, first, declared_length, bytes_max, timeout, budget)).await
+    // Few requests need `read_chunks`. Boxing its future keeps the future of every request small.
+    Box::pin(read_chunks(stream, first_poll, declared_length, bytes_max, timeout, budget)).await
 }
 
-/// Reads a body that did not arrive together with the headers, chunk by chunk. `first` is the
+/// Reads a body that did not arrive together with the headers, chunk by chunk. `first_poll` is the
 /// result of the first poll of `stream`; `None` if the stream was not ready. `declared_length` is
 /// the `content-length`.
-async fn collect(
+async fn read_chunks(
     mut stream: Pin<&mut BodyStream<'_>>,
-    first: Option<Option<Result<Bytes, warp::Error>>>,
+    first_poll: Option<Option<Result<Bytes, warp::Error>>>,
     declared_length: Option<u64>,
     bytes_max: u64,
     timeout: Duration,
-    budget: &Budget,
-) -> Result<Body, BodyFault> {
-    let started = Instant::now();
+    budget: &MemoryBudget,
+) -> Result<Body, BodyError> {
+    let started_at = Instant::now();
     let (mut share, mut bytes_since_yield) = (None, 0);
-    let mut collected = Vec::new();
+    let mut buffer = Vec::new();
     if let Some(declared_length) = declared_length {
         // This uses no physical memory yet: the OS adds pages when they are first written.
-        let declared_length = usize::try_from(declared_length).map_err(|_| BodyFault::Busy)?;
-        collected.try_reserve_exact(declared_length).map_err(|_| BodyFault::Busy)?;
+        let declared_length = usize::try_from(declared_length).map_err(|_| BodyError::Busy)?;
+        buffer.try_reserve_exact(declared_length).map_err(|_| BodyError::Busy)?;
     }
-    let mut next = match first {
+    let mut next = match first_poll {
         Some(chunk) => chunk,
         None => next_chunk(&mut stream, timeout).await?,
     };
     while let Some(chunk) = next {
-        let chunk = chunk.map_err(|_| BodyFault::Broken)?;
-        let length = (collected.len() + chunk.len()) as u64;
-        if bytes_max < length {
-            return Err(BodyFault::TooLarge { bytes_max });
+        let chunk = chunk.map_err(|_| BodyError::Broken)?;
+        let received_bytes = (buffer.len() + chunk.len()) as u64;
+        if bytes_max < received_bytes {
+            return Err(BodyError::TooLarge { bytes_max });
         }
-        if time_allowed(length, timeout) < started.elapsed() {
-            return Err(BodyFault::TooSlow);
+        if time_allowed(received_bytes, timeout) < started_at.elapsed() {
+            return Err(BodyError::TooSlow);
         }
-        budget.enlarge(&mut share, length)?;
-        collected.try_reserve(chunk.len()).map_err(|_| BodyFault::Busy)?;
-        collected.extend_from_slice(&chunk);
+        budget.enlarge(&mut share, received_bytes)?;
+        buffer.try_reserve(chunk.len()).map_err(|_| BodyError::Busy)?;
+        buffer.extend_from_slice(&chunk);
         bytes_since_yield += chunk.len();
         if BYTES_PER_YIELD < bytes_since_yield {
             bytes_since_yield = 0;
@@ -212,7 +216,7 @@ async fn collect(
         }
         next = next_chunk(&mut stream, timeout).await?;
     }
-    Ok(Body { bytes: Bytes::from(collected), took: started.elapsed(), _share: share })
+    Ok(Body { bytes: Bytes::from(buffer), upload_time: started_at.elapsed(), _share: share })
 }
 
 /// How long `bytes` bytes of a body may take to arrive: a grace period of `timeout`, plus the time
@@ -225,11 +229,11 @@ pub fn time_allowed(bytes: u64, timeout: Duration) -> Duration {
 async fn next_chunk(
     stream: &mut Pin<&mut BodyStream<'_>>,
     timeout: Duration,
-) -> Result<Option<Result<Bytes, warp::Error>>, BodyFault> {
+) -> Result<Option<Result<Bytes, warp::Error>>, BodyError> {
     // A timer is only needed for a chunk that has not arrived yet.
     match stream.next().now_or_never() {
         Some(chunk) => Ok(chunk),
-        None => time::timeout(timeout, stream.next()).await.map_err(|_| BodyFault::TooSlow),
+        None => time::timeout(timeout, stream.next()).await.map_err(|_| BodyError::TooSlow),
     }
 }
 
@@ -239,16 +243,16 @@ mod tests {
 
     #[test]
     fn the_budget_is_shared_and_released() {
-        let budget = Budget::new(1 << 20);
-        let mut a = None;
-        assert_eq!(budget.enlarge(&mut a, SMALL_BODY_BYTES), Ok(()));
-        assert!(a.is_none(), "small bodies do not count");
-        assert_eq!(budget.enlarge(&mut a, 512 << 10), Ok(()));
-        assert_eq!(budget.enlarge(&mut a, 768 << 10), Ok(()));
-        let mut b = None;
-        assert_eq!(budget.enlarge(&mut b, 512 << 10), Err(BodyFault::Busy));
-        drop(a);
-        assert_eq!(budget.enlarge(&mut b, 1 << 20), Ok(()));
+        let budget = MemoryBudget::new(1 << 20);
+        let mut first_share = None;
+        assert_eq!(budget.enlarge(&mut first_share, SMALL_BODY_BYTES), Ok(()));
+        assert!(first_share.is_none(), "small bodies do not count");
+        assert_eq!(budget.enlarge(&mut first_share, 512 << 10), Ok(()));
+        assert_eq!(budget.enlarge(&mut first_share, 768 << 10), Ok(()));
+        let mut second_share = None;
+        assert_eq!(budget.enlarge(&mut second_share, 512 << 10), Err(BodyError::Busy));
+        drop(first_share);
+        assert_eq!(budget.enlarge(&mut second_share, 1 << 20), Ok(()));
     }
 
     /// A `content-length` too large to allocate must give an error instead of aborting the process.
@@ -256,8 +260,8 @@ mod tests {
     fn a_body_for_which_there_is_no_memory_is_refused() {
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, i64::MAX.into())]);
         let stream = std::pin::pin!(futures_util::stream::pending());
-        let budget = Budget::new(u64::MAX);
+        let budget = MemoryBudget::new(u64::MAX);
         let body = read(stream, &headers, u64::MAX, Duration::ZERO, &budget).now_or_never();
-        assert_eq!(body.expect("no waiting for the body").unwrap_err(), BodyFault::Busy);
+        assert_eq!(body.expect("no waiting for the body").unwrap_err(), BodyError::Busy);
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use warp::http::Request;
 
-use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, check_interval};
+use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, timeout_ticker};
 use super::tls::Caller;
 use crate::config::HttpLimits;
 use kv_client::grpc::Unvectored;
@@ -31,16 +31,17 @@ const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
 /// connection. Smaller windows make uploads over long distances slower.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
-/// The memory limit for small frames that have arrived but have not been read yet. It is enough to
-/// renew 16,000 leases at once.
+/// The memory limit for small frames that have arrived but have not been read yet. Each renewal of
+/// a lease is such a frame, and this limit lets a client renew 16,000 leases at once.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 /// The maximum size of the headers of a call. This is the default of most gRPC servers.
 const HEADERS_BYTES_MAX: u32 = 8 << 10;
 /// How many unsent bytes are buffered per stream before the sending task has to wait.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
-/// After this many calls have ended, their responses are written to the socket. The client then
-/// works on these responses while this thread produces the next ones. With a larger value, client
-/// and server take turns instead of working in parallel; a smaller value costs more system calls.
+/// The maximum number of responses that are collected before they are written to the socket.
+/// Writing early lets the client process these responses while the server produces the next ones.
+/// With a larger value, the client would sit idle for longer. A smaller value costs more system
+/// calls.
 const RESPONSES_PER_WRITE: usize = 8;
 
 /// Answers the streams of one connection.
@@ -48,9 +49,9 @@ pub type StreamHandler =
     Box<dyn Fn(Request<RecvStream>, SendResponse<Bytes>) -> BoxFuture<'static, ()> + Send>;
 
 /// Makes the handler for a new connection.
-pub type ConnectionHandler = Arc<dyn Fn(Caller) -> StreamHandler + Send + Sync>;
+pub type StreamHandlerFactory = Arc<dyn Fn(Caller) -> StreamHandler + Send + Sync>;
 
-/// Returns when the connection is closed. The error is only for the log.
+/// Serves the connection until it is closed. A returned error is only meant to be logged.
 pub async fn serve(
     stream: TimedStream,
     timer: &PhaseTimer,
@@ -60,8 +61,8 @@ pub async fn serve(
 ) -> Result<(), Box<dyn std::error::Error>> {
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
-        // Let a client cancel all its calls at once. If more than `STREAMS_MAX` stream resets are
-        // pending, h2 closes the connection.
+        // A client cancels a call by resetting its stream. h2 closes the connection if too many
+        // resets are pending. This limit is high enough for a client to cancel all calls at once.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -69,63 +70,69 @@ pub async fn serve(
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_send_buffer_size(UNSENT_BYTES_MAX)
         .handshake(Unvectored(stream));
-    let connection = timeout(limits.head_timeout, handshake).await??;
-    let mut calls =
-        Calls { connection, handler, running: FuturesUnordered::new(), has_recent_call: false };
-    let (mut check, mut last_call_at) = (check_interval(limits), Instant::now());
+    let connection = timeout(limits.header_timeout, handshake).await??;
+    let mut calls = ConnectionCalls {
+        connection,
+        handler,
+        running_calls: FuturesUnordered::new(),
+        has_call_ended: false,
+    };
+    let (mut timeout_check, mut last_call_at) = (timeout_ticker(limits), Instant::now());
     loop {
         tokio::select! {
             biased;
             Ok(()) = stopping.changed() => calls.connection.graceful_shutdown(),
-            _ = check.tick() => {
-                if std::mem::take(&mut calls.has_recent_call) || !calls.running.is_empty() {
+            _ = timeout_check.tick() => {
+                if std::mem::take(&mut calls.has_call_ended) || !calls.running_calls.is_empty() {
                     last_call_at = Instant::now();
                 }
                 let idle_time = last_call_at.elapsed();
-                if timer.overdue(limits) == Some(ExpiredTimeout::Write) {
+                if timer.check_timeouts(limits) == Some(ExpiredTimeout::Write) {
                     return Err("closed because the client stopped reading".into());
-                } else if limits.idle_timeout + limits.head_timeout < idle_time {
+                } else if limits.idle_timeout + limits.header_timeout < idle_time {
+                    // The next branch began a graceful shutdown after `idle_timeout`. The client
+                    // has had `header_timeout` since then to close the connection.
                     return Err("closed because it was idle".into());
                 } else if limits.idle_timeout < idle_time {
                     calls.connection.graceful_shutdown();
                 }
             }
-            closed = poll_fn(|cx| calls.poll(cx)) => return Ok(closed?),
+            close_result = poll_fn(|cx| calls.poll(cx)) => return Ok(close_result?),
         }
     }
 }
 
 /// A connection, and the calls that are in progress on it.
-struct Calls {
+struct ConnectionCalls {
     connection: Connection<Unvectored<TimedStream>, Bytes>,
     handler: StreamHandler,
-    running: FuturesUnordered<BoxFuture<'static, ()>>,
+    running_calls: FuturesUnordered<BoxFuture<'static, ()>>,
     /// Whether a call has ended since the last check for an idle connection.
-    has_recent_call: bool,
+    has_call_ended: bool,
 }
 
-impl Calls {
+impl ConnectionCalls {
     /// Alternates between the socket and the calls, until the connection is closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         loop {
             // Besides accepting calls, this reads and writes the frames of all streams.
             while let Poll::Ready(accepted) = self.connection.poll_accept(cx) {
-                let Some((request, mut respond)) = accepted.transpose()? else {
+                let Some((request, mut responder)) = accepted.transpose()? else {
                     return Poll::Ready(Ok(()));
                 };
-                if self.running.len() < CALLS_MAX {
-                    self.running.push((self.handler)(request, respond));
+                if self.running_calls.len() < CALLS_MAX {
+                    self.running_calls.push((self.handler)(request, responder));
                 } else {
-                    respond.send_reset(Reason::REFUSED_STREAM);
+                    responder.send_reset(Reason::REFUSED_STREAM);
                 }
             }
             for _ in 0..RESPONSES_PER_WRITE {
-                // Returning `Pending` is safe: if a call has queued frames, h2 has already
-                // scheduled this task again.
-                let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) else {
+                // Returning `Pending` leaves no response unsent: if a call has queued frames, h2
+                // has already scheduled this task again, and the next poll writes them.
+                let Poll::Ready(Some(())) = self.running_calls.poll_next_unpin(cx) else {
                     return Poll::Pending;
                 };
-                self.has_recent_call = true;
+                self.has_call_ended = true;
             }
         }
     }

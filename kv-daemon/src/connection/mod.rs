@@ -1,12 +1,12 @@
-//! The connections of clients and other nodes. These modules do not know the endpoints, except for
-//! a few path prefixes in `accept`.
+//! The incoming connections from clients and other nodes. These modules do not depend on which HTTP
+//! endpoints exist, except that `accept` checks a few path prefixes.
 //!
 //! ```text
 //! accept         accepts connections, limits their number, and closes them
-//! tls            TLS, and who has opened a connection
+//! tls            performs the TLS handshake, and tells clients and other nodes apart
 //! http2          serves a connection that uses HTTP/2, for gRPC
 //! allowance      limits the memory and the work of all calls of one connection
-//! open_files     limits the clients, so that the node can always open its own files
+//! open_files     limits client connections, so that file descriptors remain for the node's files
 //! workers        the threads that serve connections
 //! timeouts       detects connections that are idle, slow or stuck
 //! body           reads the body of a request, within limits

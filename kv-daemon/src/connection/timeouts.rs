@@ -1,6 +1,6 @@
-//! Timeouts of a connection. [`PhaseTimer`] records what the connection is doing and since when;
-//! [`TimedStream`] is its socket, which updates the timer. [`PhaseTimer::overdue`] reports a
-//! timeout, and `accept` then closes the connection.
+//! Timeouts of a connection. [`PhaseTimer`] records what the connection is doing and since when.
+//! [`TimedStream`] wraps the socket and updates the timer. When [`PhaseTimer::check_timeouts`]
+//! reports a timeout, the task that serves the connection closes it.
 
 use std::io;
 use std::pin::Pin;
@@ -22,12 +22,13 @@ use kv_proto::authority::AuthorityHeaderRewriter;
 const IDLE: u8 = 0;
 /// The headers of a request have started to arrive.
 const READING_HEADERS: u8 = 1;
-/// A request is being served. Its body and its response have limits of their own.
+/// A request is being served. This phase has no timeout: reading the body and writing the response
+/// have their own timeouts.
 const BUSY: u8 = 2;
 /// The connection is closing. Data that the client still sends is read and discarded.
 const DISCARDING: u8 = 3;
-/// A response is streaming until the client closes the connection.
-const ENDLESS: u8 = 4;
+/// A response is streaming until the client closes the connection. This phase has no timeout.
+const ENDLESS_RESPONSE: u8 = 4;
 
 /// The first bytes of the HTTP/2 connection preface. No HTTP/1.1 method starts with them.
 const HTTP2_PREFIX: &[u8] = b"PRI";
@@ -47,12 +48,12 @@ const UNSET: u64 = u64::MAX;
 pub struct PhaseTimer {
     origin: Instant,
     phase: AtomicU8,
-    /// When the phase began, in milliseconds after `origin`. To avoid reading the clock for each
-    /// request, a phase change stores `UNSET`, and the next call of `overdue` replaces that with
-    /// the current time.
+    /// The start of the current phase, in milliseconds after `origin`. A phase change stores only
+    /// `UNSET` here, to avoid reading the clock for each request. The next call of `check_timeouts`
+    /// replaces `UNSET` with the current time.
     phase_since_ms: AtomicU64,
-    /// When writing to the client became blocked, in milliseconds after `origin`. [`UNSET`] if it
-    /// is not blocked.
+    /// The time at which writing to the client became blocked, in milliseconds after `origin`.
+    /// [`UNSET`] while writing is not blocked.
     write_blocked_since_ms: AtomicU64,
     /// Whether the last request may have been answered before its whole body was read.
     body_may_be_unread: AtomicBool,
@@ -63,7 +64,7 @@ pub struct PhaseTimer {
 pub enum ExpiredTimeout {
     Idle,
     /// The headers of a request were not complete in time.
-    Head,
+    Headers,
     /// The client did not read its response.
     Write,
     /// The client kept sending after the last response.
@@ -81,21 +82,21 @@ impl PhaseTimer {
         })
     }
 
-    /// Called when the headers of a request are complete. This also proves that the previous
-    /// request's body was read in full.
+    /// Called when the headers of a request are complete. These headers follow the body of the
+    /// previous request, so that earlier body has been read in full.
     pub fn begin_request(&self) {
         self.body_may_be_unread.store(false, Ordering::Relaxed);
         self.phase.store(BUSY, Ordering::Relaxed);
     }
 
     /// Called when a request may have been answered before its whole body was read.
-    pub fn expect_unread_body(&self) {
+    pub fn mark_body_possibly_unread(&self) {
         self.body_may_be_unread.store(true, Ordering::Relaxed);
     }
 
     /// Called at the start of a response that streams until the client closes the connection.
     pub fn begin_endless_response(&self) {
-        self.phase.store(ENDLESS, Ordering::Relaxed);
+        self.phase.store(ENDLESS_RESPONSE, Ordering::Relaxed);
     }
 
     /// Called when hyper has taken the whole response, or has dropped it. Bytes that the socket has
@@ -105,30 +106,34 @@ impl PhaseTimer {
         self.phase.store(IDLE, Ordering::Relaxed);
     }
 
-    pub async fn wait_until_overdue(&self, limits: &HttpLimits) -> ExpiredTimeout {
-        let mut check = check_interval(limits);
+    pub async fn wait_for_timeout(&self, limits: &HttpLimits) -> ExpiredTimeout {
+        let mut ticker = timeout_ticker(limits);
         loop {
-            check.tick().await;
-            if let Some(what) = self.overdue(limits) {
-                return what;
+            ticker.tick().await;
+            if let Some(expired_timeout) = self.check_timeouts(limits) {
+                return expired_timeout;
             }
         }
     }
 
-    pub fn overdue(&self, limits: &HttpLimits) -> Option<ExpiredTimeout> {
-        let has_expired = |since: u64, limit: Duration| {
-            since != UNSET && limit < Duration::from_millis(self.now_ms().saturating_sub(since))
+    pub fn check_timeouts(&self, limits: &HttpLimits) -> Option<ExpiredTimeout> {
+        let has_expired = |since_ms: u64, limit: Duration| {
+            since_ms != UNSET
+                && limit < Duration::from_millis(self.now_ms().saturating_sub(since_ms))
         };
-        let since = self.phase_since_ms.fetch_min(self.now_ms(), Ordering::Relaxed);
+        // `UNSET` is the largest value, so `fetch_min` replaces it and keeps any real start time.
+        let phase_since_ms = self.phase_since_ms.fetch_min(self.now_ms(), Ordering::Relaxed);
         if has_expired(self.write_blocked_since_ms.load(Ordering::Relaxed), limits.write_timeout) {
             return Some(ExpiredTimeout::Write);
         }
         match self.phase.load(Ordering::Relaxed) {
-            IDLE if has_expired(since, limits.idle_timeout) => Some(ExpiredTimeout::Idle),
-            READING_HEADERS if has_expired(since, limits.head_timeout) => {
-                Some(ExpiredTimeout::Head)
+            IDLE if has_expired(phase_since_ms, limits.idle_timeout) => Some(ExpiredTimeout::Idle),
+            READING_HEADERS if has_expired(phase_since_ms, limits.header_timeout) => {
+                Some(ExpiredTimeout::Headers)
             }
-            DISCARDING if has_expired(since, DISCARD_TIMEOUT) => Some(ExpiredTimeout::Discarding),
+            DISCARDING if has_expired(phase_since_ms, DISCARD_TIMEOUT) => {
+                Some(ExpiredTimeout::Discarding)
+            }
             _ => None,
         }
     }
@@ -158,9 +163,10 @@ impl PhaseTimer {
     }
 }
 
-/// The interval at which timeouts are checked. A timeout may fire up to two intervals late.
-pub fn check_interval(limits: &HttpLimits) -> Interval {
-    let shortest = limits.head_timeout.min(limits.idle_timeout).min(limits.write_timeout);
+/// Ticks whenever the timeouts are to be checked. A timeout may fire up to two intervals late: one
+/// check records the start of the phase, and a later check notices the expiry.
+pub fn timeout_ticker(limits: &HttpLimits) -> Interval {
+    let shortest = limits.header_timeout.min(limits.idle_timeout).min(limits.write_timeout);
     interval((shortest / 4).max(Duration::from_millis(10)))
 }
 
@@ -171,8 +177,8 @@ pub struct TimedStream {
     timer: Arc<PhaseTimer>,
     /// The bytes that `is_http2` has consumed. The next read returns them again.
     first_bytes: Vec<u8>,
-    /// `Some` if the connection uses HTTP/2. It overwrites the `:authority` header in the incoming
-    /// bytes, because gRPC clients send values that the h2 crate rejects.
+    /// `Some` if the connection uses HTTP/2. The rewriter overwrites the `:authority` header in the
+    /// incoming bytes, because gRPC clients send values that the h2 crate rejects.
     authority_rewriter: Option<AuthorityHeaderRewriter>,
     /// How many bytes were read and discarded while the connection was closing.
     discarded_bytes: usize,
@@ -189,7 +195,8 @@ impl TimedStream {
         }
     }
 
-    /// Waits for the first bytes, which show the protocol. Later reads return these bytes again.
+    /// Reads the first bytes of the connection, which show the protocol. Later reads return these
+    /// bytes again.
     pub async fn is_http2(&mut self) -> io::Result<bool> {
         let mut first_bytes = vec![0; HTTP2_PREFIX.len()];
         self.read_exact(&mut first_bytes).await?;
@@ -211,18 +218,18 @@ impl AsyncRead for TimedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
+        let filled_before = buf.filled().len();
         if self.first_bytes.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         } else {
             let length = self.first_bytes.len().min(buf.remaining());
             buf.put_slice(self.first_bytes.drain(..length).as_slice());
         }
-        if before < buf.filled().len() {
+        if filled_before < buf.filled().len() {
             self.timer.record_read();
         }
         if let Some(rewriter) = &mut self.authority_rewriter {
-            rewriter.rewrite(&mut buf.filled_mut()[before..]);
+            rewriter.rewrite(&mut buf.filled_mut()[filled_before..]);
         }
         Poll::Ready(Ok(()))
     }
@@ -256,7 +263,7 @@ impl AsyncWrite for TimedStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // While hyper waits for more response data, it flushes but does not read. So check here
         // whether the client has disconnected; hyper would notice only at its next write.
-        if self.timer.phase.load(Ordering::Relaxed) == ENDLESS
+        if self.timer.phase.load(Ordering::Relaxed) == ENDLESS_RESPONSE
             && Pin::new(&mut self.stream).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
@@ -293,9 +300,9 @@ mod tests {
 
     use super::*;
 
-    fn limits_of(timeout: Duration) -> HttpLimits {
+    fn limits_with_timeout(timeout: Duration) -> HttpLimits {
         HttpLimits {
-            head_timeout: timeout,
+            header_timeout: timeout,
             idle_timeout: timeout,
             write_timeout: timeout,
             ..HttpLimits::default()
@@ -304,20 +311,21 @@ mod tests {
 
     #[test]
     fn each_phase_has_its_own_limit() {
-        let (zero, hour) = (limits_of(Duration::ZERO), limits_of(Duration::from_secs(3600)));
+        let (zero_limits, one_hour_limits) =
+            (limits_with_timeout(Duration::ZERO), limits_with_timeout(Duration::from_secs(3600)));
         let mut timer = PhaseTimer::new();
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
 
-        assert_eq!(timer.overdue(&zero), Some(ExpiredTimeout::Idle));
-        assert_eq!(timer.overdue(&hour), None);
+        assert_eq!(timer.check_timeouts(&zero_limits), Some(ExpiredTimeout::Idle));
+        assert_eq!(timer.check_timeouts(&one_hour_limits), None);
         timer.phase.store(READING_HEADERS, Ordering::Relaxed);
-        assert_eq!(timer.overdue(&zero), Some(ExpiredTimeout::Head));
+        assert_eq!(timer.check_timeouts(&zero_limits), Some(ExpiredTimeout::Headers));
         timer.begin_request();
-        assert_eq!(timer.overdue(&zero), None, "a request has limits of its own");
+        assert_eq!(timer.check_timeouts(&zero_limits), None, "the busy phase must have no timeout");
         timer.write_blocked_since_ms.store(0, Ordering::Relaxed);
-        assert_eq!(timer.overdue(&zero), Some(ExpiredTimeout::Write));
+        assert_eq!(timer.check_timeouts(&zero_limits), Some(ExpiredTimeout::Write));
         timer.record_write(&Poll::Ready(()));
-        assert_eq!(timer.overdue(&zero), None);
+        assert_eq!(timer.check_timeouts(&zero_limits), None);
     }
 
     #[test]
@@ -326,7 +334,7 @@ mod tests {
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
         timer.record_write(&Poll::<()>::Pending);
         timer.record_write(&Poll::Ready(()));
-        assert_eq!(timer.overdue(&limits_of(Duration::from_secs(50))), None);
+        assert_eq!(timer.check_timeouts(&limits_with_timeout(Duration::from_secs(50))), None);
     }
 
     #[test]
@@ -334,11 +342,11 @@ mod tests {
         let mut timer = PhaseTimer::new();
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
         timer.record_read();
-        let limits = limits_of(Duration::from_secs(50));
-        assert_eq!(timer.overdue(&limits), None);
+        let limits = limits_with_timeout(Duration::from_secs(50));
+        assert_eq!(timer.check_timeouts(&limits), None);
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
         timer.record_read();
-        assert_eq!(timer.overdue(&limits), Some(ExpiredTimeout::Head));
+        assert_eq!(timer.check_timeouts(&limits), Some(ExpiredTimeout::Headers));
     }
 
     /// The start of a request proves that the body of the previous request was read in full.
@@ -352,10 +360,10 @@ mod tests {
             TimedStream::new(accepted, Arc::clone(&timer))
         };
         timer.begin_request();
-        timer.expect_unread_body();
+        timer.mark_body_possibly_unread();
         timer.begin_request();
         assert!(stream.shutdown().now_or_never().is_some());
-        timer.expect_unread_body();
+        timer.mark_body_possibly_unread();
         assert!(stream.shutdown().now_or_never().is_none());
     }
 }

@@ -1,9 +1,10 @@
 //! TLS for accepted connections. Also tells clients and other nodes apart.
 //!
-//! Clients and nodes connect to the same port. A caller that asks for the ALPN protocol
-//! [`PEER_ALPN`] is a node: it gets this node's `--peer-cert`, and must present a certificate
-//! signed by the peer CA. All other callers are clients and get the certificate in `--tls-cert`.
-//! Without `--tls-cert`, clients connect without TLS.
+//! Clients and nodes connect to the same port. A caller that asks for the protocol [`PEER_ALPN`] in
+//! the TLS handshake (ALPN) is a node. The server presents `--peer-cert` to such a caller, and
+//! requires a certificate signed by the certificate authority (CA) in `--peer-ca`. All other
+//! callers are clients, to which the server presents `--tls-cert`. Without `--tls-cert`, clients
+//! connect without TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,7 +23,8 @@ use crate::config::security::{PeerCertificates, SecurityConfig};
 use kv_client::reloadable::Reloadable;
 use kv_client::stream::Stream;
 use kv_client::tls::{
-    CertificateFiles, ClientTls, HTTP, TlsFiles, provider, read_authorities, read_certificate,
+    ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles, crypto_provider, read_authorities,
+    read_certificate_and_key,
 };
 
 /// The ALPN protocol of connections between nodes.
@@ -30,27 +32,28 @@ pub const PEER_ALPN: &[u8] = b"raft-kv";
 
 /// The title and the detail of the error response when a client sends a request that only nodes may
 /// send.
-pub const ONLY_FOR_NODES: (&str, &str) = (
+pub const ONLY_FOR_NODES_ERROR: (&str, &str) = (
     "only nodes may send this request",
     "Nodes need a certificate: start all of them with --peer-cert, --peer-key and --peer-ca.",
 );
 
 /// The first byte of a TLS connection.
-const TLS_HANDSHAKE: u8 = 0x16;
+const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// The minimum time between log lines about refused nodes, which retry many times a second.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum time between log lines about refused nodes. A refused node retries many times a
+/// second, and would otherwise flood the log.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 const NEEDS_TLS_MESSAGE: &str = "This port needs TLS: use an https:// URL.\n";
 
 /// The TLS and authentication settings for accepted connections.
 pub struct ConnectionSecurity {
-    clients: Option<Reloadable<ServerConfig>>,
-    nodes: Option<Reloadable<ServerConfig>>,
-    /// Whether requests between nodes are accepted from everybody who can connect.
+    tls_for_clients: Option<Reloadable<ServerConfig>>,
+    tls_for_nodes: Option<Reloadable<ServerConfig>>,
+    /// Whether everybody who can connect may send node-to-node requests.
     trusts_all_peers: bool,
     needs_tokens: bool,
-    /// When a failed handshake with a node was last logged.
+    /// The time of the last log line about a failed handshake with a node.
     refusal_logged_at: Mutex<Option<Instant>>,
 }
 
@@ -59,96 +62,114 @@ pub struct ConnectionSecurity {
 pub struct Caller {
     pub address: SocketAddr,
     /// Whether the caller has presented a node certificate, which grants full access.
-    pub is_node: bool,
+    pub has_node_certificate: bool,
     /// Whether the caller is allowed to send node-to-node requests: it is a node, or everybody is
     /// trusted.
-    pub may_act_as_node: bool,
-    /// Whether clients need a token.
+    pub may_use_node_routes: bool,
+    /// Whether this server requires a token from clients.
     pub needs_token: bool,
 }
 
 impl ConnectionSecurity {
     /// Reads the certificates.
     pub fn read(config: &SecurityConfig) -> Result<ConnectionSecurity, String> {
-        let server = |own: &CertificateFiles, authorities: Option<&PathBuf>, protocol| {
-            let paths = [&own.certificate, &own.key].into_iter().chain(authorities).cloned();
-            let (own, authorities, config) = (own.clone(), authorities.cloned(), config.clone());
-            Reloadable::read(paths.collect(), move || {
-                check_authorities_differ(&config)?;
-                server_config(&own, authorities.as_ref(), protocol)
-            })
-        };
-        let clients = config
-            .clients
+        let read_server_config =
+            |own_certificate: &CertificateFiles, authorities: Option<&PathBuf>, protocol| {
+                let paths = [&own_certificate.certificate, &own_certificate.key]
+                    .into_iter()
+                    .chain(authorities)
+                    .cloned();
+                let (own_certificate, authorities, config) =
+                    (own_certificate.clone(), authorities.cloned(), config.clone());
+                Reloadable::load(paths.collect(), move || {
+                    check_authorities_differ(&config)?;
+                    server_config(&own_certificate, authorities.as_ref(), protocol)
+                })
+            };
+        let tls_for_clients = config
+            .client_tls
             .as_ref()
-            .map(|(own, authorities)| server(own, authorities.as_ref(), HTTP))
+            .map(|(own, authorities)| read_server_config(own, authorities.as_ref(), ALPN_HTTP))
             .transpose()?;
-        let nodes = config
-            .nodes
+        let tls_for_nodes = config
+            .node_tls
             .as_ref()
-            .map(|PeerCertificates { own, authorities }| server(own, Some(authorities), PEER_ALPN))
+            .map(|PeerCertificates { own, ca_file }| {
+                read_server_config(own, Some(ca_file), PEER_ALPN)
+            })
             .transpose()?;
         let trusts_all_peers = config.trusts_all_peers();
-        let needs_tokens = config.tokens.is_some();
+        let needs_tokens = config.token_file.is_some();
         let refusal_logged_at = Mutex::default();
-        Ok(ConnectionSecurity { clients, nodes, trusts_all_peers, needs_tokens, refusal_logged_at })
+        Ok(ConnectionSecurity {
+            tls_for_clients,
+            tls_for_nodes,
+            trusts_all_peers,
+            needs_tokens,
+            refusal_logged_at,
+        })
     }
 
     /// Reads the certificates again if they have changed.
-    pub fn refresh(&self) {
-        for files in [&self.clients, &self.nodes].into_iter().flatten() {
-            log_refresh("the certificates", files.refresh());
+    pub fn reload_if_changed(&self) {
+        for tls_config in [&self.tls_for_clients, &self.tls_for_nodes].into_iter().flatten() {
+            log_reload_result("the certificates", tls_config.reload_if_changed());
         }
     }
 
-    /// Finds out who has opened a connection, and completes the TLS handshake if there is one. The
-    /// error is only for the log.
+    /// Finds out who has opened a connection, and completes the TLS handshake if there is one. A
+    /// returned error is meant for the log, and is not sent to the other side.
     pub async fn accept(
         &self,
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<(Stream, Caller)> {
-        let (may_act_as_node, needs_token) = (self.trusts_all_peers, self.needs_tokens);
-        let mut caller = Caller { address, is_node: false, may_act_as_node, needs_token };
-        if self.clients.is_none() && self.nodes.is_none() {
+        let (may_use_node_routes, needs_token) = (self.trusts_all_peers, self.needs_tokens);
+        let mut caller =
+            Caller { address, has_node_certificate: false, may_use_node_routes, needs_token };
+        if self.tls_for_clients.is_none() && self.tls_for_nodes.is_none() {
             return Ok((Stream::Plain(stream), caller));
         }
-        let mut first = [0];
-        if stream.peek(&mut first).await? == 0 {
+        let mut first_byte = [0];
+        if stream.peek(&mut first_byte).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if first != [TLS_HANDSHAKE] {
-            return match self.clients {
+        if first_byte != [TLS_FIRST_BYTE] {
+            return match self.tls_for_clients {
                 None => Ok((Stream::Plain(stream), caller)),
                 Some(_) => {
                     // Ignore a timeout: a client that is slow to read the explanation is not worth
                     // waiting for.
-                    let _ = timeout(Duration::from_secs(1), explain_tls(stream)).await;
+                    let _ = timeout(Duration::from_secs(1), reply_tls_required(stream)).await;
                     Err(io::Error::other("the client does not use TLS"))
                 }
             };
         }
-        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let is_node =
-            hello.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PEER_ALPN));
-        let config = if is_node { &self.nodes } else { &self.clients };
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let is_node = handshake
+            .client_hello()
+            .alpn()
+            .is_some_and(|mut names| names.any(|it| it == PEER_ALPN));
+        let config = if is_node { &self.tls_for_nodes } else { &self.tls_for_clients };
         let Some(config) = config else {
-            let who = if is_node { "nodes" } else { "clients" };
-            return Err(io::Error::other(format!("no certificate is configured for {who}")));
+            let caller_kind = if is_node { "nodes" } else { "clients" };
+            return Err(io::Error::other(format!(
+                "no certificate is configured for {caller_kind}"
+            )));
         };
-        let accepted = hello.into_stream(config.get()).await;
-        if let (true, Err(error)) = (is_node, &accepted) {
-            self.log_refused(address, error);
+        let handshake_result = handshake.into_stream(config.get()).await;
+        if let (true, Err(error)) = (is_node, &handshake_result) {
+            self.log_refused_node(address, error);
         }
-        caller.is_node = is_node;
-        caller.may_act_as_node |= is_node;
-        Ok((Stream::Tls(Box::new(accepted?.into())), caller))
+        caller.has_node_certificate = is_node;
+        caller.may_use_node_routes |= is_node;
+        Ok((Stream::Tls(Box::new(handshake_result?.into())), caller))
     }
 
-    fn log_refused(&self, address: SocketAddr, error: &io::Error) {
-        let mut last = self.refusal_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.is_none_or(|last| LOG_INTERVAL < last.elapsed()) {
-            *last = Some(Instant::now());
+    fn log_refused_node(&self, address: SocketAddr, error: &io::Error) {
+        let mut logged_at = self.refusal_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged_at.is_none_or(|last| REFUSAL_LOG_INTERVAL < last.elapsed()) {
+            *logged_at = Some(Instant::now());
             log::warn!(
                 "the TLS handshake with the node at {address} failed: both nodes need a valid \
                  certificate from the same authority ({error})"
@@ -158,8 +179,9 @@ impl ConnectionSecurity {
 }
 
 /// Tells a client that sent plain text to use TLS. Reads until the client has closed the
-/// connection, because closing it while there is unread data could lose the answer.
-async fn explain_tls(mut stream: TcpStream) -> io::Result<()> {
+/// connection, because closing a socket with unread data resets the connection, and the client
+/// might then lose the answer.
+async fn reply_tls_required(mut stream: TcpStream) -> io::Result<()> {
     let length = NEEDS_TLS_MESSAGE.len();
     let head = format!(
         "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\
@@ -167,21 +189,22 @@ async fn explain_tls(mut stream: TcpStream) -> io::Result<()> {
     );
     stream.write_all(&[head.as_bytes(), NEEDS_TLS_MESSAGE.as_bytes()].concat()).await?;
     stream.shutdown().await?;
-    let mut unread = [0; 4096];
-    while stream.read(&mut unread).await? != 0 {}
+    let mut discarded = [0; 4096];
+    while stream.read(&mut discarded).await? != 0 {}
     Ok(())
 }
 
 /// The TLS settings for connecting to other nodes; `None` if nodes do not use TLS.
-pub fn peer_tls(config: &SecurityConfig) -> Result<Option<Arc<ClientTls>>, String> {
-    let Some(PeerCertificates { own, authorities }) = &config.nodes else { return Ok(None) };
-    let files = TlsFiles { authorities: Some(authorities.clone()), own: Some(own.clone()) };
+pub fn read_outgoing_node_tls(config: &SecurityConfig) -> Result<Option<Arc<ClientTls>>, String> {
+    let Some(PeerCertificates { own, ca_file }) = &config.node_tls else { return Ok(None) };
+    let files =
+        TlsFiles { authorities: Some(ca_file.clone()), client_certificate: Some(own.clone()) };
     ClientTls::read(files, PEER_ALPN, true).map(|tls| Some(Arc::new(tls)))
 }
 
 /// Logs the result of reloading the files described by `what`. `Ok(true)` means that they changed.
-pub fn log_refresh(what: &str, refreshed: Result<bool, String>) {
-    match refreshed {
+pub fn log_reload_result(what: &str, result: Result<bool, String>) {
+    match result {
         Ok(false) => {}
         Ok(true) => log::info!("{what} have changed, and the new ones are in use"),
         Err(error) => log::error!("cannot reload {what}, keeping the old ones: {error}"),
@@ -191,14 +214,16 @@ pub fn log_refresh(what: &str, refreshed: Result<bool, String>) {
 /// Checks that clients and nodes have different CAs. With a shared CA, every client with a
 /// certificate could act as a node, and would need no token.
 fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
-    let (Some((_, Some(clients))), Some(nodes)) = (&config.clients, &config.nodes) else {
+    let (Some((_, Some(client_ca_path))), Some(peer_certificates)) =
+        (&config.client_tls, &config.node_tls)
+    else {
         return Ok(());
     };
-    let keys = |path| {
+    let read_ca_keys = |path| {
         read_authorities(path).map(|it| it.roots.into_iter().map(|it| it.subject_public_key_info))
     };
-    let node_ca_keys: Vec<_> = keys(&nodes.authorities)?.collect();
-    if keys(clients)?.any(|key| node_ca_keys.contains(&key)) {
+    let node_ca_keys: Vec<_> = read_ca_keys(&peer_certificates.ca_file)?.collect();
+    if read_ca_keys(client_ca_path)?.any(|key| node_ca_keys.contains(&key)) {
         return Err(
             "--tls-client-ca and --peer-ca have the same authority, so every client could \
                     act as a node: sign client certificates with a different authority"
@@ -209,19 +234,20 @@ fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
 }
 
 fn server_config(
-    own: &CertificateFiles,
+    own_certificate: &CertificateFiles,
     authorities: Option<&PathBuf>,
     protocol: &[u8],
 ) -> Result<ServerConfig, String> {
-    let (certificates, key) = read_certificate(own)?;
-    let builder = ServerConfig::builder_with_provider(provider())
+    let (certificates, key) = read_certificate_and_key(own_certificate)?;
+    let builder = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
     let builder = match authorities {
         None => builder.with_no_client_auth(),
         Some(path) => {
             let authorities = Arc::new(read_authorities(path)?);
-            let verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider());
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(authorities, crypto_provider());
             let verifier = verifier.build();
             builder.with_client_cert_verifier(
                 verifier.map_err(|error| format!("{}: {error}", path.display()))?,
@@ -229,9 +255,10 @@ fn server_config(
         }
     };
     let config = builder.with_single_cert(certificates, key);
-    let mut config = config.map_err(|error| format!("{}: {error}", own.certificate.display()))?;
+    let mut config =
+        config.map_err(|error| format!("{}: {error}", own_certificate.certificate.display()))?;
     config.alpn_protocols = vec![protocol.to_vec()];
-    if protocol == HTTP {
+    if protocol == ALPN_HTTP {
         // gRPC clients offer only `h2`. Clients that offer both get HTTP/1.1, which is listed
         // first.
         config.alpn_protocols.push(b"h2".to_vec());

@@ -19,7 +19,7 @@ use crate::connection::batched_wake;
 pub struct RuntimeThread {
     handle: Handle,
     /// Dropping this stops the thread.
-    _stop: oneshot::Sender<()>,
+    _stop_sender: oneshot::Sender<()>,
 }
 
 /// The threads that serve connections.
@@ -33,22 +33,22 @@ struct Worker {
     thread: RuntimeThread,
     /// Each connection on this thread holds a clone, so the reference count tracks the number of
     /// connections.
-    connections: Arc<()>,
+    connection_counter: Arc<()>,
 }
 
 impl RuntimeThread {
     pub fn start(name: &str) -> io::Result<RuntimeThread> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel::<()>();
+        let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         thread::Builder::new().name(name.to_owned()).spawn(move || {
-            runtime.spawn(batched_wake::run());
+            runtime.spawn(batched_wake::run_wake_queue());
             // Nothing is ever sent. This returns when the sender is dropped.
-            let _ = runtime.block_on(stopped);
+            let _ = runtime.block_on(stop_receiver);
             // This does not wait for blocking tasks, such as looking up a host name.
             runtime.shutdown_background();
         })?;
-        Ok(RuntimeThread { handle, _stop: stop })
+        Ok(RuntimeThread { handle, _stop_sender: stop_sender })
     }
 
     pub fn handle(&self) -> Handle {
@@ -60,16 +60,17 @@ impl Workers {
     /// Starts one thread per core that this process may use.
     pub fn start() -> io::Result<Workers> {
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        let start = |number| {
+        let start_worker = |number| {
             let thread = RuntimeThread::start(&format!("http-{number}"))?;
-            Ok(Worker { thread, connections: Arc::default() })
+            Ok(Worker { thread, connection_counter: Arc::default() })
         };
-        Ok(Workers { threads: (0..cores).map(start).collect::<io::Result<_>>()? })
+        Ok(Workers { threads: (0..cores).map(start_worker).collect::<io::Result<_>>()? })
     }
 
-    /// The first thread. A node that has only one connection serves it on this thread, so work that
-    /// is placed here shares its thread with a lone client.
-    pub fn first(&self) -> Handle {
+    /// The runtime of the first thread, which is the best place for a task that wakes connections.
+    /// If a node has only one client, `Workers::spawn` usually puts the client's connection on the
+    /// first thread. The task can then wake the connection without a thread switch.
+    pub fn first_runtime(&self) -> Handle {
         self.threads[0].thread.handle()
     }
 
@@ -79,12 +80,14 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let least_busy = self.threads.iter().min_by_key(|it| Arc::strong_count(&it.connections));
-        let Worker { thread, connections } = least_busy.expect("there is at least one thread");
-        let connection = Arc::clone(connections);
+        let least_busy =
+            self.threads.iter().min_by_key(|it| Arc::strong_count(&it.connection_counter));
+        let Worker { thread, connection_counter } =
+            least_busy.expect("there is at least one thread");
+        let counter_guard = Arc::clone(connection_counter);
         let task = async move {
             task.await;
-            drop(connection);
+            drop(counter_guard);
         };
         tasks.spawn_on(task, &thread.handle)
     }
@@ -99,9 +102,9 @@ where
     tasks.spawn_on(future, runtime);
     match tasks.join_next().await {
         Some(Ok(output)) => output,
-        // Pass on a panic, so that it closes the connection as usual.
+        // If `future` panicked, panic here too, as if `future` had run in the caller's task.
         Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
-        // The other runtime has stopped, so this task will be cancelled soon too.
+        // `runtime` has stopped. The node is shutting down, so the caller will be cancelled soon.
         _ => std::future::pending().await,
     }
 }

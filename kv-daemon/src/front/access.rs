@@ -43,7 +43,7 @@ pub enum Denied {
     Forbidden(String),
 }
 
-/// The tokens of all clients, by their SHA-256.
+/// The rights of all clients, indexed by the SHA-256 of the client's token.
 #[derive(Debug)]
 pub struct Tokens(BTreeMap<Vec<u8>, Arc<Access>>);
 
@@ -60,15 +60,15 @@ pub struct Access {
 }
 
 impl Tokens {
-    pub fn read(path: PathBuf) -> Result<Reloadable<Tokens>, String> {
-        Reloadable::read(vec![path.clone()], move || {
+    pub fn load(path: PathBuf) -> Result<Reloadable<Tokens>, String> {
+        Reloadable::load(vec![path.clone()], move || {
             let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
             text.and_then(|text| Tokens::parse(&text))
                 .map_err(|why| format!("{}: {why}", path.display()))
         })
     }
 
-    /// Reads the content of the file. The error names the line.
+    /// Parses the contents of the auth file. The error includes the number of the invalid line.
     fn parse(text: &str) -> Result<Tokens, String> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -80,21 +80,23 @@ impl Tokens {
             prefixes: Vec<String>,
         }
         let mut tokens = BTreeMap::new();
-        for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-            let invalid = |why: String| format!("line {}: {why}", number + 1);
+        for (line_index, line) in
+            text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty())
+        {
+            let line_error = |why: String| format!("line {}: {why}", line_index + 1);
             let Line { name, role, sha256, prefixes } =
-                serde_json::from_str(line).map_err(|error| invalid(error.to_string()))?;
-            let digest = from_hex(&sha256)
-                .ok_or_else(|| invalid("`sha256` is not 64 hex digits".to_owned()))?;
-            check_prefixes(&prefixes, role == Role::Admin).map_err(invalid)?;
+                serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
+            let digest = parse_sha256_hex(&sha256)
+                .ok_or_else(|| line_error("`sha256` is not 64 hex digits".to_owned()))?;
+            check_prefixes(&prefixes, role == Role::Admin).map_err(line_error)?;
             let prefixes = prefixes.into_iter().map(Bytes::from).collect();
             tokens.insert(digest.clone(), Arc::new(Access { name, digest, role, prefixes }));
         }
         Ok(Tokens(tokens))
     }
 
-    /// Whether the token that granted `access` is still in the file, with the same rights.
-    pub fn contains(&self, access: &Access) -> bool {
+    /// Whether the token that granted `access` is still in the auth file, with the same rights.
+    pub fn still_grants(&self, access: &Access) -> bool {
         self.0.get(&access.digest).is_some_and(|current| **current == *access)
     }
 
@@ -104,19 +106,19 @@ impl Tokens {
         credentials.and_then(|it| self.find(&it)).ok_or(Denied::UnknownToken)
     }
 
-    /// The rights of this token. `None` if the token is unknown, or if the credentials have a name
-    /// that is not the name of the token's owner.
+    /// The rights of this token. `None` if the token is unknown, or if the credentials name someone
+    /// other than the token's owner.
     pub fn find(&self, Credentials { name, token }: &Credentials) -> Option<Arc<Access>> {
         // Only digests are compared, so the time this takes reveals nothing about a token.
-        let found = self.0.get(&Sha256::digest(token)[..]);
-        found.filter(|found| name.as_ref().is_none_or(|name| *name == found.name)).cloned()
+        let access = self.0.get(&Sha256::digest(token)[..]);
+        access.filter(|access| name.as_ref().is_none_or(|name| *name == access.name)).cloned()
     }
 }
 
 impl Access {
-    /// Combines an `Idempotency-Key` with the name of the client, so that no other client can
-    /// occupy the same key or read the answer stored for it.
-    pub fn retry_key(&self, key: &[u8]) -> Bytes {
+    /// Combines a retry key (the header `Idempotency-Key`) with the name of the client, so that no
+    /// other client can occupy the same retry key or read the answer that is stored for it.
+    pub fn scoped_retry_key(&self, key: &[u8]) -> Bytes {
         let digest = Sha256::new().chain_update(Sha256::digest(&self.name)).chain_update(key);
         Bytes::copy_from_slice(&digest.finalize())
     }
@@ -126,19 +128,19 @@ impl Access {
         !self.prefixes.is_empty()
     }
 
-    pub fn check_role(&self, needed: Role) -> Result<(), Denied> {
-        match needed <= self.role {
+    pub fn check_role(&self, needed_role: Role) -> Result<(), Denied> {
+        match needed_role <= self.role {
             true => Ok(()),
             false => {
-                let needed = format!("{needed:?}").to_lowercase();
+                let needed = format!("{needed_role:?}").to_lowercase();
                 Err(Denied::Forbidden(format!("This needs the role `{needed}`.")))
             }
         }
     }
 
-    /// Fails unless the client has the role that `request` needs, and is allowed to use all its
-    /// keys.
-    pub fn check(&self, request: &Request) -> Result<(), Denied> {
+    /// Checks that the client has the role that `request` needs, and may use all keys of the
+    /// request.
+    pub fn check_request(&self, request: &Request) -> Result<(), Denied> {
         let is_renewal =
             matches!(request, Request::Lease { action: LeaseAction::Renew { .. }, .. });
         if request.is_write() || is_renewal {
@@ -173,32 +175,34 @@ impl Access {
     }
 
     pub fn check_range(&self, range: &KeyRange) -> Result<(), Denied> {
-        let is_inside =
+        let covers_range =
             |prefix: &Bytes| KeyRange::with_prefix(prefix).intersection(range.clone()) == *range;
-        match self.prefixes.is_empty() || self.prefixes.iter().any(is_inside) {
+        match self.prefixes.is_empty() || self.prefixes.iter().any(covers_range) {
             true => Ok(()),
             false => {
-                let names = self.prefixes.iter().map(|it| format!("`{}`", it.escape_ascii()));
-                let names = names.collect::<Vec<_>>().join(" or ");
+                let quoted_prefixes =
+                    self.prefixes.iter().map(|it| format!("`{}`", it.escape_ascii()));
+                let prefix_list = quoted_prefixes.collect::<Vec<_>>().join(" or ");
                 Err(Denied::Forbidden(format!(
-                    "This token may use only keys that begin with {names}."
+                    "This token may use only keys that begin with {prefix_list}."
                 )))
             }
         }
     }
 }
 
-/// Logs who has sent a request. `what` names the request and its result.
-pub fn audit(caller: Caller, client: Option<&Access>, what: fmt::Arguments<'_>) {
-    let default_name = if caller.is_node { "a node" } else { "somebody" };
-    let who = client.map_or(default_name, |client| &client.name);
+/// Logs who has sent a request. `caller` describes the connection, and `client` is the owner of the
+/// request's token, if any. `what` names the request and its result.
+pub fn write_audit_log(caller: Caller, access: Option<&Access>, what: fmt::Arguments<'_>) {
+    let default_name = if caller.has_node_certificate { "a node" } else { "somebody" };
+    let who = access.map_or(default_name, |client| &client.name);
     log::info!(target: "audit", "{who} at {}: {what}", caller.address.ip());
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+fn parse_sha256_hex(text: &str) -> Option<Vec<u8>> {
+    let parse_byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     let digits = text.as_bytes();
-    (digits.len() == 64).then(|| digits.chunks(2).map(byte).collect())?
+    (digits.len() == 64).then(|| digits.chunks(2).map(parse_byte).collect())?
 }
 
 #[cfg(test)]
@@ -208,39 +212,43 @@ mod tests {
 
     use super::*;
 
-    fn line(name: &str, role: &str, token: &str, prefixes: &str) -> String {
+    fn token_line(name: &str, role: &str, token: &str, prefixes: &str) -> String {
         let digest: String = Sha256::digest(token).iter().map(|it| format!("{it:02x}")).collect();
         format!(r#"{{"name":"{name}","role":"{role}","sha256":"{digest}","prefixes":{prefixes}}}"#)
     }
 
     #[test]
     fn a_token_is_found_by_its_digest() {
-        let text = format!("\n{}\n", line("web", "write", "secret", r#"["app/"]"#));
+        let text = format!("\n{}\n", token_line("web", "write", "secret", r#"["app/"]"#));
         let tokens = Tokens::parse(&text).unwrap();
-        let find = |header: &str| tokens.authenticate(Some(&header.parse().unwrap()));
-        let basic = |text: &str| format!("Basic {}", STANDARD.encode(text));
-        for header in ["bearer secret", "secret", &basic("web:secret")] {
-            assert_eq!(find(header).unwrap().name, "web");
+        let authenticate = |header: &str| tokens.authenticate(Some(&header.parse().unwrap()));
+        let basic_auth = |text: &str| format!("Basic {}", STANDARD.encode(text));
+        for header in ["bearer secret", "secret", &basic_auth("web:secret")] {
+            assert_eq!(authenticate(header).unwrap().name, "web");
         }
         assert_eq!(tokens.authenticate(None), Err(Denied::NoToken));
-        for header in
-            ["Bearer", "Bearer Secret", "Basic !", &basic("other:secret"), &basic("secret")]
-        {
-            assert_eq!(find(header), Err(Denied::UnknownToken), "{header}");
+        for header in [
+            "Bearer",
+            "Bearer Secret",
+            "Basic !",
+            &basic_auth("other:secret"),
+            &basic_auth("secret"),
+        ] {
+            assert_eq!(authenticate(header), Err(Denied::UnknownToken), "{header}");
         }
     }
 
     #[test]
     fn mistakes_in_the_file_are_named() {
-        for (text, why) in [
-            (line("a", "root", "x", "[]"), "line 1: unknown variant `root`"),
-            (line("a", "admin", "x", r#"["a/"]"#), "an admin cannot be limited"),
-            (line("a", "read", "x", r#"[""]"#), "an empty prefix"),
-            (line("a", "read", "x", r#"["a"]"#), "also covers `ax`"),
+        for (text, expected_error) in [
+            (token_line("a", "root", "x", "[]"), "line 1: unknown variant `root`"),
+            (token_line("a", "admin", "x", r#"["a/"]"#), "an admin cannot be limited"),
+            (token_line("a", "read", "x", r#"[""]"#), "an empty prefix"),
+            (token_line("a", "read", "x", r#"["a"]"#), "also covers `ax`"),
             (r#"{"name":"a","role":"read","sha256":"12"}"#.to_owned(), "64 hex digits"),
         ] {
             let error = Tokens::parse(&text).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 
@@ -262,8 +270,8 @@ mod tests {
             ("app/a", "", false),
             ("", "", false),
         ] {
-            let checked = access.check_range(&range(start, end));
-            assert_eq!(checked.is_ok(), is_allowed, "{start} {end}");
+            let result = access.check_range(&range(start, end));
+            assert_eq!(result.is_ok(), is_allowed, "{start} {end}");
         }
     }
 }

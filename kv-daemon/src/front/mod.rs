@@ -1,6 +1,7 @@
-//! The two client APIs, `http` and `etcd`. Each translates its requests for `kv-service`, which
-//! decides where a request is served. `access` and `shared` are used by both APIs. `web` is the web
-//! page, which is a client of the HTTP API.
+//! The two client APIs, `http` and `etcd`. Each of these *fronts* translates client requests into
+//! requests of the crate `kv-service`, which decides which node serves them. Both APIs use `access`
+//! (tokens and roles) and `shared` (common state). `web` is the web page, which is a client of the
+//! HTTP API.
 
 pub mod access;
 pub mod etcd;

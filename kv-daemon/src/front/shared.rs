@@ -1,4 +1,5 @@
-//! The state that all APIs share: the node, the tokens, and the limits for all clients together.
+//! The state that the HTTP API and etcd's gRPC API share: the node, the clients' access tokens, and
+//! the limits that apply to all clients together.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,10 +13,10 @@ use tokio::sync::Semaphore;
 
 use super::access::{Access, Denied, Tokens};
 use crate::config::HttpLimits;
-use crate::connection::body::Budget;
+use crate::connection::body::MemoryBudget;
 use crate::connection::workers::spawn_on;
 use crate::node::{KvNode, RequestOrigin};
-use crate::observe::etcd_calls::EtcdCalls;
+use crate::observe::etcd_calls::EtcdCallMetrics;
 use kv_client::reloadable::Reloadable;
 use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::key_range::KeyRange;
@@ -26,32 +27,32 @@ use kv_service::store::Store;
 /// which keeps deleted values in memory until that backup is complete.
 const BACKUPS_MAX: usize = 4;
 
-/// The size of `call_budget`: enough for 60,000 streams, or 500,000 watches.
+/// The size of `call_budget`: enough for 60,000 gRPC streams, or 500,000 watches.
 const CALLS_BYTES_MAX: u64 = 512 << 20;
-/// The size of `login_budget`.
-const LOGINS_BYTES_MAX: u64 = 8 << 20;
+/// The size of `unauthenticated_budget`.
+const UNAUTHENTICATED_BYTES_MAX: u64 = 8 << 20;
 
 pub struct Shared {
     pub node: Arc<KvNode>,
     pub limits: HttpLimits,
     /// Limits the memory of all large uploads together.
-    pub body_budget: Budget,
-    /// Limits the memory of all large JSON responses and large messages of etcd's API together. Raw
-    /// values do not count, because they share their memory with the store.
-    pub response_budget: Budget,
+    pub body_budget: MemoryBudget,
+    /// Limits the memory of all large JSON responses and large messages of etcd's API together.
+    /// Values sent as plain bytes do not count, because they share their memory with the store.
+    pub response_budget: MemoryBudget,
     /// Limits the memory of all calls, watches and small messages of etcd's API together.
-    pub call_budget: Budget,
-    /// A separate budget for etcd calls that need no token, so that those calls cannot use up the
-    /// memory of authenticated calls.
-    pub login_budget: Budget,
+    pub call_budget: MemoryBudget,
+    /// Limits the memory of etcd calls that need no token, such as logins. This budget is separate,
+    /// so that those calls cannot use up the memory of authenticated calls.
+    pub unauthenticated_budget: MemoryBudget,
     /// The tokens of clients; `None` if clients need no token.
     pub tokens: Option<Reloadable<Tokens>>,
-    pub etcd_calls: EtcdCalls,
+    pub etcd_call_metrics: EtcdCallMetrics,
     /// A backup holds one permit while it is being sent.
     backup_permits: Arc<Semaphore>,
-    /// The runtime for slow work, which would delay other clients or messages from other nodes if
-    /// that work ran on a connection's thread.
-    background: Handle,
+    /// The runtime for slow work. On a connection's thread, such work would delay other clients and
+    /// the messages from other nodes.
+    background_runtime: Handle,
 }
 
 impl Shared {
@@ -64,22 +65,25 @@ impl Shared {
     ) -> Shared {
         Shared {
             node,
-            body_budget: Budget::new(limits.bodies_bytes_max),
-            response_budget: Budget::new(limits.bodies_bytes_max),
-            call_budget: Budget::new(CALLS_BYTES_MAX),
-            login_budget: Budget::new(LOGINS_BYTES_MAX),
+            body_budget: MemoryBudget::new(limits.total_body_bytes_max),
+            response_budget: MemoryBudget::new(limits.total_body_bytes_max),
+            call_budget: MemoryBudget::new(CALLS_BYTES_MAX),
+            unauthenticated_budget: MemoryBudget::new(UNAUTHENTICATED_BYTES_MAX),
             limits,
             tokens,
-            etcd_calls: EtcdCalls::default(),
+            etcd_call_metrics: EtcdCallMetrics::default(),
             backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
-            background: Handle::current(),
+            background_runtime: Handle::current(),
         }
     }
 
     /// Checks that the token of a request was not removed or changed since the request began.
-    pub fn check_token(&self, access: Option<&Access>) -> Result<(), Denied> {
+    /// `access` is what the token granted at that time.
+    pub fn check_token_still_valid(&self, access: Option<&Access>) -> Result<(), Denied> {
         match self.tokens.as_ref().zip(access) {
-            Some((tokens, access)) if !tokens.get().contains(access) => Err(Denied::UnknownToken),
+            Some((tokens, access)) if !tokens.get().still_grants(access) => {
+                Err(Denied::UnknownToken)
+            }
             _ => Ok(()),
         }
     }
@@ -92,7 +96,7 @@ impl Shared {
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
         self.node.serve_request(request, deadline, RequestOrigin::default()).await?;
-        Ok(self.node.require_serving().map_err(Failure::without_outcome)?.store.view())
+        Ok(self.node.require_serving().map_err(Failure::from_reason)?.store.view())
     }
 
     /// Begins a backup. Returns its revision, and the backup file as a stream of chunks.
@@ -101,13 +105,15 @@ impl Shared {
         deadline: Instant,
     ) -> Result<(u64, impl Stream<Item = Bytes> + use<>), Failure> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
-        let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
+        let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
-        let serving = self.node.require_serving().map_err(Failure::without_outcome)?;
-        let status = serving.handle.status();
-        let last = LogPosition::new(status.core.applied, status.core.term);
-        let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        let info = BackupInfo::new(&store, serving.cluster.to_string(), created, last);
+        let raft_parts = self.node.require_serving().map_err(Failure::from_reason)?;
+        let status = raft_parts.handle.status();
+        let last_entry = LogPosition::new(status.core.applied, status.core.term);
+        let created_unix_secs =
+            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
+        let info =
+            BackupInfo::new(&store, raft_parts.cluster.to_string(), created_unix_secs, last_entry);
         let encoder = BackupEncoder::new(&store, info);
         let chunks = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
             tokio::task::yield_now().await;
@@ -117,11 +123,11 @@ impl Shared {
     }
 
     /// Runs slow work on a thread that serves no connections.
-    pub fn in_background<F>(&self, work: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>>
+    pub fn run_in_background<F>(&self, work: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>>
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let background = self.background.clone();
-        Box::pin(async move { spawn_on(&background, work).await })
+        let runtime = self.background_runtime.clone();
+        Box::pin(async move { spawn_on(&runtime, work).await })
     }
 }

@@ -1,25 +1,26 @@
-//! A node that joins a single-node cluster gets no vote until a third node joins. The waiting node
-//! logs this reason once, with advice on what to do.
+//! A node that joins a single-node cluster does not become a voter until a third node joins,
+//! because a cluster of two voters stops if either fails. This task writes one log line that says
+//! why the node is waiting, and what to do.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::KvNode;
-use crate::observe::members::members;
-use crate::observe::status::hex;
+use crate::observe::members::member_statuses;
+use crate::observe::status::node_id_hex;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until this node has a vote, or until it has logged why it has none.
-pub async fn run(node: Arc<KvNode>) {
+/// Runs until this node is a voter, or until it has logged why it is not.
+pub async fn log_why_not_voter(node: Arc<KvNode>) {
     while !node.is_stopping() {
-        let Some(serving) = node.serving() else { return };
-        if serving.handle.status().core.membership.is_voter(node.me.node_id) {
+        let Some(raft_parts) = node.raft_parts() else { return };
+        if raft_parts.handle.status().core.membership.is_voter(node.me.node_id) {
             return;
         }
-        let members = members(&node, serving);
-        let me = members.into_iter().find(|member| member.node_id == hex(node.me.node_id));
-        if let Some(why) = me.and_then(|me| me.waiting) {
+        let members = member_statuses(&node, raft_parts);
+        let me = members.into_iter().find(|member| member.node_id == node_id_hex(node.me.node_id));
+        if let Some(why) = me.and_then(|me| me.waiting_reason) {
             return log::info!("{why}");
         }
         tokio::time::sleep(CHECK_INTERVAL).await;

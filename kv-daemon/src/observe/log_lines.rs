@@ -28,13 +28,14 @@ static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Starts logging. Further calls have no effect.
 pub fn start(format: LogFormat) -> io::Result<()> {
-    // By default env_logger uses colors only if it writes to a terminal itself.
+    // env_logger writes to our queue, so it cannot detect whether stderr is a terminal. Decide here
+    // whether to use colors.
     let has_colors = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let write_style = if has_colors { "always" } else { "never" };
     let mut builder = Builder::new();
     builder.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or(write_style.to_owned()));
     let filter = std::env::var("RUST_LOG").unwrap_or("info".to_owned());
-    // Ignore the message filter in `RUST_LOG` (the part after `/`), because it would also filter
+    // Ignore the message filter in `RUST_LOG` (the part after `/`), because that filter could hide
     // the audit lines, which record who changed what.
     builder.parse_filters(&translate_log_targets(filter.split('/').next().unwrap_or_default()));
     // A quieter `RUST_LOG` must not hide the audit lines either.
@@ -57,8 +58,8 @@ pub fn start(format: LogFormat) -> io::Result<()> {
         thread::Builder::new().name("log-lines".to_owned()).spawn(move || write_lines(&lines))?;
     }
     if log::max_level() < log::LevelFilter::Debug {
-        // Disable `tracing`. Otherwise the h2 crate prepares trace events for the log, which costs
-        // a tenth of the time of a gRPC call.
+        // Disable `tracing`. Otherwise the h2 crate (HTTP/2) spends a tenth of each gRPC call on
+        // trace events that are never logged at this level.
         let _ = tracing::dispatcher::set_global_default(tracing::Dispatch::none());
     }
     Ok(())
@@ -66,14 +67,15 @@ pub fn start(format: LogFormat) -> io::Result<()> {
 
 /// Waits until the lines logged so far are written, or until `timeout` has passed.
 pub fn flush(timeout: Duration) {
-    let (queued, give_up_at) = (QUEUED_LINES.load(Ordering::Relaxed), Instant::now() + timeout);
-    while WRITTEN_LINES.load(Ordering::Relaxed) < queued && Instant::now() < give_up_at {
+    let (queued_lines, give_up_at) =
+        (QUEUED_LINES.load(Ordering::Relaxed), Instant::now() + timeout);
+    while WRITTEN_LINES.load(Ordering::Relaxed) < queued_lines && Instant::now() < give_up_at {
         thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// Translates the log targets that some scripts use in `RUST_LOG`, `distributed_kv_store` and
-/// `distributed_kv_store::raft`, to the names of our crates.
+/// Replaces two aliases in a `RUST_LOG` filter with the names of our crates. Some scripts use these
+/// aliases: `distributed_kv_store` and `distributed_kv_store::raft`.
 fn translate_log_targets(filter: &str) -> String {
     let targets =
         [("distributed_kv_store::raft", "raft_core"), ("distributed_kv_store", "kv_daemon")];
@@ -83,16 +85,17 @@ fn translate_log_targets(filter: &str) -> String {
 }
 
 /// How many lines were dropped because stderr did not accept them in time.
-pub fn dropped() -> u64 {
+pub fn dropped_line_count() -> u64 {
     DROPPED_LINES.load(Ordering::Relaxed)
 }
 
-/// The sending end of the queue. env_logger writes each line with one call.
+/// The sending end of the queue. env_logger calls `write` once per line, so each item in the queue
+/// is a whole line.
 struct LineQueue(SyncSender<Vec<u8>>);
 
 impl Write for LineQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // Count the line before queuing it, so that `flush` never misses a line.
+        // Count the line before queuing it, so that the module's `flush` function waits for it.
         QUEUED_LINES.fetch_add(1, Ordering::Relaxed);
         if self.0.try_send(line.to_vec()).is_err() {
             QUEUED_LINES.fetch_sub(1, Ordering::Relaxed);
@@ -110,10 +113,10 @@ fn write_lines(lines: &Receiver<Vec<u8>>) {
     let mut reported_drops = 0;
     for line in lines {
         let line = String::from_utf8_lossy(&line);
-        // The server works without stderr, so errors are ignored.
+        // Ignore write errors: a broken stderr must not stop the server.
         let _ = io::stderr().write_all(node_names::replace_ids(&line).as_bytes());
         WRITTEN_LINES.fetch_add(1, Ordering::Relaxed);
-        let dropped = dropped();
+        let dropped = dropped_line_count();
         if reported_drops < dropped {
             reported_drops = dropped;
             log::warn!(

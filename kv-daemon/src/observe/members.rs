@@ -1,6 +1,6 @@
-//! The members of the cluster as this node sees them: the `members` of `/cluster/status`. Only the
-//! leader hears from all of them, so on other nodes most fields are null. While a member does not
-//! answer, the numbers that would be out of date are null too.
+//! The members of the cluster as this node sees them: the JSON field `members` in the response to
+//! `/cluster/status`. Only the leader hears from all members, so on other nodes most fields are
+//! null. While a member does not answer, the numbers that would be out of date are null too.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::types::{NodeId, Time};
 use serde::Serialize;
 
-use super::status::{hex, role};
+use super::status::{node_id_hex, role_name};
 use crate::cluster::transport::PeerStats;
-use crate::node::{KvNode, Serving, name_of};
+use crate::node::{KvNode, RaftParts, name_of};
 
 /// The leader reports a member as reachable if its last answer is at most this old.
 const REACHABLE_WITHIN: Duration = Duration::from_secs(1);
@@ -19,7 +19,9 @@ const REACHABLE_WITHIN: Duration = Duration::from_secs(1);
 /// One member in `/cluster/status`.
 #[derive(Debug, Serialize)]
 pub struct MemberStatus {
+    /// The member's name, such as `node1`.
     pub id: String,
+    /// The member's Raft node id, in hexadecimal.
     pub node_id: String,
     pub address: String,
     url: String,
@@ -28,17 +30,19 @@ pub struct MemberStatus {
     learner: bool,
     /// What a learner becomes when it has caught up: `voter`, or `voter instead of node3`.
     becomes: Option<String>,
-    /// Why a learner that has caught up is not a voter yet, and what to do.
-    pub waiting: Option<String>,
+    /// Why a learner that has caught up is not a voter yet, and what the operator can do about it.
+    #[serde(rename = "waiting")]
+    pub waiting_reason: Option<String>,
     pub reachable: Option<bool>,
     term: Option<u64>,
-    /// This field and the next two: up to which index the member's log is synced, committed and
-    /// applied.
+    /// The index up to which the member has synced the log to its disk.
     match_index: Option<u64>,
     commit_index: Option<u64>,
     applied_index: Option<u64>,
+    /// How many entries of the leader's log the member has not acknowledged yet.
     lag: Option<u64>,
     inflight_bytes: Option<u64>,
+    /// How the leader replicates to the member: `probe`, `replicate` or `snapshot`.
     replication: Option<&'static str>,
     last_contact_ms: Option<u64>,
     rtt_ms: Option<f64>,
@@ -47,24 +51,25 @@ pub struct MemberStatus {
 }
 
 /// All members, in the order of their names.
-pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
-    let status = serving.handle.status();
-    let (core, now) = (&status.core, serving.handle.now());
-    let connections = serving.peers.stats();
+pub fn member_statuses(node: &KvNode, raft_parts: &RaftParts) -> Vec<MemberStatus> {
+    let status = raft_parts.handle.status();
+    let (core, now) = (&status.core, raft_parts.handle.now());
+    let connections = raft_parts.peers.stats();
     let members = core.membership.members().map(|(id, member)| {
         let progress = core.peers.iter().find(|peer| peer.id == id);
         let connection = connections.iter().find(|peer| peer.id == id);
         let is_this_node = id == node.me.node_id;
-        let silence = progress.and_then(|peer| Some(now.since(peer.contact?)));
+        let silence = progress.and_then(|peer| Some(now.since(peer.last_contact?)));
         let reachable = match (is_this_node, core.leader) {
             (true, _) => Some(true),
             (false, Some(leader)) if leader == id => Some(true),
-            // A follower has no reason to connect to other followers.
+            // Both nodes are followers. Followers do not talk to each other, so this node cannot
+            // tell whether the member is reachable.
             (false, Some(leader)) if leader != core.id => None,
             (false, _) => is_reachable(silence, connection),
         };
-        // Only the leader knows a member's progress. That progress is out of date if the member
-        // does not answer.
+        // Only the leader tracks how much of the log a member has. Hide these numbers while the
+        // member does not answer, because they are out of date.
         let fresh_progress = progress.filter(|_| reachable != Some(false));
         let rtt = fresh_progress.and(connection).and_then(|connection| connection.rtt);
         let voter = core.membership.is_voter(id);
@@ -78,13 +83,13 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
         };
         MemberStatus {
             id: member.name.clone(),
-            node_id: hex(id),
+            node_id: node_id_hex(id),
             address: member.address.clone(),
             url: node.tls.url(&member.address),
             role: if core.leader == Some(id) {
                 "leader"
             } else if is_this_node {
-                role(&status, id)
+                role_name(&status, id)
             } else if voter {
                 "follower"
             } else {
@@ -99,7 +104,7 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
                     Some(format!("voter instead of {}", name_of(&status, *old)))
                 }
             }),
-            waiting: why_not_a_voter(core, now, id, fresh_progress),
+            waiting_reason: why_learner_waits(core, now, id, fresh_progress),
             reachable,
             // The leader, and every member that answers it, has the same term as this node.
             term: (is_this_node || fresh_progress.is_some() || core.leader == Some(id))
@@ -107,12 +112,12 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
             match_index: log_indexes.map(|[synced, _, _]| synced.0),
             commit_index: log_indexes.map(|[_, committed, _]| committed.0),
             applied_index: log_indexes.map(|[_, _, applied]| applied.0),
-            lag: fresh_progress.map(|peer| core.last.index.0.saturating_sub(peer.matched.0)),
+            lag: fresh_progress.map(|peer| core.last_entry.index.0.saturating_sub(peer.matched.0)),
             inflight_bytes: fresh_progress.map(|peer| peer.inflight_bytes),
-            replication: progress.map(|peer| peer.state),
+            replication: progress.map(|peer| peer.replication_state),
             last_contact_ms: silence.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
             rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1000.0),
-            problem: problem(reachable, silence, connection),
+            problem: describe_problem(reachable, silence, connection),
         }
     });
     let mut members: Vec<MemberStatus> = members.collect();
@@ -123,7 +128,7 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
 /// Whether a member answers, or `None` if that is unknown. `silence` is the time since the member's
 /// last answer to this leader.
 fn is_reachable(silence: Option<Duration>, connection: Option<&PeerStats>) -> Option<bool> {
-    let is_up = connection.and_then(|connection| connection.up);
+    let is_up = connection.and_then(|connection| connection.is_up);
     match silence {
         Some(silence) => Some(silence <= REACHABLE_WITHIN && is_up != Some(false)),
         None => is_up,
@@ -131,26 +136,28 @@ fn is_reachable(silence: Option<Duration>, connection: Option<&PeerStats>) -> Op
 }
 
 /// Why a member refuses messages of this node, or why it does not answer.
-fn problem(
+fn describe_problem(
     reachable: Option<bool>,
     silence: Option<Duration>,
     connection: Option<&PeerStats>,
 ) -> Option<String> {
-    let refusal = connection.and_then(|connection| connection.problem.clone());
+    let refusal = connection.and_then(|connection| connection.refusal_reason.clone());
     if refusal.is_some() || reachable != Some(false) {
         return refusal;
     }
-    let failure = connection.and_then(|connection| connection.failure.clone());
+    let failure = connection.and_then(|connection| connection.failure_reason.clone());
     let silence = silence.filter(|silence| REACHABLE_WITHIN < *silence);
     let silence = silence.map(|silence| format!("silent for {} s", silence.as_secs()));
     let reasons: Vec<String> = failure.into_iter().chain(silence).collect();
     Some(reasons.join(", "))
 }
 
-/// Explains why a learner that has caught up has no vote: a cluster never grows from one voter to
-/// two, so a single learner waits for a second learner. `progress` is what the leader knows about
-/// this learner.
-fn why_not_a_voter(
+/// Tells the operator why the learner `id` has caught up but is not a voter yet. A cluster never
+/// grows from one voter to two, because two voters stop when either fails. So the first learner of
+/// a single voter waits for a second learner. Returns `None` unless `id` is such a learner.
+///
+/// `progress` is what the leader knows about the member; it is `None` on other nodes.
+fn why_learner_waits(
     core: &Status,
     now: Time,
     id: NodeId,
@@ -159,14 +166,14 @@ fn why_not_a_voter(
     let membership = &core.membership;
     // Only the leader knows which members answer. Other nodes assume that all members answer.
     let is_answering = |id| core.peers.is_empty() || core.silent_for(id, now) <= REACHABLE_WITHIN;
-    let becomes_voter = |id: &NodeId| will_become_voter(membership, *id) && is_answering(*id);
+    let is_future_voter = |id: &NodeId| will_become_voter(membership, *id) && is_answering(*id);
     let is_only_future_voter =
-        membership.learners().keys().filter(|id| becomes_voter(id)).eq([&id]);
+        membership.learners().keys().filter(|id| is_future_voter(id)).eq([&id]);
     let has_caught_up = match progress {
         Some(progress) => core.committed <= progress.matched.min(progress.applied),
         None => {
-            let reached = core.durable.min(core.applied);
-            core.id == id && core.leader.is_some() && core.leader_commit <= reached
+            let synced_and_applied = core.durable.min(core.applied);
+            core.id == id && core.leader.is_some() && core.leader_commit <= synced_and_applied
         }
     };
     if membership.voters().len() != 1 || !is_only_future_voter || !has_caught_up {

@@ -27,7 +27,8 @@ pub struct RoleChange {
 }
 
 impl RoleHistory {
-    /// Records a role, term and leader, unless they equal the last entry or the term is older.
+    /// Records a role, term and leader. Does nothing if all three are the same as in the last
+    /// change, or if `term` is older than the term of that change.
     pub fn record(&self, term: u64, role: RoleName, leader: Option<String>) {
         let mut changes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let number = match changes.back() {
@@ -42,7 +43,7 @@ impl RoleHistory {
     }
 
     /// The changes that came after the one with this number.
-    pub fn after(&self, number: u64) -> Vec<RoleChange> {
+    pub fn changes_after(&self, number: u64) -> Vec<RoleChange> {
         let changes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         changes.iter().filter(|change| number < change.number).cloned().collect()
     }
@@ -60,8 +61,9 @@ mod tests {
                 history.record(term, RoleName::Follower, None);
             }
         }
-        let terms = |number| Vec::from_iter(history.after(number).iter().map(|it| it.term));
-        assert_eq!(terms(0), Vec::from_iter(37..=100));
-        assert_eq!(terms(98), [99, 100]);
+        let terms_after =
+            |number| Vec::from_iter(history.changes_after(number).iter().map(|it| it.term));
+        assert_eq!(terms_after(0), Vec::from_iter(37..=100));
+        assert_eq!(terms_after(98), [99, 100]);
     }
 }

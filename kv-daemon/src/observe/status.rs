@@ -1,7 +1,7 @@
 //! Reports the status of a node: the bodies of `/health`, `/cluster/status`, `/config` and `/`, and
 //! the checks of `/readyz`. These functions only read the current state, and wait for nothing.
 
-use carp::MemberId;
+use carp::ClusterName;
 use raft_core::consensus::event::RoleName;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
@@ -9,8 +9,8 @@ use raft_core::types::NodeId;
 use serde::Serialize;
 use twox_hash::XxHash64;
 
-use crate::node::{KvNode, Serving};
-use crate::observe::members::{MemberStatus, members, will_become_voter};
+use crate::node::{KvNode, RaftParts};
+use crate::observe::members::{MemberStatus, member_statuses, will_become_voter};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -22,8 +22,11 @@ pub struct Health {
     /// Something that needs attention, but does not fail a check yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
+    /// The name of this node.
     id: String,
+    /// The Raft id of this node, in hexadecimal.
     node_id: String,
+    /// The id of the cluster; `None` until the node belongs to one.
     cluster: Option<String>,
     role: &'static str,
     leader: Option<String>,
@@ -50,21 +53,21 @@ impl Health {
 /// One check of `/readyz`.
 #[derive(Debug)]
 pub struct Check {
-    /// `node`, `storage`, `leader` or `applied`; with `?sync` also `sync`, which the handler in
-    /// `front::http::admin` adds.
+    /// `node`, `storage`, `leader` or `applied`. For `/readyz?sync`, the handler in
+    /// `front::http::admin` adds a check named `sync`.
     pub name: &'static str,
     /// What is wrong; `None` if the check passed.
-    pub fault: Option<String>,
+    pub problem: Option<String>,
 }
 
 pub fn health(node: &KvNode) -> Health {
-    let problem = checks(node).into_iter().find_map(|check| check.fault);
+    let problem = checks(node).into_iter().find_map(|check| check.problem);
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
         warning: node.quota.warning(),
         id: node.me.name.clone(),
-        node_id: hex(node.me.node_id),
+        node_id: node_id_hex(node.me.node_id),
         cluster: node.cluster().map(|cluster| cluster.to_string()),
         role: startup_role(node),
         leader: None,
@@ -77,58 +80,63 @@ pub fn health(node: &KvNode) -> Health {
         version: VERSION,
         uptime_s: node.started_at.elapsed().as_secs(),
     };
-    if let Some(serving) = node.serving() {
-        let status = serving.handle.status();
-        health.role = role(&status, node.me.node_id);
+    if let Some(raft_parts) = node.raft_parts() {
+        let status = raft_parts.handle.status();
+        health.role = role_name(&status, node.me.node_id);
         health.leader = leader(&status).map(|(_, member)| member.name.clone());
         health.leader_url = node.tls.leader_url(&status);
         health.term = status.core.term.0;
         health.commit_index = status.core.committed.0;
         health.applied_index = status.core.applied.0;
-        health.last_log_index = status.core.last.index.0;
+        health.last_log_index = status.core.last_entry.index.0;
     }
     health
 }
 
 /// Runs the checks of `/readyz`: `node`, `storage`, `leader` and `applied`, in this order.
 pub fn checks(node: &KvNode) -> Vec<Check> {
-    let check = |name, fault| Check { name, fault };
-    let Some(serving) = node.serving() else {
+    let new_check = |name, problem| Check { name, problem };
+    let Some(raft_parts) = node.raft_parts() else {
         let (why, duration) = node.startup_state();
         let why = format!("{} for {} s: {why}", startup_role(node), duration.as_secs());
         return vec![
-            check("node", Some(why)),
-            check("storage", None),
-            check("leader", Some("not started yet".to_owned())),
-            check("applied", Some("not started yet".to_owned())),
+            new_check("node", Some(why)),
+            new_check("storage", None),
+            new_check("leader", Some("not started yet".to_owned())),
+            new_check("applied", Some("not started yet".to_owned())),
         ];
     };
-    let status = serving.handle.status();
-    let stopping = node.is_stopping() || status.stopped;
-    let shutdown_or_removal = match (stopping, serving.is_removed(&status)) {
+    let status = raft_parts.handle.status();
+    let is_stopping = node.is_stopping() || status.is_stop_requested;
+    let node_problem = match (is_stopping, raft_parts.is_removed(&status)) {
         (true, _) => Some("stopping".to_owned()),
         (_, true) => Some(format!(
             "this node was removed from its cluster: stop it, or ask another node to add it again, with \
              kv member add {} {}",
             node.me.name, node.me.address
         )),
-        (false, false) => wrong_cluster_fault(serving, &status),
+        (false, false) => wrong_cluster_problem(raft_parts, &status),
     };
-    let storage_fault = match (&status.failed, status.disk_has_room) {
+    let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
         (None, false) => Some("the disk is full: refusing writes, still serving reads".to_owned()),
         (None, true) => None,
     };
-    let no_leader = status.leader().is_none().then(|| explain_no_leader(node, serving, &status));
+    let leader_problem =
+        status.leader().is_none().then(|| explain_no_leader(node, raft_parts, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);
-    // A caught-up learner may be waiting for a second learner, so that both can become voters
-    // together. The caught-up learner counts as ready, because it has all data and serves reads
-    // like a read replica.
-    let waits_for_second_learner =
-        || members(node, serving).iter().any(|it| it.node_id == hex(me) && it.waiting.is_some());
+    // A learner (a member without a vote) that is going to become a voter is still joining, and is
+    // not ready. The exception is a learner that has caught up, and only waits for a second learner
+    // so that both can become voters together. The waiting learner counts as ready, because it has
+    // all data and serves reads.
+    let waits_for_second_learner = || {
+        member_statuses(node, raft_parts)
+            .iter()
+            .any(|it| it.node_id == node_id_hex(me) && it.waiting_reason.is_some())
+    };
     let is_joining = !membership.contains(me)
         || will_become_voter(membership, me) && !waits_for_second_learner();
-    let applied_fault = match (status.restoring, node.applies_in_time(&status)) {
+    let applied_problem = match (status.is_restoring, node.is_applying_in_time(&status)) {
         (true, _) => Some("restoring a snapshot".to_owned()),
         _ if is_joining => Some(format!(
             "joining the cluster: applied {} of {} committed entries, and has no vote yet",
@@ -144,49 +152,50 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         (false, true) => None,
     };
     vec![
-        check("node", shutdown_or_removal),
-        check("storage", storage_fault),
-        check("leader", no_leader),
-        check("applied", applied_fault),
+        new_check("node", node_problem),
+        new_check("storage", storage_problem),
+        new_check("leader", leader_problem),
+        new_check("applied", applied_problem),
     ]
 }
 
-/// The error text if this node is a single-node cluster, although another cluster expects a member
-/// at its address.
-fn wrong_cluster_fault(serving: &Serving, status: &NodeStatus) -> Option<String> {
-    let other = serving.other_cluster_expecting_us(status)?;
+/// Returns an error text if this node is a single-node cluster, but another cluster expects one of
+/// its members at this node's address. For example, that member may have lost its disk, and formed
+/// a cluster of its own after the restart.
+fn wrong_cluster_problem(raft_parts: &RaftParts, status: &NodeStatus) -> Option<String> {
+    let other_cluster = raft_parts.other_cluster_expecting_us(status)?;
     Some(format!(
-        "cluster {other} expects a member at this address, but this node is a cluster of its own. If it has \
+        "cluster {other_cluster} expects a member at this address, but this node is a cluster of its own. If it has \
          lost its disk: stop it, delete its data directory, and start it again with --join and the address of \
          another member. If it was made with kv recover: stop the nodes of the old cluster. If it \
-         merely reuses the address of a former member: remove that member from cluster {other}"
+         merely reuses the address of a former member: remove that member from cluster {other_cluster}"
     ))
 }
 
-/// Why there is no leader, as far as this node knows, and since when.
-fn explain_no_leader(node: &KvNode, serving: &Serving, status: &NodeStatus) -> String {
-    let down: Vec<String> = serving
+/// Says how long this node has had no leader, and lists the causes that the node knows of.
+fn explain_no_leader(node: &KvNode, raft_parts: &RaftParts, status: &NodeStatus) -> String {
+    let peer_problems: Vec<String> = raft_parts
         .peers
         .stats()
         .into_iter()
-        .filter(|peer| peer.up == Some(false) || peer.problem.is_some())
+        .filter(|peer| peer.is_up == Some(false) || peer.refusal_reason.is_some())
         .filter_map(|peer| {
             let member = status.core.membership.member(peer.id)?;
-            let why = peer.problem.unwrap_or_else(|| "unreachable".to_owned());
+            let why = peer.refusal_reason.unwrap_or_else(|| "unreachable".to_owned());
             Some(format!("{} ({}): {why}", member.name, member.address))
         })
         .collect();
-    let no_leader_text = match serving.refresh_last_contact(status) {
-        Some(contact) => {
-            format!("no leader for {} s", serving.handle.now().since(contact).as_secs())
+    let no_leader_text = match raft_parts.last_leader_contact(status) {
+        Some(last_contact) => {
+            format!("no leader for {} s", raft_parts.handle.now().since(last_contact).as_secs())
         }
         None => "no leader yet".to_owned(),
     };
-    if down.is_empty() {
+    if peer_problems.is_empty() {
         return no_leader_text;
     }
     let has_majority =
-        failure_tolerance(&status.core.membership, &members(node, serving)).is_some();
+        failure_tolerance(&status.core.membership, &member_statuses(node, raft_parts)).is_some();
     let advice = match has_majority {
         true => "",
         false => {
@@ -194,22 +203,24 @@ fn explain_no_leader(node: &KvNode, serving: &Serving, status: &NodeStatus) -> S
              many disks are lost for good, see kv recover"
         }
     };
-    format!("{no_leader_text}; {}{advice}", down.join("; "))
+    format!("{no_leader_text}; {}{advice}", peer_problems.join("; "))
 }
 
 /// The failure that makes this node exit, if its storage or one of its threads has failed.
 pub fn fatal_failure(node: &KvNode) -> Option<String> {
-    let status = node.serving()?.handle.status();
-    status.failed.as_ref().map(ToString::to_string)
+    let status = node.raft_parts()?.handle.status();
+    status.failure.as_ref().map(ToString::to_string)
 }
 
 /// The body of `/cluster/status`.
 #[derive(Debug, Serialize)]
-pub struct Cluster {
+pub struct ClusterStatus {
     cluster: String,
     /// The name of the cluster in the shard map, which assigns keys to clusters.
-    cluster_name: Option<MemberId>,
+    cluster_name: Option<ClusterName>,
+    /// The version number of the shard map, if there is a map.
     carp_epoch: Option<u64>,
+    /// The name of this node.
     id: String,
     term: u64,
     leader: Option<String>,
@@ -232,26 +243,28 @@ pub struct Cluster {
     members: Vec<MemberStatus>,
 }
 
-pub fn cluster(node: &KvNode, serving: &Serving) -> Cluster {
-    let status = serving.handle.status();
+pub fn cluster_status(node: &KvNode, raft_parts: &RaftParts) -> ClusterStatus {
+    let status = raft_parts.handle.status();
     let core = &status.core;
-    let members = members(node, serving);
-    // During a change, the old and the new voters each need a majority.
-    let (new, old) = (core.membership.voters().len(), core.membership.outgoing().len());
-    let quorum = new.max(old) / 2 + 1;
-    Cluster {
-        cluster: serving.cluster.to_string(),
+    let members = member_statuses(node, raft_parts);
+    // During a membership change, the old and the new voters each need a majority. Report the
+    // larger of the two majorities.
+    let (new_voter_count, old_voter_count) =
+        (core.membership.voters().len(), core.membership.outgoing().len());
+    let quorum = new_voter_count.max(old_voter_count) / 2 + 1;
+    ClusterStatus {
+        cluster: raft_parts.cluster.to_string(),
         cluster_name: node.cluster_name(),
-        carp_epoch: serving.store.map_epoch(),
+        carp_epoch: raft_parts.store.map_epoch(),
         id: node.me.name.clone(),
         term: core.term.0,
         leader: leader(&status).map(|(_, member)| member.name.clone()),
         leader_url: node.tls.leader_url(&status),
         commit_index: core.committed.0,
         applied_index: core.applied.0,
-        last_log_index: core.last.index.0,
+        last_log_index: core.last_entry.index.0,
         snapshot_index: core.snapshot.index.0,
-        revision: serving.store.revision(),
+        revision: raft_parts.store.revision(),
         version: VERSION,
         quorum,
         failure_tolerance: failure_tolerance(&core.membership, &members)
@@ -263,21 +276,21 @@ pub fn cluster(node: &KvNode, serving: &Serving) -> Cluster {
 }
 
 /// How many more voters can fail without losing the majority; `None` if there is no majority.
-/// During a change, the old and the new voters each need a majority.
+/// During a membership change, the old and the new voters each need a majority.
 fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Option<usize> {
     let is_reachable = |id: &&NodeId| {
-        members.iter().any(|it| it.node_id == hex(**id) && it.reachable == Some(true))
+        members.iter().any(|it| it.node_id == node_id_hex(**id) && it.reachable == Some(true))
     };
     let voter_sets = [membership.voters(), membership.outgoing()].into_iter();
-    let tolerated = voter_sets
+    let tolerances = voter_sets
         .filter(|voters| !voters.is_empty())
         .map(|voters| voters.iter().filter(is_reachable).count().checked_sub(voters.len() / 2 + 1));
-    tolerated.min().flatten()
+    tolerances.min().flatten()
 }
 
 /// The body of `/config`.
 pub fn config(node: &KvNode) -> serde_json::Value {
-    let epoch = node.serving().and_then(|serving| serving.store.map_epoch());
+    let epoch = node.raft_parts().and_then(|raft_parts| raft_parts.store.map_epoch());
     serde_json::json!({
         "name": node.me.name, "address": node.me.address, "cluster_name": node.cluster_name(),
         "carp_epoch": epoch, "settings": node.settings,
@@ -285,13 +298,13 @@ pub fn config(node: &KvNode) -> serde_json::Value {
 }
 
 /// The body of `/`: name, version, role, and examples of requests.
-pub fn welcome(node: &KvNode) -> String {
-    let role = match node.serving() {
+pub fn root_page(node: &KvNode) -> String {
+    let role = match node.raft_parts() {
         None => format!("{}: {}", startup_role(node), node.startup_state().0),
-        Some(serving) => {
-            let status = serving.handle.status();
+        Some(raft_parts) => {
+            let status = raft_parts.handle.status();
             let leader = leader(&status).map(|(_, member)| member.name.as_str());
-            format!("{}, leader: {}", role(&status, node.me.node_id), leader.unwrap_or("none"))
+            format!("{}, leader: {}", role_name(&status, node.me.node_id), leader.unwrap_or("none"))
         }
     };
     let (name, url) = (&node.me.name, node.tls.url(&node.me.address));
@@ -304,17 +317,17 @@ pub fn welcome(node: &KvNode) -> String {
     )
 }
 
-/// A node id as in all JSON bodies: 16 hexadecimal digits.
-pub fn hex(id: NodeId) -> String {
+/// Formats a node id as 16 hexadecimal digits, the form that all JSON bodies use.
+pub fn node_id_hex(id: NodeId) -> String {
     format!("{:016x}", id.0)
 }
 
-/// The role of a node whose Raft node has not started yet.
+/// The role that this node reports before it has started Raft.
 fn startup_role(node: &KvNode) -> &'static str {
     if node.cluster().is_some() { "starting" } else { "forming" }
 }
 
-pub(super) fn role(status: &NodeStatus, id: NodeId) -> &'static str {
+pub(super) fn role_name(status: &NodeStatus, id: NodeId) -> &'static str {
     match status.core.role {
         RoleName::Leader => "leader",
         RoleName::PreCandidate | RoleName::Candidate => "candidate",
@@ -357,7 +370,7 @@ mod tests {
     /// Regression: the example commands used to lack `https://`, so they failed with TLS.
     #[test]
     fn the_examples_on_the_root_page_work_with_tls() {
-        let text = welcome(&new_node(NodeTls { is_used_by_clients: true, ..NodeTls::default() }));
+        let text = root_page(&new_node(NodeTls { is_used_by_clients: true, ..NodeTls::default() }));
         assert!(text.contains("curl -X PUT https://a:1/kv/color"), "{text}");
     }
 
@@ -366,7 +379,7 @@ mod tests {
     #[test]
     fn a_node_that_reads_its_log_does_not_claim_to_have_no_cluster() {
         let node = new_node(NodeTls::default());
-        let answer = || {
+        let refusal_and_health = || {
             let get =
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
             let answer =
@@ -374,9 +387,12 @@ mod tests {
             let health = health(&node);
             (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
         };
-        assert_eq!(answer(), (Reason::Forming, "forming", None));
+        assert_eq!(refusal_and_health(), (Reason::Forming, "forming", None));
         let cluster = ClusterId(7);
         node.set_cluster(cluster);
-        assert_eq!(answer(), (Reason::Restoring, "starting", Some(cluster.to_string())));
+        assert_eq!(
+            refusal_and_health(),
+            (Reason::Restoring, "starting", Some(cluster.to_string()))
+        );
     }
 }

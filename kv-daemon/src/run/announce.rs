@@ -1,4 +1,4 @@
-//! Tells people and the service manager that a node listens, serves requests, or stops.
+//! Tells the user and the service manager (systemd) that a node listens, serves requests, or stops.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
@@ -9,24 +9,27 @@ use sd_notify::NotifyState;
 use crate::node::KvNode;
 use crate::observe::status;
 
-/// How often a starting node checks whether it is ready. Once it is, it prints an example command.
+/// How often a starting node checks whether it is ready.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Prints the address of the node to stdout, and an example command once the node is ready.
-pub async fn print_welcome(node: Arc<KvNode>, data_dir: String) {
+/// Prints the address of the node to stdout, and notifies the service manager that the node has
+/// started. Once all status checks pass, prints an example command.
+pub async fn announce_startup(node: Arc<KvNode>, data_dir: String) {
     let (name, url) = (&node.me.name, node.tls.url(&node.me.address));
-    print_line(format!("{name} listens on {url}, data directory {data_dir}\n"));
+    print_in_background(format!("{name} listens on {url}, data directory {data_dir}\n"));
     // A node that already has data notifies the service manager once it has read its log. A new
-    // node does so at once: it needs its peers to form a cluster, and the service manager might
-    // start those peers only after this node has reported ready.
-    while node.cluster().is_some() && node.serving().is_none() {
+    // node notifies the service manager at once: the node needs its peers to form a cluster, and
+    // the service manager might start those peers only after this node has reported ready.
+    while node.cluster().is_some() && node.raft_parts().is_none() {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }
     notify_service_manager(NotifyState::Ready);
-    while status::checks(&node).iter().any(|check| check.fault.is_some()) {
+    while status::checks(&node).iter().any(|check| check.problem.is_some()) {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }
-    print_line(format!("try: curl -X PUT {url}/kv/color -d blue && curl {url}/kv/color\n"));
+    print_in_background(format!(
+        "try: curl -X PUT {url}/kv/color -d blue && curl {url}/kv/color\n"
+    ));
 }
 
 /// Tells systemd about the state of this process, if systemd started the process with
@@ -39,7 +42,7 @@ pub fn notify_service_manager(state: NotifyState<'_>) {
 
 /// Prints on a thread of its own, because stdout may block. Errors are ignored, because the server
 /// also works without stdout.
-fn print_line(line: String) {
+fn print_in_background(line: String) {
     std::thread::spawn(move || {
         let mut stdout = io::stdout().lock();
         let _ = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());

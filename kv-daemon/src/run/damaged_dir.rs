@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! node1                 the damaged directory, until the cluster has admitted the new node
-//! node1.replacement     the new node, until then
-//! node1.damaged-TIME    the damaged directory after that; TIME is in seconds since 1970
+//! node1.replacement     the new node's directory; renamed to node1 after the admission
+//! node1.damaged-TIME    the damaged directory after the admission; TIME is in seconds since 1970
 //! ```
 //!
 //! Once the damage is found, nothing in the damaged directory is changed. After a crash, the next
@@ -20,57 +20,62 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft_core::node::random_bits;
 use raft_core::storage::disk::FileDisk;
-use raft_core::storage::meta::{self, DataDir, KEY, LOCK, META, Meta};
+use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
 
-use super::exit::{Exit, storage_exit};
+use super::exit::{Exit, storage_error_exit};
 use super::parent_of;
-use crate::data_files::DataFiles;
+use crate::data_dir_opener::DataDirOpener;
 
-/// A damaged data directory, locked until this is dropped.
+/// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {
     path: PathBuf,
-    files: DataFiles,
-    /// The error to exit with if no cluster can replace the data.
-    exit: Exit,
+    dir_opener: DataDirOpener,
+    /// The error to exit with if no cluster can supply the data again.
+    damage_error: Exit,
     _lock: Box<dyn Send + Sync>,
 }
 
 impl DamagedDir {
-    /// Locks the damaged directory at `path`, and creates the directory of the new node. `exit`
-    /// describes the damage. If `path` cannot be replaced, returns `exit` with the reason added.
-    pub fn lock(path: &Path, files: DataFiles, exit: Exit) -> Result<DamagedDir, Exit> {
-        let lock = meta::lock(&FileDisk::read_only(path)).map_err(|error| storage_exit(&error))?;
+    /// Locks the damaged directory at `path`, and creates the directory of the new node. `damage_error`
+    /// describes the damage. If `path` cannot be replaced, returns `damage_error` with the reason added.
+    pub fn lock(
+        path: &Path,
+        dir_opener: DataDirOpener,
+        damage_error: Exit,
+    ) -> Result<DamagedDir, Exit> {
+        let lock =
+            meta::lock(&FileDisk::read_only(path)).map_err(|error| storage_error_exit(&error))?;
         let created =
-            check_can_be_renamed(path).and_then(|()| FileDisk::open(replacement_of(path)));
+            check_can_be_renamed(path).and_then(|()| FileDisk::open(replacement_path_of(path)));
         if let Err(reason) = created {
             let message = format!(
                 "{}. {} cannot be replaced automatically ({reason}): if the cluster has \
                  the data, move the contents away, and start the node again",
-                exit.message,
+                damage_error.message,
                 path.display()
             );
-            return Err(Exit { message, ..exit });
+            return Err(Exit { message, ..damage_error });
         }
-        Ok(DamagedDir { path: path.to_owned(), files, exit, _lock: lock })
+        Ok(DamagedDir { path: path.to_owned(), dir_opener, damage_error, _lock: lock })
     }
 
     /// The directory of the new node.
-    pub fn replacement(&self) -> PathBuf {
-        replacement_of(&self.path)
+    pub fn replacement_path(&self) -> PathBuf {
+        replacement_path_of(&self.path)
     }
 
-    /// The name of the damaged node, if that can still be read.
+    /// The name of the node whose directory is damaged, if the name can still be read.
     pub fn node_name(&self) -> Option<String> {
-        Some(read_meta(&self.path, &self.files)?.name)
+        Some(read_meta(&self.path, &self.dir_opener)?.name)
     }
 
     /// Logs the damage, and that a new node will replace the damaged one.
     pub fn log_replacement(&self) {
-        log::error!("{}", self.exit.message);
+        log::error!("{}", self.damage_error.message);
         log::warn!(
             "starting as a new node in {}, which asks the cluster to accept it in place of the \
              damaged one, and gets all data from it; {} is kept",
-            self.replacement().display(),
+            self.replacement_path().display(),
             self.path.display()
         );
     }
@@ -78,77 +83,80 @@ impl DamagedDir {
     /// Called when no known cluster has the data. Removes the directory of the new node, which
     /// holds no data yet, and returns the error that describes the damage.
     pub fn give_up(&self) -> Exit {
-        let new = self.replacement();
+        let new_path = self.replacement_path();
         // Errors are ignored: the next start reuses any leftover files.
-        let _ = fs::remove_file(new.join(META));
-        let _ = fs::remove_file(new.join(KEY));
-        let _ = fs::remove_file(new.join(LOCK));
-        let _ = fs::remove_dir(new);
+        let _ = fs::remove_file(new_path.join(META_FILE));
+        let _ = fs::remove_file(new_path.join(KEY_FILE));
+        let _ = fs::remove_file(new_path.join(LOCK_FILE));
+        let _ = fs::remove_dir(new_path);
         let message = format!(
             "{}. No cluster has contacted this node: if it belongs to one, start it with --join \
              and the address of another member",
-            self.exit.message
+            self.damage_error.message
         );
-        Exit { message, ..self.exit }
+        Exit { message, ..self.damage_error }
     }
 
-    /// Called when the cluster has admitted the new node. Moves the directory `new` to the path of
-    /// the damaged directory.
-    pub fn replace(self, new: DataDir) -> Result<DataDir, Exit> {
-        let name = new.meta().name.clone();
-        // Release the lock on `new`. The lock is taken again under the new path.
-        drop(new);
-        rename_both(&self.path)?;
-        let disk = self.files.open(&self.path);
+    /// Called when the cluster has admitted the new node. Sets the damaged directory aside, and
+    /// moves the new node's directory, `new_dir`, into its place.
+    pub fn replace(self, new_dir: DataDir) -> Result<DataDir, Exit> {
+        let name = new_dir.meta().name.clone();
+        // Release the lock on `new_dir`. The lock is taken again under the new path.
+        drop(new_dir);
+        swap_in_replacement(&self.path)?;
+        let disk = self.dir_opener.open(&self.path);
         let opened = disk.and_then(|disk| DataDir::open(disk, Some(&name), random_bits()));
-        opened.map_err(|error| storage_exit(&error))
+        opened.map_err(|error| storage_error_exit(&error))
     }
 }
 
-/// If the node in the `.replacement` directory belongs to a cluster, it was admitted, but the
-/// previous process ended before it had renamed the directories. This completes the renaming.
-pub fn finish_replacement(path: &Path, files: &DataFiles) -> Result<(), Exit> {
-    let new = files.read_only(&replacement_of(path)).map_err(|error| storage_exit(&error))?;
-    let meta = Meta::load(&*new).map_err(|error| storage_exit(&error))?;
+/// Completes a replacement that a crash interrupted between the admission and the renaming. After
+/// such a crash, the node in the `.replacement` directory already belongs to a cluster. Does
+/// nothing if there is no such node.
+pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(), Exit> {
+    let new_disk = dir_opener
+        .open_read_only(&replacement_path_of(path))
+        .map_err(|error| storage_error_exit(&error))?;
+    let meta = Meta::load(&*new_disk).map_err(|error| storage_error_exit(&error))?;
     let Some(cluster) = meta.and_then(|meta| meta.cluster) else { return Ok(()) };
-    let old = read_meta(path, files);
-    if old.and_then(|old| old.cluster).is_some_and(|old| old != cluster) {
-        // `path` now belongs to another cluster, so somebody has replaced it by hand, for example
-        // with the result of `kv recover`. Leave `path` as it is.
+    let old_meta = read_meta(path, dir_opener);
+    if old_meta.and_then(|old| old.cluster).is_some_and(|old| old != cluster) {
+        // The directory at `path` belongs to a different cluster than the new node does. So an
+        // operator has put it there, for example with `kv recover`. Leave it as it is.
         return Ok(());
     }
-    let _lock = meta::lock(&*new).map_err(|error| storage_exit(&error))?;
-    rename_both(path)
+    let _lock = meta::lock(&*new_disk).map_err(|error| storage_error_exit(&error))?;
+    swap_in_replacement(path)
 }
 
 /// Reads the node's identity from a directory that may be damaged; `None` if that fails.
-fn read_meta(path: &Path, files: &DataFiles) -> Option<Meta> {
-    Meta::load(&*files.read_only(path).ok()?).ok()?
+fn read_meta(path: &Path, dir_opener: &DataDirOpener) -> Option<Meta> {
+    Meta::load(&*dir_opener.open_read_only(path).ok()?).ok()?
 }
 
 /// Whether `path` names a damaged directory that was set aside after its replacement.
-pub fn was_replaced(path: &Path) -> bool {
+pub fn is_set_aside(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().contains(".damaged-"))
 }
 
-/// Renames the damaged directory, unless that was done before a crash, and then moves the new
-/// directory to `path`.
-fn rename_both(path: &Path) -> Result<(), Exit> {
+/// Sets the damaged directory aside, unless an earlier process already did so and then crashed.
+/// Then moves the new directory to `path`.
+fn swap_in_replacement(path: &Path) -> Result<(), Exit> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let kept = with_suffix(path, &format!(".damaged-{seconds}"));
+    let damaged_path = with_suffix(path, &format!(".damaged-{seconds}"));
     if path.exists() {
-        rename(path, &kept)?;
+        rename_durably(path, &damaged_path)?;
         log::warn!(
             "the cluster has admitted this node in place of the damaged one, whose data is kept in {}: \
              delete it when you do not need it any more",
-            kept.display()
+            damaged_path.display()
         );
     }
-    rename(&replacement_of(path), path)
+    rename_durably(&replacement_path_of(path), path)
 }
 
 /// Renames a directory durably.
-fn rename(from: &Path, to: &Path) -> Result<(), Exit> {
+fn rename_durably(from: &Path, to: &Path) -> Result<(), Exit> {
     let renamed =
         fs::rename(from, to).and_then(|()| File::open(parent_of(to)).and_then(|it| it.sync_all()));
     renamed.map_err(|error| {
@@ -157,17 +165,18 @@ fn rename(from: &Path, to: &Path) -> Result<(), Exit> {
     })
 }
 
-/// Fails if `path` is a mount point, which cannot be renamed, or a symbolic link, whose target may
-/// be on a different disk than the link's parent directory.
+/// Fails if `path` is a mount point or a symbolic link. A mount point cannot be renamed. A link may
+/// point to another disk, so a replacement created beside the link could be on the wrong disk.
 fn check_can_be_renamed(path: &Path) -> io::Result<()> {
-    let (own, parent) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
-    match path.file_name().is_some() && own.is_dir() && own.dev() == parent.dev() {
+    let (metadata, parent_metadata) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
+    match path.file_name().is_some() && metadata.is_dir() && metadata.dev() == parent_metadata.dev()
+    {
         true => Ok(()),
         false => Err(io::Error::other("it is a mount point or a link")),
     }
 }
 
-fn replacement_of(path: &Path) -> PathBuf {
+fn replacement_path_of(path: &Path) -> PathBuf {
     with_suffix(path, ".replacement")
 }
 

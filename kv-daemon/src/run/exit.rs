@@ -5,7 +5,7 @@ use raft_core::node::{NodeFailure, OpenError};
 use raft_core::storage::error::StorageError;
 
 /// The exit code for damaged data.
-const DAMAGE_CODE: u8 = 13;
+const DAMAGE_EXIT_CODE: u8 = 13;
 
 /// Why the process ends with an exit code other than 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,22 +29,22 @@ impl Exit {
 
     /// Whether the data directory is damaged.
     pub(super) fn is_damage(&self) -> bool {
-        self.code == DAMAGE_CODE
+        self.code == DAMAGE_EXIT_CODE
     }
 }
 
 /// The exit code for a node that could not start.
 pub(super) fn open_error_exit(error: &OpenError) -> Exit {
     match error {
-        OpenError::Storage(error) => storage_exit(error),
-        OpenError::Failed(failure) => failure_exit(failure),
+        OpenError::Storage(error) => storage_error_exit(error),
+        OpenError::Failed(failure) => node_failure_exit(failure),
         OpenError::Config(_) => Exit::usage(error.to_string()),
         _ => Exit::other(error.to_string()),
     }
 }
 
-/// The exit code for a storage error.
-pub(super) fn storage_exit(error: &StorageError) -> Exit {
+/// The exit code for a storage error while the node starts.
+pub(super) fn storage_error_exit(error: &StorageError) -> Exit {
     let code = match error {
         StorageError::Locked { .. } => 11,
         StorageError::WrongName { .. }
@@ -54,7 +54,7 @@ pub(super) fn storage_exit(error: &StorageError) -> Exit {
         | StorageError::WrongSecret { .. }
         | StorageError::NotEncrypted { .. }
         | StorageError::ShortSecret { .. } => 12,
-        StorageError::Damage { .. } => DAMAGE_CODE,
+        StorageError::Damage { .. } => DAMAGE_EXIT_CODE,
         StorageError::NewerFormat { .. } => 14,
         StorageError::NoSpace { .. } | StorageError::Io { .. } | StorageError::Poisoned => 1,
     };
@@ -62,13 +62,13 @@ pub(super) fn storage_exit(error: &StorageError) -> Exit {
 }
 
 /// The exit code for a node that failed while it was running.
-pub(super) fn failure_exit(failure: &NodeFailure) -> Exit {
+pub(super) fn node_failure_exit(failure: &NodeFailure) -> Exit {
     let code = match failure {
-        NodeFailure::Storage(error) if error.is_damage() => DAMAGE_CODE,
+        NodeFailure::Storage(error) if error.is_damage() => DAMAGE_EXIT_CODE,
         NodeFailure::Storage(_) => 15,
-        // The data cannot be used although its checksums are right, so a different program version
-        // must have written it.
-        NodeFailure::Restore(_) | NodeFailure::State(_) => 14,
+        // The data has valid checksums, yet the state machine rejects it. So another version of the
+        // program must have written the data. Use the same exit code as for `NewerFormat`.
+        NodeFailure::Restore(_) | NodeFailure::StateMachine(_) => 14,
         NodeFailure::Panicked { .. } => 101,
     };
     Exit { code, message: failure.to_string() }
@@ -84,21 +84,21 @@ mod tests {
     fn each_storage_error_has_its_exit_code() {
         let file = || "META".to_owned();
         let (a, b) = (NodeId(1), NodeId(2));
-        let rows = [
+        let cases = [
             (StorageError::Locked { file: file(), holder: "process 7".into() }, 11),
-            (StorageError::WrongName { file: file(), wanted: "a".into(), found: "b".into() }, 12),
+            (StorageError::WrongName { file: file(), expected: "a".into(), found: "b".into() }, 12),
             (StorageError::ForeignNode { file: file(), expected: a, found: b }, 12),
             (StorageError::damage("wal/1", 7, "x", "y"), 13),
             (StorageError::Encrypted { file: file() }, 12),
             (StorageError::WrongSecret { file: file() }, 12),
-            (StorageError::NewerFormat { file: file(), found: 2, known: 1 }, 14),
+            (StorageError::NewerFormat { file: file(), found: 2, supported_max: 1 }, 14),
             (StorageError::NoSpace { file: file() }, 1),
         ];
-        for (error, code) in rows {
-            assert_eq!(storage_exit(&error).code, code, "{error}");
+        for (error, code) in cases {
+            assert_eq!(storage_error_exit(&error).code, code, "{error}");
         }
-        assert_eq!(failure_exit(&NodeFailure::Storage(StorageError::Poisoned)).code, 15);
-        assert_eq!(failure_exit(&NodeFailure::Restore("a newer key".into())).code, 14);
-        assert_eq!(failure_exit(&NodeFailure::Panicked { thread: "raft" }).code, 101);
+        assert_eq!(node_failure_exit(&NodeFailure::Storage(StorageError::Poisoned)).code, 15);
+        assert_eq!(node_failure_exit(&NodeFailure::Restore("a newer key".into())).code, 14);
+        assert_eq!(node_failure_exit(&NodeFailure::Panicked { thread: "raft" }).code, 101);
     }
 }

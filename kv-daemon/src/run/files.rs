@@ -1,4 +1,4 @@
-//! Reads the files that the flags name, before anything starts.
+//! Reads the files that are given in command-line flags, before the node starts.
 
 use std::sync::Arc;
 
@@ -7,36 +7,37 @@ use kv_client::tls::ClientTls;
 
 use super::exit::Exit;
 use crate::config::Config;
-use crate::connection::tls::{ConnectionSecurity, peer_tls};
-use crate::data_files::DataFiles;
+use crate::connection::tls::{ConnectionSecurity, read_outgoing_node_tls};
+use crate::data_dir_opener::DataDirOpener;
 use crate::front::access::Tokens;
 use crate::sharding::initial_map::InitialMap;
 
 /// The contents of the files. The backup named by `--restore` may be large, and is read later.
-pub struct Files {
+pub struct StartupFiles {
+    /// The shard map (which cluster owns which keys), from the file named by `--carp`.
     pub initial_map: Option<InitialMap>,
     pub security: ConnectionSecurity,
     /// The certificates for connections between nodes.
-    pub nodes: Option<Arc<ClientTls>>,
+    pub node_tls: Option<Arc<ClientTls>>,
     pub tokens: Option<Reloadable<Tokens>>,
     /// Opens data directories, with the encryption key if there is one.
-    pub data: DataFiles,
+    pub data_dir_opener: DataDirOpener,
 }
 
-impl Files {
+impl StartupFiles {
     /// Reads all files. An error names the file that is unreadable or invalid.
-    pub fn read(config: &Config) -> Result<Files, Exit> {
-        let read = || -> Result<Files, String> {
+    pub fn read(config: &Config) -> Result<StartupFiles, Exit> {
+        let read = || -> Result<StartupFiles, String> {
             let security = &config.security;
-            Ok(Files {
+            Ok(StartupFiles {
                 initial_map: match (&config.flags.carp, &config.cluster_name) {
-                    (Some(path), Some(me)) => Some(InitialMap::read(path, me)?),
+                    (Some(path), Some(cluster_name)) => Some(InitialMap::read(path, cluster_name)?),
                     (_, _) => None,
                 },
                 security: ConnectionSecurity::read(security)?,
-                nodes: peer_tls(security)?,
-                tokens: security.tokens.clone().map(Tokens::read).transpose()?,
-                data: DataFiles::new(security.encryption_key.as_deref())?,
+                node_tls: read_outgoing_node_tls(security)?,
+                tokens: security.token_file.clone().map(Tokens::load).transpose()?,
+                data_dir_opener: DataDirOpener::new(security.encryption_key_file.as_deref())?,
             })
         };
         read().map_err(Exit::usage)

@@ -1,33 +1,37 @@
 //! Before this cluster installs its first shard map (which assigns keys to clusters), this module
-//! asks the other clusters whether they would accept that map. A cluster refuses its first map if
-//! that map assigns some of its stored keys to other clusters. If the remaining clusters used that
-//! map anyway, clients would find those keys missing.
+//! asks the other clusters whether they would accept that map. For example, cluster A refuses its
+//! first map if A stores keys that the map assigns to cluster B. If the other clusters used the map
+//! anyway, clients would look for those keys in B and not find them.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::{MemberId, ShardMap};
+use carp::{ClusterName, ShardMap};
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::Value;
 
 use super::remote::RemoteClusters;
 use kv_client::headers::CLUSTER;
-use kv_client::pool::Call;
+use kv_client::pool::HttpRequest;
 
 /// How long to wait for the answer of a node of another cluster. That node might have to scan all
 /// its keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks every member of the map except this cluster, `me`. The error message names each cluster
-/// that refuses the map. A cluster that does not answer is skipped: that cluster checks the map
-/// later, when the map reaches it.
-pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Result<(), String> {
-    let mut call = Call::new(Method::PUT, "/carp?dry_run");
+/// Asks every cluster in the map except `own_cluster` whether it would accept the map. The error
+/// message names each cluster that refuses. A cluster that does not answer is skipped: that cluster
+/// checks the map later, when the map reaches it.
+pub async fn check_with_other_clusters(
+    remote: &RemoteClusters,
+    own_cluster: &ClusterName,
+    map: &ShardMap,
+) -> Result<(), String> {
+    let mut call = HttpRequest::new(Method::PUT, "/carp?dry_run");
     call.body = Bytes::from(map.to_json());
-    let others = map.members().iter().filter(|member| member.id != *me);
+    let others = map.members().iter().filter(|member| member.id != *own_cluster);
     let checks = others.map(|other| async {
-        let answer = remote.fetch(&other.id, &other.urls, &call, ANSWER_TIMEOUT).await;
+        let answer = remote.send_to_any_node(&other.id, &other.urls, &call, ANSWER_TIMEOUT).await;
         match answer {
             Some(reply) if reply.status.is_success() => match reply.header(&CLUSTER) {
                 Some(name) if name == other.id.as_str() => Ok(()),

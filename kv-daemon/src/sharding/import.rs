@@ -1,6 +1,6 @@
-//! Moves slots (groups of keys) to this cluster while this node leads.
-//! `kv_service::sharding::importer` decides what to do; this file carries out the steps, and logs
-//! them.
+//! Moves slots (groups of keys) from another cluster, the *source*, to this cluster. Only the
+//! leader does this. `kv_service::sharding::importer` decides what to do; this file carries out the
+//! steps, and logs them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,51 +11,54 @@ use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
 
 use super::clusters;
-use crate::node::{KvNode, Serving};
+use crate::node::{KvNode, RaftParts};
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
-use kv_service::sharding::importer::{Importer, Input, Sizes, Step};
+use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
 use kv_service::store::Store;
-use kv_service::store::moves::{ExportStep, ImportProblem, MoveCommand};
+use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
 
-/// How often a node that does not lead, or has no shard map, checks whether that has changed.
+/// Only a leader with a shard map can import. Every other node checks at this interval whether it
+/// has become such a leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The pause before the next import attempt if this cluster's URLs in the shard map do not lead to
-/// this cluster.
+/// The pause after a failed URL check. Before each import, the node checks that the URLs which the
+/// shard map lists for this cluster really lead to this cluster.
 const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
 
 /// The timeout for any step except copying a piece (a batch of keys). A step that times out is
 /// retried. A request to the source cluster is retried on another of its nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout for fetching or committing a piece. A piece can contain a very large value, and
-/// for one piece of each move the source has to scan all its keys.
+/// The timeout for fetching or committing a piece. It is long because a piece can contain a very
+/// large value. Also, once per move, the source has to scan all its keys before it sends a piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub async fn run(node: Arc<KvNode>) {
-    let Some(serving) = node.serving() else { return };
+    let Some(raft_parts) = node.raft_parts() else { return };
     while !node.is_stopping() {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let (mut importer, mut input) = (Importer::new(Sizes::default()), Input::Done);
-        let mut last_problem = None;
-        while !node.is_stopping() && serving.store.map_epoch().is_some() && is_ready_leader(serving)
+        let (mut importer, mut input) = (Importer::new(BatchSizes::default()), Input::Done);
+        let mut last_error = None;
+        while !node.is_stopping()
+            && raft_parts.store.map_epoch().is_some()
+            && is_ready_leader(raft_parts)
         {
-            let store = serving.store.view();
-            let step = importer.step(serving.handle.now(), &store, input);
-            log_problem(&store, &mut last_problem);
+            let store = raft_parts.store.view();
+            let step = importer.step(raft_parts.handle.now(), &store, input);
+            log_new_import_error(&store, &mut last_error);
             // Drop this read-only copy of the store now. While the copy exists, each write has to
             // copy a part of the store.
             drop(store);
             if let Some(pause) = importer.take_freeze_duration() {
                 log::debug!("writes to the slots have waited for up to {pause:?}");
-                node.sharding.write_pauses.observe(pause);
+                node.sharding.write_pause_durations.observe(pause);
             }
             input = match step {
-                Step::Propose(command) => propose(&node, serving, command).await,
-                Step::Ask(source, request) => ask(&node, &source, request).await,
-                Step::Wait(time) => {
-                    tokio::time::sleep(time).await;
+                Step::Propose(command) => propose(&node, raft_parts, command).await,
+                Step::Ask(source, request) => ask_source(&node, &source, request).await,
+                Step::Wait(duration) => {
+                    tokio::time::sleep(duration).await;
                     Input::Done
                 }
             };
@@ -63,18 +66,18 @@ pub async fn run(node: Arc<KvNode>) {
     }
 }
 
-fn is_ready_leader(serving: &Serving) -> bool {
-    let status = serving.handle.status();
-    status.core.ready && !status.restoring
+fn is_ready_leader(raft_parts: &RaftParts) -> bool {
+    let status = raft_parts.handle.status();
+    status.core.is_ready_leader && !status.is_restoring
 }
 
-async fn propose(node: &KvNode, serving: &Serving, command: Bytes) -> Input {
+async fn propose(node: &KvNode, raft_parts: &RaftParts, command: Bytes) -> Input {
     let mut timeout = STEP_TIMEOUT;
     match MoveCommand::decode(&command) {
-        Ok(MoveCommand::Import(id, _)) => {
-            if let Some(ownership) = serving.store.ownership()
-                && let Some(me) = ownership.shard_map().member(&id.to)
-                && let Err(why) = clusters::check_own_urls(node, me).await
+        Ok(MoveCommand::BeginImport(id, _)) => {
+            if let Some(ownership) = raft_parts.store.ownership()
+                && let Some(own_member) = ownership.shard_map().member(&id.to)
+                && let Err(why) = clusters::check_own_urls(node, own_member).await
             {
                 log::warn!("this cluster cannot import slots: {why}");
                 tokio::time::sleep(URL_CHECK_PAUSE).await;
@@ -82,26 +85,24 @@ async fn propose(node: &KvNode, serving: &Serving, command: Bytes) -> Input {
             }
             log::debug!("{id}: import");
         }
-        Ok(MoveCommand::Activate(id, _)) => log::debug!("{id}: activate"),
-        Ok(MoveCommand::Stage(id, piece)) => {
+        Ok(MoveCommand::ActivateImport(id, _)) => log::debug!("{id}: activate"),
+        Ok(MoveCommand::ImportPiece(id, piece)) => {
             log::debug!("{id}: stage");
-            if node.quota.bytes_max < serving.store.used_bytes() + piece.len() as u64 {
-                return Input::Refused(ImportProblem::NoRoom);
+            if node.quota.bytes_max < raft_parts.store.used_bytes() + piece.len() as u64 {
+                return Input::Refused(ImportError::NoRoom);
             }
             timeout = PIECE_TIMEOUT;
         }
         _ => {}
     }
-    match serving.handle.propose(command, Some(Instant::now() + timeout)).await {
+    match raft_parts.handle.propose(command, Some(Instant::now() + timeout)).await {
         Outcome::Applied { .. } => Input::Done,
-        Outcome::Refused(ProposalRefusal::TooLarge { .. }) => {
-            Input::Refused(ImportProblem::TooLarge)
-        }
+        Outcome::Refused(ProposalRefusal::TooLarge { .. }) => Input::Refused(ImportError::TooLarge),
         _ => Input::Failed,
     }
 }
 
-async fn ask(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
+async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
     let mut timeout = STEP_TIMEOUT;
     match &request {
         ShardRequest::Export(id, ExportStep::Begin { .. }) => log::debug!("{id}: export"),
@@ -113,10 +114,10 @@ async fn ask(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
         }
         // Ask a different node each time: a node that lags behind does not know the outcome of the
         // move yet.
-        ShardRequest::Outcome(_) => node.sharding.remote.prefer_next_node(&source.id),
+        ShardRequest::Outcome(_) => node.sharding.remote_clusters.prefer_next_node(&source.id),
         ShardRequest::Report { .. } => {}
     }
-    match clusters::ask(node, source, request.into(), Instant::now() + timeout).await {
+    match clusters::send_request(node, source, request.into(), Instant::now() + timeout).await {
         Ok(Answer::Shard(answer)) => Input::Answered(answer),
         other => {
             log::debug!("no answer about a move from cluster {}: {other:?}", source.id);
@@ -126,10 +127,10 @@ async fn ask(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
 }
 
 /// Logs why the last move has failed, unless the move before it failed for the same reason.
-fn log_problem(store: &Store, last: &mut Option<ImportProblem>) {
-    if let Some((id, problem)) = &store.import_totals().problem
-        && last.replace(*problem) != Some(*problem)
+fn log_new_import_error(store: &Store, last_error: &mut Option<ImportError>) {
+    if let Some((id, error)) = &store.import_totals().last_failure
+        && last_error.replace(*error) != Some(*error)
     {
-        log::warn!("{id} has failed, and its slots stay where they are for now: {problem}");
+        log::warn!("{id} has failed, and its slots stay where they are for now: {error}");
     }
 }

@@ -1,10 +1,11 @@
-//! The shard map that a node is started with, from `--carp FILE`. The file is read once. It has an
-//! effect only if the Raft log contains no map, or a map with a lower epoch (version number).
+//! The shard map (which assigns keys to clusters) that a node is given with `--carp FILE`. The file
+//! is read once. It has an effect only if the Raft log contains no map, or if the log's map has a
+//! lower epoch (version number) than the file's.
 
 use std::path::Path;
 
 use carp::json::JSON_BYTES_MAX;
-use carp::{MemberId, ShardMap, ShardMapError};
+use carp::{ClusterName, ShardMap, ShardMapError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMap {
@@ -15,19 +16,24 @@ pub struct InitialMap {
 
 impl InitialMap {
     /// Reads the file. The error is a human-readable reason.
-    pub fn read(path: &Path, me: &MemberId) -> Result<InitialMap, String> {
+    pub fn read(path: &Path, cluster_name: &ClusterName) -> Result<InitialMap, String> {
         let path_text = path.display();
-        let failed = |why: String| format!("--carp {path_text}: {why}");
-        let length = std::fs::metadata(path).map_err(|error| failed(error.to_string()))?.len();
+        let error_message = |why: String| format!("--carp {path_text}: {why}");
+        let length =
+            std::fs::metadata(path).map_err(|error| error_message(error.to_string()))?.len();
         if (JSON_BYTES_MAX as u64) < length {
-            return Err(failed(ShardMapError::TooLong { length: length as usize }.to_string()));
+            return Err(error_message(
+                ShardMapError::TooLong { length: length as usize }.to_string(),
+            ));
         }
-        let text = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
-        let map = ShardMap::create_from_json(&text).map_err(|fault| failed(fault.to_string()))?;
-        if map.member(me).is_none() {
-            let members: Vec<&str> = map.members().iter().map(|one| one.id.as_str()).collect();
-            return Err(failed(format!(
-                "--cluster-name {me} is not a member; the members are {}",
+        let text = std::fs::read(path).map_err(|error| error_message(error.to_string()))?;
+        let map =
+            ShardMap::create_from_json(&text).map_err(|error| error_message(error.to_string()))?;
+        if map.member(cluster_name).is_none() {
+            let members: Vec<&str> =
+                map.members().iter().map(|member| member.id.as_str()).collect();
+            return Err(error_message(format!(
+                "--cluster-name {cluster_name} is not a member; the members are {}",
                 members.join(", ")
             )));
         }
@@ -51,26 +57,29 @@ mod tests {
     fn an_invalid_file_is_refused_with_its_path_and_the_reason() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("carp.json");
-        let a = MemberId::new("a").unwrap();
+        let a = ClusterName::new("a").unwrap();
         let read = |text: &str| {
             std::fs::write(&path, text).unwrap();
             InitialMap::read(&path, &a)
         };
-        let members = |list: &str| format!("{{\"carp\":2,\"name\":\"kv\",\"members\":[{list}]}}");
-        for (text, part) in [
+        let map_json = |list: &str| format!("{{\"carp\":2,\"name\":\"kv\",\"members\":[{list}]}}");
+        for (text, expected_text) in [
             ("".to_owned(), "not a shard map in JSON"),
-            (members(""), "no members"),
+            (map_json(""), "no members"),
             (
-                members(r#"{"id":"b"},{"id":"c"}"#),
+                map_json(r#"{"id":"b"},{"id":"c"}"#),
                 "--cluster-name a is not a member; the members are b, c",
             ),
-            (members(r#"{"id":"a"},{"id":"a"}"#), "two members have the name a"),
+            (map_json(r#"{"id":"a"},{"id":"a"}"#), "two members have the name a"),
         ] {
-            let fault = read(&text).unwrap_err();
-            assert!(fault.contains(part) && fault.contains("carp.json"), "{fault}");
+            let error = read(&text).unwrap_err();
+            assert!(error.contains(expected_text) && error.contains("carp.json"), "{error}");
         }
-        assert!(read(&members(r#"{"id":"a"},{"id":"b"}"#)).is_ok());
-        let missing = InitialMap::read(&dir.path().join("none.json"), &a).unwrap_err();
-        assert!(missing.starts_with("--carp ") && missing.contains("none.json"), "{missing}");
+        assert!(read(&map_json(r#"{"id":"a"},{"id":"b"}"#)).is_ok());
+        let missing_file_error = InitialMap::read(&dir.path().join("none.json"), &a).unwrap_err();
+        assert!(
+            missing_file_error.starts_with("--carp ") && missing_file_error.contains("none.json"),
+            "{missing_file_error}"
+        );
     }
 }

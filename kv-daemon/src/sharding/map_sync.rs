@@ -1,26 +1,29 @@
-//! Keeps the shard map of this cluster up to date.
+//! Keeps this cluster's copy of the shard map up to date. The map assigns slots (groups of keys) to
+//! clusters, which it calls members.
 //!
-//! Every node of the cluster runs [`run`], which notices when the map in the log has changed. The
+//! Every node of the cluster runs [`run`], which notices when the map in its store has changed. The
 //! leader also asks the other clusters for status reports. If one of those clusters has a newer
-//! map, the leader proposes that map. The coordinator is the cluster that orders all map changes.
-//! Its leader also proposes maps that record completed moves of slots (groups of keys)
-//! (`Report::next_map`). The store decides whether a map is accepted. If the store refuses a map,
-//! the reason is logged once.
+//! map, the leader proposes that map to its own Raft log. The store decides whether a map is
+//! accepted. If the store refuses a map, the reason is logged once.
+//!
+//! One cluster, the *coordinator*, decides the order of all map changes. When slots have finished
+//! moving, the coordinator's leader proposes a map that records the move; see `Report::next_map`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use carp::{MapRefused, Member, MemberId, Ownership, ShardMap, ShardMapError};
+use carp::{ClusterName, MapRefused, Member, Ownership, ShardMap, ShardMapError};
 
 use super::clusters;
-use crate::node::{KvNode, RequestOrigin, Serving};
+use crate::node::{KvNode, RaftParts, RequestOrigin};
 use kv_service::request::Request;
 use kv_service::sharding::Report;
 
 /// How often a store that already has a map is checked for a newer one. A longer interval delays
 /// the answers to clients that wait for a map.
-const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// How often a store without a map is checked for one. Most clusters never get one.
+const MAP_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// How often a store without a map is checked for one. The interval is longer, because most
+/// clusters never get a map.
 const NO_MAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the leader asks all other clusters for reports. With a longer interval, a cluster that
 /// has missed a map takes longer to get that map.
@@ -30,46 +33,50 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// forwarded.
 const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a read barrier or a proposal. After a timeout, the next poll tries again.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>) {
-    let Some(serving) = node.serving() else { return };
+    let Some(raft_parts) = node.raft_parts() else { return };
     let (mut polled_at, mut polled_all_at) = (None, None);
-    let is_due = |last: &mut Option<Instant>, interval| {
-        let is_due = last.is_none_or(|last| interval <= last.elapsed());
-        *last = if is_due { Some(Instant::now()) } else { *last };
+    let restart_timer_if_due = |started_at: &mut Option<Instant>, interval| {
+        let is_due = started_at.is_none_or(|last| interval <= last.elapsed());
+        *started_at = if is_due { Some(Instant::now()) } else { *started_at };
         is_due
     };
-    let mut proposer = Proposer { node: &node, serving, last_refusal: None };
+    let mut proposer = MapProposer { node: &node, raft_parts, last_refusal: None };
     let mut is_initial_map_done = false;
     while !node.is_stopping() {
-        let has_map = serving.store.map_epoch().is_some();
-        tokio::time::sleep(if has_map { CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
-        if let Some(ownership) = serving.store.ownership() {
+        let has_map = raft_parts.store.map_epoch().is_some();
+        tokio::time::sleep(if has_map { MAP_CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
+        if let Some(ownership) = raft_parts.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
-        if !serving.handle.status().is_leader() || !is_due(&mut polled_at, MOVING_POLL_INTERVAL) {
+        if !raft_parts.handle.status().is_leader()
+            || !restart_timer_if_due(&mut polled_at, MOVING_POLL_INTERVAL)
+        {
             continue;
         }
-        let should_poll_all = is_due(&mut polled_all_at, POLL_INTERVAL);
+        let should_poll_all = restart_timer_if_due(&mut polled_all_at, POLL_INTERVAL);
         if should_poll_all && !is_initial_map_done {
             is_initial_map_done = proposer.propose_initial_map().await;
         }
-        let Some(ownership) = serving.store.ownership() else { continue };
-        let others = if should_poll_all {
-            ownership.others().collect()
+        let Some(ownership) = raft_parts.store.ownership() else { continue };
+        let clusters_to_poll = if should_poll_all {
+            ownership.other_clusters().collect()
         } else {
             clusters_to_poll_often(&ownership)
         };
-        let reports = clusters::reports(&node, others, ownership.shard_map().epoch()).await;
+        let reports =
+            clusters::fetch_reports(&node, clusters_to_poll, ownership.shard_map().epoch()).await;
         let reports: Vec<Report> = reports.into_iter().flatten().collect();
         // Read this cluster's map and slots again, because they might have changed while the
         // clusters were asked.
-        let ownership = serving.store.ownership().unwrap_or(ownership);
+        let ownership = raft_parts.store.ownership().unwrap_or(ownership);
         let Some(map) = Report::next_map(&ownership, &reports) else { continue };
         // If the new map adds a member with our name, check that this member really is our cluster.
-        if let Some(me) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
-            && let Err(why) = clusters::check_own_urls(&node, me).await
+        // Otherwise we would take over keys that are meant for another cluster.
+        if let Some(own_member) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
+            && let Err(why) = clusters::check_own_urls(&node, own_member).await
         {
             log::warn!("this cluster ignores the shard map of epoch {}: {why}", map.epoch());
             continue;
@@ -86,33 +93,43 @@ fn clusters_to_poll_often(ownership: &Ownership) -> Vec<&Member> {
         true => moves.iter().any(|it| it.to == other.id),
         false => !moves.is_empty() && other.id == map.coordinator().id,
     };
-    ownership.others().filter(should_poll).collect()
+    ownership.other_clusters().filter(should_poll).collect()
 }
 
 /// Proposes maps to the log of this cluster.
-struct Proposer<'a> {
+struct MapProposer<'a> {
     node: &'a KvNode,
-    serving: &'a Serving,
+    raft_parts: &'a RaftParts,
     /// Why the last map was refused, and the revision of the store at that time.
     last_refusal: Option<(MapRefused, u64)>,
 }
 
-impl Proposer<'_> {
-    /// Proposes the map of `--carp` if this cluster has none, or is the coordinator and has an
-    /// older one. Returns `false` if the caller has to try again later.
+impl MapProposer<'_> {
+    /// Proposes the initial map, which is the map in the file given with `--carp`, in two cases:
+    ///
+    /// - This cluster has no map.
+    /// - This cluster is the coordinator, and its map is older than the initial map.
+    ///
+    /// Returns `false` if the caller has to try again later.
     async fn propose_initial_map(&mut self) -> bool {
-        let (sharding, store) = (&self.node.sharding, &self.serving.store);
-        let Some((initial_map, me)) =
+        let (sharding, store) = (&self.node.sharding, &self.raft_parts.store);
+        let Some((initial_map, cluster_name)) =
             sharding.initial_map.as_ref().zip(sharding.cluster_name.as_ref())
         else {
             return true;
         };
         // The local map may be outdated until everything committed so far has been applied here.
-        if self.serving.handle.read_barrier(Some(Instant::now() + TIMEOUT)).await.is_err() {
+        if self
+            .raft_parts
+            .handle
+            .read_barrier(Some(Instant::now() + REQUEST_TIMEOUT))
+            .await
+            .is_err()
+        {
             return false;
         }
-        // If the map was refused because of the stored keys, do not try again until the store
-        // changes.
+        // If the map was refused because it assigns keys in our store to other clusters, do not try
+        // again until the store changes.
         if let Some((MapRefused::HoldsForeignKeys { .. }, revision)) = &self.last_refusal
             && *revision == store.revision()
         {
@@ -120,11 +137,11 @@ impl Proposer<'_> {
         }
         let (ownership, source) = (store.ownership(), format!("--carp {}", initial_map.path));
         if let Some(ownership) = &ownership {
-            if ownership.cluster() != me {
-                let (ours, theirs) = (ownership.cluster().clone(), me.clone());
+            if ownership.cluster() != cluster_name {
+                let (ours, theirs) = (ownership.cluster().clone(), cluster_name.clone());
                 return self.record_refusal(&source, MapRefused::WrongClusterName { ours, theirs });
             }
-            if ownership.shard_map().coordinator().id != *me {
+            if ownership.shard_map().coordinator().id != *cluster_name {
                 return true;
             }
         }
@@ -132,35 +149,37 @@ impl Proposer<'_> {
             // The map has changed since the file was written (every move changes the map), so
             // ignore the file.
             Err(ShardMapError::OlderEpoch { .. }) => true,
-            Err(fault) => self.record_refusal(&source, MapRefused::Invalid(fault)),
-            Ok(map) => self.propose(me, map, &source).await,
+            Err(error) => self.record_refusal(&source, MapRefused::Invalid(error)),
+            Ok(map) => self.propose(cluster_name, map, &source).await,
         }
     }
 
-    /// Proposes a map. Returns `false` if the map was not installed but a later attempt might
-    /// succeed.
-    async fn propose(&mut self, me: &MemberId, map: ShardMap, source: &str) -> bool {
+    /// Proposes a map. `source` says where the map came from, for log messages. Returns `false` if
+    /// the map was not installed but a later attempt might succeed.
+    async fn propose(&mut self, cluster_name: &ClusterName, map: ShardMap, source: &str) -> bool {
         // First check the map against a read-only copy of the store. Otherwise a map that is
         // refused would be written to the log every second.
-        let (view, name, candidate) = (self.serving.store.view(), me.clone(), map.clone());
+        let (view, name, candidate) =
+            (self.raft_parts.store.view(), cluster_name.clone(), map.clone());
         match tokio::task::spawn_blocking(move || view.check_map(&name, candidate)).await {
             Ok(Ok(Some(_))) => {}
             // This cluster has this map already, or has just got a newer one.
             Ok(Ok(None) | Err(MapRefused::Invalid(ShardMapError::OlderEpoch { .. }))) => {
                 return true;
             }
-            Ok(Err(refused)) => return self.record_refusal(source, refused),
+            Ok(Err(reason)) => return self.record_refusal(source, reason),
             Err(_) => return false,
         }
-        let (epoch, left) = (map.epoch(), map.slots_left());
-        let request = Request::SetMap { cluster: me.clone(), text: map.to_json().into() };
+        let (epoch, slots_left) = (map.epoch(), map.slots_to_move());
+        let request =
+            Request::SetMap { cluster: cluster_name.clone(), map_json: map.to_json().into() };
         let result = self
             .node
-            .serve_request(request, Instant::now() + TIMEOUT, RequestOrigin::default())
+            .serve_request(request, Instant::now() + REQUEST_TIMEOUT, RequestOrigin::default())
             .await;
         match &result {
             Ok(_) => log::info!(
-                "now using the shard map of epoch {epoch}, from {source}; {left} slots have to move"
+                "now using the shard map of epoch {epoch}, from {source}; {slots_left} slots have to move"
             ),
             Err(failure) => log::warn!(
                 "cannot write the shard map of epoch {epoch}, from {source}, to the log: {:?}",
@@ -171,18 +190,18 @@ impl Proposer<'_> {
     }
 
     /// Logs that a map is refused, unless the previous refusal had the same reason (ignoring key
-    /// counts). Returns whether the refusal is final. A refusal because of stored keys is not
-    /// final, because those keys may be deleted later.
+    /// counts). Returns whether the refusal is final. `HoldsForeignKeys` (the map assigns keys in
+    /// our store to other clusters) is not final, because those keys may be deleted later.
     fn record_refusal(&mut self, source: &str, reason: MapRefused) -> bool {
-        let holds_keys =
+        let is_due_to_keys =
             |reason: &MapRefused| matches!(reason, MapRefused::HoldsForeignKeys { .. });
-        let is_same =
-            |last: &MapRefused| *last == reason || holds_keys(last) && holds_keys(&reason);
-        if !self.last_refusal.as_ref().is_some_and(|(last, _)| is_same(last)) {
+        let is_same_reason =
+            |last: &MapRefused| *last == reason || is_due_to_keys(last) && is_due_to_keys(&reason);
+        if !self.last_refusal.as_ref().is_some_and(|(last, _)| is_same_reason(last)) {
             log::warn!("the shard map from {source} is refused, the old one stays: {reason}");
         }
-        let is_final = !holds_keys(&reason);
-        self.last_refusal = Some((reason, self.serving.store.revision()));
+        let is_final = !is_due_to_keys(&reason);
+        self.last_refusal = Some((reason, self.raft_parts.store.revision()));
         is_final
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The request is `POST /carp/ask`, with a body encoded by `kv_service::codec`. The response
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
-//! little-endian. The header `KV-Forwarded` counts how often the request was forwarded, and
+//! little-endian. The header `KV-Forwarded` counts how many times the request was forwarded, and
 //! `KV-Time-Left-Ms` is the time that is left until the request's deadline. The response header
 //! `KV-Raft-Cluster` has the id of the Raft cluster that answered.
 
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use carp::MemberId;
+use carp::ClusterName;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use tokio::sync::Semaphore;
@@ -20,21 +20,21 @@ use tokio::time::timeout_at;
 
 use kv_client::ServerUrl;
 use kv_client::headers::{EPOCH, FORWARDED, SERVED_BY, TIME_LEFT};
-use kv_client::pool::{Call, ExchangeError, Pool, Reply};
+use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use kv_client::tls::ClientTls;
-use kv_service::call::Forwarded;
-use kv_service::codec::{Parts, decode_result, encode_request};
+use kv_service::call::ForwardResult;
+use kv_service::codec::{EncodedMessage, decode_result, encode_request};
 use kv_service::request::Request;
 
 /// The HTTP path that receives requests from other clusters.
 const ASK_PATH: &str = "/carp/ask";
 
-pub static RAFT_CLUSTER: HeaderName = HeaderName::from_static("kv-raft-cluster");
+pub static RAFT_CLUSTER_HEADER: HeaderName = HeaderName::from_static("kv-raft-cluster");
 
 /// The result of a request to another cluster.
 #[derive(Debug)]
 pub struct RemoteAnswer {
-    pub forwarded: Forwarded,
+    pub result: ForwardResult,
     /// The epoch (version number) of that cluster's shard map, if the cluster answered and has a
     /// map.
     pub epoch: Option<u64>,
@@ -45,34 +45,38 @@ pub struct RemoteAnswer {
 #[derive(Debug)]
 pub struct RemoteClusters {
     pool: Pool,
-    /// Limits the requests in progress, because each needs an open file.
+    /// Limits the requests in progress, because each needs a file descriptor.
     permits: Semaphore,
-    /// For each cluster, the index of the URL to try first: the URL that answered last, or the next
-    /// URL if the connection has failed since.
-    preferred: Mutex<BTreeMap<MemberId, usize>>,
+    /// For each cluster, the index of the URL to try first. It points to the URL that answered
+    /// last, and moves on to the next URL after a failure.
+    preferred_url_indexes: Mutex<BTreeMap<ClusterName, usize>>,
 }
 
 impl RemoteClusters {
-    /// `tls` holds the certificates for connections between nodes, if those use TLS. All clusters
-    /// share one certificate authority.
+    /// `tls` holds the certificates for connections between nodes; it is `None` without TLS. All
+    /// clusters share one certificate authority.
     pub fn new(tls: Option<Arc<ClientTls>>, requests_max: usize) -> RemoteClusters {
         let permits = Semaphore::new(requests_max);
-        RemoteClusters { pool: Pool::new(tls, None), permits, preferred: Mutex::default() }
+        RemoteClusters {
+            pool: Pool::new(tls, None),
+            permits,
+            preferred_url_indexes: Mutex::default(),
+        }
     }
 
-    /// Forwards a request to a node of `cluster`, which is asked to answer by `deadline`, and waits
-    /// for the answer until `give_up_at`. `hops` counts how often the request has been forwarded,
-    /// this time included.
+    /// Forwards a request to a node of `cluster`. That node is told to answer by `deadline`, and
+    /// this function waits for the answer until `give_up_at`. `hops` is the number of times that
+    /// the request has been forwarded, including this time.
     pub async fn forward(
         &self,
-        cluster: &MemberId,
+        cluster: &ClusterName,
         urls: &[String],
         request: &Request,
         deadline: Instant,
         give_up_at: Instant,
         hops: u8,
     ) -> RemoteAnswer {
-        let mut call = Call::new(Method::POST, ASK_PATH);
+        let mut call = HttpRequest::new(Method::POST, ASK_PATH);
         call.body = add_checksum(&encode_request(request));
         call.headers.insert(&FORWARDED, HeaderValue::from(u16::from(hops)));
         let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
@@ -80,49 +84,50 @@ impl RemoteClusters {
         call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
         for (position, url) in self.urls_in_order(cluster, urls) {
             let (mut epoch, mut raft_cluster) = (None, None);
-            let forwarded = match self.exchange(&url, &call, give_up_at).await {
+            let result = match self.exchange(&url, &call, give_up_at).await {
                 Ok(reply) => {
-                    (epoch, raft_cluster) = (reply.number(&EPOCH), reply.number(&RAFT_CLUSTER));
-                    result_of(reply)
+                    (epoch, raft_cluster) =
+                        (reply.numeric_header(&EPOCH), reply.numeric_header(&RAFT_CLUSTER_HEADER));
+                    decode_reply(reply)
                 }
                 Err(ExchangeError::NothingSent(why)) => {
                     log::debug!("{cluster} at {url}: {why}");
-                    Forwarded::NothingSent
+                    ForwardResult::NothingSent
                 }
                 Err(ExchangeError::MaybeSent(why)) => {
                     log::debug!("{cluster} at {url}: {why}");
-                    Forwarded::Broken
+                    ForwardResult::Unanswered
                 }
             };
-            match forwarded {
-                // The whole timeout is used up, perhaps by a host that drops packets. So the next
-                // request must try another host first.
-                Forwarded::NothingSent if give_up_at <= Instant::now() => {
-                    self.prefer(cluster, position + 1);
+            match result {
+                // No time is left to try the other URLs, perhaps because this host drops packets.
+                // Let the next request start at the next URL, so that it does not get stuck here.
+                ForwardResult::NothingSent if give_up_at <= Instant::now() => {
+                    self.prefer_url(cluster, position + 1);
                 }
-                Forwarded::NothingSent => continue,
-                Forwarded::Answered(_) => self.prefer(cluster, position),
-                Forwarded::Broken => self.prefer(cluster, position + 1),
+                ForwardResult::NothingSent => continue,
+                ForwardResult::Answered(_) => self.prefer_url(cluster, position),
+                ForwardResult::Unanswered => self.prefer_url(cluster, position + 1),
             }
-            return RemoteAnswer { forwarded, epoch, raft_cluster };
+            return RemoteAnswer { result, epoch, raft_cluster };
         }
-        RemoteAnswer { forwarded: Forwarded::NothingSent, epoch: None, raft_cluster: None }
+        RemoteAnswer { result: ForwardResult::NothingSent, epoch: None, raft_cluster: None }
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call
     /// must be one that can safely be sent more than once. `None` if no node answers.
-    pub async fn fetch(
+    pub async fn send_to_any_node(
         &self,
-        cluster: &MemberId,
+        cluster: &ClusterName,
         urls: &[String],
-        call: &Call,
+        call: &HttpRequest,
         timeout: Duration,
-    ) -> Option<Reply> {
+    ) -> Option<HttpResponse> {
         for (position, url) in self.urls_in_order(cluster, urls) {
             if let Ok(reply) = self.exchange(&url, call, Instant::now() + timeout).await
                 && !reply.status.is_server_error()
             {
-                self.prefer(cluster, position);
+                self.prefer_url(cluster, position);
                 return Some(reply);
             }
         }
@@ -130,17 +135,18 @@ impl RemoteClusters {
     }
 
     /// Makes the next request to `cluster` go to another of its nodes.
-    pub fn prefer_next_node(&self, cluster: &MemberId) {
-        let mut preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn prefer_next_node(&self, cluster: &ClusterName) {
+        let mut preferred =
+            self.preferred_url_indexes.lock().unwrap_or_else(PoisonError::into_inner);
         *preferred.entry(cluster.clone()).or_default() += 1;
     }
 
     async fn exchange(
         &self,
         url: &ServerUrl,
-        call: &Call,
+        call: &HttpRequest,
         deadline: Instant,
-    ) -> Result<Reply, ExchangeError> {
+    ) -> Result<HttpResponse, ExchangeError> {
         let Ok(_permit) = timeout_at(deadline.into(), self.permits.acquire()).await else {
             return Err(ExchangeError::NothingSent("too many requests to other clusters".into()));
         };
@@ -149,39 +155,41 @@ impl RemoteClusters {
 
     /// The URLs with their positions, beginning with the preferred one. URLs that are not valid are
     /// left out, since the shard map can contain any text.
-    fn urls_in_order(&self, cluster: &MemberId, urls: &[String]) -> Vec<(usize, ServerUrl)> {
-        let preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
+    fn urls_in_order(&self, cluster: &ClusterName, urls: &[String]) -> Vec<(usize, ServerUrl)> {
+        let preferred = self.preferred_url_indexes.lock().unwrap_or_else(PoisonError::into_inner);
         let first = preferred.get(cluster).copied().unwrap_or(0);
         let positions = (0..urls.len()).map(|offset| (first + offset) % urls.len());
-        positions.filter_map(|at| Some((at, urls[at].parse().ok()?))).collect()
+        positions.filter_map(|position| Some((position, urls[position].parse().ok()?))).collect()
     }
 
     /// Makes the URL at `position` the first to try for `cluster` from now on.
-    fn prefer(&self, cluster: &MemberId, position: usize) {
-        let mut preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
+    fn prefer_url(&self, cluster: &ClusterName, position: usize) {
+        let mut preferred =
+            self.preferred_url_indexes.lock().unwrap_or_else(PoisonError::into_inner);
         if preferred.get(cluster) != Some(&position) {
             preferred.insert(cluster.clone(), position);
         }
     }
 }
 
-/// The result of the request, from the response to [`ASK_PATH`].
-fn result_of(reply: Reply) -> Forwarded {
+/// The result of the request, from the response to `POST /carp/ask`.
+fn decode_reply(reply: HttpResponse) -> ForwardResult {
     if reply.status == StatusCode::OK {
         let result = remove_checksum(reply.body).and_then(|body| decode_result(&body).ok());
-        return result.map_or(Forwarded::Broken, Forwarded::Answered);
+        return result.map_or(ForwardResult::Unanswered, ForwardResult::Answered);
     }
-    // A node answers with a status other than 200 only if it has not started to work on the
-    // request. An answer without `KV-Served-By` is from a proxy, which might have forwarded the
-    // request before the failure.
+    // The meaning of any other status depends on who sent it. A node sets the header
+    // `KV-Served-By`, and sends such a status only before it starts to work on the request. The
+    // request then counts as not sent. A proxy does not set the header, and might have passed the
+    // request on before it failed. The outcome is then unknown.
     match reply.header(&SERVED_BY) {
-        Some(_) => Forwarded::NothingSent,
-        None => Forwarded::Broken,
+        Some(_) => ForwardResult::NothingSent,
+        None => ForwardResult::Unanswered,
     }
 }
 
 /// An encoded request or result as the body of an HTTP message, with its checksum in front.
-pub fn add_checksum(encoded: &Parts) -> Bytes {
+pub fn add_checksum(encoded: &EncodedMessage) -> Bytes {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&encoded.head);
     crc.update(&encoded.values);
@@ -198,8 +206,8 @@ pub fn remove_checksum(mut body: Bytes) -> Option<Bytes> {
     if body.len() < 4 {
         return None;
     }
-    let stored = body.get_u32_le();
-    (crc32fast::hash(&body) == stored).then_some(body)
+    let stored_checksum = body.get_u32_le();
+    (crc32fast::hash(&body) == stored_checksum).then_some(body)
 }
 
 #[cfg(test)]
@@ -208,24 +216,25 @@ mod tests {
     use kv_service::codec::decode_request;
     use kv_service::request::{Condition, Failure, Outcome, Reason};
 
-    fn reply(status: StatusCode, body: Bytes, from_node: bool) -> Reply {
+    fn reply(status: StatusCode, body: Bytes, is_from_node: bool) -> HttpResponse {
         let mut headers = hyper::HeaderMap::new();
-        if from_node {
+        if is_from_node {
             headers.insert(&SERVED_BY, HeaderValue::from_static("node1"));
         }
-        Reply { status, headers, body }
+        HttpResponse { status, headers, body }
     }
 
     #[tokio::test]
     async fn a_request_beyond_the_limit_opens_no_connection() {
         let silent_listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url: ServerUrl = silent_listener.local_addr().unwrap().to_string().parse().unwrap();
-        let (remote, call) = (RemoteClusters::new(None, 1), Call::get("/"));
-        let ask = |ms| remote.exchange(&url, &call, Instant::now() + Duration::from_millis(ms));
+        let (remote, call) = (RemoteClusters::new(None, 1), HttpRequest::get("/"));
+        let send_with_timeout_ms =
+            |ms| remote.exchange(&url, &call, Instant::now() + Duration::from_millis(ms));
         let second = tokio::select! {
             biased;
-            first = ask(600_000) => panic!("{first:?}"),
-            second = ask(100) => second.unwrap_err(),
+            first = send_with_timeout_ms(600_000) => panic!("{first:?}"),
+            second = send_with_timeout_ms(100) => second.unwrap_err(),
         };
         assert!(matches!(second, ExchangeError::NothingSent(why) if why.contains("too many")));
     }
@@ -233,8 +242,8 @@ mod tests {
     /// Regression: a cluster looked dead as long as its first host did not accept connections.
     #[tokio::test]
     async fn after_a_host_has_timed_out_the_next_one_is_asked_first() {
-        // Without a permit, a request waits for its deadline before anything is sent.
-        let (remote, cluster) = (RemoteClusters::new(None, 0), MemberId::new("b").unwrap());
+        // With a limit of 0 concurrent requests, a request times out before anything is sent.
+        let (remote, cluster) = (RemoteClusters::new(None, 0), ClusterName::new("b").unwrap());
         let urls = ["http://127.0.0.1:1", "http://127.0.0.1:2"].map(str::to_owned);
         let (request, now) = (Request::Compact { revision: 1 }, Instant::now());
         remote.forward(&cluster, &urls, &request, now, now, 1).await;
@@ -250,23 +259,27 @@ mod tests {
         };
         let body = add_checksum(&encode_request(&request));
         assert_eq!(decode_request(&remove_checksum(body.clone()).unwrap()), Ok(request));
-        for at in 0..body.len() {
+        for offset in 0..body.len() {
             let mut changed = body.to_vec();
-            changed[at] ^= 4;
-            assert_eq!(remove_checksum(changed.into()), None, "byte {at}");
+            changed[offset] ^= 4;
+            assert_eq!(remove_checksum(changed.into()), None, "byte {offset}");
         }
         assert_eq!(remove_checksum(Bytes::from_static(b"abc")), None);
     }
 
     #[test]
     fn an_http_error_means_nothing_was_sent_only_if_it_is_from_a_node_and_not_a_proxy() {
-        let failed = |from_node| result_of(reply(StatusCode::BAD_GATEWAY, Bytes::new(), from_node));
-        assert_eq!(failed(true), Forwarded::NothingSent);
-        assert_eq!(failed(false), Forwarded::Broken);
-        assert_eq!(result_of(reply(StatusCode::OK, Bytes::new(), true)), Forwarded::Broken);
+        let bad_gateway_result =
+            |is_from_node| decode_reply(reply(StatusCode::BAD_GATEWAY, Bytes::new(), is_from_node));
+        assert_eq!(bad_gateway_result(true), ForwardResult::NothingSent);
+        assert_eq!(bad_gateway_result(false), ForwardResult::Unanswered);
+        assert_eq!(
+            decode_reply(reply(StatusCode::OK, Bytes::new(), true)),
+            ForwardResult::Unanswered
+        );
         let failure = Failure { reason: Reason::Busy, outcome: Some(Outcome::NotApplied) };
         let result = kv_service::codec::encode_result(&Err(failure.clone()));
-        let answer = result_of(reply(StatusCode::OK, add_checksum(&result), true));
-        assert_eq!(answer, Forwarded::Answered(Err(failure)));
+        let answer = decode_reply(reply(StatusCode::OK, add_checksum(&result), true));
+        assert_eq!(answer, ForwardResult::Answered(Err(failure)));
     }
 }

@@ -5,8 +5,8 @@
 //! contain the key. Each woken watch then reads the history itself. While there are no watches, the
 //! overhead per write is one atomic load.
 
-mod compacted_history;
-mod interests;
+mod index;
+mod pre_compaction_copies;
 mod signal;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,45 +15,49 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use self::compacted_history::CompactedHistory;
-use self::interests::Interests;
+use self::index::WatchIndex;
+use self::pre_compaction_copies::PreCompactionCopies;
 use self::signal::Signal;
 use crate::node::KvNode;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
-use kv_service::store::shared::{Notice, SharedStore};
+use kv_service::store::shared::{SharedStore, StoreNotice};
 use kv_service::watch::{Interruption, Watch};
 
 /// How many changes are processed each time the store is locked.
-const CHANGES_PER_STEP: usize = 1000;
+const CHANGES_PER_LOCK_MAX: usize = 1000;
 
 /// A node that has had no leader for this long ends its watches, so that their clients look for
 /// another node.
-const LEADERLESS_MAX: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Watches {
-    interests: Mutex<Interests>,
+    index: Mutex<WatchIndex>,
     /// The number of open watches.
     count: AtomicU64,
-    /// The counter that gives each watch a unique number.
-    last_number: AtomicU64,
-    /// Counts the calls of `end_all`. A watch has ended if this count has changed since it opened.
-    end_all_calls: AtomicU64,
+    /// The counter that gives each watch a unique id.
+    next_id: AtomicU64,
+    /// `end_all` increments this number. A watch has ended if the number has changed since the
+    /// watch was opened.
+    generation: AtomicU64,
     /// For every change up to this revision, the affected watches have been woken.
-    woken_up_to: AtomicU64,
+    woken_up_to_revision: AtomicU64,
     /// Notified when the store has changed and there are watches.
-    changed: Notify,
-    compacted_history: CompactedHistory,
+    store_changed: Notify,
+    /// Changes that the store has just compacted (removed from its history). They are kept here for
+    /// watches that have not read them yet.
+    pre_compaction_copies: PreCompactionCopies,
 }
 
-/// An open watch. Dropping this value ends the watch.
-pub struct OpenWatch {
+/// The registration that lets a watch be woken. The watch's position is kept separately, in a
+/// [`Watch`]. Dropping this value ends the watch.
+pub struct WatchRegistration {
     node: Arc<KvNode>,
     range: KeyRange,
-    number: u64,
-    /// The value of `Watches::end_all_calls` when this watch was opened.
-    end_all_calls: u64,
+    id: u64,
+    /// The value of `Watches::generation` when this watch was opened.
+    generation: u64,
     opened_at: Instant,
     signal: Arc<Signal>,
 }
@@ -64,36 +68,35 @@ impl Watches {
     }
 
     /// Handles a notice from the store that it has changed or is about to compact its history.
-    pub fn store_changed(&self, notice: Notice<'_>) {
+    pub fn on_store_notice(&self, notice: StoreNotice<'_>) {
         match notice {
             _ if self.count() == 0 => {}
-            Notice::Changed => self.changed.notify_one(),
-            Notice::Compacting(store) => self.compacted_history.keep(store.only_history()),
+            StoreNotice::Changed => self.store_changed.notify_one(),
+            StoreNotice::Compacting(store) => self.pre_compaction_copies.keep(store.history_only()),
         }
     }
 
     /// Ends all watches.
     pub fn end_all(&self) {
-        self.end_all_calls.fetch_add(1, Ordering::Relaxed);
-        self.lock().wake_all();
+        self.generation.fetch_add(1, Ordering::Relaxed);
+        self.lock_index().wake_all();
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Interests> {
-        self.interests.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_index(&self) -> std::sync::MutexGuard<'_, WatchIndex> {
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl OpenWatch {
+impl WatchRegistration {
     /// Registers a watch. Only later changes wake the watch, so register first and read the store
     /// afterwards.
-    pub fn new(node: Arc<KvNode>, range: KeyRange) -> OpenWatch {
+    pub fn new(node: Arc<KvNode>, range: KeyRange) -> WatchRegistration {
         let watches = &node.watches;
-        let number = watches.last_number.fetch_add(1, Ordering::Relaxed);
-        let (signal, end_all_calls) =
-            (Arc::default(), watches.end_all_calls.load(Ordering::Relaxed));
-        watches.lock().add(&range, number, Arc::clone(&signal));
+        let id = watches.next_id.fetch_add(1, Ordering::Relaxed);
+        let (signal, generation) = (Arc::default(), watches.generation.load(Ordering::Relaxed));
+        watches.lock_index().add(&range, id, Arc::clone(&signal));
         watches.count.fetch_add(1, Ordering::Relaxed);
-        OpenWatch { node, range, number, end_all_calls, opened_at: Instant::now(), signal }
+        WatchRegistration { node, range, id, generation, opened_at: Instant::now(), signal }
     }
 
     pub fn node(&self) -> &KvNode {
@@ -102,24 +105,36 @@ impl OpenWatch {
 
     /// Waits until a key of the range might have changed, or the watch has ended.
     pub async fn changed(&self) {
-        self.signal.raised().await;
+        self.signal.wait_until_raised().await;
     }
 
-    /// Reads the next events, like [`Watch::read`]. The watch first skips ahead over changes to
-    /// keys outside its range, so the read succeeds even if those changes were compacted. If more
-    /// events remain afterwards, the watch is woken again.
+    /// Reads the next events, like [`Watch::read`], but first skips the revisions that are known to
+    /// have changed only other keys. So an idle watch does not fail when such revisions are
+    /// compacted (removed from the history). If changes remain unread, the watch is woken again.
     pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
-        // Load `woken_up_to` before calling `signal.take()`. `run` increases `woken_up_to` only
-        // after waking the watches, so `take` then covers every change up to the loaded revision.
-        let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
-        watch.skip_to(EventId { revision: self.signal.take().min(woken_up_to + 1), number: 0 });
+        // Skip to the first revision that might concern this watch. That is the lower of:
+        // - the first revision for which `run` has raised this watch's signal;
+        // - the first revision that `run` has not looked at yet, `woken_up_to_revision + 1`.
+        //
+        // Load `woken_up_to_revision` before taking the signal. In the opposite order, `run` could
+        // raise the signal and advance the revision in between, and the watch would miss a change.
+        let woken_up_to_revision = self.node.watches.woken_up_to_revision.load(Ordering::Acquire);
+        watch.skip_to(EventId {
+            revision: self.signal.take_first_unread_revision().min(woken_up_to_revision + 1),
+            number: 0,
+        });
         let events = watch.read(store).or_else(|interruption| {
             let Interruption::Compacted(_) = interruption else { return Err(interruption) };
-            let history =
-                self.node.watches.compacted_history.find(watch.next().revision, self.opened_at);
+            let history = self
+                .node
+                .watches
+                .pre_compaction_copies
+                .find(watch.next_id().revision, self.opened_at);
             watch.read_view(&history.ok_or(interruption)?)
         });
-        if watch.next().revision <= store.revision() {
+        if watch.next_id().revision <= store.revision() {
+            // More changes remain, so wake the watch again. The next read may skip up to the
+            // revision passed to `raise`, so pass 0 to let it skip nothing.
             self.signal.raise(0);
         }
         events
@@ -127,48 +142,49 @@ impl OpenWatch {
 
     /// Moves a watch back, so that its next read starts at `revision` again.
     pub fn rewind(&self, watch: &mut Watch, revision: u64) {
-        *watch = Watch::from(self.range.clone(), EventId { revision, number: 0 });
+        *watch = Watch::starting_at(self.range.clone(), EventId { revision, number: 0 });
         self.signal.raise(0);
     }
 
-    /// Whether the client has to continue on another node.
+    /// Whether this node has ended the watch. The client then has to continue on another node.
     pub fn has_ended(&self) -> bool {
-        self.end_all_calls != self.node.watches.end_all_calls.load(Ordering::Relaxed)
+        self.generation != self.node.watches.generation.load(Ordering::Relaxed)
             || self.node.is_stopping()
     }
 }
 
-impl Drop for OpenWatch {
+impl Drop for WatchRegistration {
     fn drop(&mut self) {
-        self.node.watches.lock().remove(&self.range, self.number);
+        self.node.watches.lock_index().remove(&self.range, self.id);
         self.node.watches.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Wakes the watches whose keys have changed.
 pub async fn run(node: Arc<KvNode>) {
-    let Some(serving) = node.serving() else { return };
-    let mut next_change = EventId { revision: serving.store.revision() + 1, number: 0 };
+    let Some(raft_parts) = node.raft_parts() else { return };
+    let mut next_change = EventId { revision: raft_parts.store.revision() + 1, number: 0 };
     // This task skips the changes before `next_change`. A watch that is already open may be waiting
     // for one of those changes, so wake all watches once.
-    node.watches.lock().wake_all();
+    node.watches.lock_index().wake_all();
     let mut leaderless_since = None;
-    while !serving.handle.status().stopped {
-        node.watches.compacted_history.drop_old();
-        let changed = node.watches.changed.notified();
+    while !raft_parts.handle.status().is_stop_requested {
+        node.watches.pre_compaction_copies.drop_expired();
+        let changed = node.watches.store_changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            next_change = wake_for_changes(&node, &serving.store, next_change);
-            node.watches.woken_up_to.store(next_change.revision - 1, Ordering::Release);
+            next_change = wake_for_changes(&node, &raft_parts.store, next_change);
+            node.watches.woken_up_to_revision.store(next_change.revision - 1, Ordering::Release);
             leaderless_since = None;
             continue;
         }
         // Nothing has changed for a second. Check whether this node is cut off from the leader.
-        let since = match serving.handle.status().leader() {
+        let since = match raft_parts.handle.status().leader() {
             Some(_) => None,
             None => leaderless_since.or_else(|| Some(Instant::now())),
         };
         leaderless_since = since;
-        if since.is_some_and(|since| LEADERLESS_MAX < since.elapsed()) && node.watches.count() != 0
+        if since.is_some_and(|since| LEADERLESS_TIMEOUT < since.elapsed())
+            && node.watches.count() != 0
         {
             node.watches.end_all();
         }
@@ -176,29 +192,34 @@ pub async fn run(node: Arc<KvNode>) {
     node.watches.end_all();
 }
 
-/// Wakes the watches for all changes from `next` on. Returns the id to continue with.
+/// Wakes the watches for all changes from `next` on. Returns the id of the first change that has
+/// not been processed yet.
 fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> EventId {
     loop {
-        let interests = node.watches.lock();
-        let wake = |key: &[u8]| interests.wake(key, next);
-        let visited = store.visit_changes(next, CHANGES_PER_STEP, wake).or_else(|compacted| {
-            let history = node.watches.compacted_history.find(next.revision, node.started_at);
-            history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
-        });
-        // When keys move to another cluster, the history records no change of them. So wake all
-        // watches to let them notice the move.
+        let index = node.watches.lock_index();
+        let wake = |key: &[u8]| index.wake(key, next);
+        let visit_result =
+            store.visit_changes(next, CHANGES_PER_LOCK_MAX, wake).or_else(|compacted| {
+                let history =
+                    node.watches.pre_compaction_copies.find(next.revision, node.started_at);
+                history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_LOCK_MAX, wake)
+            });
+        // The history does not record that keys have moved to another cluster, so the affected
+        // watches are unknown. Wake all watches to let them notice the move.
         if next.revision <= store.last_move_revision() {
-            interests.wake_all();
+            index.wake_all();
         }
-        match visited {
-            Ok(after) if after.revision <= store.revision() => next = after,
-            Ok(after) => return after,
-            // The history was compacted or replaced, so every watch has to read the store. The
-            // position to continue from is read before the watches are woken, so that no later
-            // change is skipped.
+        match visit_result {
+            Ok(first_unvisited) if first_unvisited.revision <= store.revision() => {
+                next = first_unvisited
+            }
+            Ok(first_unvisited) => return first_unvisited,
+            // The history was compacted or replaced, so the changed keys are unknown. Wake all
+            // watches, and continue after the store's current revision. Read that revision before
+            // waking: otherwise a change between the two steps would wake no watch.
             Err(_) => {
                 let next = EventId { revision: store.revision() + 1, number: 0 };
-                interests.wake_all();
+                index.wake_all();
                 return next;
             }
         }
@@ -235,14 +256,18 @@ mod tests {
         let (sharding, tls) = (ShardingState::new(None, None, None, 1), NodeTls::default());
         let node =
             Arc::new(KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null));
-        let (mut store, listener) = (SharedStore::new(), Arc::clone(&node));
-        store.on_change(move |notice| listener.watches.store_changed(notice));
+        let (mut store, notified_node) = (SharedStore::new(), Arc::clone(&node));
+        store.set_listener(move |notice| notified_node.watches.on_store_notice(notice));
         let start = EventId { revision: 2, number: 0 };
         let open_watch = |key: &[u8]| {
             let range = KeyRange::of_key(key);
-            (OpenWatch::new(Arc::clone(&node), range.clone()), Watch::from(range, start))
+            (
+                WatchRegistration::new(Arc::clone(&node), range.clone()),
+                Watch::starting_at(range, start),
+            )
         };
-        let ((open, mut watch), (idle, _)) = (open_watch(b"a"), open_watch(b"c"));
+        let ((registration_a, mut watch), (registration_c, _)) =
+            (open_watch(b"a"), open_watch(b"c"));
 
         for command in [put("a"), put("b"), COMPACT_TO_3] {
             store.apply(LogPosition::default(), &command);
@@ -250,18 +275,22 @@ mod tests {
         assert_eq!(store.view().oldest_revision(), 3);
 
         wake_for_changes(&node, &store, start);
-        assert!(open.changed().now_or_never().is_some());
-        assert!(idle.changed().now_or_never().is_none(), "a watch of another key is not woken");
-        let events = open.read(&mut watch, &store).unwrap();
+        assert!(registration_a.changed().now_or_never().is_some());
+        assert!(
+            registration_c.changed().now_or_never().is_none(),
+            "a watch of another key is not woken"
+        );
+        let events = registration_a.read(&mut watch, &store).unwrap();
         assert_eq!(Vec::from_iter(events.iter().map(|it| it.id)), [start]);
-        assert_eq!(open.read(&mut watch, &store), Ok(Vec::new()));
+        assert_eq!(registration_a.read(&mut watch, &store), Ok(Vec::new()));
 
-        // Let the clock advance, so that the next watch is opened after the compaction.
+        // A watch that is opened after the compaction does not get the compacted writes. Sleep, so
+        // that its opening time is strictly later than the time of the compaction.
         std::thread::sleep(Duration::from_millis(1));
-        let (late, mut watch) = open_watch(b"a");
+        let (late_registration, mut watch) = open_watch(b"a");
         assert_eq!(
-            late.read(&mut watch, &store),
-            Err(Interruption::Compacted(Compacted { oldest: 3 }))
+            late_registration.read(&mut watch, &store),
+            Err(Interruption::Compacted(Compacted { oldest_revision: 3 }))
         );
     }
 }

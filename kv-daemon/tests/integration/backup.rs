@@ -10,20 +10,20 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::daemon::Setup;
-use crate::support::fake_server::{FakeServer, Reaction, answer, problem};
+use crate::support::fake_server::{FakeServer, Reaction, answer, error_answer};
 use crate::support::http::{Connection, Request};
-use crate::support::kv::{command, kv, kv_with_stdin};
+use crate::support::kv::{kv, kv_command, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::{SetOnDrop, wait_until};
 
 /// Writes `number` to the keys `k{number}` and `last` in one transaction.
-fn write(port: u16, number: u64) {
+fn write_number(port: u16, number: u64) {
     let put = |key: String| json!({"put": {"key": key, "value": number.to_string()}});
     let transaction = json!({"success": [put(format!("k{number}")), put("last".to_owned())]});
     let body = transaction.to_string().into_bytes();
     let request = Request { method: "POST", target: "/txn", headers: &[], body: &body };
-    assert_eq!(Connection::to(port).call(&request).unwrap().status, 200);
+    assert_eq!(Connection::to_port(port).call(&request).unwrap().status, 200);
 }
 
 #[test]
@@ -32,44 +32,52 @@ fn a_backup_under_load_restores_one_consistent_state() {
     let file = dir.path().join("all.backup").display().to_string();
     let source = OneNode::start("");
     let (port_number, port) = (source.port(), source.port().to_string());
-    let stop = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            let mut next = 0;
-            while !stop.load(Ordering::Relaxed) {
-                write(port_number, next);
-                next += 1;
+            let mut next_number = 0;
+            while !should_stop.load(Ordering::Relaxed) {
+                write_number(port_number, next_number);
+                next_number += 1;
             }
         });
         wait_until("there are some keys", || source.get("/kv/k100").status == 200);
         let backup_output = kv(&["-p", &port, "backup", &file, "--format", "json"]);
-        stop.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
         assert_eq!(backup_output.code, Some(0), "{backup_output:?}");
         assert!(100 < backup_output.json()["backup"]["keys"].as_u64().unwrap());
     });
 
     let restored = OneNode::start(&format!("--restore {file}"));
-    let last: u64 = restored.get("/kv/last").text().parse().unwrap();
-    let count = restored.get("/kv?count").json()["count"].as_u64().unwrap();
-    assert_eq!(count, last + 2, "a transaction was restored only in part");
-    assert_eq!(restored.get(&format!("/kv/k{last}")).text(), last.to_string());
-    // Revisions jump far ahead, so that no revision of the old cluster matches a restored key.
+    let last_number: u64 = restored.get("/kv/last").text().parse().unwrap();
+    let key_count = restored.get("/kv?count").json()["count"].as_u64().unwrap();
+    // The keys are `k0` to `k{last_number}`, and the key "last".
+    assert_eq!(key_count, last_number + 2, "a transaction was restored only in part");
+    assert_eq!(restored.get(&format!("/kv/k{last_number}")).text(), last_number.to_string());
+    // A restore raises the revisions by a large amount, so that no restored key has a revision that
+    // a client remembers from the old cluster.
     assert!(1 << 32 < restored.get("/kv/last").header("kv-revision").parse::<u64>().unwrap());
-    write(restored.port(), last + 1);
+    write_number(restored.port(), last_number + 1);
 
     let mut bytes = fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&file, bytes).unwrap();
-    let verified = kv(&["backup", "verify", &file]);
-    assert!(verified.code == Some(1) && verified.err.contains("at byte"), "{verified:?}");
-    let data = dir.path().join("data").display().to_string();
-    let refused = kv(&["serve", "--port", "0", "--data-dir", &data, "--restore", &file]);
-    assert!(refused.code == Some(2) && refused.err.contains("at byte"), "{refused:?}");
+    let verify_output = kv(&["backup", "verify", &file]);
+    assert!(
+        verify_output.code == Some(1) && verify_output.stderr.contains("at byte"),
+        "{verify_output:?}"
+    );
+    let data_dir = dir.path().join("data").display().to_string();
+    let serve_output = kv(&["serve", "--port", "0", "--data-dir", &data_dir, "--restore", &file]);
+    assert!(
+        serve_output.code == Some(2) && serve_output.stderr.contains("at byte"),
+        "{serve_output:?}"
+    );
 }
 
-/// The keys and values of a list that fits on one page.
+/// The keys and values in a response of `GET /kv`. Asserts that there is no further page.
 fn keys_and_values(page: &Value) -> Vec<(&Value, &Value)> {
     assert_eq!(page["next"], Value::Null);
     page["items"].as_array().unwrap().iter().map(|item| (&item["key"], &item["value"])).collect()
@@ -79,27 +87,27 @@ fn keys_and_values(page: &Value) -> Vec<(&Value, &Value)> {
 fn a_backup_under_load_restores_its_digest_and_the_keys_of_its_revision() {
     let (sandbox, source) = (Sandbox::new(), OneNode::start(""));
     let file = sandbox.root().join("all.backup").display().to_string();
-    let (port, stop) = (source.port(), AtomicBool::new(false));
+    let (port, should_stop) = (source.port(), AtomicBool::new(false));
     let backup_output = thread::scope(|scope| {
-        let _stop = SetOnDrop(&stop);
+        let _stop_on_drop = SetOnDrop(&should_stop);
         scope.spawn(|| {
             // The keys repeat, so that they fit on one page however long the backup takes.
-            let numbers = (0..1000).cycle().take_while(|_| !stop.load(Ordering::Relaxed));
-            numbers.for_each(|number| write(port, number));
+            let numbers = (0..1000).cycle().take_while(|_| !should_stop.load(Ordering::Relaxed));
+            numbers.for_each(|number| write_number(port, number));
         });
         wait_until("there are some keys", || source.get("/kv/k100").status == 200);
         kv(&["-p", &port.to_string(), "backup", &file, "--format", "json"]).json()
     });
     source.put("/kv/later", b"1");
-    let digest = format!("digest {}", backup_output["digest"].as_str().unwrap());
-    let verified = kv(&["backup", "verify", &file]);
-    assert!(verified.err.contains(&digest), "{digest}: {verified:?}");
+    let digest_text = format!("digest {}", backup_output["digest"].as_str().unwrap());
+    let verify_output = kv(&["backup", "verify", &file]);
+    assert!(verify_output.stderr.contains(&digest_text), "{digest_text}: {verify_output:?}");
 
-    let mut setup = Setup::new(sandbox.root(), "restored", sandbox.port());
+    let mut setup = Setup::new(sandbox.root(), "restored", sandbox.reserve_port());
     setup.flags = vec!["--restore".to_owned(), file];
     let mut restored = setup.start();
     restored.wait_ready();
-    restored.wait_log(&digest);
+    restored.wait_for_log_text(&digest_text);
     let at_backup =
         source.get(&format!("/kv?limit=10000&rev={}", backup_output["backup"]["revision"])).json();
     let after_restore = restored.get("/kv?limit=10000").unwrap().json();
@@ -112,9 +120,9 @@ fn periodic_backups_are_written_and_old_ones_removed() {
     let (dir, node) = (TempDir::new().unwrap(), OneNode::start(""));
     let (port, path) = (node.port().to_string(), dir.path().display().to_string());
     let args = ["-p", &port, "backup", &path, "--every", "1s", "--keep", "2"];
-    let mut backup_process = command(&args).stderr(Stdio::null()).spawn().unwrap();
+    let mut backup_process = kv_command(&args).stderr(Stdio::null()).spawn().unwrap();
     let mut revision = 1;
-    let names = || {
+    let list_backup_names = || {
         let files = fs::read_dir(&path).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.ends_with(".backup")).collect::<Vec<_>>()
@@ -122,8 +130,10 @@ fn periodic_backups_are_written_and_old_ones_removed() {
     wait_until("the first backup is removed and two remain", || {
         node.put("/kv/a", b"1");
         revision += 1;
-        let names = names();
-        names.len() == 2 && names.iter().all(|name| !name.ends_with("-1.backup")) && 5 < revision
+        let backup_names = list_backup_names();
+        backup_names.len() == 2
+            && backup_names.iter().all(|name| !name.ends_with("-1.backup"))
+            && 5 < revision
     });
     backup_process.kill().unwrap();
     backup_process.wait().unwrap();
@@ -131,42 +141,52 @@ fn periodic_backups_are_written_and_old_ones_removed() {
 
 #[test]
 fn keys_are_exported_imported_and_mirrored() {
-    let (from, to) = (OneNode::start(""), OneNode::start(""));
-    let ports = [from.port().to_string(), to.port().to_string()];
-    from.put("/kv/%ff", b"\xfe");
-    from.put("/kv/app/color", b"blue\n\"");
-    let exported = kv(&["-p", &ports[0], "export"]);
-    assert_eq!(exported.text().lines().count(), 2, "{exported:?}");
-    let imported = kv_with_stdin(&["-p", &ports[1], "import", "-"], &exported.out);
-    assert!(imported.err.contains("wrote 2 keys"), "{imported:?}");
-    assert_eq!(to.get("/kv/%ff").body, b"\xfe");
-    assert_eq!(to.get("/kv/app/color").text(), "blue\n\"");
-    to.put("/kv/app/old", b"1");
+    let (source, destination) = (OneNode::start(""), OneNode::start(""));
+    let ports = [source.port().to_string(), destination.port().to_string()];
+    source.put("/kv/%ff", b"\xfe");
+    source.put("/kv/app/color", b"blue\n\"");
+    let export_output = kv(&["-p", &ports[0], "export"]);
+    assert_eq!(export_output.text().lines().count(), 2, "{export_output:?}");
+    let import_output = kv_with_stdin(&["-p", &ports[1], "import", "-"], &export_output.stdout);
+    assert!(import_output.stderr.contains("wrote 2 keys"), "{import_output:?}");
+    assert_eq!(destination.get("/kv/%ff").body, b"\xfe");
+    assert_eq!(destination.get("/kv/app/color").text(), "blue\n\"");
+    destination.put("/kv/app/old", b"1");
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("lines").display().to_string();
     fs::write(&file, b"app/color\tgreen\nother\t1\t2\n").unwrap();
-    let replaced = kv(&["-p", &ports[1], "import", &file, "--replace", "app/"]);
-    assert!(replaced.err.ends_with("wrote 2 keys\ndeleted 1 key\n"), "{replaced:?}");
+    let replace_output = kv(&["-p", &ports[1], "import", &file, "--replace", "app/"]);
+    assert!(replace_output.stderr.ends_with("wrote 2 keys\ndeleted 1 key\n"), "{replace_output:?}");
     // `--replace` refuses likely mistakes: piped input, an empty prefix, or a prefix that no
     // imported key has.
     for (file, prefix, code) in [("-", "app/", 2), (&file, "", 2), (&file, "b/", 1)] {
-        let refused = kv_with_stdin(&["-p", &ports[1], "import", file, "--replace", prefix], b"");
-        assert_eq!(refused.code, Some(code), "{refused:?}");
+        let output = kv_with_stdin(&["-p", &ports[1], "import", file, "--replace", prefix], b"");
+        assert_eq!(output.code, Some(code), "{output:?}");
     }
-    assert_eq!((to.get("/kv/other").text(), to.get("/kv/app/old").status), ("1\t2", 404));
-    let invalid = kv_with_stdin(&["-p", &ports[1], "import", "-"], b"\n{\"key\":\"a\"}\n");
-    assert!(invalid.code == Some(1) && invalid.err.contains("line 2"), "{invalid:?}");
+    assert_eq!(
+        (destination.get("/kv/other").text(), destination.get("/kv/app/old").status),
+        ("1\t2", 404)
+    );
+    let invalid_import_output =
+        kv_with_stdin(&["-p", &ports[1], "import", "-"], b"\n{\"key\":\"a\"}\n");
+    assert!(
+        invalid_import_output.code == Some(1) && invalid_import_output.stderr.contains("line 2"),
+        "{invalid_import_output:?}"
+    );
 
-    from.put("/kv/app/size", b"xl");
-    from.put("/kv/locks/%7Ba%7D/0000000000000001", b"process 1");
-    let target = format!("http://127.0.0.1:{}", ports[1]);
-    let mut mirror = command(&["-p", &ports[0], "mirror", &target, "--prefix", "app/"]);
+    source.put("/kv/app/size", b"xl");
+    source.put("/kv/locks/%7Ba%7D/0000000000000001", b"process 1");
+    let destination_url = format!("http://127.0.0.1:{}", ports[1]);
+    let mut mirror = kv_command(&["-p", &ports[0], "mirror", &destination_url, "--prefix", "app/"]);
     let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("the mirror copies the existing keys", || to.get("/kv/app/size").text() == "xl");
-    from.put("/kv/app/color", b"red");
-    from.ask("DELETE", "/kv/app/size", &[], b"");
+    wait_until("the mirror copies the existing keys", || {
+        destination.get("/kv/app/size").text() == "xl"
+    });
+    source.put("/kv/app/color", b"red");
+    source.request("DELETE", "/kv/app/size", &[], b"");
     wait_until("the mirror copies changes", || {
-        to.get("/kv/app/color").text() == "red" && to.get("/kv/app/size").status == 404
+        destination.get("/kv/app/color").text() == "red"
+            && destination.get("/kv/app/size").status == 404
     });
     assert!(
         !kv(&["-p", &ports[0], "export"]).text().contains("locks"),
@@ -174,43 +194,54 @@ fn keys_are_exported_imported_and_mirrored() {
     );
     mirror.kill().unwrap();
     mirror.wait().unwrap();
-    let itself = kv(&["-p", &ports[1], "mirror", &target]);
-    assert!(itself.code == Some(2) && itself.err.contains("same cluster"), "{itself:?}");
+    let self_mirror_output = kv(&["-p", &ports[1], "mirror", &destination_url]);
+    assert!(
+        self_mirror_output.code == Some(2) && self_mirror_output.stderr.contains("same cluster"),
+        "{self_mirror_output:?}"
+    );
 }
 
-/// Regression: when a compaction made a mirror miss changes, the mirror used to delete every key in
-/// the target that the source did not have.
+/// If the source has discarded (compacted) changes before a mirror saw them, the mirror copies all
+/// keys again, and deletes its copies of the keys that are gone. The mirror deletes a key that
+/// another client wrote to the destination only with `--delete`, and never deletes a lock.
 #[test]
-fn a_mirror_deletes_only_what_it_has_copied() {
-    for delete in [false, true] {
-        let source = FakeServer::start(|request, earlier| match request.path() {
+fn a_mirror_deletes_keys_of_others_only_with_the_delete_flag() {
+    for has_delete_flag in [false, true] {
+        let source = FakeServer::start(|request, earlier_request_count| match request.path() {
             "/cluster/status" => answer(200, r#"{"cluster":"source"}"#),
             "/kv" => {
                 let item = |key| json!({"key": key, "value": "1", "revision": 1, "create_revision": 1, "version": 1});
-                // `old` is deleted while the mirror is missing changes.
-                let keys = if earlier == 0 { &["kept", "old"][..] } else { &["kept"] };
+                // The key "old" is deleted between the mirror's first and second copy.
+                let keys =
+                    if earlier_request_count == 0 { &["kept", "old"][..] } else { &["kept"] };
                 let items: Vec<Value> = keys.iter().map(item).collect();
                 answer(
                     200,
                     json!({"items": items, "count": items.len(), "revision": 9}).to_string(),
                 )
             }
-            "/watch" if earlier == 0 => problem(410, "compacted", None),
+            "/watch" if earlier_request_count == 0 => error_answer(410, "compacted", None),
             "/watch" => Reaction::Silence,
-            _ => problem(404, "no-map", None),
+            _ => error_answer(404, "no-map", None),
         });
-        let to = OneNode::start("");
-        to.put("/kv/own", b"1");
-        to.put("/kv/locks/%7Ba%7D/0000000000000001", b"process 1");
-        let target = format!("http://127.0.0.1:{}", to.port());
-        let flags: &[&str] = if delete { &["--delete"] } else { &[] };
+        let destination = OneNode::start("");
+        destination.put("/kv/own", b"1");
+        destination.put("/kv/locks/%7Ba%7D/0000000000000001", b"process 1");
+        let destination_url = format!("http://127.0.0.1:{}", destination.port());
+        let flags: &[&str] = if has_delete_flag { &["--delete"] } else { &[] };
         let source_url = source.url();
-        let mut mirror = command(&[&["-s", &source_url, "mirror", &target], flags].concat());
+        let mut mirror =
+            kv_command(&[&["-s", &source_url, "mirror", &destination_url], flags].concat());
         let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-        wait_until("the mirror has copied all keys again", || source.requests("/watch").len() == 2);
-        let remaining_keys = kv(&["-s", &target, "list", "--keys"]);
-        let own = if delete { "" } else { "own\n" };
-        assert_eq!(remaining_keys.text(), format!("kept\nlocks/{{a}}/0000000000000001\n{own}"));
+        wait_until("the mirror has copied all keys again", || {
+            source.requests_to("/watch").len() == 2
+        });
+        let remaining_keys = kv(&["-s", &destination_url, "list", "--keys"]);
+        let own_key_line = if has_delete_flag { "" } else { "own\n" };
+        assert_eq!(
+            remaining_keys.text(),
+            format!("kept\nlocks/{{a}}/0000000000000001\n{own_key_line}")
+        );
         mirror.kill().unwrap();
         mirror.wait().unwrap();
     }
@@ -226,7 +257,10 @@ fn a_backup_never_replaces_a_link_or_a_device() {
     assert_eq!(kv(&["-p", &port, "backup", link.to_str().unwrap()]).code, Some(0));
     assert!(link.is_symlink() && fs::read(&file).unwrap().starts_with(b"KVBACKUP"));
     assert_eq!(kv(&["-p", &port, "backup", "/dev/null"]).code, Some(0));
-    let directory = kv(&["-p", &port, "backup", link.parent().unwrap().to_str().unwrap()]);
-    assert!(directory.err.contains("specify a file, or add --every"), "{directory:?}");
+    let directory_output = kv(&["-p", &port, "backup", link.parent().unwrap().to_str().unwrap()]);
+    assert!(
+        directory_output.stderr.contains("specify a file, or add --every"),
+        "{directory_output:?}"
+    );
     assert!(!fs::metadata("/dev/null").unwrap().is_file());
 }

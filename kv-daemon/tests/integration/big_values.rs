@@ -1,5 +1,5 @@
-//! The largest allowed value is uploaded in chunks to one follower and read from the other.
-//! Meanwhile small writes succeed and no election is held.
+//! The largest allowed value is uploaded in chunks to one follower and read from another.
+//! Meanwhile, small writes must succeed, and no election may be held.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,11 +10,11 @@ use crate::support::random::Random;
 
 const VALUE_BYTES_MAX: usize = 64 << 20;
 
-fn random_bytes(bytes: usize) -> Vec<u8> {
+fn random_bytes(len: usize) -> Vec<u8> {
     let mut random = Random::new(64);
     let mut value: Vec<u8> =
-        (0..bytes.div_ceil(8)).flat_map(|_| random.next().to_le_bytes()).collect();
-    value.truncate(bytes);
+        (0..len.div_ceil(8)).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    value.truncate(len);
     value
 }
 
@@ -28,9 +28,9 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     let value = random_bytes(VALUE_BYTES_MAX);
     let ports = cluster.ports();
     let is_transfer_done = AtomicBool::new(false);
-    let small_writes = std::thread::scope(|scope| {
+    let small_write_count = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            let mut connection = Connection::to(ports[leader]);
+            let mut connection = Connection::to_port(ports[leader]);
             let mut count = 0;
             while !is_transfer_done.load(Ordering::Relaxed) {
                 let number = count.to_string();
@@ -41,32 +41,32 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
             }
             count
         });
-        let stop_writer = SetOnDrop(&is_transfer_done);
-        let mut connection = Connection::to(ports[upload_node]);
+        let stop_guard = SetOnDrop(&is_transfer_done);
+        let mut connection = Connection::to_port(ports[upload_node]);
         connection.begin_chunked_put("/kv/large?timeout=100s").expect("the node listens");
-        for piece in value.chunks(256 << 10) {
-            connection.send_chunk(piece).expect("the node accepts the upload");
+        for chunk in value.chunks(256 << 10) {
+            connection.send_chunk(chunk).expect("the node accepts the upload");
         }
         connection.send_chunk(b"").expect("the node accepts the upload");
         let response = connection.receive("PUT").expect("a response");
         assert_eq!(response.status, 201, "{}", response.text());
 
-        let mut connection = Connection::to(ports[download_node]);
-        let read = connection.call(&Request::get("/kv/large")).expect("a response");
-        assert_eq!(read.status, 200, "{}", read.text());
+        let mut connection = Connection::to_port(ports[download_node]);
+        let response = connection.call(&Request::get("/kv/large")).expect("a response");
+        assert_eq!(response.status, 200, "{}", response.text());
         assert!(
-            read.body == value,
+            response.body == value,
             "the value differs; {} of {} bytes",
-            read.body.len(),
+            response.body.len(),
             value.len()
         );
-        drop(stop_writer);
+        drop(stop_guard);
         writer.join().expect("all small writes succeed")
     });
-    println!("{small_writes} small writes during the upload");
-    assert!(0 < small_writes);
+    println!("{small_write_count} small writes during the upload");
+    assert!(0 < small_write_count);
     for i in 0..3 {
-        let health = cluster.wait_health(i, "is healthy", |health| health.http == 200);
+        let health = cluster.wait_health(i, "is healthy", |health| health.http_status == 200);
         assert_eq!(health.term, term, "no election must be held: {health:?}");
     }
 
@@ -74,13 +74,18 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_leader();
-    let mut connection = Connection::to(ports[upload_node]);
-    let read = connection.call(&Request::get("/kv/large")).expect("a response");
-    assert!(read.body == value, "the value differs; {} of {} bytes", read.body.len(), value.len());
+    let mut connection = Connection::to_port(ports[upload_node]);
+    let response = connection.call(&Request::get("/kv/large")).expect("a response");
+    assert!(
+        response.body == value,
+        "the value differs; {} of {} bytes",
+        response.body.len(),
+        value.len()
+    );
 }
 
 #[test]
-fn a_larger_value_is_refused() {
+fn a_value_above_the_size_limit_is_refused() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let follower = cluster.others(leader)[0];
@@ -88,24 +93,24 @@ fn a_larger_value_is_refused() {
     for i in [leader, follower] {
         // With a Content-Length, the node refuses the request before it reads the body.
         let port = cluster.ports()[i];
-        let mut connection = Connection::to(port);
+        let mut connection = Connection::to_port(port);
         let response = connection.call(&Request::put("/kv/large", &value)).expect("a response");
         assert_eq!(response.status, 413, "{}", response.text());
         assert_eq!(response.json()["outcome"], "not_applied", "{}", response.text());
 
-        // Without a length, the node refuses the body at the limit. It may then close the
-        // connection before the whole body is sent.
-        let mut connection = Connection::to(port);
+        // Without a Content-Length, the node refuses the request once the body exceeds the limit.
+        // The node may then close the connection before the whole body is sent.
+        let mut connection = Connection::to_port(port);
         connection.begin_chunked_put("/kv/large?timeout=100s").expect("the node listens");
-        let pieces = value.chunks(1 << 20).chain([&b""[..]]);
-        for piece in pieces {
-            if connection.send_chunk(piece).is_err() {
+        let chunks = value.chunks(1 << 20).chain([&b""[..]]);
+        for chunk in chunks {
+            if connection.send_chunk(chunk).is_err() {
                 break;
             }
         }
         let response = connection.receive("PUT").expect("a response");
         assert_eq!(response.status, 413, "{}", response.text());
     }
-    let absent = cluster.call(leader, &Request::get("/kv/large"));
-    assert_eq!(absent.status, 404, "{}", absent.text());
+    let response = cluster.call(leader, &Request::get("/kv/large"));
+    assert_eq!(response.status, 404, "{}", response.text());
 }

@@ -1,6 +1,7 @@
 //! Single-node clusters that share a shard map (which assigns keys to clusters), run as real
 //! processes. The tests cover forwarding and redirects, lists over all clusters, how a map spreads,
-//! and which maps are refused.
+//! and which maps are refused. CARP is the name of the sharding protocol, and the epoch of a map is
+//! its version number.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +11,7 @@ use crate::support::daemon::{Daemon, Exit, Setup};
 use crate::support::http::{Request, Response};
 use crate::support::sandbox::Sandbox;
 use crate::support::{cluster, wait_for, wait_until};
-use carp::{Change, MemberId, ShardMap};
+use carp::{Change, ClusterName, ShardMap};
 use serde_json::{Value, json};
 
 /// Clusters `a`, `b` ... and the file with their first shard map.
@@ -29,7 +30,8 @@ impl Clusters {
         let map_file = sandbox.path("carp.json");
         let mut setups = BTreeMap::new();
         for name in names {
-            let mut setup = Setup::new(sandbox.root(), &format!("node-{name}"), sandbox.port());
+            let mut setup =
+                Setup::new(sandbox.root(), &format!("node-{name}"), sandbox.reserve_port());
             setup.flags = vec!["--cluster-name".into(), name.to_string()];
             setups.insert(name.to_string(), setup);
         }
@@ -46,7 +48,7 @@ impl Clusters {
             clusters.start_node(name);
         }
         for name in names {
-            clusters.wait_epoch(name, 1);
+            clusters.wait_for_epoch(name, 1);
         }
         clusters
     }
@@ -78,7 +80,7 @@ impl Clusters {
         });
     }
 
-    fn stop(&mut self, name: &str) {
+    fn stop_node(&mut self, name: &str) {
         let mut node = self.nodes.remove(name).expect("the cluster is running");
         assert_eq!(node.terminate(), Exit::Code(0));
     }
@@ -87,7 +89,7 @@ impl Clusters {
         self.nodes[name].call(request).unwrap_or_else(|error| panic!("{name}: {error:?}"))
     }
 
-    fn get(&self, name: &str, target: &str) -> Result<Response, crate::support::http::Failed> {
+    fn get(&self, name: &str, target: &str) -> Result<Response, crate::support::http::CallError> {
         self.nodes[name].get(target)
     }
 
@@ -99,7 +101,7 @@ impl Clusters {
         self.get(name, "/carp").ok()?.header("carp-epoch").parse().ok()
     }
 
-    fn wait_epoch(&self, name: &str, epoch: u64) {
+    fn wait_for_epoch(&self, name: &str, epoch: u64) {
         wait_until(&format!("{name} has a map of epoch {epoch}"), || {
             self.epoch(name) == Some(epoch)
         });
@@ -112,20 +114,20 @@ impl Clusters {
 
     /// Waits until all running clusters have a map whose members own `counts` slots, in member
     /// order.
-    fn wait_slots(&self, counts: &[usize]) {
+    fn wait_for_slot_counts(&self, counts: &[usize]) {
         for name in self.nodes.keys() {
             let what = format!("the map of {name} gives the members {counts:?} slots");
             wait_until(&what, || self.shard_map(name).slot_counts() == counts);
         }
     }
 
-    fn metric(&self, name: &str, family: &str) -> u64 {
-        self.get(name, "/metrics").unwrap().metric(family)
+    fn metric(&self, name: &str, metric_name: &str) -> u64 {
+        self.get(name, "/metrics").unwrap().metric(metric_name)
     }
 }
 
-fn id(name: &str) -> MemberId {
-    MemberId::new(name).unwrap()
+fn to_cluster_name(name: &str) -> ClusterName {
+    ClusterName::new(name).unwrap()
 }
 
 /// The endless sequence of keys `key-000`, `key-001` and so on.
@@ -134,12 +136,12 @@ fn keys() -> impl Iterator<Item = String> {
 }
 
 /// The first key that this cluster owns.
-fn key_of(map: &ShardMap, cluster: &str) -> String {
+fn key_owned_by(map: &ShardMap, cluster: &str) -> String {
     let owns = |key: &String| map.route(key.as_bytes()).member.id.as_str() == cluster;
     keys().find(owns).unwrap()
 }
 
-fn path(key: &str) -> String {
+fn key_path(key: &str) -> String {
     format!("/kv/{key}")
 }
 
@@ -158,36 +160,37 @@ fn assert_problem(response: &Response, status: u16, kind: &str) -> Value {
 fn every_cluster_answers_requests_for_all_keys() {
     let clusters = Clusters::start(&["a", "b", "c"]);
     let map = clusters.shard_map("a");
-    assert_eq!(clusters.shard_map("b"), map, "both must compute the same map");
+    assert_eq!(clusters.shard_map("b"), map, "a and b must compute the same map");
     let names = ["a", "b", "c"];
-    let written: Vec<String> = keys().take(60).collect();
-    for (n, key) in written.iter().enumerate() {
+    let written_keys: Vec<String> = keys().take(60).collect();
+    for (n, key) in written_keys.iter().enumerate() {
         let name = names[n % 3];
-        let response = clusters.call(name, &Request::put(&path(key), key.as_bytes()));
+        let response = clusters.call(name, &Request::put(&key_path(key), key.as_bytes()));
         assert_eq!(response.status, 201, "{key}: {}", response.text());
         assert_eq!(response.header("carp-epoch"), "1");
     }
-    for (n, key) in written.iter().enumerate() {
-        let response = clusters.get(names[(n + 1) % 3], &path(key)).unwrap();
+    for (n, key) in written_keys.iter().enumerate() {
+        let response = clusters.get(names[(n + 1) % 3], &key_path(key)).unwrap();
         assert_eq!((response.status, response.text()), (200, key.as_str()));
-        let stale = clusters.get(names[(n + 2) % 3], &format!("{}?stale", path(key))).unwrap();
+        let stale = clusters.get(names[(n + 2) % 3], &format!("{}?stale", key_path(key))).unwrap();
         assert_eq!(stale.text(), *key);
     }
     // Each key is only in the cluster that owns it.
     for name in names {
-        let listed = clusters.get(name, "/kv?keys&limit=1000").unwrap().json();
-        for item in listed["items"].as_array().unwrap() {
+        let list = clusters.get(name, "/kv?keys&limit=1000").unwrap().json();
+        for item in list["items"].as_array().unwrap() {
             let key = item["key"].as_str().unwrap();
             assert_eq!(map.route(key.as_bytes()).member.id.as_str(), name, "{key}");
         }
         assert!(0 < clusters.metric(name, "kv_carp_forwarded_total"));
         assert_eq!(clusters.metric(name, "kv_carp_epoch"), 1);
+        // Each cluster serves a third of the 16,384 slots.
         assert!(5461 <= clusters.metric(name, "kv_carp_slots_serving"));
     }
 
     // Conditions, deletes and reads of missing keys are forwarded as well.
-    let path_in_b = path(&key_of(&map, "b"));
-    let create = Request::put(&path_in_b, b"x").with(&["If-None-Match: *"]);
+    let path_in_b = key_path(&key_owned_by(&map, "b"));
+    let create = Request::put(&path_in_b, b"x").with_headers(&["If-None-Match: *"]);
     assert_problem(&clusters.call("a", &create), 412, "precondition");
     assert_eq!(clusters.call("c", &Request::new("DELETE", &path_in_b)).json()["deleted"], 1);
     assert_problem(&clusters.get("a", &path_in_b).unwrap(), 404, "no-key");
@@ -199,8 +202,8 @@ fn every_cluster_answers_requests_for_all_keys() {
 #[test]
 fn a_write_that_another_cluster_does_not_answer_ends_with_a_timeout() {
     let mut clusters = Clusters::start(&["a", "b"]);
-    let path_in_b = path(&key_of(&clusters.shard_map("a"), "b"));
-    clusters.nodes.get_mut("b").expect("cluster b is running").freeze();
+    let path_in_b = key_path(&key_owned_by(&clusters.shard_map("a"), "b"));
+    clusters.nodes.get_mut("b").expect("cluster b is running").pause();
     // On a busy machine, the timeout may expire before the request is forwarded. Then try again.
     wait_for("the write was forwarded to b", || {
         let write = clusters.call("a", &Request::put(&format!("{path_in_b}?timeout=200ms"), b"v"));
@@ -212,91 +215,107 @@ fn a_write_that_another_cluster_does_not_answer_ends_with_a_timeout() {
 fn a_client_with_a_map_is_redirected_to_the_owner() {
     let clusters = Clusters::start(&["a", "b"]);
     let map = clusters.shard_map("a");
-    let (path_in_a, path_in_b) = (path(&key_of(&map, "a")), path(&key_of(&map, "b")));
-    let put_with = |target, epoch| clusters.call("a", &Request::put(target, b"v").with(&[epoch]));
-    let redirect = put_with(&path_in_b, "Carp-Epoch: 1");
+    let (path_in_a, path_in_b) =
+        (key_path(&key_owned_by(&map, "a")), key_path(&key_owned_by(&map, "b")));
+    let put_with_header = |target, epoch_header| {
+        clusters.call("a", &Request::put(target, b"v").with_headers(&[epoch_header]))
+    };
+    let redirect = put_with_header(&path_in_b, "Carp-Epoch: 1");
     let body = assert_problem(&redirect, 421, "moved");
     let moved = carp::Moved::from_json(&redirect.body).expect("a redirect");
-    let slot = map.slot(key_of(&map, "b").as_bytes());
-    assert_eq!((moved.slot, moved.owner, moved.slot_epoch, moved.epoch.0), (slot, id("b"), 1, 1));
+    let slot = map.slot(key_owned_by(&map, "b").as_bytes());
+    assert_eq!(
+        (moved.slot, moved.owner, moved.slot_epoch, moved.epoch.0),
+        (slot, to_cluster_name("b"), 1, 1)
+    );
     assert_eq!(moved.urls, [format!("http://{}", clusters.setups["b"].address())]);
     assert_eq!(body["outcome"], "not_applied");
-    let read = clusters.call("a", &Request::get(&path_in_b).with(&["Carp-Epoch: 1"]));
+    let read = clusters.call("a", &Request::get(&path_in_b).with_headers(&["Carp-Epoch: 1"]));
     assert_eq!((read.status, read.json()["outcome"].is_null()), (421, true));
-    assert_eq!(put_with(&path_in_a, "Carp-Epoch: 1").status, 201);
-    // If the map of the client is newer than that of the node, the request is forwarded.
-    assert_eq!(put_with(&path_in_b, "Carp-Epoch: 2").status, 201);
-    assert_problem(&put_with(&path_in_b, "Carp-Epoch: x"), 400, "invalid");
+    assert_eq!(put_with_header(&path_in_a, "Carp-Epoch: 1").status, 201);
+    // If the client has a newer map than the node, the node forwards instead of redirecting.
+    assert_eq!(put_with_header(&path_in_b, "Carp-Epoch: 2").status, 201);
+    assert_problem(&put_with_header(&path_in_b, "Carp-Epoch: x"), 400, "invalid");
     assert_eq!(clusters.metric("a", "kv_carp_misdirected_total"), 2);
 
     // A request is forwarded only a few times. Otherwise two clusters with different maps could
     // forward a request forever.
-    let forwarded = clusters.call("a", &Request::get(&path_in_b).with(&["KV-Forwarded: 3"]));
+    let forwarded =
+        clusters.call("a", &Request::get(&path_in_b).with_headers(&["KV-Forwarded: 3"]));
     assert_problem(&forwarded, 503, "too-many-hops");
 }
 
 #[test]
 fn a_list_over_all_clusters_is_complete_and_in_order() {
     let mut clusters = Clusters::start(&["a", "b", "c"]);
-    let wanted: Vec<String> = keys().take(100).collect();
-    for key in &wanted {
-        assert_eq!(clusters.call("a", &Request::put(&path(key), key.as_bytes())).status, 201);
+    let expected_keys: Vec<String> = keys().take(100).collect();
+    for key in &expected_keys {
+        assert_eq!(clusters.call("a", &Request::put(&key_path(key), key.as_bytes())).status, 201);
     }
     for (name, limit) in [("a", 7), ("b", 33), ("c", 100), ("a", 1000)] {
-        let (mut found, mut cursor, mut pages) = (Vec::new(), String::new(), Vec::new());
+        let (mut listed_keys, mut cursor, mut page_sizes) = (Vec::new(), String::new(), Vec::new());
         loop {
             let page = clusters.get(name, &format!("/kv?scatter&limit={limit}{cursor}")).unwrap();
             let page = page.json();
             let items = page["items"].as_array().unwrap_or_else(|| panic!("{page}")).clone();
-            pages.push(items.len());
+            page_sizes.push(items.len());
             for item in &items {
                 assert_eq!(item["key"], item["value"]);
-                found.push(item["key"].as_str().unwrap().to_owned());
+                listed_keys.push(item["key"].as_str().unwrap().to_owned());
             }
             match page["next"].as_str() {
                 Some(next) => cursor = format!("&cursor={next}"),
                 None => break,
             }
         }
-        assert_eq!(found, wanted, "the list must have each key once, in order");
-        let (last, full) = pages.split_last().unwrap();
-        assert!(full.iter().all(|page| *page == limit) && *last <= limit, "{limit}: {pages:?}");
+        assert_eq!(listed_keys, expected_keys, "the list must have each key once, in order");
+        let (last_size, earlier_sizes) = page_sizes.split_last().unwrap();
+        assert!(
+            earlier_sizes.iter().all(|size| *size == limit) && *last_size <= limit,
+            "{limit}: {page_sizes:?}"
+        );
     }
-    let part = "/kv?scatter&prefix=key-01&start=key-013&keys";
-    let page = clusters.get("b", part).unwrap().json();
-    let found: Vec<&str> =
+    let range_target = "/kv?scatter&prefix=key-01&start=key-013&keys";
+    let page = clusters.get("b", range_target).unwrap().json();
+    let listed_keys: Vec<&str> =
         page["items"].as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap()).collect();
-    assert_eq!(found, wanted[13..20]);
-    // The request also succeeds with the largest hop count in `KV-Forwarded`, which must not
-    // overflow.
-    let count = Request::get("/kv?scatter&count").with(&["KV-Forwarded: 255"]);
-    assert_eq!(clusters.call("c", &count).json()["count"], 100);
+    assert_eq!(listed_keys, expected_keys[13..20]);
+    // The request also succeeds with the largest possible hop count in `KV-Forwarded`. The node
+    // must not overflow when it increments that count.
+    let count_request = Request::get("/kv?scatter&count").with_headers(&["KV-Forwarded: 255"]);
+    assert_eq!(clusters.call("c", &count_request).json()["count"], 100);
 
     // If a cluster is down, the request fails and names that cluster, instead of returning an
     // incomplete list.
-    clusters.stop("b");
-    let failed = clusters.get("a", "/kv?scatter&keys").unwrap();
-    let body = assert_problem(&failed, 503, "unreachable");
+    clusters.stop_node("b");
+    let failed_list = clusters.get("a", "/kv?scatter&keys").unwrap();
+    let body = assert_problem(&failed_list, 503, "unreachable");
     assert_eq!(body["cluster"], "b");
     let map = clusters.shard_map("a");
-    let write = clusters.call("a", &Request::put(&path(&key_of(&map, "b")), b"x"));
+    let write = clusters.call("a", &Request::put(&key_path(&key_owned_by(&map, "b")), b"x"));
     let body = assert_problem(&write, 503, "unreachable");
     assert_eq!((&body["cluster"], &body["outcome"]), (&json!("b"), &json!("not_applied")));
-    assert_eq!(clusters.call("a", &Request::put(&path(&key_of(&map, "c")), b"x")).status, 200);
+    assert_eq!(
+        clusters.call("a", &Request::put(&key_path(&key_owned_by(&map, "c")), b"x")).status,
+        200
+    );
 }
 
 /// A list that covers only one of several clusters names that cluster, so that a client does not
 /// mistake the list for the whole store.
 #[test]
-fn a_list_of_one_of_several_clusters_names_it() {
-    let (two, one) = (Clusters::start(&["a", "b"]), Clusters::start(&["a"]));
-    for what in ["keys", "count"] {
-        let cluster = |clusters: &Clusters, name, target: &str| {
+fn a_list_from_a_single_cluster_names_that_cluster() {
+    let (two_clusters, one_cluster) = (Clusters::start(&["a", "b"]), Clusters::start(&["a"]));
+    for list_option in ["keys", "count"] {
+        let cluster_field = |clusters: &Clusters, name, target: &str| {
             clusters.get(name, target).unwrap().json()["cluster"].clone()
         };
-        assert_eq!(cluster(&two, "b", &format!("/kv?{what}")), "b");
-        assert_eq!(cluster(&two, "b", &format!("/kv?{what}&scatter")), Value::Null);
-        assert_eq!(cluster(&one, "a", &format!("/kv?{what}")), Value::Null);
+        assert_eq!(cluster_field(&two_clusters, "b", &format!("/kv?{list_option}")), "b");
+        assert_eq!(
+            cluster_field(&two_clusters, "b", &format!("/kv?{list_option}&scatter")),
+            Value::Null
+        );
+        assert_eq!(cluster_field(&one_cluster, "a", &format!("/kv?{list_option}")), Value::Null);
     }
 }
 
@@ -324,15 +343,15 @@ fn a_list_over_all_clusters_fails_while_one_of_them_has_no_map() {
 #[test]
 fn invalid_maps_are_refused_and_the_old_one_stays() {
     let clusters = Clusters::start(&["a", "b"]);
-    let before = clusters.shard_map("a");
-    let good = clusters.short_map(2, &["a", "b"]);
+    let original_map = clusters.shard_map("a");
+    let valid_map = clusters.short_map(2, &["a", "b"]);
     let changed_short_map = |change: &dyn Fn(&mut Value)| {
-        let mut map = good.clone();
+        let mut map = valid_map.clone();
         change(&mut map);
         map.to_string()
     };
     let changed_full_map = |change: &dyn Fn(&mut Value)| {
-        let mut map: Value = serde_json::from_str(&before.to_json()).unwrap();
+        let mut map: Value = serde_json::from_str(&original_map.to_json()).unwrap();
         map["epoch"] = json!(2);
         change(&mut map);
         map.to_string()
@@ -384,32 +403,33 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
         assert_eq!(response.status, status, "{why}: {text}");
         let has_reason = text.to_lowercase().contains(&why.to_lowercase());
         assert!(has_reason && text.len() < 1000, "{why}: {text}");
-        assert_eq!(clusters.shard_map("a"), before, "{why}");
+        assert_eq!(clusters.shard_map("a"), original_map, "{why}");
     }
 }
 
-/// A map that gives slots to another cluster does not change the slots' owner at once, but only
-/// records where they have to go. The slots then move there with their keys, whether the map came
-/// in a request or from the coordinator's map file.
+/// A new map does not change the owner of a slot at once. The clusters first record where the slot
+/// should go, and then move it there with its keys. The new map can come from a request, or from
+/// the map file of the coordinator (the cluster that directs the moves, here `a`).
 #[test]
-fn a_map_with_other_owners_makes_slots_move() {
+fn a_map_that_reassigns_slots_makes_them_move() {
     let mut clusters = Clusters::start(&["a", "b"]);
-    let path_in_a = path(&key_of(&clusters.shard_map("a"), "a"));
+    let path_in_a = key_path(&key_owned_by(&clusters.shard_map("a"), "a"));
     assert_eq!(clusters.call("b", &Request::put(&path_in_a, b"v")).status, 201);
-    let changed = |mut map: ShardMap, change| {
-        map.apply_plan(&map.plan(change).unwrap()).unwrap();
+    let map_json_after = |mut map: ShardMap, change| {
+        map.apply_plan_at_once(&map.plan(change).unwrap()).unwrap();
         map.to_json()
     };
-    let drained = changed(clusters.shard_map("a"), Change::Drain(id("a")));
-    assert_eq!(clusters.put_map("b", &drained).json()["slots_left"], 8192);
-    clusters.wait_slots(&[0, 16384]);
+    let drained_map = map_json_after(clusters.shard_map("a"), Change::Drain(to_cluster_name("a")));
+    assert_eq!(clusters.put_map("b", &drained_map).json()["slots_left"], 8192);
+    clusters.wait_for_slot_counts(&[0, 16384]);
     assert_eq!(clusters.get("b", "/kv?count").unwrap().json()["count"], 1);
 
-    let back = changed(clusters.shard_map("a"), Change::Weight(id("a"), 1));
-    fs::write(&clusters.map_file, back).unwrap();
-    clusters.stop("a");
+    let rebalanced_map =
+        map_json_after(clusters.shard_map("a"), Change::Weight(to_cluster_name("a"), 1));
+    fs::write(&clusters.map_file, rebalanced_map).unwrap();
+    clusters.stop_node("a");
     clusters.start_node("a");
-    clusters.wait_slots(&[8192, 8192]);
+    clusters.wait_for_slot_counts(&[8192, 8192]);
     assert_eq!(clusters.get("a", &path_in_a).unwrap().text(), "v");
 }
 
@@ -425,39 +445,43 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
         assert_eq!(clusters.call(name, &Request::put("/kv/x", b"v")).status, 201);
         assert_eq!(clusters.call(name, &Request::new("DELETE", "/kv/x")).status, 200);
     }
-    let first = clusters.short_map(1, &["a", "b"]).to_string();
+    let first_map = clusters.short_map(1, &["a", "b"]).to_string();
     for name in ["a", "b"] {
-        let installed = json!({"epoch": 1, "changed": true, "slots_left": 0});
-        assert_eq!(clusters.put_map(name, &first).json(), installed);
+        let expected_answer = json!({"epoch": 1, "changed": true, "slots_left": 0});
+        assert_eq!(clusters.put_map(name, &first_map).json(), expected_answer);
     }
-    assert_eq!(clusters.put_map("a", &first).json()["changed"], false);
+    assert_eq!(clusters.put_map("a", &first_map).json()["changed"], false);
 
     // Install a map with one more member in one cluster. The map spreads to the other clusters, and
     // the new member gets its share of the slots.
-    let second = clusters.short_map(2, &["a", "b", "c"]).to_string();
-    assert_eq!(clusters.put_map("a", &second).json()["epoch"], 2);
-    clusters.wait_slots(&[5462, 5461, 5461]);
+    let second_map = clusters.short_map(2, &["a", "b", "c"]).to_string();
+    assert_eq!(clusters.put_map("a", &second_map).json()["epoch"], 2);
+    clusters.wait_for_slot_counts(&[5462, 5461, 5461]);
     let map = clusters.shard_map("c");
-    let (path_in_c, epoch) = (path(&key_of(&map, "c")), map.epoch().0);
+    let (path_in_c, epoch) = (key_path(&key_owned_by(&map, "c")), map.epoch().0);
     assert_eq!(clusters.call("a", &Request::put(&path_in_c, b"v")).status, 201);
     let check = clusters.call("b", &Request::post("/carp/check", b"")).json();
     assert_eq!((&check["agree"], &check["epoch"]), (&json!(true), &json!(epoch)), "{check}");
 
-    clusters.stop("c");
+    clusters.stop_node("c");
     let check = clusters.call("b", &Request::post("/carp/check", b"")).json();
     assert_eq!(check["agree"], false, "{check}");
-    let stopped = &check["clusters"][2];
-    assert_eq!((&stopped["id"], &stopped["state"]), (&json!("c"), &json!("unknown")), "{check}");
-    assert!(stopped["error"].is_string(), "{check}");
+    let stopped_cluster = &check["clusters"][2];
+    assert_eq!(
+        (&stopped_cluster["id"], &stopped_cluster["state"]),
+        (&json!("c"), &json!("unknown")),
+        "{check}"
+    );
+    assert!(stopped_cluster["error"].is_string(), "{check}");
     clusters.start_node("c");
-    clusters.wait_epoch("c", epoch);
+    clusters.wait_for_epoch("c", epoch);
     assert_eq!(clusters.shard_map("c"), map);
     assert_eq!(clusters.get("b", &path_in_c).unwrap().text(), "v");
     // The map is also in snapshots.
     assert_eq!(clusters.call("c", &Request::post("/cluster/snapshot", b"")).status, 200);
-    clusters.stop("c");
+    clusters.stop_node("c");
     clusters.start_node("c");
-    clusters.wait_epoch("c", epoch);
+    clusters.wait_for_epoch("c", epoch);
     assert_eq!(clusters.get("c", &path_in_c).unwrap().text(), "v");
     let status = clusters.get("c", "/cluster/status").unwrap().json();
     assert_eq!((&status["cluster_name"], &status["carp_epoch"]), (&json!("c"), &json!(epoch)));
@@ -468,26 +492,26 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
 #[test]
 fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
     let mut clusters = Clusters::start(&["a", "b"]);
-    let before = clusters.shard_map("a");
+    let original_map = clusters.shard_map("a");
     // A different map of the same epoch is ignored.
-    let mut other = clusters.short_map(1, &["a", "b"]);
-    other["ttl_s"] = json!(5);
-    let second = clusters.short_map(2, &["a", "b"]).to_string();
-    fs::write(&clusters.map_file, other.to_string()).unwrap();
-    clusters.stop("a");
+    let mut same_epoch_map = clusters.short_map(1, &["a", "b"]);
+    same_epoch_map["ttl_s"] = json!(5);
+    let second_map = clusters.short_map(2, &["a", "b"]).to_string();
+    fs::write(&clusters.map_file, same_epoch_map.to_string()).unwrap();
+    clusters.stop_node("a");
     clusters.start_node("a");
-    clusters.nodes["a"].wait_log("also has epoch 1");
-    assert_eq!(clusters.shard_map("a"), before);
+    clusters.nodes["a"].wait_for_log_text("also has epoch 1");
+    assert_eq!(clusters.shard_map("a"), original_map);
 
-    fs::write(&clusters.map_file, &second).unwrap();
-    clusters.stop("a");
+    fs::write(&clusters.map_file, &second_map).unwrap();
+    clusters.stop_node("a");
     clusters.start_node("a");
-    clusters.wait_epoch("a", 2);
-    clusters.wait_epoch("b", 2);
+    clusters.wait_for_epoch("a", 2);
+    clusters.wait_for_epoch("b", 2);
     fs::write(&clusters.map_file, clusters.short_map(1, &["a", "b"]).to_string()).unwrap();
-    clusters.stop("b");
+    clusters.stop_node("b");
     clusters.start_node("b");
-    clusters.wait_epoch("b", 2);
+    clusters.wait_for_epoch("b", 2);
 
     // With an invalid map file, the node does not start.
     for (file, why) in [
@@ -495,11 +519,11 @@ fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
         ("{}".to_owned(), "not a shard map in JSON"),
     ] {
         fs::write(&clusters.map_file, file).unwrap();
-        clusters.stop("a");
-        let (exit, node) = clusters.setups["a"].run();
+        clusters.stop_node("a");
+        let (exit, node) = clusters.setups["a"].run_until_exit();
         assert_eq!(exit, Exit::Code(2));
         assert!(node.stderr().contains(why), "{}", node.stderr());
-        fs::write(&clusters.map_file, &second).unwrap();
+        fs::write(&clusters.map_file, &second_map).unwrap();
         clusters.start_node("a");
     }
 }
@@ -508,14 +532,15 @@ fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
 fn the_map_can_be_read_in_several_formats() {
     let clusters = Clusters::start(&["a", "b"]);
     let map = clusters.shard_map("a");
-    let full = clusters.get("a", "/carp").unwrap();
-    assert!(full.body.len() <= 64 << 10, "{}", full.body.len());
-    assert_eq!(full.header("etag"), "\"1\"");
-    assert_eq!(full.header("carp-cluster"), "a");
-    let unchanged = clusters.call("a", &Request::get("/carp").with(&["If-None-Match: \"1\""]));
+    let full_map = clusters.get("a", "/carp").unwrap();
+    assert!(full_map.body.len() <= 64 << 10, "{}", full_map.body.len());
+    assert_eq!(full_map.header("etag"), "\"1\"");
+    assert_eq!(full_map.header("carp-cluster"), "a");
+    let unchanged =
+        clusters.call("a", &Request::get("/carp").with_headers(&["If-None-Match: \"1\""]));
     assert_eq!((unchanged.status, unchanged.body.len()), (304, 0));
-    let waited = clusters.get("a", "/carp?wait=1&timeout=200ms").unwrap();
-    assert_eq!(waited.status, 304);
+    let expired_poll = clusters.get("a", "/carp?wait=1&timeout=200ms").unwrap();
+    assert_eq!(expired_poll.status, 304);
     assert_eq!(clusters.get("a", "/carp?wait=0").unwrap().status, 200);
 
     // A long poll is answered when the map changes.
@@ -523,30 +548,31 @@ fn the_map_can_be_read_in_several_formats() {
     let poll = std::thread::spawn(move || {
         crate::support::http::send_once(port, &Request::get("/carp?wait=1&timeout=100s"))
     });
-    let mut second = clusters.short_map(2, &["a", "b"]);
-    // Move only a few slots, so that the first map is still among the node's recent maps
-    // afterwards.
-    second["members"][0]["weight"] = json!(33);
-    second["members"][1]["weight"] = json!(31);
-    assert_eq!(clusters.put_map("a", &second.to_string()).status, 200);
-    let polled = poll.join().unwrap().unwrap();
-    let after = ShardMap::from_json(&polled.body).unwrap();
-    assert!(polled.status == 200 && map.epoch() < after.epoch());
-    clusters.wait_slots(&[8448, 7936]);
-    let after = clusters.shard_map("a");
-    let epoch = after.epoch().0;
+    let mut second_map = clusters.short_map(2, &["a", "b"]);
+    // Move only a few slots. Moves create new maps, and the node keeps only its most recent maps.
+    // With many moves, it would forget the map of epoch 1, which `?since=1` below needs.
+    second_map["members"][0]["weight"] = json!(33);
+    second_map["members"][1]["weight"] = json!(31);
+    assert_eq!(clusters.put_map("a", &second_map.to_string()).status, 200);
+    let poll_response = poll.join().unwrap().unwrap();
+    let polled_map = ShardMap::from_json(&poll_response.body).unwrap();
+    assert!(poll_response.status == 200 && map.epoch() < polled_map.epoch());
+    clusters.wait_for_slot_counts(&[8448, 7936]);
+    let final_map = clusters.shard_map("a");
+    let epoch = final_map.epoch().0;
 
-    let changed = clusters.get("a", "/carp?since=1").unwrap().json();
-    assert_eq!(changed["changes"].as_array().unwrap().len(), map.diff(&after).len());
+    let diff = clusters.get("a", "/carp?since=1").unwrap().json();
+    assert_eq!(diff["changes"].as_array().unwrap().len(), map.diff(&final_map).len());
     assert!(clusters.get("a", "/carp?since=7777").unwrap().json()["slot_owners"].is_string());
     let ranges = clusters.get("a", "/carp?format=ranges").unwrap().json();
     assert_eq!(ranges["members"][0]["slots"], 8448);
     assert!(ranges["members"][0]["ranges"].as_str().unwrap().contains('-'));
     let table = clusters.get("a", "/carp.txt").unwrap();
     let text = table.text();
-    let head = format!("Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: {epoch}\r\n");
-    assert!(text.starts_with(&head), "{text}");
-    carp::draft::MembershipTable::parse(text.as_bytes()).expect("a table as in the draft");
+    let expected_start =
+        format!("Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: {epoch}\r\n");
+    assert!(text.starts_with(&expected_start), "{text}");
+    carp::draft::MembershipTable::parse(text.as_bytes()).expect("a valid CARP draft table");
 
     let route = clusters.get("b", "/carp/route?key=%7Buser:7%7D/name").unwrap().json();
     assert_eq!(
@@ -558,65 +584,71 @@ fn the_map_can_be_read_in_several_formats() {
     assert_problem(&clusters.get("a", "/carp/slots/16384").unwrap(), 404, "no-slot");
     assert_problem(&clusters.get("a", "/carp/route").unwrap(), 400, "invalid");
 
-    let key = key_of(&after, "a");
-    clusters.call("a", &Request::put(&path(&key), b"12345"));
+    let key = key_owned_by(&final_map, "a");
+    clusters.call("a", &Request::put(&key_path(&key), b"12345"));
     let stats = clusters.get("a", "/carp/stats").unwrap().json();
     assert_eq!((&stats["cluster"], &stats["map"]), (&json!("a"), &json!("kv")));
     assert_eq!((&stats["keys"], &stats["slots_with_keys"]), (&json!(1), &json!(1)));
-    let top = json!({"slot": after.slot(key.as_bytes()).0, "keys": 1, "bytes": key.len() + 5});
-    assert_eq!(stats["top"], json!([top]));
+    let largest_slot =
+        json!({"slot": final_map.slot(key.as_bytes()).0, "keys": 1, "bytes": key.len() + 5});
+    assert_eq!(stats["top"], json!([largest_slot]));
 
-    let plan = |body: Value| {
+    let request_plan = |body: Value| {
         let body = body.to_string();
         clusters.call("a", &Request::post("/carp/plan", body.as_bytes()))
     };
-    let planned = plan(json!({"add": {"id": "c", "urls": ["http://127.0.0.1:9"]}})).json();
-    assert_eq!((&planned["moved"], &planned["epoch_after"]), (&json!(252), &json!(epoch + 1)));
-    assert!(ShardMap::from_json(planned["map"].to_string().as_bytes()).is_ok());
-    assert_problem(&plan(json!({"drain": "z"})), 409, "plan");
-    assert_problem(&plan(json!({"drain": "a b"})), 400, "invalid");
+    let plan_answer =
+        request_plan(json!({"add": {"id": "c", "urls": ["http://127.0.0.1:9"]}})).json();
+    assert_eq!(
+        (&plan_answer["moved"], &plan_answer["epoch_after"]),
+        (&json!(252), &json!(epoch + 1))
+    );
+    assert!(ShardMap::from_json(plan_answer["map"].to_string().as_bytes()).is_ok());
+    assert_problem(&request_plan(json!({"drain": "z"})), 409, "plan");
+    assert_problem(&request_plan(json!({"drain": "a b"})), 400, "invalid");
     assert_eq!(clusters.epoch("a"), Some(epoch), "a plan must not change the map");
 }
 
-/// In a cluster of three, every node forwards requests and accepts maps, not only the leader.
+/// In a cluster of three nodes, every node forwards requests and accepts maps, not only the leader.
 #[test]
 fn followers_forward_requests_and_accept_maps() {
-    let mut three = cluster::Cluster::prepare(3, &["--cluster-name", "a"]);
-    three.start_all();
-    three.wait_leader();
-    let other = Sandbox::new();
-    let mut setup = Setup::new(other.root(), "node-b", other.port());
+    let mut cluster_a = cluster::Cluster::prepare(3, &["--cluster-name", "a"]);
+    cluster_a.start_all();
+    cluster_a.wait_leader();
+    let sandbox_b = Sandbox::new();
+    let mut setup = Setup::new(sandbox_b.root(), "node-b", sandbox_b.reserve_port());
     setup.flags = vec!["--cluster-name".into(), "b".into()];
-    let mut alone = setup.start();
-    alone.wait_alive();
+    let mut node_b = setup.start();
+    node_b.wait_alive();
     let urls: Vec<String> =
-        three.ports().iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+        cluster_a.ports().iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let map = json!({"carp": 2, "name": "kv", "members": [
         {"id": "a", "urls": urls},
         {"id": "b", "urls": [format!("http://{}", setup.address())]},
     ]});
     let map = map.to_string();
     wait_for("b accepts the map", || {
-        let response = alone.call(&Request::put("/carp", map.as_bytes())).ok()?;
+        let response = node_b.call(&Request::put("/carp", map.as_bytes())).ok()?;
         (response.status == 200).then_some(())
     });
-    let follower = (0..3).find(|i| three.health(*i).is_some_and(|h| h.role == "follower")).unwrap();
-    let response = three.daemon(follower).call(&Request::put("/carp", map.as_bytes())).unwrap();
+    let follower =
+        (0..3).find(|i| cluster_a.health(*i).is_some_and(|h| h.role == "follower")).unwrap();
+    let response = cluster_a.daemon(follower).call(&Request::put("/carp", map.as_bytes())).unwrap();
     assert_eq!(response.status, 200, "{}", response.text());
     for n in 0..30 {
-        let key = path(&format!("key-{n}"));
-        let put = three.daemon(n % 3).call(&Request::put(&key, b"v")).unwrap();
+        let key = key_path(&format!("key-{n}"));
+        let put = cluster_a.daemon(n % 3).call(&Request::put(&key, b"v")).unwrap();
         assert_eq!(put.status, 201, "{}", put.text());
-        assert_eq!(alone.get(&key).unwrap().text(), "v");
+        assert_eq!(node_b.get(&key).unwrap().text(), "v");
     }
-    // With one node of `a` down, `b` forwards to another one.
-    let killed = (0..3).find(|i| *i != follower).unwrap();
-    three.kill(killed);
+    // With one node of `a` down, `b` forwards requests to another node of `a`.
+    let node_to_kill = (0..3).find(|i| *i != follower).unwrap();
+    cluster_a.kill(node_to_kill);
     for n in 0..30 {
-        let key = path(&format!("key-{n}"));
-        let found = wait_for("cluster a has a leader", || {
-            alone.get(&key).ok().filter(|response| response.status == 200)
+        let key = key_path(&format!("key-{n}"));
+        let response = wait_for("cluster a has a leader", || {
+            node_b.get(&key).ok().filter(|response| response.status == 200)
         });
-        assert_eq!(found.text(), "v");
+        assert_eq!(response.text(), "v");
     }
 }

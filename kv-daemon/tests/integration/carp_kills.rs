@@ -1,8 +1,9 @@
-//! Kills a leader at each step of a slot move (which transfers a group of keys between clusters),
-//! under load. The victim leads the source, the destination or the coordinator cluster. The move
-//! must finish while that node is still down, and no request may fail.
+//! Kills a leader at each step of a slot move, while clients send requests. A move transfers slots
+//! (groups of keys) from a source cluster to a destination cluster. The victim is the leader of the
+//! source, of the destination, or of the coordinator (the cluster that decides on changes of the
+//! shard map). The move must finish while the victim is still down, and no request may fail.
 //!
-//! By default each step is tried with one of the three leaders. All 24 combinations run with
+//! By default each of the 8 steps is tried with one of the 3 victims. All 24 combinations run with
 //! `KILLS=24 cargo test -p kv-daemon --test integration carp_kills -- --nocapture`, which prints
 //! the step at which each kill really happened.
 //!
@@ -18,21 +19,23 @@ use std::time::{Duration, Instant};
 use carp::{ShardMap, SlotState};
 use serde_json::json;
 
-use crate::support::array::{Array, NAMES, Shape, is_moving};
 use crate::support::client_load::{self, ClientLoad};
 use crate::support::cluster::Cluster;
 use crate::support::http::{Request, send_once};
+use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, is_moving};
 use crate::support::{TIMEOUT, number_from_env};
 
-/// The steps of a move, as the log names them. The log shows `stage` for every piece (batch of
-/// keys), but here it means only the piece after `freeze`, after which the destination has all
-/// keys. `publish` is not logged: it stands for the time after the activation, in which the
-/// coordinator publishes the new owner and the source drops its keys.
+/// The steps of a move, as the log names them, with two exceptions:
+///
+/// - The destination logs `stage` whenever it stores a piece (batch of keys). Here `stage` means
+///   only the final piece, which follows `freeze` (the source stops accepting writes).
+/// - `publish` is not logged. It stands for the time after `activate`, in which the coordinator
+///   publishes the new owner and the source drops its keys.
 const STEPS: [&str; 8] =
     ["import", "export", "copy", "freeze", "stage", "release", "activate", "publish"];
 
-/// How many moves are tried to hit one step. In the last attempt, the leader is killed even if the
-/// move is at another step.
+/// How many moves the test may start in order to kill a leader at the intended step.
+/// In the last attempt, the leader is killed even if the move is at another step.
 const ATTEMPTS_MAX: usize = 8;
 
 /// The index of the coordinator, the cluster that orders all map changes. Slots move back and forth
@@ -50,83 +53,86 @@ const VICTIMS: [Victim; 3] = [Victim::Source, Victim::Destination, Victim::Coord
 
 #[test]
 fn a_move_completes_if_any_leader_is_killed_at_any_step() {
-    let shape = Shape { members: 3, spares: 0, nodes_per_cluster: 3, slot_bits: 9 };
-    let mut array = Array::start_with(shape, |setup| {
+    let layout =
+        ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster: 3, slot_bits: 9 };
+    let mut sharded = ShardedClusters::start_with(layout, |setup| {
         setup.log_filter = Some("info,kv_daemon::sharding::import=debug".to_owned());
     });
-    let load = ClientLoad::start(&array, 4);
+    let load = ClientLoad::start(&sharded, 4);
     let mut destination = 1;
-    // Give one cluster a double weight first. Each later change then swaps the weights of clusters
-    // 1 and 2.
-    array.wait_moved(begin_move(&array, &map_with_double_weight(&array, destination)));
-    let mut hits = 0;
-    let kills = number_from_env("KILLS", STEPS.len());
-    for kill in 0..kills {
+    // A cluster's weight sets its share of the slots. Double the weight of cluster 1 first. Each
+    // later change then swaps the weights of clusters 1 and 2, which moves slots between them.
+    sharded.wait_for_moves(begin_move(&sharded, &map_with_double_weight(&sharded, destination)));
+    let mut kills_at_intended_step = 0;
+    let kill_count = number_from_env("KILLS", STEPS.len());
+    for kill_number in 0..kill_count {
         // 8 and 3 have no common divisor, so 24 kills cover all combinations.
-        let (step, victim) = (STEPS[kill % STEPS.len()], VICTIMS[kill % VICTIMS.len()]);
+        let (step, victim) =
+            (STEPS[kill_number % STEPS.len()], VICTIMS[kill_number % VICTIMS.len()]);
         let report = (1..=ATTEMPTS_MAX).find_map(|attempt| {
             // Alternate between clusters 1 and 2.
             destination = 3 - destination;
-            move_and_kill(&mut array, destination, step, victim, attempt == ATTEMPTS_MAX)
+            move_and_kill(&mut sharded, destination, step, victim, attempt == ATTEMPTS_MAX)
         });
         let report = report.expect("the last attempt always kills");
         println!("{victim:?} at {step}: {report}");
-        hits += usize::from(report.step == step);
-        load.wait_answers();
+        kills_at_intended_step += usize::from(report.step == step);
+        load.wait_for_more_answers();
     }
-    println!("{hits} of {kills} kills landed at the intended step");
-    let versions = load.check(&array);
-    array.wait_key_count(versions.iter().filter(|version| **version != 0).count() as u64);
+    println!("{kills_at_intended_step} of {kill_count} kills landed at the intended step");
+    let versions = load.stop_and_check(&sharded);
+    sharded.wait_key_count(versions.iter().filter(|version| **version != 0).count() as u64);
 }
 
 /// Where a move was when a leader was killed.
 struct KillReport {
     /// The last step that the destination had begun.
     step: &'static str,
-    /// The states of the moving slots, as a follower of each cluster has applied them.
-    source: String,
-    destination: String,
+    /// The states of the moving slots on a follower of the source cluster.
+    source_states: String,
+    /// The states of the moving slots on a follower of the destination cluster.
+    destination_states: String,
     /// The time from the kill until all clusters had the final map.
-    ended_after: Duration,
+    time_to_finish: Duration,
 }
 
 impl fmt::Display for KillReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let KillReport { step, source, destination, ended_after } = self;
+        let KillReport { step, source_states, destination_states, time_to_finish } = self;
         write!(
             f,
-            "landed at {step} (source {source}, destination {destination}); the move ended after \
-             {ended_after:.1?}"
+            "landed at {step} (source {source_states}, destination {destination_states}); the move ended after \
+             {time_to_finish:.1?}"
         )
     }
 }
 
-/// Moves slots to `destination`, and kills the victim at `step`. If that step is missed, nobody is
-/// killed and the result is `None`, unless `must_kill` is set.
+/// Moves slots to `destination`, and kills the victim at `step`. If the move is already past that
+/// step and `must_kill` is false, this kills nobody and returns `None`.
 fn move_and_kill(
-    array: &mut Array,
+    sharded: &mut ShardedClusters,
     destination: usize,
     step: &'static str,
     victim: Victim,
     must_kill: bool,
 ) -> Option<KillReport> {
     let source = 3 - destination;
-    let leaders: Vec<usize> = array.clusters.iter_mut().map(Cluster::wait_leader).collect();
-    let map = map_with_double_weight(array, destination);
+    let leaders: Vec<usize> = sharded.clusters.iter_mut().map(Cluster::wait_leader).collect();
+    let map = map_with_double_weight(sharded, destination);
     assert!(map.moves().iter().all(|it| it.from.as_str() == NAMES[source]), "{:?}", map.moves());
-    assert!((0..client_load::KEYS).any(|key| is_moving(&map, &client_load::key(key))));
-    let mut log = StepLog::open(&mut array.clusters[destination]);
-    let set_map_task = array.runtime.spawn({
-        let (client, map) = (array.client.clone(), map.clone());
+    assert!((0..client_load::KEY_COUNT).any(|key| is_moving(&map, &client_load::key_name(key))));
+    let mut log = StepLog::open(&mut sharded.clusters[destination]);
+    let set_map_task = sharded.runtime.spawn({
+        let (client, map) = (sharded.client.clone(), map.clone());
         async move { client.set_shard_map(&map).await }
     });
 
     let importing_node = log.wait_for(if step == "publish" { "activate" } else { step });
     if step == "publish" {
-        let port = array.clusters[destination].ports()[importing_node];
-        while move_states(port).contains("ready") {}
+        let port = sharded.clusters[destination].ports()[importing_node];
+        while moving_slot_states(port).contains("ready") {}
     }
-    array.clusters[destination].pause(importing_node);
+    sharded.clusters[destination].pause(importing_node);
     let reached_step = match log.last_step() {
         "activate" if step == "publish" => step,
         last => last,
@@ -138,62 +144,65 @@ fn move_and_kill(
     };
     let should_kill = reached_step == step || must_kill;
     if should_kill {
-        array.clusters[cluster].kill(node);
+        sharded.clusters[cluster].kill(node);
     }
     let killed_at = Instant::now();
     let states_at_follower = |cluster: usize, leader: usize| {
-        move_states(array.clusters[cluster].ports()[(leader + 1) % 3])
+        moving_slot_states(sharded.clusters[cluster].ports()[(leader + 1) % 3])
     };
     let source_states = states_at_follower(source, leaders[source]);
     let destination_states = states_at_follower(destination, importing_node);
     if !should_kill || cluster != destination {
-        array.clusters[destination].resume(importing_node);
+        sharded.clusters[destination].resume(importing_node);
     }
 
-    // The answer may be lost with the killed node, but the destination has the map already.
-    let _ = array.runtime.block_on(set_map_task).unwrap();
-    array.wait_moved(map.epoch().0);
-    let ended_after = killed_at.elapsed();
-    let after = array.shard_map();
-    assert!(map.slots().all().all(|slot| after.owner(slot) == map.target(slot)));
-    array.clusters[cluster].start_node(node);
+    // The request that sets the map may fail because of the kill. That is harmless: the move has
+    // begun, so the map was installed.
+    let _ = sharded.runtime.block_on(set_map_task).unwrap();
+    sharded.wait_for_moves(map.epoch().0);
+    let time_to_finish = killed_at.elapsed();
+    let final_map = sharded.shard_map();
+    assert!(map.slot_bits().all_slots().all(|slot| final_map.owner(slot) == map.target(slot)));
+    sharded.clusters[cluster].start_node(node);
     should_kill.then_some(KillReport {
         step: reached_step,
-        source: source_states,
-        destination: destination_states,
-        ended_after,
+        source_states,
+        destination_states,
+        time_to_finish,
     })
 }
 
-/// The next map, in which the cluster at index `heavy` has twice the weight of each other cluster.
-fn map_with_double_weight(array: &Array, heavy: usize) -> ShardMap {
-    let map = array.shard_map();
+/// The next shard map, in which the cluster at index `heavy_cluster` has weight 2, and the other
+/// clusters have weight 1.
+fn map_with_double_weight(sharded: &ShardedClusters, heavy_cluster: usize) -> ShardMap {
+    let map = sharded.shard_map();
     let members = map.members().iter().enumerate().map(|(i, member)| {
-        json!({ "id": member.id, "urls": member.urls, "weight": if i == heavy { 2 } else { 1 } })
+        json!({ "id": member.id, "urls": member.urls, "weight": if i == heavy_cluster { 2 } else { 1 } })
     });
     let (epoch, members) = (map.epoch().0 + 1, Vec::from_iter(members));
     let text = json!({ "carp": 2, "name": map.name(), "epoch": epoch, "members": members });
     map.update_from_json(text.to_string().as_bytes()).unwrap()
 }
 
-fn begin_move(array: &Array, map: &ShardMap) -> u64 {
-    array.runtime.block_on(array.client.set_shard_map(map)).unwrap().epoch
+/// Installs `map`, which starts a move. Returns the epoch (version) of the installed map.
+fn begin_move(sharded: &ShardedClusters, map: &ShardMap) -> u64 {
+    sharded.runtime.block_on(sharded.client.set_shard_map(map)).unwrap().epoch
 }
 
-/// The move-related slot states that occur at this node, or `at rest` if there are none.
-fn move_states(port: u16) -> String {
+/// The states of the moving slots at the node on `port`, or `at rest` if no slot is moving there.
+fn moving_slot_states(port: u16) -> String {
     let metrics = send_once(port, &Request::get("/metrics")).unwrap();
     let is_resting = |state: &SlotState| matches!(state, SlotState::Serving | SlotState::Elsewhere);
     let names = SlotState::ALL.into_iter().filter(|it| !is_resting(it)).map(SlotState::name);
-    let found: Vec<&str> = names
+    let present_states: Vec<&str> = names
         .filter(|name| 0 < metrics.metric(&format!("kv_carp_slots{{state=\"{name}\"}}")))
         .collect();
-    if found.is_empty() { "at rest".to_owned() } else { found.join(" and ") }
+    if present_states.is_empty() { "at rest".to_owned() } else { present_states.join(" and ") }
 }
 
 /// Reads the steps that the nodes of a cluster log from now on.
 struct StepLog {
-    /// For each node, its log file and the text read so far of an incomplete last line.
+    /// For each node, its log file and the beginning of a last line that is not complete yet.
     files: Vec<(File, String)>,
     /// The steps so far, each with the node that has logged it.
     steps: Vec<(usize, &'static str)>,
@@ -201,40 +210,44 @@ struct StepLog {
 
 impl StepLog {
     fn open(cluster: &mut Cluster) -> StepLog {
-        let open = |node| {
-            let mut file = File::open(cluster.setup(node).data.with_extension("stderr")).unwrap();
+        let open_at_end = |node| {
+            let mut file =
+                File::open(cluster.node_setup_mut(node).data_dir.with_extension("stderr")).unwrap();
             file.seek(SeekFrom::End(0)).unwrap();
             (file, String::new())
         };
-        StepLog { files: (0..3).map(open).collect(), steps: Vec::new() }
+        StepLog { files: (0..3).map(open_at_end).collect(), steps: Vec::new() }
     }
 
     /// Waits until a node logs this step, and returns that node.
-    fn wait_for(&mut self, wanted: &str) -> usize {
-        let begin = Instant::now();
+    fn wait_for(&mut self, wanted_step: &str) -> usize {
+        let started_at = Instant::now();
         loop {
-            self.read();
-            if let Some((node, _)) = self.steps.iter().find(|(_, step)| *step == wanted) {
+            self.read_new_steps();
+            if let Some((node, _)) = self.steps.iter().find(|(_, step)| *step == wanted_step) {
                 return *node;
             }
-            assert!(begin.elapsed() < TIMEOUT, "{wanted} is not among {:?}", self.steps);
+            assert!(started_at.elapsed() < TIMEOUT, "{wanted_step} is not among {:?}", self.steps);
             // A step takes about a millisecond.
             std::thread::sleep(Duration::from_micros(100));
         }
     }
 
     fn last_step(&mut self) -> &'static str {
-        self.read();
+        self.read_new_steps();
         self.steps.last().expect("a step was waited for").1
     }
 
-    fn read(&mut self) {
+    fn read_new_steps(&mut self) {
         for (node, (file, text)) in self.files.iter_mut().enumerate() {
             file.read_to_string(text).unwrap();
             let lines: String = text.drain(..text.rfind('\n').map_or(0, |at| at + 1)).collect();
             for line in lines.lines().filter(|line| line.contains("move ")) {
                 let step = STEPS.into_iter().find(|step| line.ends_with(&format!(": {step}")));
-                // Only the piece after the freeze makes the destination ready.
+                // Rename the logged steps so that they follow the order of `STEPS`. The node logs
+                // `copy` and then `stage` for every piece. For a move with two pieces:
+                //   logged:     copy, stage, freeze, copy,   stage
+                //   counted as: copy, copy,  freeze, freeze, stage
                 let is_frozen = self.steps.iter().any(|(_, step)| *step == "freeze");
                 let step = match step {
                     Some("stage") if !is_frozen => Some("copy"),

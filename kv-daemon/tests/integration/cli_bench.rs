@@ -1,23 +1,23 @@
-//! `kv bench` against a real server, and `kv carp distribution`: their counts must be right. Speed
-//! is not tested.
+//! Tests that two commands report correct counts: `kv bench`, and `kv carp distribution`, which
+//! shows how sample keys spread over the members of a shard map. Speed is not tested.
 
 use crate::support::daemon::{Daemon, Setup};
-use crate::support::fake_server::{FakeServer, answer, problem, put_succeeded};
+use crate::support::fake_server::{FakeServer, answer, error_answer, put_succeeded};
 use crate::support::kv::kv;
 use crate::support::sandbox::Sandbox;
 use serde_json::Value;
 
 fn start_server(sandbox: &Sandbox, flags: &[&str]) -> Daemon {
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
     setup.flags = flags.iter().map(|flag| flag.to_string()).collect();
     let mut daemon = setup.start();
     daemon.wait_ready();
     daemon
 }
 
-fn keys_with_prefix(daemon: &Daemon, prefix: &str) -> u64 {
-    let counted = daemon.get(&format!("/kv?prefix={prefix}&count")).unwrap().json();
-    counted["count"].as_u64().unwrap()
+fn count_keys_with_prefix(daemon: &Daemon, prefix: &str) -> u64 {
+    let page = daemon.get(&format!("/kv?prefix={prefix}&count")).unwrap().json();
+    page["count"].as_u64().unwrap()
 }
 
 fn revision(daemon: &Daemon) -> u64 {
@@ -29,21 +29,21 @@ fn bench_counts_what_the_server_did() {
     let sandbox = Sandbox::new();
     let daemon = start_server(&sandbox, &[]);
     let url = format!("127.0.0.1:{}", daemon.setup().port);
-    let before = revision(&daemon);
+    let revision_before = revision(&daemon);
 
-    // This run has no `--rate` and only writes, so each answered request adds one revision.
+    // This run only writes, as fast as it can (no `--rate`). Each answered write adds one revision.
     let args =
         ["-s", &url, "bench", "--seconds", "0.3", "--clients", "3", "--keys", "50", "--json"];
     let report = kv(&args).json();
     let writes = report["writes"]["requests"].as_u64().unwrap();
     assert_eq!(report["errors"], serde_json::json!({}), "{report}");
-    assert_eq!(revision(&daemon) - before, writes);
+    assert_eq!(revision(&daemon) - revision_before, writes);
     assert_eq!(report["reads"]["requests"], 0);
-    // Which keys were written in that time depends on the speed of the machine, so check the first
-    // key that exists.
-    let first = daemon.get("/kv?prefix=bench/&keys&limit=1").unwrap().json();
-    let key = daemon.get(&format!("/kv/{}", first["items"][0]["key"].as_str().unwrap())).unwrap();
-    assert_eq!((key.status, key.body.len()), (200, 256));
+    // A slow machine writes only some of the keys, so check the first key that exists.
+    let first_page = daemon.get("/kv?prefix=bench/&keys&limit=1").unwrap().json();
+    let key_response =
+        daemon.get(&format!("/kv/{}", first_page["items"][0]["key"].as_str().unwrap())).unwrap();
+    assert_eq!((key_response.status, key_response.body.len()), (200, 256));
 
     // This run has a `--rate` and only reads. `bench` first writes all keys, so no read finds a key
     // missing.
@@ -64,10 +64,10 @@ fn bench_counts_what_the_server_did() {
         "--json",
     ];
     let report = kv(&args).json();
-    assert_eq!(keys_with_prefix(&daemon, "bench/"), 70);
+    assert_eq!(count_keys_with_prefix(&daemon, "bench/"), 70);
     assert_eq!((&report["missing"], &report["writes"]["requests"]), (&0.into(), &0.into()));
-    // At 200 requests per second, 60 are due in 0.3 s. Each request is either answered or counted
-    // as not started.
+    // At 200 requests per second, 60 are due in 0.3 s. Each request is either answered or, if
+    // `bench` could not send it before the run ended, counted as `not_started`.
     let (reads, not_started) =
         (report["reads"]["requests"].as_u64(), report["not_started"].as_u64());
     assert_eq!(reads.unwrap() + not_started.unwrap(), 60, "{report}");
@@ -81,23 +81,24 @@ fn bench_reports_errors_by_kind() {
     let args = ["-s", &url, "bench", "--seconds", "0.2", "--clients", "1", "--size", "1025"];
     let output = kv(&args);
     assert_eq!(output.code, Some(3), "{output:?}");
-    assert!(output.err.contains("no request succeeded: too-large"), "{output:?}");
-    assert!(output.out.is_empty());
+    assert!(output.stderr.contains("no request succeeded: too-large"), "{output:?}");
+    assert!(output.stdout.is_empty());
 }
 
 #[test]
 fn carp_distribution_counts_every_key() {
     let args = ["--format", "json", "carp", "distribution", "--keys", "10000", "--weights", "1,3"];
-    let counted = kv(&args).json();
-    let families = counted["families"].as_array().unwrap();
-    assert_eq!(families.len(), 7);
-    for family in families {
+    let report = kv(&args).json();
+    let key_families = report["families"].as_array().unwrap();
+    assert_eq!(key_families.len(), 7);
+    for family in key_families {
         for method in ["draft", "shard_map"] {
             let keys = family[method]["keys"].as_array().unwrap();
             assert_eq!(keys.iter().filter_map(Value::as_u64).sum::<u64>(), 10_000, "{family}");
         }
     }
-    assert_eq!(counted["members"][1]["slots"], 12_288);
+    // With the weights 1 and 3, the second member owns three quarters of the 16,384 slots.
+    assert_eq!(report["members"][1]["slots"], 12_288);
 }
 
 #[test]
@@ -117,22 +118,27 @@ fn charts_are_complete_svg_files() {
     }
 }
 
-/// Regression: if `/metrics` failed before the run, all requests since the start of that server
-/// were counted as part of the run.
+/// `bench` computes the server's time per request by fetching `/metrics` before and after the run.
+/// This is a regression test: if the first fetch failed, `bench` used to count all requests since
+/// the start of the server as part of the run.
 #[test]
 fn bench_reports_no_server_time_if_metrics_are_missing() {
     for first_status in [200, 503] {
-        let server = FakeServer::start(move |request, earlier| match request.path() {
+        let server = FakeServer::start(move |request, earlier_requests| match request.path() {
             "/metrics" => {
                 let name = "kv_http_request_duration_seconds";
-                let line = |kind| format!("{name}_{kind}{{route=\"/kv/{{key}}\"}} {earlier}\n");
-                answer(if earlier == 0 { first_status } else { 200 }, line("count") + &line("sum"))
+                let line =
+                    |kind| format!("{name}_{kind}{{route=\"/kv/{{key}}\"}} {earlier_requests}\n");
+                answer(
+                    if earlier_requests == 0 { first_status } else { 200 },
+                    line("count") + &line("sum"),
+                )
             }
-            "/carp" => problem(404, "no-map", None),
+            "/carp" => error_answer(404, "no-map", None),
             _ => put_succeeded(),
         });
         let output = kv(&["-s", &server.url(), "bench", "--seconds", "0.3", "--clients", "1"]);
         assert_eq!(output.code, Some(0), "{output:?}");
-        assert_eq!(output.err.contains("the servers needed"), first_status == 200, "{output:?}");
+        assert_eq!(output.stderr.contains("the servers needed"), first_status == 200, "{output:?}");
     }
 }

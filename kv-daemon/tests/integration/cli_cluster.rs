@@ -1,17 +1,20 @@
 //! What `kv` tells an operator about a cluster with a problem: a member that is dead, paused or
 //! removed, a wrong name, a leader that is lost in the middle of a change.
+//!
+//! The exit codes of `kv` in these tests: 1 general failure, 3 no usable server, 6 outcome unknown,
+//! 8 unhealthy.
 
 use crate::support::cluster::Cluster;
 use crate::support::kv::{KvOutput, kv};
 use crate::support::wait_for;
 
-/// Runs `kv` with the port of this node.
+/// Runs `kv` against the node with the index `node`.
 fn kv_at(cluster: &Cluster, node: usize, args: &[&str]) -> KvOutput {
     kv(&[&["-p", &cluster.ports()[node].to_string()], args].concat())
 }
 
 /// The tab-separated fields of the output line about the node `name`.
-fn line<'a>(output: &'a KvOutput, name: &str) -> Option<Vec<&'a str>> {
+fn fields_of_node<'a>(output: &'a KvOutput, name: &str) -> Option<Vec<&'a str>> {
     let lines = output.text().lines().map(|line| line.split('\t').collect::<Vec<_>>());
     lines.into_iter().find(|fields| fields.contains(&name))
 }
@@ -26,22 +29,26 @@ fn a_member_that_does_not_answer_is_reported() {
         panic!("there are three nodes")
     };
     let name = cluster.name(silent_node).to_owned();
-    for (problem, is_killed) in [("no answer in time", false), ("connection refused", true)] {
+    for (expected_error, is_killed) in [("no answer in time", false), ("connection refused", true)]
+    {
         match is_killed {
             true => cluster.kill(silent_node),
             false => cluster.pause(silent_node),
         }
         for command in [&["cluster-status"][..], &["member", "list"]] {
-            let what = format!("{command:?} says {problem}");
-            let shown = wait_for(&what, || {
-                let shown = kv_at(&cluster, asked_node, command);
-                let line = line(&shown, &name)?;
-                line.last()?.contains(problem).then(|| (shown.code, line.join("\t")))
+            let description = format!("{command:?} says {expected_error}");
+            let code_and_line = wait_for(&description, || {
+                let output = kv_at(&cluster, asked_node, command);
+                let fields = fields_of_node(&output, &name)?;
+                fields.last()?.contains(expected_error).then(|| (output.code, fields.join("\t")))
             });
-            assert_eq!(shown.0, Some(8), "{shown:?}");
-            assert!(shown.1.contains("\tfalse\t-\t"), "outdated numbers are shown: {shown:?}");
+            assert_eq!(code_and_line.0, Some(8), "{code_and_line:?}");
+            assert!(
+                code_and_line.1.contains("\tfalse\t-\t"),
+                "outdated numbers are shown: {code_and_line:?}"
+            );
         }
-        // The nodes that were not named on the command line are checked too.
+        // `health` reports on all three nodes, although the command line names only one.
         let health = kv_at(&cluster, asked_node, &["--timeout", "2s", "health"]);
         assert_eq!((health.code, health.text().lines().count()), (Some(8), 3), "{health:?}");
         if !is_killed {
@@ -57,23 +64,25 @@ fn a_member_that_does_not_answer_is_reported() {
 fn a_removed_node_tells_its_clients_that_it_was_removed() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
-    let [removed, other] = cluster.others(leader)[..] else { panic!("there are three nodes") };
-    let name = cluster.name(removed).to_owned();
-    let remaining = format!("127.0.0.1:{}", cluster.ports()[other]);
-    assert_eq!(kv_at(&cluster, other, &["member", "remove", &name]).code, Some(0));
+    let [removed_node, remaining_node] = cluster.others(leader)[..] else {
+        panic!("there are three nodes")
+    };
+    let name = cluster.name(removed_node).to_owned();
+    let remaining_address = format!("127.0.0.1:{}", cluster.ports()[remaining_node]);
+    assert_eq!(kv_at(&cluster, remaining_node, &["member", "remove", &name]).code, Some(0));
     for is_restarted in [false, true] {
         if is_restarted {
-            cluster.kill(removed);
-            cluster.start_node(removed);
+            cluster.kill(removed_node);
+            cluster.start_node(removed_node);
         }
-        cluster.wait_health(removed, "knows that it was removed", |health| {
+        cluster.wait_health(removed_node, "knows that it was removed", |health| {
             health.status.contains("removed from its cluster")
         });
         for command in [&["get", "color"][..], &["put", "color", "blue"], &["member", "list"]] {
-            let refused = kv_at(&cluster, removed, &[&["--timeout", "1s"], command].concat());
-            let names_others = refused.err.contains("was removed from its cluster")
-                && refused.err.contains(&remaining);
-            assert!(refused.code == Some(3) && names_others, "{command:?}: {refused:?}");
+            let output = kv_at(&cluster, removed_node, &[&["--timeout", "1s"], command].concat());
+            let has_expected_message = output.stderr.contains("was removed from its cluster")
+                && output.stderr.contains(&remaining_address);
+            assert!(output.code == Some(3) && has_expected_message, "{command:?}: {output:?}");
         }
     }
 }
@@ -83,9 +92,9 @@ fn a_removed_node_tells_its_clients_that_it_was_removed() {
 fn a_wrong_name_is_answered_with_the_names_of_the_members() {
     let cluster = Cluster::start(3, &[]);
     for command in [&["member", "remove", "node4"][..], &["member", "promote", "node4"]] {
-        let refused = kv_at(&cluster, 0, command);
-        let text = "`node4` is not among the members: node1, node2, node3";
-        assert!(refused.code == Some(1) && refused.err.contains(text), "{refused:?}");
+        let output = kv_at(&cluster, 0, command);
+        let expected_error = "`node4` is not among the members: node1, node2, node3";
+        assert!(output.code == Some(1) && output.stderr.contains(expected_error), "{output:?}");
     }
 }
 
@@ -94,12 +103,18 @@ fn a_wrong_name_is_answered_with_the_names_of_the_members() {
 fn a_transfer_names_the_new_leader() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
-    let (name, other) = (cluster.name(leader), cluster.others(leader)[0]);
-    let same = kv_at(&cluster, other, &["leader", "transfer", name]);
-    assert_eq!((same.code, same.err), (Some(0), format!("{name} already leads\n")));
-    let other = cluster.name(other);
-    let moved = kv_at(&cluster, leader, &["leader", "transfer", other]);
-    assert_eq!((moved.code, moved.err), (Some(0), format!("{other} leads now\n")));
+    let (leader_name, follower) = (cluster.name(leader), cluster.others(leader)[0]);
+    let transfer_to_leader = kv_at(&cluster, follower, &["leader", "transfer", leader_name]);
+    assert_eq!(
+        (transfer_to_leader.code, transfer_to_leader.stderr),
+        (Some(0), format!("{leader_name} already leads\n"))
+    );
+    let follower_name = cluster.name(follower);
+    let transfer_to_follower = kv_at(&cluster, leader, &["leader", "transfer", follower_name]);
+    assert_eq!(
+        (transfer_to_follower.code, transfer_to_follower.stderr),
+        (Some(0), format!("{follower_name} leads now\n"))
+    );
 }
 
 /// Regression: a membership change with an unknown outcome used to print the advice meant for
@@ -108,10 +123,12 @@ fn a_transfer_names_the_new_leader() {
 fn a_membership_change_with_unknown_outcome_advises_to_list_the_members() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "5s"]);
     let leader = cluster.wait_leader();
-    let (name, asked_node) = (cluster.name(leader).to_owned(), cluster.others(leader)[0]);
+    let (leader_name, asked_node) = (cluster.name(leader).to_owned(), cluster.others(leader)[0]);
     cluster.pause(leader);
-    let output = kv_at(&cluster, asked_node, &["--timeout", "1s", "member", "promote", &name]);
+    let output =
+        kv_at(&cluster, asked_node, &["--timeout", "1s", "member", "promote", &leader_name]);
     assert_eq!(output.code, Some(6), "{output:?}");
-    let is_about_members = output.err.contains("kv member list") && !output.err.contains("key");
+    let is_about_members =
+        output.stderr.contains("kv member list") && !output.stderr.contains("key");
     assert!(is_about_members, "{output:?}");
 }

@@ -1,15 +1,20 @@
 //! `kv dev`: the command starts nodes, stops them completely, and does not touch other processes.
+//! Its clusters are named `a`, `b` and so on, and `a1` is the first node of cluster `a`. The
+//! supervisor is the process that starts the nodes.
+//!
+//! Exit codes of `kv` in these tests: 1 is a general failure, 3 means that no server can be
+//! reached, and 8 means unhealthy.
 
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
 use crate::support::dev::DevDir;
-use crate::support::kv::{command, kv};
+use crate::support::kv::{kv, kv_command};
 use crate::support::wait_until;
 use serde_json::Value;
 
-fn is_free(port: u16) -> bool {
+fn is_port_free(port: u16) -> bool {
     TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
 
@@ -19,35 +24,40 @@ fn dev_up_starts_nodes_and_dev_down_stops_them() {
     let port = dir.up(1, 1)[0];
     let port_text = port.to_string();
     assert_eq!(kv(&["-p", &port_text, "put", "color", "blue"]).code, Some(0));
-    let status = dir.dev(&["status"]);
+    let status = dir.run_dev(&["status"]);
     assert_eq!(status.code, Some(0), "{status:?}");
     assert!(status.text().starts_with("a\ta1\t") && status.text().ends_with("\tready\n"));
-    let twice = dir.dev(&["up"]);
-    assert!(twice.code == Some(1) && twice.err.contains("are already running"), "{twice:?}");
+    let second_up = dir.run_dev(&["up"]);
+    assert!(
+        second_up.code == Some(1) && second_up.stderr.contains("are already running"),
+        "{second_up:?}"
+    );
 
-    let down = dir.dev(&["down"]);
+    let down = dir.run_dev(&["down"]);
     assert_eq!(down.code, Some(0));
-    assert!(down.err.contains("stopped") && down.err.contains("a1"), "{down:?}");
-    assert!(is_free(port));
-    assert_eq!(dir.dev(&["status"]).code, Some(3));
-    assert_eq!(dir.dev(&["down"]).code, Some(0), "a second `down` is not an error");
+    assert!(down.stderr.contains("stopped") && down.stderr.contains("a1"), "{down:?}");
+    assert!(is_port_free(port));
+    assert_eq!(dir.run_dev(&["status"]).code, Some(3));
+    assert_eq!(dir.run_dev(&["down"]).code, Some(0), "a second `down` is not an error");
     assert!(dir.state()["supervisor"].is_null());
 
     // Another `up` in the same directory restarts the clusters with their data, on the same ports.
-    let again = dir.dev(&["up", "--detach"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let restart = dir.run_dev(&["up", "--detach"]);
+    assert_eq!(restart.code, Some(0), "{restart:?}");
     assert_eq!(kv(&["-p", &port_text, "get", "color"]).text(), "blue");
-    let other = dir.dev(&["up", "-n", "3"]);
-    assert_ne!(other.code, Some(0), "{other:?}");
+    let up_with_other_size = dir.run_dev(&["up", "-n", "3"]);
+    assert_ne!(up_with_other_size.code, Some(0), "{up_with_other_size:?}");
 }
 
 #[test]
 fn nodes_stop_when_the_process_that_started_them_is_killed() {
     let dir = DevDir::new();
     let port = dir.up(1, 1)[0];
-    dir.kill_9("supervisor");
-    wait_until("the node ends", || is_free(port));
-    wait_until("`status` reports that nothing is running", || dir.dev(&["status"]).code == Some(3));
+    dir.kill_process("supervisor");
+    wait_until("the node ends", || is_port_free(port));
+    wait_until("`status` reports that nothing is running", || {
+        dir.run_dev(&["status"]).code == Some(3)
+    });
     let log = dir.log();
     assert!(
         log.lines().all(|line| line.starts_with("a1  | ") || line.starts_with("dev | ")),
@@ -83,26 +93,27 @@ fn several_clusters_serve_every_key_at_every_node() {
     // The client sends the request directly to the owner, with the epoch of its map.
     let verbose = kv_at(0, &["--verbose", "get", "key00"]);
     let requests: Vec<&str> =
-        verbose.err.lines().filter(|line| line.contains("/kv/key00")).collect();
+        verbose.stderr.lines().filter(|line| line.contains("/kv/key00")).collect();
     assert_eq!(requests.len(), 1, "{verbose:?}");
     assert!(requests[0].contains("-H 'carp-epoch: 1'"), "{verbose:?}");
 
     let check = kv_at(1, &["carp", "check"]);
     assert_eq!((check.code, check.text().matches("same").count()), (Some(0), 2), "{check:?}");
     assert_eq!(kv_at(0, &["health"]).code, Some(0));
-    dir.kill_9("a1");
+    dir.kill_process("a1");
     let check = kv_at(1, &["carp", "check"]);
     assert_eq!(check.code, Some(8), "{check:?}");
     assert_eq!(kv_at(1, &["health"]).code, Some(8));
-    assert_eq!(dir.dev(&["status"]).code, Some(8));
+    assert_eq!(dir.run_dev(&["status"]).code, Some(8));
 
-    // In this directory, `kv` asks all running nodes by default.
+    // `kv dev` keeps its files in the folder `kv-dev`. When `kv` runs in the parent of that folder,
+    // it connects to the running nodes by default. After `down`, it uses the default port, 8001.
     let kv_in_dir = |args: &[&str]| {
-        let output = command(args).current_dir(dir.sandbox.root()).output().unwrap();
+        let output = kv_command(args).current_dir(dir.sandbox.root()).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
     assert!(kv_in_dir(&["carp", "show"]).starts_with("a\t1\tactive\t8192\t50.00%"));
-    dir.dev(&["down"]);
+    dir.run_dev(&["down"]);
     assert!(kv_in_dir(&["--timeout", "1ms", "health"]).contains("http://127.0.0.1:8001"));
 }
 
@@ -111,7 +122,7 @@ fn several_clusters_serve_every_key_at_every_node() {
 fn another_process_with_the_same_id_is_left_alone() {
     let dir = DevDir::new();
     dir.up(1, 1);
-    dir.dev(&["down"]);
+    dir.run_dev(&["down"]);
     let mut other_process = Command::new("sleep").arg("600").spawn().unwrap();
     let path = dir.sandbox.path("kv-dev/dev.json");
     let mut state = dir.state();
@@ -119,8 +130,8 @@ fn another_process_with_the_same_id_is_left_alone() {
     state["supervisor"] = process.clone();
     state["nodes"]["a1"] = process;
     std::fs::write(&path, state.to_string()).unwrap();
-    let down = dir.dev(&["down"]);
-    assert!(down.err.contains("no clusters are running"), "{down:?}");
+    let down = dir.run_dev(&["down"]);
+    assert!(down.stderr.contains("no clusters are running"), "{down:?}");
     assert!(other_process.try_wait().unwrap().is_none(), "the other process must still run");
     other_process.kill().unwrap();
     other_process.wait().unwrap();
@@ -129,10 +140,10 @@ fn another_process_with_the_same_id_is_left_alone() {
 #[test]
 fn up_reports_a_port_that_is_in_use() {
     let dir = DevDir::new();
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port().to_string();
-    let up = dir.dev(&["up", "-n", "1", "--port-base", &port]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port().to_string();
+    let up = dir.run_dev(&["up", "-n", "1", "--port-base", &port]);
     assert_eq!(up.code, Some(1));
-    assert!(up.err.contains(&format!("port {port} is already in use")), "{up:?}");
+    assert!(up.stderr.contains(&format!("port {port} is already in use")), "{up:?}");
     assert!(!Path::new(&dir.sandbox.path("kv-dev/dev.json")).exists(), "nothing must be started");
 }

@@ -1,11 +1,11 @@
-//! `kv check`, `doctor`, `debug`, `leader`, `snapshot`, `shell`, `completions` and `man`, lists as
-//! lines of JSON, and the settings that `kv serve` prints.
+//! Tests of the `kv` subcommands `check`, `doctor`, `debug`, `leader`, `snapshot`, `shell`,
+//! `completions` and `man`, of `kv list --format ndjson`, and of `kv serve --print-config`.
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
-use crate::support::kv::{command, kv, kv_output};
+use crate::support::kv::{kv, kv_command, kv_output};
 use crate::support::one_node::OneNode;
 use crate::support::wait_until;
 
@@ -15,38 +15,46 @@ fn check_doctor_and_debug_report_the_state_of_a_cluster() {
     let leader = cluster.wait_leader();
     cluster.put(leader, "/kv/a", b"1");
     let port = cluster.ports()[cluster.others(leader)[0]].to_string();
-    let checked = kv(&["-p", &port, "check", "consistency", "--format", "json"]);
-    assert_eq!(checked.code, Some(0), "{checked:?}");
-    let report = checked.json();
+    let check_output = kv(&["-p", &port, "check", "consistency", "--format", "json"]);
+    assert_eq!(check_output.code, Some(0), "{check_output:?}");
+    let report = check_output.json();
     let members = report["members"].as_array().unwrap();
     assert_eq!(members.len(), 3);
     assert!(members.iter().all(|it| it["result"]["revision"] == 2), "{report}");
 
-    let healthy = kv(&["-p", &port, "doctor"]);
-    assert_eq!((healthy.code, healthy.text()), (Some(0), ""), "{healthy:?}");
-    let down = cluster.others(leader)[1];
-    cluster.kill(down);
-    let unhealthy = kv(&["-p", &port, "--timeout", "2s", "doctor"]);
-    let name = cluster.name(down);
-    assert!(unhealthy.code == Some(8) && unhealthy.text().contains(name), "{unhealthy:?}");
-    let checked = kv(&["-p", &port, "--timeout", "2s", "check", "consistency", "--format", "json"]);
-    assert!(checked.code == Some(8) && checked.err.contains(name), "{checked:?}");
+    let healthy_doctor = kv(&["-p", &port, "doctor"]);
+    assert_eq!((healthy_doctor.code, healthy_doctor.text()), (Some(0), ""), "{healthy_doctor:?}");
+    let killed_node = cluster.others(leader)[1];
+    cluster.kill(killed_node);
+    let unhealthy_doctor = kv(&["-p", &port, "--timeout", "2s", "doctor"]);
+    let killed_name = cluster.name(killed_node);
+    // Exit code 8 means that a check failed.
+    assert!(
+        unhealthy_doctor.code == Some(8) && unhealthy_doctor.text().contains(killed_name),
+        "{unhealthy_doctor:?}"
+    );
+    let check_output =
+        kv(&["-p", &port, "--timeout", "2s", "check", "consistency", "--format", "json"]);
+    assert!(
+        check_output.code == Some(8) && check_output.stderr.contains(killed_name),
+        "{check_output:?}"
+    );
     assert_eq!(
-        checked.json()["equal"],
+        check_output.json()["equal"],
         json!(null),
-        "no difference was found, but a digest is missing"
+        "equality must be unknown, because the digest of the killed node is missing"
     );
 
     cluster.stop(leader);
-    let dir = cluster.setup(leader).data.display().to_string();
+    let dir = cluster.node_setup_mut(leader).data_dir.display().to_string();
     let log = kv(&["debug", "log", &dir]);
     assert!(log.text().contains("no-op of a new leader"), "{log:?}");
     assert!(log.text().contains("Put { key: b\"a\", value: b\"1\" }"), "{log:?}");
     assert_eq!(kv(&["debug", "wal", &dir]).text(), log.text());
     let keys = kv(&["debug", "keys", &dir]).json();
     assert_eq!((&keys["key"], &keys["value"]), (&json!("a"), &json!("1")));
-    for what in ["log", "keys"] {
-        assert_eq!(kv(&["debug", what, "no/such/directory"]).code, Some(1));
+    for subcommand in ["log", "keys"] {
+        assert_eq!(kv(&["debug", subcommand, "no/such/directory"]).code, Some(1));
     }
 }
 
@@ -55,11 +63,11 @@ fn check_doctor_and_debug_report_the_state_of_a_cluster() {
 fn check_perf_does_not_delete_other_keys() {
     let node = OneNode::start("");
     node.put("/kv/bench/0000000007", b"1");
-    let checked = kv(&["-p", &node.port().to_string(), "check", "perf", "--format", "json"]);
+    let check_output = kv(&["-p", &node.port().to_string(), "check", "perf", "--format", "json"]);
     // Exit code 8 (the speed check failed) is accepted, because the test machine might be slow.
-    assert!([Some(0), Some(8)].contains(&checked.code), "{checked:?}");
-    let left = kv(&["-p", &node.port().to_string(), "list", "--keys"]);
-    assert_eq!(left.text(), "bench/0000000007\n");
+    assert!([Some(0), Some(8)].contains(&check_output.code), "{check_output:?}");
+    let remaining_keys = kv(&["-p", &node.port().to_string(), "list", "--keys"]);
+    assert_eq!(remaining_keys.text(), "bench/0000000007\n");
 }
 
 #[test]
@@ -70,19 +78,21 @@ fn the_shell_runs_each_line_and_continues_after_errors() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("lines");
     std::fs::write(&file, lines).unwrap();
-    let mut shell = command(&["-p", &port, "shell"]);
-    // An empty variable counts as unset, also for the lines of the shell.
+    let mut shell = kv_command(&["-p", &port, "shell"]);
+    // An empty environment variable counts as unset, also for the commands that the shell runs.
     let shell = shell.env("KV_SERVER", "").stdin(std::fs::File::open(&file).unwrap());
     let output = kv_output(shell.output().unwrap());
+    // The first `get` prints the value 1 without a newline, and the last prints the revision 2.
     assert_eq!(output.text(), "12\n", "{output:?}");
     for error in ["does not exist", "missing closing quote", "no-such-command"] {
-        assert!(output.err.contains(error), "{output:?}");
+        assert!(output.stderr.contains(error), "{output:?}");
     }
 }
 
-/// Regression: the shell dropped every argument that was equal to its name.
+/// Regression: `kv shell` used to drop every argument that was the word `shell`, even if that word
+/// was an option's value.
 #[test]
-fn an_option_of_the_shell_may_have_the_value_shell() {
+fn the_shell_keeps_an_option_whose_value_is_the_word_shell() {
     let node = OneNode::start("");
     let port = node.port().to_string();
     let dir = TempDir::new().unwrap();
@@ -93,7 +103,7 @@ fn an_option_of_the_shell_may_have_the_value_shell() {
         ["-p", &port, "--token", "shell", "shell"],
         ["shell", "-p", &port, "--token", "shell"],
     ] {
-        let output = command(&arguments).stdin(std::fs::File::open(&file).unwrap()).output();
+        let output = kv_command(&arguments).stdin(std::fs::File::open(&file).unwrap()).output();
         let output = kv_output(output.unwrap());
         assert_eq!(output.text(), "blue", "{arguments:?}: {output:?}");
     }
@@ -102,11 +112,11 @@ fn an_option_of_the_shell_may_have_the_value_shell() {
 #[test]
 fn the_shell_does_not_start_with_an_option_that_is_given_twice() {
     let output = kv(&["-p", "1", "shell", "-p", "2"]);
-    assert!(output.code == Some(2) && output.err.contains("each option once"), "{output:?}");
+    assert!(output.code == Some(2) && output.stderr.contains("each option once"), "{output:?}");
 }
 
 #[test]
-fn completions_and_manual_pages_are_made() {
+fn completions_and_man_pages_are_generated() {
     assert!(kv(&["completions", "bash"]).text().contains("_kv()"));
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("man");
@@ -121,10 +131,10 @@ fn the_leader_is_shown_and_a_snapshot_is_taken() {
     node.put("/kv/a", b"1");
     let leader = kv(&["-p", &port, "leader"]);
     assert!(leader.text().starts_with("node1\thttp://127.0.0.1:"), "{leader:?}");
-    let taken = kv(&["-p", &port, "snapshot", "--format", "json"]).json();
-    assert!(0 < taken["bytes"].as_u64().unwrap(), "{taken}");
+    let snapshot = kv(&["-p", &port, "snapshot", "--format", "json"]).json();
+    assert!(0 < snapshot["bytes"].as_u64().unwrap(), "{snapshot}");
     wait_until("the node reports the snapshot", || {
-        node.get("/cluster/status").json()["snapshot_index"] == taken["index"]
+        node.get("/cluster/status").json()["snapshot_index"] == snapshot["index"]
     });
 }
 
@@ -133,17 +143,18 @@ fn a_list_is_printed_as_lines_of_json() {
     let node = OneNode::start("");
     node.put("/kv/a", b"1");
     node.put("/kv/b", b"2");
-    let listed = kv(&["-p", &node.port().to_string(), "list", "--format", "ndjson"]);
-    let value = |line| serde_json::from_str::<Value>(line).unwrap()["value"].clone();
-    assert_eq!(listed.text().lines().map(value).collect::<Vec<_>>(), ["1", "2"]);
+    let output = kv(&["-p", &node.port().to_string(), "list", "--format", "ndjson"]);
+    let value_of_line = |line| serde_json::from_str::<Value>(line).unwrap()["value"].clone();
+    assert_eq!(output.text().lines().map(value_of_line).collect::<Vec<_>>(), ["1", "2"]);
 }
 
 #[test]
 fn the_settings_of_a_file_and_of_flags_are_printed() {
-    let printed =
+    let output =
         kv(&["serve", "--config", "conf/standalone.json", "--quota=2MiB", "--print-config"]);
-    let file: Value = serde_json::from_str(include_str!("../../conf/standalone.json")).unwrap();
-    assert_eq!(printed.code, Some(0), "{printed:?}");
-    assert_eq!(printed.json()["id"].as_str(), Some(file["id"].as_str().unwrap()));
-    assert_eq!(printed.json()["quota"], 2 << 20);
+    let config_file: Value =
+        serde_json::from_str(include_str!("../../conf/standalone.json")).unwrap();
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(output.json()["id"].as_str(), Some(config_file["id"].as_str().unwrap()));
+    assert_eq!(output.json()["quota"], 2 << 20);
 }

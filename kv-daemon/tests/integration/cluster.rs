@@ -15,17 +15,16 @@ use serde_json::json;
 #[test]
 fn three_nodes_form_in_any_order_and_serve_at_every_node() {
     let mut cluster = Cluster::prepare(3, &[]);
-    let begin = Instant::now();
+    let started_at = Instant::now();
     for i in [2, 0, 1] {
         cluster.start_node(i);
-        // Start the next node only when this one is running, as a person would who starts them by
-        // hand.
+        // Imitate a person who starts the nodes by hand: wait for each node before the next.
         cluster.daemon(i).wait_alive();
     }
     cluster.wait_leader();
-    // A node warns that it is waiting only after a few seconds, so normally there is no warning.
-    // Allow one per 3 s, in case the machine is slow.
-    let warnings_max = begin.elapsed().as_secs() / 3;
+    // A node logs a warning only after it has waited a few seconds for its peers, so normally there
+    // is no warning. Allow one warning per 3 s, in case the machine is slow.
+    let warnings_max = started_at.elapsed().as_secs() / 3;
     for i in 0..3 {
         let log = cluster.daemon(i).stderr();
         assert!(log.matches("not forming yet").count() as u64 <= warnings_max, "{log}");
@@ -37,10 +36,11 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
             assert_eq!(cluster.get(reader, &key), value.as_bytes(), "read at node{}", reader + 1);
         }
     }
-    let ids: Vec<_> = (0..3).map(|i| cluster.health(i).expect("the node runs").cluster).collect();
+    let cluster_ids: Vec<_> =
+        (0..3).map(|i| cluster.health(i).expect("the node runs").cluster).collect();
     assert!(
-        ids[0].is_some() && ids.iter().all(|id| *id == ids[0]),
-        "all nodes must have the same cluster id: {ids:?}"
+        cluster_ids[0].is_some() && cluster_ids.iter().all(|id| *id == cluster_ids[0]),
+        "all nodes must have the same cluster id: {cluster_ids:?}"
     );
 }
 
@@ -49,17 +49,19 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
 fn the_status_says_how_many_more_nodes_may_fail() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
-    let [first, second] = cluster.others(leader)[..] else { panic!("three nodes") };
+    let [first_follower, second_follower] = cluster.others(leader)[..] else {
+        panic!("three nodes")
+    };
     let urls: Vec<String> =
         cluster.ports().iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let wait_for_status_text = |text: &str| {
         let args = ["-s", &urls.join(","), "cluster-status"];
-        wait_until(text, || kv(&args).err.contains(text));
+        wait_until(text, || kv(&args).stderr.contains(text));
     };
     wait_for_status_text("failure tolerance: 1");
-    cluster.kill(first);
+    cluster.kill(first_follower);
     wait_for_status_text("failure tolerance: 0");
-    cluster.kill(second);
+    cluster.kill(second_follower);
     wait_for_status_text("reaches 1 of 3 voters, and 2 are needed");
     let status = cluster.call(leader, &Request::get("/cluster/status")).json();
     assert!(status["failure_tolerance"].is_null(), "{status}");
@@ -69,7 +71,7 @@ fn the_status_says_how_many_more_nodes_may_fail() {
 fn a_restarted_cluster_keeps_its_data() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
-    let before = cluster.health(0).expect("the node runs");
+    let health_before = cluster.health(0).expect("the node runs");
     for i in 0..3 {
         cluster.stop(i);
     }
@@ -82,9 +84,12 @@ fn a_restarted_cluster_keeps_its_data() {
     cluster.wait_leader();
     cluster.wait_caught_up(0);
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
-    let after = cluster.health(0).expect("the node runs");
-    assert_eq!(before.cluster, after.cluster);
-    assert!(before.term < after.term, "the term must grow: {before:?}, {after:?}");
+    let health_after = cluster.health(0).expect("the node runs");
+    assert_eq!(health_before.cluster, health_after.cluster);
+    assert!(
+        health_before.term < health_after.term,
+        "the term must grow: {health_before:?}, {health_after:?}"
+    );
 }
 
 /// `--peers` may use `localhost` or `127.0.0.1`, in any order, and may include the node itself.
@@ -92,10 +97,11 @@ fn a_restarted_cluster_keeps_its_data() {
 fn spelling_and_order_of_peers_do_not_matter() {
     let mut cluster = Cluster::prepare(3, &[]);
     let ports = cluster.ports();
-    cluster.setup(0).peers =
+    cluster.node_setup_mut(0).peers =
         vec![format!("localhost:{}", ports[2]), format!("localhost:{}", ports[1])];
-    let all = ports.iter().map(|port| format!("127.0.0.1:{port}"));
-    cluster.setup(1).peers = all.chain([format!("localhost:{}", ports[0])]).collect();
+    let all_addresses = ports.iter().map(|port| format!("127.0.0.1:{port}"));
+    cluster.node_setup_mut(1).peers =
+        all_addresses.chain([format!("localhost:{}", ports[0])]).collect();
     cluster.start_all();
     cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
@@ -107,13 +113,14 @@ fn a_first_start_names_the_missing_node() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.start_node(0);
     cluster.start_node(1);
-    let missing = format!("127.0.0.1:{}", cluster.ports()[2]);
+    let missing_address = format!("127.0.0.1:{}", cluster.ports()[2]);
     for i in [0, 1] {
         cluster.daemon(i).wait_alive();
         let what = "names the missing node";
-        let health = cluster.wait_health(i, what, |health| health.status.contains(&missing));
-        assert_eq!((health.http, health.role.as_str()), (503, "forming"));
-        cluster.daemon(i).wait_log(&missing);
+        let health =
+            cluster.wait_health(i, what, |health| health.status.contains(&missing_address));
+        assert_eq!((health.http_status, health.role.as_str()), (503, "forming"));
+        cluster.daemon(i).wait_for_log_text(&missing_address);
     }
     for target in ["/kv/color", "/carp"] {
         let refused = cluster.call(0, &Request::put(target, b"blue"));
@@ -126,25 +133,31 @@ fn a_first_start_names_the_missing_node() {
 fn different_peer_lists_are_reported_with_the_flag_to_correct() {
     let mut cluster = Cluster::prepare(3, &[]);
     // The third node is missing from the first node's `--peers`, but not from the second node's.
-    cluster.setup(0).peers.pop();
+    cluster.node_setup_mut(0).peers.pop();
     cluster.start_all();
     let ports = cluster.ports();
-    let (first, third) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[2]));
+    let (first_address, third_address) =
+        (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[2]));
     for i in [0, 1, 2] {
         cluster.daemon(i).wait_alive();
-        let names_both_lists =
-            |text: &str| text.contains(&first) && text.contains(&third) && text.contains("--peers");
+        let mentions_lists_and_flag = |text: &str| {
+            text.contains(&first_address)
+                && text.contains(&third_address)
+                && text.contains("--peers")
+        };
         let health = cluster.wait_health(i, "shows both lists and the flag", |health| {
-            names_both_lists(&health.status)
+            mentions_lists_and_flag(&health.status)
         });
-        assert_eq!((health.http, health.role.as_str()), (503, "forming"));
-        wait_until("the log shows them as well", || names_both_lists(&cluster.daemon(i).stderr()));
+        assert_eq!((health.http_status, health.role.as_str()), (503, "forming"));
+        wait_until("the log shows them as well", || {
+            mentions_lists_and_flag(&cluster.daemon(i).stderr())
+        });
     }
 
     // With the corrected flag the cluster forms.
     cluster.stop_all();
-    let third = format!("127.0.0.1:{}", ports[2]);
-    cluster.setup(0).peers.push(third);
+    let third_address = format!("127.0.0.1:{}", ports[2]);
+    cluster.node_setup_mut(0).peers.push(third_address);
     cluster.start_all();
     cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
@@ -153,22 +166,23 @@ fn different_peer_lists_are_reported_with_the_flag_to_correct() {
 #[test]
 fn two_nodes_with_the_same_name_do_not_form_a_cluster() {
     let sandbox = Sandbox::new();
-    let (first_port, second_port) = (sandbox.port(), sandbox.port());
-    let setup = |port: u16, other: u16, folder: &str| {
+    let (first_port, second_port) = (sandbox.reserve_port(), sandbox.reserve_port());
+    let new_setup = |port: u16, peer_port: u16, folder: &str| {
         let mut setup = Setup::new(sandbox.root(), "twin", port);
-        setup.data = sandbox.path(folder);
-        setup.peers = vec![format!("127.0.0.1:{other}")];
+        setup.data_dir = sandbox.path(folder);
+        setup.peers = vec![format!("127.0.0.1:{peer_port}")];
         setup
     };
-    let mut first = setup(first_port, second_port, "a").start();
-    let mut second = setup(second_port, first_port, "b").start();
+    let mut first = new_setup(first_port, second_port, "a").start();
+    let mut second = new_setup(second_port, first_port, "b").start();
     for daemon in [&mut first, &mut second] {
         daemon.wait_alive();
         wait_for("the status names both addresses", || {
             let status = daemon.health()?["status"].as_str()?.to_owned();
             let ports = [first_port, second_port];
-            let names_both = ports.iter().all(|port| status.contains(&port.to_string()));
-            (names_both && status.contains("twin") && status.contains("--id")).then_some(())
+            let mentions_both_ports = ports.iter().all(|port| status.contains(&port.to_string()));
+            (mentions_both_ports && status.contains("twin") && status.contains("--id"))
+                .then_some(())
         });
     }
 }
@@ -180,8 +194,8 @@ fn a_single_node_can_restart_at_another_port() {
     cluster.put(0, "/kv/color", b"blue");
     cluster.stop(0);
     let sandbox = Sandbox::new();
-    let port = sandbox.port();
-    cluster.setup(0).port = port;
+    let port = sandbox.reserve_port();
+    cluster.node_setup_mut(0).port = port;
     cluster.start_node(0);
     cluster.wait_leader();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
@@ -193,17 +207,17 @@ fn a_single_node_can_restart_at_another_port() {
 #[test]
 fn a_single_node_keeps_its_data_when_it_is_started_with_peers() {
     let sandbox = Sandbox::new();
-    let mut setup = Setup::new(sandbox.root(), "alone", sandbox.port());
+    let mut setup = Setup::new(sandbox.root(), "alone", sandbox.reserve_port());
     let mut daemon = setup.start();
     daemon.wait_ready();
     daemon.put("/kv/color", b"blue");
     assert_eq!(daemon.terminate(), Exit::Code(0));
 
-    setup.peers = vec![format!("127.0.0.1:{}", sandbox.port())];
+    setup.peers = vec![format!("127.0.0.1:{}", sandbox.reserve_port())];
     let mut daemon = setup.start();
     daemon.wait_ready();
     assert_eq!(daemon.get("/kv/color").unwrap().text(), "blue");
-    daemon.wait_log("--peers only helps to find members that have moved");
+    daemon.wait_for_log_text("--peers only helps to find members that have moved");
 }
 
 /// Pitfall 15 of `docs/raft.md`: a node that lost its disk is a new node. The new node has no vote
@@ -213,34 +227,40 @@ fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
-    // With another member down, the cluster has no majority. The fresh node must not count towards
-    // a majority.
+    // The third node loses its disk and restarts as a fresh node, while the second node is down.
+    // The fresh node must not count as a voter, so the cluster has no majority.
     cluster.kill(1);
     cluster.kill(2);
-    std::fs::remove_dir_all(cluster.setup(2).data.clone()).expect("the data of a stopped node");
+    std::fs::remove_dir_all(cluster.node_setup_mut(2).data_dir.clone())
+        .expect("the data of a stopped node");
     cluster.start_node(2);
     let health = cluster.wait_health(2, "names a member of the existing cluster", |health| {
         health.status.contains("node1")
     });
-    assert_eq!((health.http, health.role.as_str()), (503, "forming"));
+    assert_eq!((health.http_status, health.role.as_str()), (503, "forming"));
     let refused = cluster.call(0, &Request::put("/kv/shape?timeout=1500ms", b"red"));
     assert!(matches!(refused.status, 503 | 504), "{} {}", refused.status, refused.text());
-    let fresh = cluster.health(2).expect("the node runs");
-    assert_eq!(fresh.role, "forming", "{fresh:?}");
-    assert_eq!(fresh.term, 0, "the node must not take part in an election: {fresh:?}");
+    let fresh_health = cluster.health(2).expect("the node runs");
+    assert_eq!(fresh_health.role, "forming", "{fresh_health:?}");
+    assert_eq!(
+        fresh_health.term, 0,
+        "the node must not take part in an election: {fresh_health:?}"
+    );
 
-    // With a majority of the old members, the leader adds the fresh node in place of the lost node.
+    // Once a majority of the old members is running again, their leader adds the fresh node in
+    // place of the lost node.
     cluster.start_node(1);
     cluster.daemon(2).wait_ready();
     assert_eq!(cluster.get(2, "/kv/color"), b"blue");
 }
 
 /// Before it forms its own cluster, a new node waits (here 1.5 s) in case an existing cluster
-/// contacts it. Regression: the example request that the node prints used to fail during that time.
+/// contacts it. Regression: requests used to fail during that wait, including the example request
+/// that the node prints at startup.
 #[test]
 fn the_first_request_to_a_new_node_is_served() {
     let sandbox = Sandbox::new();
-    let mut setup = Setup::new(sandbox.root(), "alone", sandbox.port());
+    let mut setup = Setup::new(sandbox.root(), "alone", sandbox.reserve_port());
     setup.flags = vec!["--form-after".to_owned(), "1500ms".to_owned()];
     let mut daemon = setup.start();
     daemon.wait_alive();
@@ -262,7 +282,7 @@ fn leadership_is_transferred_on_request() {
     assert_eq!((answer.status, &answer.json()["id"]), (200, &json!(cluster.name(follower))));
     assert_eq!(cluster.wait_leader(), follower);
 
-    // Without a name, the leader chooses its successor.
+    // If the request names no node, the leader chooses its successor.
     let answer = cluster.call(follower, &Request::post("/cluster/leader", b""));
     let leader = cluster.wait_leader();
     assert_eq!((answer.status, &answer.json()["id"]), (200, &json!(cluster.name(leader))));
@@ -274,7 +294,7 @@ fn leadership_is_transferred_on_request() {
     cluster.pause(follower);
     let transfer = Request::post("/cluster/leader?timeout=1ms", body.as_bytes());
     let answer = cluster.call(leader, &transfer);
-    assert_eq!((answer.status, answer.problem().as_str()), (504, "deadline"));
+    assert_eq!((answer.status, answer.problem_kind().as_str()), (504, "deadline"));
 }
 
 #[test]
@@ -291,12 +311,16 @@ fn a_node_that_missed_much_of_the_log_receives_a_snapshot() {
     for i in 0..160 {
         cluster.put(leader, &format!("/kv/big/{}", i % 8), &value);
     }
-    let taken = wait_for("no other snapshot is being written", || {
-        let taken = cluster.call(leader, &Request::post("/cluster/snapshot", b""));
-        (taken.status != 409).then_some(taken)
+    let snapshot_response = wait_for("no other snapshot is being written", || {
+        let response = cluster.call(leader, &Request::post("/cluster/snapshot", b""));
+        (response.status != 409).then_some(response)
     });
-    assert_eq!(taken.status, 200, "{}", taken.text());
-    assert!(taken.json()["index"].as_u64().is_some_and(|index| 100 < index), "{}", taken.text());
+    assert_eq!(snapshot_response.status, 200, "{}", snapshot_response.text());
+    assert!(
+        snapshot_response.json()["index"].as_u64().is_some_and(|index| 100 < index),
+        "{}",
+        snapshot_response.text()
+    );
     cluster.put(leader, "/kv/late", b"two");
 
     cluster.start_node(follower);
@@ -304,11 +328,14 @@ fn a_node_that_missed_much_of_the_log_receives_a_snapshot() {
     assert_eq!(cluster.get(follower, "/kv/early?consistency=stale"), b"one");
     assert_eq!(cluster.get(follower, "/kv/late?consistency=stale"), b"two");
     assert_eq!(cluster.get(follower, "/kv/big/7?consistency=stale"), value);
-    let installed = wait_for("the follower reports a snapshot index", || {
+    let snapshot_index = wait_for("the follower reports a snapshot index", || {
         let status = cluster.call(follower, &Request::get("/cluster/status"));
         status.json()["snapshot_index"].as_u64()
     });
-    assert!(100 < installed, "the follower received the log, not a snapshot: {installed}");
+    assert!(
+        100 < snapshot_index,
+        "the follower received the log, not a snapshot: {snapshot_index}"
+    );
 
     // The follower has stored the received snapshot on disk, so the data survives a restart.
     cluster.kill(follower);

@@ -1,7 +1,8 @@
 //! Damaged logs. If acknowledged entries are damaged, a single node exits with code 13, names the
 //! file and the offset, and changes nothing on disk. A damaged member of a larger cluster is
 //! instead replaced by a new node, whose directory is created next to the damaged one. A torn write
-//! at the end of the log is removed and the node starts.
+//! (one that a power failure left incomplete) at the end of the log is not damage: the node removes
+//! it and starts.
 //!
 //! `docs/disk-format.md` describes the format. The numbered pitfalls are listed in `docs/raft.md`.
 
@@ -12,19 +13,19 @@ use std::path::{Path, PathBuf};
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
-use crate::support::files::{FilePosition, PAGE, SECTOR, contents, find_in_log};
+use crate::support::files::{FilePosition, PAGE_BYTES, SECTOR_BYTES, find_in_log, read_all};
 use crate::support::sandbox::Sandbox;
 
 /// A value of 6000 bytes (several sectors), none of them zero. Each `seed` gives another value.
 fn value(seed: u8) -> Vec<u8> {
-    let noise = |i: usize| (i * 31 + i / 251 * 7 + usize::from(seed) * 101) as u8 | 1;
-    (0..6000).map(noise).collect()
+    let byte_at = |i: usize| (i * 31 + i / 251 * 7 + usize::from(seed) * 101) as u8 | 1;
+    (0..6000).map(byte_at).collect()
 }
 
-/// Runs a single node until it has acknowledged `first`, `second` and `third`, and kills it.
-/// Returns its setup.
-fn setup_after_kill(sandbox: &Sandbox) -> Setup {
-    let mut daemon = Setup::new(sandbox.root(), "node1", sandbox.port()).start();
+/// Starts a single node, writes the keys `first`, `second` and `third`, and kills the node. Returns
+/// the setup with which the node can be started again.
+fn write_three_keys_and_kill(sandbox: &Sandbox) -> Setup {
+    let mut daemon = Setup::new(sandbox.root(), "node1", sandbox.reserve_port()).start();
     daemon.wait_ready();
     daemon.put("/kv/first", &value(1));
     daemon.put("/kv/second", &value(2));
@@ -35,45 +36,62 @@ fn setup_after_kill(sandbox: &Sandbox) -> Setup {
 
 /// Checks that the node exits with code 13, names the file and an offset near the damage, and
 /// changes nothing on disk. Starts the node twice, because the second start must do the same.
-fn assert_reports_damage(setup: &Setup, damaged: &FilePosition) {
-    let before = contents(&setup.data);
+fn assert_reports_damage(setup: &Setup, damage_position: &FilePosition) {
+    let files_before = read_all(&setup.data_dir);
     for attempt in 1..=2 {
-        let (exit, daemon) = setup.run();
+        let (exit, daemon) = setup.run_until_exit();
         let log = daemon.stderr();
         assert_eq!(exit, Exit::Code(13), "attempt {attempt}: {log}");
-        assert!(log.contains(&damaged.name()), "{} is not named: {log}", damaged.name());
-        let logged_numbers = numbers(&log);
-        // The node names the start of the damaged batch. A batch of this test has at most two
-        // pages.
-        let near = |offset: &u64| offset.abs_diff(damaged.offset) <= 2 * PAGE;
         assert!(
-            logged_numbers.iter().any(near),
-            "no offset near {} is named: {log}",
-            damaged.offset
+            log.contains(&damage_position.file_name()),
+            "{} is not named: {log}",
+            damage_position.file_name()
         );
-        assert_eq!(before, contents(&setup.data), "attempt {attempt} changed something on disk");
-        assert!(!replacement(&setup.data).exists(), "attempt {attempt} left an empty directory");
+        let logged_numbers = numbers_in(&log);
+        // The node logs the offset at which the damaged batch (the records of one write to the log)
+        // begins. In these tests, a batch is at most two pages long.
+        let is_near_damage =
+            |offset: &u64| offset.abs_diff(damage_position.offset) <= 2 * PAGE_BYTES;
+        assert!(
+            logged_numbers.iter().any(is_near_damage),
+            "no offset near {} is named: {log}",
+            damage_position.offset
+        );
+        assert_eq!(
+            files_before,
+            read_all(&setup.data_dir),
+            "attempt {attempt} changed something on disk"
+        );
+        assert!(
+            !replacement_dir(&setup.data_dir).exists(),
+            "attempt {attempt} left an empty directory"
+        );
     }
 }
 
 /// All numbers in a text.
-fn numbers(text: &str) -> Vec<u64> {
-    let words = text.split(|byte: char| !byte.is_ascii_digit());
+fn numbers_in(text: &str) -> Vec<u64> {
+    let words = text.split(|character: char| !character.is_ascii_digit());
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
-/// Pitfall 49: a flipped bit in an acknowledged record is not a torn write if other records follow.
+/// Pitfall 49: a flipped bit in a record that other records follow must be reported as damage, and
+/// not mistaken for a torn write.
 #[test]
 fn pitfall_49_a_flipped_bit_in_the_middle_is_damage() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    let damaged = find_in_log(&setup.data, &value(2)).plus(3000);
-    damaged.flip();
-    assert_reports_damage(&setup, &damaged);
-    damaged.flip();
+    let setup = write_three_keys_and_kill(&sandbox);
+    let damage_position = find_in_log(&setup.data_dir, &value(2)).plus(3000);
+    damage_position.flip_bit();
+    assert_reports_damage(&setup, &damage_position);
+    damage_position.flip_bit();
     let mut daemon = setup.start();
     daemon.wait_ready();
-    assert_eq!(daemon.read("/kv/second"), Some(value(2)), "the node must start after the repair");
+    assert_eq!(
+        daemon.read_value("/kv/second"),
+        Some(value(2)),
+        "the node must start after the repair"
+    );
 }
 
 /// A flipped bit in the last record is damage too: all sectors of the record were written, so it
@@ -81,19 +99,19 @@ fn pitfall_49_a_flipped_bit_in_the_middle_is_damage() {
 #[test]
 fn pitfall_49_a_flipped_bit_in_the_last_record_is_damage() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    let damaged = find_in_log(&setup.data, &value(3)).plus(3000);
-    damaged.flip();
-    assert_reports_damage(&setup, &damaged);
+    let setup = write_three_keys_and_kill(&sandbox);
+    let damage_position = find_in_log(&setup.data_dir, &value(3)).plus(3000);
+    damage_position.flip_bit();
+    assert_reports_damage(&setup, &damage_position);
 }
 
 #[test]
 fn pitfall_49_a_sector_zeroed_in_the_middle_is_damage() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    let damaged = find_in_log(&setup.data, &value(2)).plus(1000).align_up(SECTOR);
-    damaged.zero(SECTOR);
-    assert_reports_damage(&setup, &damaged);
+    let setup = write_three_keys_and_kill(&sandbox);
+    let damage_position = find_in_log(&setup.data_dir, &value(2)).plus(1000).align_up(SECTOR_BYTES);
+    damage_position.write_zeroes(SECTOR_BYTES);
+    assert_reports_damage(&setup, &damage_position);
 }
 
 /// A truncated log is reported as damage. Possible causes are an incomplete copy of the directory
@@ -101,80 +119,84 @@ fn pitfall_49_a_sector_zeroed_in_the_middle_is_damage() {
 #[test]
 fn pitfall_49_a_log_cut_short_inside_acknowledged_bytes_is_damage() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    let damaged = find_in_log(&setup.data, &value(2)).plus(3000);
-    damaged.truncate();
-    assert_reports_damage(&setup, &damaged);
+    let setup = write_three_keys_and_kill(&sandbox);
+    let damage_position = find_in_log(&setup.data_dir, &value(2)).plus(3000);
+    damage_position.truncate();
+    assert_reports_damage(&setup, &damage_position);
 }
 
 #[test]
 fn a_missing_log_is_damage_and_not_a_fresh_start() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    fs::remove_dir_all(setup.data.join("wal")).expect("the log can be removed");
-    let (exit, daemon) = setup.run();
+    let setup = write_three_keys_and_kill(&sandbox);
+    fs::remove_dir_all(setup.data_dir.join("wal")).expect("the log can be removed");
+    let (exit, daemon) = setup.run_until_exit();
     assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
 }
 
 #[test]
-fn a_missing_identity_is_not_replaced() {
+fn a_missing_meta_file_is_damage_and_is_not_recreated() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    fs::remove_file(setup.data.join("META")).expect("META can be removed");
-    let before = contents(&setup.data);
-    let (exit, daemon) = setup.run();
+    let setup = write_three_keys_and_kill(&sandbox);
+    fs::remove_file(setup.data_dir.join("META")).expect("META can be removed");
+    let files_before = read_all(&setup.data_dir);
+    let (exit, daemon) = setup.run_until_exit();
     assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
-    assert_eq!(before, contents(&setup.data), "something on disk was changed");
+    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
 }
 
 #[test]
-fn a_flipped_bit_in_the_identity_is_damage() {
+fn a_flipped_bit_in_the_meta_file_is_damage() {
     let sandbox = Sandbox::new();
-    let setup = setup_after_kill(&sandbox);
-    FilePosition { file: setup.data.join("META"), offset: 20 }.flip();
-    let (exit, daemon) = setup.run();
+    let setup = write_three_keys_and_kill(&sandbox);
+    FilePosition { file: setup.data_dir.join("META"), offset: 20 }.flip_bit();
+    let (exit, daemon) = setup.run_until_exit();
     assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
     assert!(daemon.stderr().contains("META"), "the file is not named: {}", daemon.stderr());
 }
 
 /// If the data directory is a symlink, the node exits instead of being replaced. The link might
-/// lead to another disk, so the replacement directory cannot be created next to the damaged data.
+/// lead to another disk, and a replacement directory next to the link would be on the wrong disk.
 #[test]
 fn damaged_data_behind_a_link_is_not_replaced() {
     let sandbox = Sandbox::new();
-    let mut setup = setup_after_kill(&sandbox);
-    find_in_log(&setup.data, &value(2)).plus(3000).flip();
+    let mut setup = write_three_keys_and_kill(&sandbox);
+    find_in_log(&setup.data_dir, &value(2)).plus(3000).flip_bit();
     let link = sandbox.path("link");
-    symlink(&setup.data, &link).expect("a link can be made");
-    setup.data = link;
-    let (exit, daemon) = setup.run();
+    symlink(&setup.data_dir, &link).expect("a link can be made");
+    setup.data_dir = link;
+    let (exit, daemon) = setup.run_until_exit();
     assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
     assert!(daemon.stderr().contains("a mount point or a link"), "{}", daemon.stderr());
 }
 
-/// Pitfall 48: a power failure during the last write. One sector of the batch was not written, and
-/// nothing follows it. The batch was not acknowledged, so the node removes it.
+/// Pitfall 48: a power failure during the last write to the log (the last *batch*). One sector of
+/// the batch was not written, and no other batch follows. Such a batch cannot have been
+/// acknowledged, so the node removes it.
 #[test]
 fn pitfall_48_a_torn_last_batch_is_trimmed_and_the_node_starts() {
-    for missing_from in [0, 1000, 4000] {
+    for lost_sector_offset in [0, 1000, 4000] {
         let sandbox = Sandbox::new();
-        let setup = setup_after_kill(&sandbox);
-        let last = find_in_log(&setup.data, &value(3));
-        last.plus(6000).align_up(PAGE).zero_rest();
-        last.plus(missing_from).align_up(SECTOR).zero(SECTOR);
+        let setup = write_three_keys_and_kill(&sandbox);
+        let last_value_position = find_in_log(&setup.data_dir, &value(3));
+        last_value_position.plus(6000).align_up(PAGE_BYTES).zero_to_end();
+        last_value_position
+            .plus(lost_sector_offset)
+            .align_up(SECTOR_BYTES)
+            .write_zeroes(SECTOR_BYTES);
 
         let mut daemon = setup.start();
         daemon.wait_ready();
-        assert_eq!(daemon.read("/kv/first"), Some(value(1)));
-        assert_eq!(daemon.read("/kv/second"), Some(value(2)));
-        assert_eq!(daemon.read("/kv/third"), None, "a torn write must not be applied");
+        assert_eq!(daemon.read_value("/kv/first"), Some(value(1)));
+        assert_eq!(daemon.read_value("/kv/second"), Some(value(2)));
+        assert_eq!(daemon.read_value("/kv/third"), None, "a torn write must not be applied");
         daemon.put("/kv/third", &value(4));
         daemon.kill();
 
         let mut daemon = setup.start();
         daemon.wait_ready();
-        assert_eq!(daemon.read("/kv/second"), Some(value(2)));
-        assert_eq!(daemon.read("/kv/third"), Some(value(4)), "later writes must be kept");
+        assert_eq!(daemon.read_value("/kv/second"), Some(value(2)));
+        assert_eq!(daemon.read_value("/kv/third"), Some(value(4)), "later writes must be kept");
     }
 }
 
@@ -190,37 +212,39 @@ fn stopped_cluster() -> Cluster {
 }
 
 /// Damages an acknowledged write in the log of a stopped node.
-fn damage(cluster: &mut Cluster, i: usize) -> FilePosition {
-    let damaged = find_in_log(&cluster.setup(i).data, &value(2)).plus(3000);
-    damaged.flip();
-    damaged
+fn damage_log(cluster: &mut Cluster, node_index: usize) -> FilePosition {
+    let damage_position =
+        find_in_log(&cluster.node_setup_mut(node_index).data_dir, &value(2)).plus(3000);
+    damage_position.flip_bit();
+    damage_position
 }
 
 /// The directory in which the replacement node keeps its data until the cluster admits the node.
-fn replacement(data: &Path) -> PathBuf {
-    PathBuf::from(format!("{}.replacement", data.display()))
+fn replacement_dir(data_dir: &Path) -> PathBuf {
+    PathBuf::from(format!("{}.replacement", data_dir.display()))
 }
 
 /// The `.damaged-TIME` directories, which keep the damaged data of a replaced node.
-fn kept_damaged_dirs(data: &Path) -> Vec<PathBuf> {
-    let prefix = format!("{}.damaged-", data.display());
-    let entries = fs::read_dir(data.parent().expect("a parent directory")).expect("a directory");
+fn kept_damaged_dirs(data_dir: &Path) -> Vec<PathBuf> {
+    let prefix = format!("{}.damaged-", data_dir.display());
+    let entries =
+        fs::read_dir(data_dir.parent().expect("a parent directory")).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     paths.filter(|path| path.display().to_string().starts_with(&prefix)).collect()
 }
 
 /// All files of a directory, by their relative paths.
-fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let inside = |path: PathBuf| path.strip_prefix(directory).expect("a subpath").to_owned();
-    contents(directory).into_iter().map(|(path, bytes)| (inside(path), bytes)).collect()
+fn files_by_relative_path(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let to_relative = |path: PathBuf| path.strip_prefix(directory).expect("a subpath").to_owned();
+    read_all(directory).into_iter().map(|(path, bytes)| (to_relative(path), bytes)).collect()
 }
 
 #[test]
 fn a_damaged_node_is_replaced_automatically() {
     let mut cluster = stopped_cluster();
-    damage(&mut cluster, 2);
-    let data = cluster.setup(2).data.clone();
-    let before = files(&data);
+    damage_log(&mut cluster, 2);
+    let data_dir = cluster.node_setup_mut(2).data_dir.clone();
+    let files_before = files_by_relative_path(&data_dir);
     cluster.start_all();
     // The replacement node is ready only once it is a voter.
     cluster.daemon(2).wait_ready();
@@ -228,10 +252,13 @@ fn a_damaged_node_is_replaced_automatically() {
     for part in ["is damaged at byte", "asks the cluster to accept it in place", "is kept in"] {
         assert!(log.contains(part), "{part:?} is missing: {log}");
     }
-    let kept = kept_damaged_dirs(&data);
-    assert_eq!(kept.len(), 1, "{kept:?}");
-    assert!(files(&kept[0]) == before, "the damaged data was changed");
-    assert!(!replacement(&data).exists());
+    let damaged_dirs = kept_damaged_dirs(&data_dir);
+    assert_eq!(damaged_dirs.len(), 1, "{damaged_dirs:?}");
+    assert!(
+        files_by_relative_path(&damaged_dirs[0]) == files_before,
+        "the damaged data was changed"
+    );
+    assert!(!replacement_dir(&data_dir).exists());
 
     // With another node down, the cluster depends on the vote and the data of the new node.
     cluster.kill(0);
@@ -245,14 +272,14 @@ fn a_damaged_node_is_replaced_automatically() {
     // directory takes its place. Simulate a crash before each rename.
     for renames_done in [0, 1] {
         cluster.kill(2);
-        fs::rename(&data, replacement(&data)).expect("the node is stopped");
+        fs::rename(&data_dir, replacement_dir(&data_dir)).expect("the node is stopped");
         if renames_done == 0 {
-            fs::rename(&kept[0], &data).expect("the node is stopped");
+            fs::rename(&damaged_dirs[0], &data_dir).expect("the node is stopped");
         }
         cluster.start_node(2);
         cluster.daemon(2).wait_ready();
         assert_eq!(cluster.get(2, "/kv/2"), value(2));
-        assert!(!replacement(&data).exists());
+        assert!(!replacement_dir(&data_dir).exists());
     }
 }
 
@@ -261,9 +288,9 @@ fn a_damaged_node_is_replaced_automatically() {
 #[test]
 fn a_damaged_node_without_peers_is_found_by_its_cluster() {
     let mut cluster = stopped_cluster();
-    damage(&mut cluster, 0);
-    cluster.setup(0).peers.clear();
-    cluster.setup(0).flags = vec!["--form-after".to_owned(), "60s".to_owned()];
+    damage_log(&mut cluster, 0);
+    cluster.node_setup_mut(0).peers.clear();
+    cluster.node_setup_mut(0).flags = vec!["--form-after".to_owned(), "60s".to_owned()];
     cluster.start_all();
     cluster.daemon(0).wait_ready();
     assert_eq!(cluster.get(0, "/kv/2"), value(2));
@@ -274,36 +301,45 @@ fn a_damaged_node_without_peers_is_found_by_its_cluster() {
 #[test]
 fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     let mut cluster = stopped_cluster();
-    let flipped_bit = damage(&mut cluster, 0);
-    damage(&mut cluster, 1);
-    let data = [0, 1].map(|i| cluster.setup(i).data.clone());
-    let before = data.clone().map(|data| files(&data));
+    let flipped_bit = damage_log(&mut cluster, 0);
+    damage_log(&mut cluster, 1);
+    let data_dirs = [0, 1].map(|i| cluster.node_setup_mut(i).data_dir.clone());
+    let files_before = data_dirs.clone().map(|data| files_by_relative_path(&data));
     let wait_for_reason = |cluster: &Cluster, why: &str| {
         for i in [0, 1] {
-            let says_why = |text: &str| text.contains(why) && text.contains("kv recover");
-            let health = cluster.wait_health(i, "says why", |health| says_why(&health.status));
-            assert!(health.http == 503 && health.role == "forming", "{health:?}");
+            let explains_reason = |text: &str| text.contains(why) && text.contains("kv recover");
+            let health =
+                cluster.wait_health(i, "says why", |health| explains_reason(&health.status));
+            assert!(health.http_status == 503 && health.role == "forming", "{health:?}");
             assert!(health.status.contains("is damaged"), "{health:?}");
         }
     };
     cluster.start_node(0);
     cluster.start_node(1);
     wait_for_reason(&cluster, "no member that has its data answers");
-    cluster.daemon(0).wait_log("kv recover");
+    cluster.daemon(0).wait_for_log_text("kv recover");
     cluster.start_node(2);
     wait_for_reason(&cluster, "not added yet");
     cluster.kill(0);
     cluster.start_node(0);
     wait_for_reason(&cluster, "not added yet");
-    assert!(data.clone().map(|data| files(&data)) == before, "the damaged data was changed");
-    assert!(data.iter().all(|data| kept_damaged_dirs(data).is_empty()), "a directory was renamed");
+    assert!(
+        data_dirs.clone().map(|data| files_by_relative_path(&data)) == files_before,
+        "the damaged data was changed"
+    );
+    assert!(
+        data_dirs.iter().all(|data| kept_damaged_dirs(data).is_empty()),
+        "a directory was renamed"
+    );
 
     // Once one damaged node is repaired, there is a majority again, and the other damaged node is
     // replaced.
     cluster.kill(0);
-    flipped_bit.flip();
+    flipped_bit.flip_bit();
     cluster.start_node(0);
     (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     assert_eq!(cluster.get(1, "/kv/2"), value(2));
-    assert!(kept_damaged_dirs(&data[0]).is_empty() && kept_damaged_dirs(&data[1]).len() == 1);
+    assert!(
+        kept_damaged_dirs(&data_dirs[0]).is_empty() && kept_damaged_dirs(&data_dirs[1]).len() == 1
+    );
 }

@@ -1,13 +1,13 @@
-//! Runs every `sh` block of the README and of the docs, and compares the output with the text.
+//! Runs every `sh` block of the README and of the docs, and checks the documented output.
 //!
 //! The rules:
 //! - Every block names its language. The blocks of a page run in order, in the same empty
 //!   directory.
-//! - ```` ```sh server ```` has one command, which keeps running until the end of the page. The
-//!   test waits until it has printed its URL or has exited.
+//! - A ```` ```sh server ```` block has one command, which keeps running until the end of the page.
+//!   The test waits until that command has printed its URL or has exited.
 //! - In ```` ```sh ```` each command must succeed. A comment after a command is its expected
-//!   output, where `...` stands for any text. Without a comment, any output is accepted. A command may
-//!   have several lines, joined by a backslash or inside quotes.
+//!   output, where `...` stands for any text. Without a comment, any output is accepted. A command
+//!   may have several lines, joined by a backslash or inside quotes.
 //! - `cargo run --` and `cargo run --bin kv --` are replaced by the built programs, and
 //!   `cargo build` does nothing. `kv` is in the `PATH`. Ports 8001 to 8009 are replaced by free
 //!   ports, which are the same for the whole page.
@@ -28,24 +28,24 @@ use crate::support::sandbox::Sandbox;
 #[derive(Debug, PartialEq, Eq)]
 struct Block {
     language: String,
-    /// The line number of the fence, starting at 1.
-    line: usize,
+    /// The line of the opening fence (the three backticks), counted from 1.
+    line_number: usize,
     body: String,
     /// The last non-empty line before the opening fence.
     preceding_line: String,
 }
 
 #[test]
-fn every_block_has_a_language_and_console_blocks_a_reason() {
-    for page in pages() {
-        for block in blocks(&fs::read_to_string(&page).unwrap()) {
-            let place = format!("{}:{}", page.display(), block.line);
-            assert!(!block.language.is_empty(), "{place}: this block has no language");
+fn every_block_has_a_language_and_every_console_block_has_a_reason() {
+    for page in page_paths() {
+        for block in parse_blocks(&fs::read_to_string(&page).unwrap()) {
+            let location = format!("{}:{}", page.display(), block.line_number);
+            assert!(!block.language.is_empty(), "{location}: this block has no language");
             if block.language == "console" {
                 let reason = block.preceding_line.trim();
                 assert!(
                     reason.starts_with("<!--"),
-                    "{place}: the comment with the reason is missing"
+                    "{location}: the comment with the reason is missing"
                 );
             }
         }
@@ -54,15 +54,15 @@ fn every_block_has_a_language_and_console_blocks_a_reason() {
 
 #[test]
 fn the_readme_is_correct() {
-    run_page(&root().join("README.md"));
+    run_page(&workspace_root().join("README.md"));
 }
 
 #[test]
 fn the_docs_are_correct() {
-    let mut pages = pages();
-    pages.retain(|page| *page != root().join("README.md"));
-    if let Some(only) = std::env::var_os("PAGE") {
-        pages.retain(|page| page.ends_with(&only));
+    let mut pages = page_paths();
+    pages.retain(|page| *page != workspace_root().join("README.md"));
+    if let Some(selected_page) = std::env::var_os("PAGE") {
+        pages.retain(|page| page.ends_with(&selected_page));
     }
     assert!(!pages.is_empty(), "there is no such page");
     pages.iter().for_each(|page| run_page(page));
@@ -70,22 +70,28 @@ fn the_docs_are_correct() {
 
 #[test]
 fn three_dots_match_any_text() {
-    assert!(matches("world", "world"));
-    assert!(matches("{\"key\":\"a\",...}", "{\"key\":\"a\",\"revision\":7}"));
-    assert!(matches("...", ""));
-    assert!(matches("a...c", "abc"));
-    assert!(!matches("world", "word"));
-    assert!(!matches("a...c", "abd"));
-    assert!(!matches("a...", "ba"));
+    assert!(matches_pattern("world", "world"));
+    assert!(matches_pattern("{\"key\":\"a\",...}", "{\"key\":\"a\",\"revision\":7}"));
+    assert!(matches_pattern("...", ""));
+    assert!(matches_pattern("a...c", "abc"));
+    assert!(!matches_pattern("world", "word"));
+    assert!(!matches_pattern("a...c", "abd"));
+    assert!(!matches_pattern("a...", "ba"));
 }
 
 #[test]
 fn blocks_have_a_language_and_a_line_number() {
     let page = "x\n<!-- why -->\n```console\ncargo test\n```\n```sh server\nrun\n```\n";
-    let found = blocks(page);
-    assert_eq!(found[0].language, "console");
-    assert_eq!((found[0].line, found[0].preceding_line.as_str()), (3, "<!-- why -->"));
-    assert_eq!((found[1].language.as_str(), found[1].body.as_str()), ("sh server", "run\n"));
+    let parsed_blocks = parse_blocks(page);
+    assert_eq!(parsed_blocks[0].language, "console");
+    assert_eq!(
+        (parsed_blocks[0].line_number, parsed_blocks[0].preceding_line.as_str()),
+        (3, "<!-- why -->")
+    );
+    assert_eq!(
+        (parsed_blocks[1].language.as_str(), parsed_blocks[1].body.as_str()),
+        ("sh server", "run\n")
+    );
 }
 
 #[test]
@@ -95,16 +101,16 @@ fn commands_are_separated_from_their_expected_output() {
         [("curl \\\n  x", Some("world")), ("echo '#1'", None), ("curl -d '{\n}'", Some("{}"))];
     let expected =
         expected.map(|(command, output)| (command.to_owned(), output.map(str::to_owned)));
-    assert_eq!(commands(body), expected);
+    assert_eq!(parse_commands(body), expected);
 }
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-fn pages() -> Vec<PathBuf> {
-    let mut pages = vec![root().join("README.md")];
-    let mut folders = vec![root().join("docs")];
+fn page_paths() -> Vec<PathBuf> {
+    let mut pages = vec![workspace_root().join("README.md")];
+    let mut folders = vec![workspace_root().join("docs")];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
@@ -119,18 +125,18 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
-fn blocks(page: &str) -> Vec<Block> {
+fn parse_blocks(page: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
-    let mut open: Option<Block> = None;
+    let mut open_block: Option<Block> = None;
     let mut preceding_line = String::new();
-    for (number, line) in page.lines().enumerate() {
-        match (&mut open, line.trim_start().strip_prefix("```")) {
-            (Some(_), Some("")) => blocks.extend(open.take()),
+    for (line_index, line) in page.lines().enumerate() {
+        match (&mut open_block, line.trim_start().strip_prefix("```")) {
+            (Some(_), Some("")) => blocks.extend(open_block.take()),
             (Some(block), _) => block.body += &format!("{line}\n"),
             (None, Some(language)) => {
-                open = Some(Block {
+                open_block = Some(Block {
                     language: language.trim().to_owned(),
-                    line: number + 1,
+                    line_number: line_index + 1,
                     body: String::new(),
                     preceding_line: preceding_line.clone(),
                 });
@@ -139,12 +145,12 @@ fn blocks(page: &str) -> Vec<Block> {
             (None, None) => {}
         }
     }
-    assert_eq!(open, None, "the last block is not closed");
+    assert_eq!(open_block, None, "the last block is not closed");
     blocks
 }
 
 /// The commands of a block, each with its expected output.
-fn commands(body: &str) -> Vec<(String, Option<String>)> {
+fn parse_commands(body: &str) -> Vec<(String, Option<String>)> {
     let mut commands = Vec::new();
     let mut command = String::new();
     for line in body.lines() {
@@ -155,23 +161,23 @@ fn commands(body: &str) -> Vec<(String, Option<String>)> {
             command += &format!("{line}\n");
             continue;
         }
-        let (head, expected) = match line.rsplit_once("  # ") {
-            Some((head, expected)) => (head, Some(expected.trim().to_owned())),
+        let (command_part, expected) = match line.rsplit_once("  # ") {
+            Some((command_part, expected)) => (command_part, Some(expected.trim().to_owned())),
             None => (line, None),
         };
-        let quotes = command.matches('\'').count() + head.matches('\'').count();
-        if quotes % 2 == 1 {
+        let quote_count = command.matches('\'').count() + command_part.matches('\'').count();
+        if quote_count % 2 == 1 {
             command += &format!("{line}\n");
             continue;
         }
-        command += head.trim_end();
+        command += command_part.trim_end();
         commands.push((std::mem::take(&mut command), expected));
     }
     commands
 }
 
 /// Whether `text` matches `pattern`, in which `...` stands for any text.
-fn matches(pattern: &str, text: &str) -> bool {
+fn matches_pattern(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split("...");
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else {
         return false;
@@ -189,13 +195,14 @@ fn matches(pattern: &str, text: &str) -> bool {
 
 /// The state of a documentation page while its commands run. The servers that the page has started
 /// are killed on drop.
-struct Page {
+struct PageRunner {
     servers: Vec<Child>,
-    ports: BTreeMap<u16, u16>,
+    /// For each port that the page may mention, the free port that replaces it.
+    real_ports: BTreeMap<u16, u16>,
     sandbox: Sandbox,
 }
 
-impl Drop for Page {
+impl Drop for PageRunner {
     fn drop(&mut self) {
         for server in &mut self.servers {
             // Ignore errors: a command of the page may already have stopped the server.
@@ -207,34 +214,34 @@ impl Drop for Page {
 
 fn run_page(path: &Path) {
     let sandbox = Sandbox::new();
-    let ports = (8001..=8009).zip(sandbox.ports(9)..).collect();
-    let mut page = Page { servers: Vec::new(), ports, sandbox };
-    for block in blocks(&fs::read_to_string(path).unwrap()) {
-        let place = format!("{}:{}", path.display(), block.line);
+    let real_ports = (8001..=8009).zip(sandbox.reserve_ports(9)..).collect();
+    let mut page = PageRunner { servers: Vec::new(), real_ports, sandbox };
+    for block in parse_blocks(&fs::read_to_string(path).unwrap()) {
+        let location = format!("{}:{}", path.display(), block.line_number);
         match block.language.as_str() {
-            "sh server" => page.serve(&block, &place),
-            "sh" => page.run(&block, &place),
+            "sh server" => page.start_server(&block, &location),
+            "sh" => page.run_block(&block, &location),
             _ => {}
         }
     }
 }
 
-impl Page {
-    fn bash(&self, command: &str) -> Command {
-        let program = env!("CARGO_BIN_EXE_kv-daemon");
+impl PageRunner {
+    fn bash_command(&self, command: &str) -> Command {
+        let daemon_path = env!("CARGO_BIN_EXE_kv-daemon");
         // Replace the ports first, because the path of the program may contain the same digits.
         let command = self.with_real_ports(command);
         let command = if command.contains("--example") {
             // The page runs outside the workspace, so cargo needs the path of the manifest.
-            let manifest = root().join("Cargo.toml");
+            let manifest = workspace_root().join("Cargo.toml");
             command
                 .replace("cargo run", &format!("cargo run --manifest-path {}", manifest.display()))
         } else {
             command
                 .replace("cargo run --bin kv --", env!("CARGO_BIN_EXE_kv"))
-                .replace("cargo run --release --", program)
-                .replace("cargo run --", program)
-                .replace("cargo run", program)
+                .replace("cargo run --release --", daemon_path)
+                .replace("cargo run --", daemon_path)
+                .replace("cargo run", daemon_path)
                 .replace("cargo build", "true")
         };
         let mut bash = Command::new("bash");
@@ -243,23 +250,23 @@ impl Page {
             bash.env_remove(name);
         }
         // Commands without a port use the free port that stands in for the default port 8001.
-        let port = self.ports[&8001].to_string();
+        let port = self.real_ports[&8001].to_string();
         bash.env("KV_SERVER", format!("http://127.0.0.1:{port}"));
         bash.env("KV_DEV_PORT_BASE", &port).env("KV_PORT", port);
         // Find `kv` as if it were installed.
-        let programs = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap().to_owned();
+        let binary_dir = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap().to_owned();
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let folders = std::iter::once(programs).chain(std::env::split_paths(&path));
+        let folders = std::iter::once(binary_dir).chain(std::env::split_paths(&path));
         bash.env("PATH", std::env::join_paths(folders).unwrap());
         bash.env_remove("RUST_LOG").stdin(Stdio::null());
         bash
     }
 
-    fn serve(&mut self, block: &Block, place: &str) {
+    fn start_server(&mut self, block: &Block, location: &str) {
         let log = self.sandbox.path(&format!("terminal-{}.log", self.servers.len()));
-        let command = commands(&block.body).remove(0).0;
+        let command = parse_commands(&block.body).remove(0).0;
         let spawn = || {
-            let mut bash = self.bash(&format!("exec {command}"));
+            let mut bash = self.bash_command(&format!("exec {command}"));
             bash.stdout(File::create(&log).unwrap());
             bash.stderr(File::create(log.with_extension("err")).unwrap());
             bash.spawn().unwrap()
@@ -277,30 +284,30 @@ impl Page {
             if TIMEOUT < start.elapsed() {
                 let errors = fs::read_to_string(log.with_extension("err")).unwrap_or_default();
                 let _ = child.kill();
-                panic!("{place}: {command}: prints no URL\n{errors}");
+                panic!("{location}: {command}: prints no URL\n{errors}");
             }
             thread::sleep(Duration::from_millis(20));
         }
         self.servers.push(child);
     }
 
-    fn run(&self, block: &Block, place: &str) {
-        for (command, expected) in commands(&block.body) {
-            // Retry for a while: a page need not wait until a cluster has elected its leader.
+    fn run_block(&self, block: &Block, location: &str) {
+        for (command, expected) in parse_commands(&block.body) {
+            // Retry for a while, so that a page does not have to wait for a leader election itself.
             let start = Instant::now();
             loop {
-                let output = self.bash(&command).output().unwrap();
+                let output = self.bash_command(&command).output().unwrap();
                 let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-                let output_matches = expected
-                    .as_ref()
-                    .is_none_or(|expected| matches(&self.with_real_ports(expected), &printed));
+                let output_matches = expected.as_ref().is_none_or(|expected| {
+                    matches_pattern(&self.with_real_ports(expected), &printed)
+                });
                 if output.status.success() && output_matches {
                     break;
                 }
                 let errors = String::from_utf8_lossy(&output.stderr).into_owned();
                 assert!(
                     start.elapsed() < TIMEOUT,
-                    "{place}: {command}\nprinted  {printed}\nexpected {expected:?}\n{errors}{}",
+                    "{location}: {command}\nprinted  {printed}\nexpected {expected:?}\n{errors}{}",
                     self.server_errors()
                 );
                 thread::sleep(Duration::from_millis(100));
@@ -311,16 +318,17 @@ impl Page {
     /// Replaces the ports of the page by the real ones.
     fn with_real_ports(&self, text: &str) -> String {
         let mut replaced = text.to_owned();
-        for documented_port in self.ports.keys() {
-            // First insert a placeholder, which cannot be confused with another port.
+        for documented_port in self.real_ports.keys() {
+            // Insert placeholders first. A real port such as 48002 contains the digits of a
+            // documented port, and would otherwise be replaced again.
             replaced = replaced.replace(
                 &documented_port.to_string(),
                 &format!("\u{1}{}\u{2}", documented_port - 8000),
             );
         }
-        for (documented_port, real) in &self.ports {
+        for (documented_port, real_port) in &self.real_ports {
             replaced = replaced
-                .replace(&format!("\u{1}{}\u{2}", documented_port - 8000), &real.to_string());
+                .replace(&format!("\u{1}{}\u{2}", documented_port - 8000), &real_port.to_string());
         }
         replaced
     }

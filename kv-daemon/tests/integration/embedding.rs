@@ -1,14 +1,14 @@
-//! Checks that the daemon's transport passes raft-core's transport conformance test, and that the
+//! Runs raft-core's conformance test for transports on the daemon's transport. Also checks that the
 //! `web_counter` example works.
 
 #[path = "../../examples/web_counter.rs"]
-#[expect(dead_code, reason = "the test has no command line for `main`")]
+#[expect(dead_code, reason = "the test does not call the example's `main`")]
 mod web_counter;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_daemon::cluster::transport::{Core, Endpoints, PeerThreads, Peers, PeersConfig};
+use kv_daemon::cluster::transport::{LocalNode, PeerServer, PeerThreads, Peers, PeersConfig};
 use raft_core::membership::{Member, Membership};
 use raft_core::message::Message;
 use raft_core::prelude::*;
@@ -16,12 +16,13 @@ use raft_core::transport::{Endpoint, Transport, conformance};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::support::http::{Connection, Request};
-use crate::support::peers::{FakeService, hello_of, listeners, serve};
+use crate::support::peers::{FakeService, bind_listeners, hello_of, serve};
 
-/// A node of the conformance test, as the daemon's transport sees it.
-struct TestCore(Arc<dyn Endpoint>);
+/// Adapts a node of the conformance test to `LocalNode`, the trait through which the daemon's transport
+/// delivers messages to a Raft node.
+struct LocalNodeAdapter(Arc<dyn Endpoint>);
 
-impl Core for TestCore {
+impl LocalNode for LocalNodeAdapter {
     fn receive(&self, messages: Vec<Message>) {
         self.0.receive(messages);
     }
@@ -54,28 +55,29 @@ impl Transport for DaemonTransport {
     }
 }
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
-fn start(node: Arc<dyn Endpoint>) -> (String, DaemonTransport) {
-    let (main, log, listener) = (runtime(), runtime(), listeners(1).remove(0));
+fn start_transport(node: Arc<dyn Endpoint>) -> (String, DaemonTransport) {
+    let (main_runtime, log_runtime, listener) =
+        (new_runtime(), new_runtime(), bind_listeners(1).remove(0));
     let address = listener.local_addr().unwrap().to_string();
-    let [answers, control, bulk] = [(); 3].map(|()| main.handle().clone());
-    let threads = PeerThreads { answers, control, log: log.handle().clone(), bulk };
+    let [outgoing, control, bulk] = [(); 3].map(|()| main_runtime.handle().clone());
+    let threads = PeerThreads { outgoing, control, log: log_runtime.handle().clone(), bulk };
     let peers = Peers::new(PeersConfig::new(node.id(), node.cluster().unwrap()), threads);
     let hello = hello_of(node.id(), &address);
-    peers.attach(Arc::new(TestCore(node)), Arc::new(FakeService::default()));
-    let endpoints = Endpoints::new(move || hello.clone());
-    endpoints.open(peers.clone());
-    serve(&main, listener, endpoints);
-    (address, DaemonTransport { peers, _runtimes: [log, main] })
+    peers.attach(Arc::new(LocalNodeAdapter(node)), Arc::new(FakeService::default()));
+    let peer_server = PeerServer::new(move || hello.clone());
+    peer_server.accept_peer_messages(peers.clone());
+    serve(&main_runtime, listener, peer_server);
+    (address, DaemonTransport { peers, _runtimes: [log_runtime, main_runtime] })
 }
 
 #[test]
 fn the_transport_of_the_daemon_passes_the_conformance_test() {
-    conformance::check_messages(start).unwrap();
-    conformance::check_peer_down(start).unwrap();
+    conformance::check_messages(start_transport).unwrap();
+    conformance::check_peer_down(start_transport).unwrap();
 }
 
 #[test]
@@ -87,15 +89,15 @@ fn the_web_counter_adds_and_reports_an_error_after_its_node_stopped() {
         ..MemberOptions::form([transport.address()])
     };
     let node = Node::open_member(dir.path(), options, Typed::default(), transport).unwrap();
-    let runtime = runtime();
+    let runtime = new_runtime();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let port = listener.local_addr().unwrap().port();
     runtime.spawn(web_counter::serve(node.handle(), listener));
-    let mut connection = Connection::to(port);
-    let mut call = |request| connection.call(&request).unwrap().text().to_owned();
-    assert_eq!(call(Request::post("/add/5", b"")), "5\n");
-    assert_eq!(call(Request::post("/add/2", b"")), "7\n");
-    assert_eq!(call(Request::get("/")), "7\n");
+    let mut connection = Connection::to_port(port);
+    let mut response_text = |request| connection.call(&request).unwrap().text().to_owned();
+    assert_eq!(response_text(Request::post("/add/5", b"")), "5\n");
+    assert_eq!(response_text(Request::post("/add/2", b"")), "7\n");
+    assert_eq!(response_text(Request::get("/")), "7\n");
     node.stop().unwrap();
-    assert!(call(Request::post("/add/1", b"")).contains("was not applied"));
+    assert!(response_text(Request::post("/add/1", b"")).contains("was not applied"));
 }

@@ -9,55 +9,63 @@ use kv_proto::encoding::Message;
 use kv_proto::*;
 use serde_json::{Value, json};
 
-use crate::support::etcd::{Etcd, Grpc, base64, message};
+use crate::support::etcd::{Etcd, GrpcClient, base64, message_from_json};
 use crate::support::http::{Connection, Request};
 use crate::support::number_from_env;
 use crate::support::one_node::OneNode;
 use crate::support::random::Random;
 
-/// There must be at most 12 keys, because etcd's sort is stable only up to 12 items.
+/// There must be at most 12 keys, because etcd's sort is stable only up to 12 items. With more
+/// keys, the two servers could return items that compare as equal in different orders.
 const KEYS: [&[u8]; 10] = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"c", b"d", b"\xff"];
-/// The id of a lease that is never revoked. Put operations inside transactions use it.
+/// The id of a lease that is never revoked. Puts inside transactions use only this lease, to avoid
+/// a known difference: etcd and our server treat a missing lease differently if the put is in the
+/// branch that the transaction skips.
 const PERMANENT_LEASE: i64 = 99;
 
 #[test]
 fn random_operations_have_the_same_results() {
     let Some(etcd) = Etcd::start() else { return };
     let node = OneNode::start("");
-    let mut servers = [etcd.port, node.port()].map(|port| (Grpc::to(port), Connection::to(port)));
+    let mut servers =
+        [etcd.port, node.port()].map(|port| (GrpcClient::connect(port), Connection::to_port(port)));
     let all_keys = json!({ "key": "AA==", "range_end": "AA==" });
-    let mut watches = [0, 1].map(|at| servers[at].0.watch(all_keys.clone()));
-    let mut operations =
-        Operations { random: Random::new(number_from_env("SEED", 1) as u64), revision: 1 };
-    let mut errors = BTreeSet::new();
+    let mut watches = [0, 1].map(|server_index| servers[server_index].0.watch(all_keys.clone()));
+    let mut generator =
+        RequestGenerator { random: Random::new(number_from_env("SEED", 1) as u64), revision: 1 };
+    let mut error_messages = BTreeSet::new();
     for number in 0..number_from_env("OPERATIONS", 10_000) {
         let (path, request) = match number {
             0 => ("lease/grant", json!({ "ID": PERMANENT_LEASE, "TTL": 9000 })),
-            _ => operations.next(),
+            _ => generator.next_request(),
         };
-        let uses_json = operations.one_in(2);
+        let uses_json = generator.one_in(2);
         let [theirs, ours] = servers.each_mut().map(|(grpc, http)| {
-            comparable(if uses_json {
-                ask_gateway(http, path, &request)
+            normalize(if uses_json {
+                call_json(http, path, &request)
             } else {
-                ask(grpc, path, request.clone())
+                call_grpc(grpc, path, request.clone())
             })
         });
         assert!(theirs == ours, "{number}: {path} {request}\netcd: {theirs}\nours: {ours}");
-        errors.extend(ours["message"].as_str().map(str::to_owned));
+        error_messages.extend(ours["message"].as_str().map(str::to_owned));
         let revision = ours["header"]["revision"].as_str().map_or(0, |it| it.parse().unwrap());
-        if operations.revision < revision {
-            operations.revision = revision;
-            let [theirs, ours] =
-                [0, 1].map(|at| comparable(json!(servers[at].0.next(&mut watches[at]))));
+        if generator.revision < revision {
+            generator.revision = revision;
+            let [theirs, ours] = [0, 1].map(|server_index| {
+                normalize(json!(servers[server_index].0.next_response(&mut watches[server_index])))
+            });
             assert!(theirs == ours, "events of {request}\netcd: {theirs}\nours: {ours}");
         }
     }
-    println!("revision {}, {errors:#?}", operations.revision);
-    assert!(9 <= errors.len() && 1000 < operations.revision, "too few writes or kinds of error");
+    println!("revision {}, {error_messages:#?}", generator.revision);
+    assert!(
+        9 <= error_messages.len() && 1000 < generator.revision,
+        "too few writes or kinds of error"
+    );
 }
 
-fn ask_gateway(connection: &mut Connection, path: &str, request: &Value) -> Value {
+fn call_json(connection: &mut Connection, path: &str, request: &Value) -> Value {
     let (target, body) = (format!("/v3/{path}"), request.to_string());
     let response = connection.call(&Request::post(&target, body.as_bytes())).unwrap();
     let mut json = response.json();
@@ -65,9 +73,9 @@ fn ask_gateway(connection: &mut Connection, path: &str, request: &Value) -> Valu
     json
 }
 
-fn ask(grpc: &Grpc, path: &str, request: Value) -> Value {
-    fn call<Q: Message, R: Message>(grpc: &Grpc, method: &str, request: Value) -> Value {
-        match grpc.call::<R>(method, &message::<Q>(request)) {
+fn call_grpc(grpc: &GrpcClient, path: &str, request: Value) -> Value {
+    fn call<Q: Message, R: Message>(grpc: &GrpcClient, method: &str, request: Value) -> Value {
+        match grpc.call::<R>(method, &message_from_json::<Q>(request)) {
             Ok(response) => json!(response),
             Err(status) => json!({ "code": status.code as u16, "message": status.message }),
         }
@@ -106,11 +114,11 @@ fn ask(grpc: &Grpc, path: &str, request: Value) -> Value {
 }
 
 /// Replaces ids and times with null, and sorts the lists that etcd returns in no fixed order.
-fn comparable(mut json: Value) -> Value {
+fn normalize(mut json: Value) -> Value {
     let has_time_left = json.get("grantedTTL").is_some();
     for (name, value) in json.as_object_mut().unwrap() {
         match name.as_str() {
-            "header" | "result" => *value = comparable(value.take()),
+            "header" | "result" => *value = normalize(value.take()),
             "cluster_id" | "member_id" | "raft_term" => *value = Value::Null,
             "TTL" if has_time_left => *value = Value::Null,
             "keys" | "leases" => value.as_array_mut().unwrap().sort_by_key(Value::to_string),
@@ -121,20 +129,21 @@ fn comparable(mut json: Value) -> Value {
 }
 
 /// Generates random requests.
-struct Operations {
+struct RequestGenerator {
     random: Random,
+    /// The highest revision that the servers have reported.
     revision: i64,
 }
 
-impl Operations {
-    fn next(&mut self) -> (&'static str, Value) {
+impl RequestGenerator {
+    fn next_request(&mut self) -> (&'static str, Value) {
         let (key, lease) = (self.key(), self.pick(&[1, 2, 3, -4]));
         match self.random.below(100) {
-            0..25 => ("kv/range", self.range(true)),
-            25..55 => ("kv/put", self.put(key, lease, true)),
+            0..25 => ("kv/range", self.range_request(true)),
+            25..55 => ("kv/put", self.put_request(key, lease, true)),
             55..60 => (
                 "kv/deleterange",
-                json!({ "key": key, "range_end": self.end(), "prev_kv": self.one_in(2) }),
+                json!({ "key": key, "range_end": self.range_end(), "prev_kv": self.one_in(2) }),
             ),
             60..85 => {
                 let writes_are_deletes = self.one_in(4);
@@ -144,7 +153,7 @@ impl Operations {
                 let put = json!({ "request_put": { "key": key } });
                 ("kv/txn", json!({ "success": [put, put] }))
             }
-            86..88 => ("kv/compaction", json!({ "revision": self.some_revision().max(1) })),
+            86..88 => ("kv/compaction", json!({ "revision": self.random_revision().max(1) })),
             88..92 => {
                 ("lease/grant", json!({ "ID": lease, "TTL": self.pick(&[900, 5000, 1i64 << 40]) }))
             }
@@ -155,19 +164,19 @@ impl Operations {
         }
     }
 
-    fn range(&mut self, may_fail: bool) -> Value {
+    fn range_request(&mut self, may_fail: bool) -> Value {
         let key = if may_fail { self.key() } else { base64(self.pick(&KEYS)) };
-        let mut range = json!({ "key": key, "range_end": self.end() });
+        let mut range = json!({ "key": key, "range_end": self.range_end() });
         for flag in ["serializable", "keys_only", "count_only"] {
             range[flag] = self.one_in(8).into();
         }
         for bound in ["min_mod", "max_mod", "min_create", "max_create"] {
             if self.one_in(10) {
-                range[format!("{bound}_revision")] = self.some_revision().into();
+                range[format!("{bound}_revision")] = self.random_revision().into();
             }
         }
         if may_fail && self.one_in(4) {
-            range["revision"] = self.some_revision().max(0).into();
+            range["revision"] = self.random_revision().max(0).into();
         }
         range["limit"] = self.pick(&[0, 0, 0, 1, 3, -1]).into();
         if self.one_in(3) {
@@ -178,7 +187,7 @@ impl Operations {
         range
     }
 
-    fn put(&mut self, key: String, lease: i64, may_fail: bool) -> Value {
+    fn put_request(&mut self, key: String, lease: i64, may_fail: bool) -> Value {
         let (ignore_value, ignore_lease) = (self.one_in(12), self.one_in(12));
         let allows_conflicting_fields = may_fail && self.one_in(4);
         let value =
@@ -194,45 +203,46 @@ impl Operations {
     }
 
     /// A random transaction. Its writes are all deletes if `writes_are_deletes` is set, and all
-    /// puts otherwise.
-    fn transaction(&mut self, depth: u32, writes_are_deletes: bool) -> Value {
-        let compare: Vec<Value> = (0..self.random.below(3)).map(|_| self.compare()).collect();
+    /// puts otherwise. They are never mixed, because etcd refuses a transaction that puts and
+    /// deletes the same key, and our server does not.
+    fn transaction(&mut self, nesting_left: u32, writes_are_deletes: bool) -> Value {
+        let compare: Vec<Value> = (0..self.random.below(3)).map(|_| self.comparison()).collect();
         let [success, failure] = [4, 3].map(|count_limit| {
             (0..self.random.below(count_limit))
-                .map(|_| self.operation(depth, writes_are_deletes))
+                .map(|_| self.operation(nesting_left, writes_are_deletes))
                 .collect::<Vec<_>>()
         });
         json!({ "compare": compare, "success": success, "failure": failure })
     }
 
-    fn operation(&mut self, depth: u32, writes_are_deletes: bool) -> Value {
+    fn operation(&mut self, nesting_left: u32, writes_are_deletes: bool) -> Value {
         let key = base64(self.pick(&KEYS));
         match self.random.below(8) {
-            0 if 0 < depth => {
-                json!({ "request_txn": self.transaction(depth - 1, writes_are_deletes) })
+            0 if 0 < nesting_left => {
+                json!({ "request_txn": self.transaction(nesting_left - 1, writes_are_deletes) })
             }
-            0..4 => json!({ "request_range": self.range(writes_are_deletes) }),
+            0..4 => json!({ "request_range": self.range_request(writes_are_deletes) }),
             _ if writes_are_deletes => {
                 let delete =
-                    json!({ "key": key, "range_end": self.end(), "prev_kv": self.one_in(2) });
+                    json!({ "key": key, "range_end": self.range_end(), "prev_kv": self.one_in(2) });
                 json!({ "request_delete_range": delete })
             }
-            _ => json!({ "request_put": self.put(key, PERMANENT_LEASE, false) }),
+            _ => json!({ "request_put": self.put_request(key, PERMANENT_LEASE, false) }),
         }
     }
 
-    fn compare(&mut self) -> Value {
+    fn comparison(&mut self) -> Value {
         let (target, field, value) = match self.random.below(5) {
             0 => ("VERSION", "version", json!(self.pick(&[-1, 0, 1, 2]))),
-            1 => ("CREATE", "create_revision", json!(self.some_revision())),
-            2 => ("MOD", "mod_revision", json!(self.some_revision())),
+            1 => ("CREATE", "create_revision", json!(self.random_revision())),
+            2 => ("MOD", "mod_revision", json!(self.random_revision())),
             3 => ("VALUE", "value", json!(self.value())),
             _ => ("LEASE", "lease", json!(self.pick(&[0, 1, -4, PERMANENT_LEASE]))),
         };
-        let results = ["EQUAL", "NOT_EQUAL", "GREATER", "LESS"];
-        let result = self.pick(if target == "LEASE" { &results[..2] } else { &results });
-        let (key, end) = (base64(self.pick(&KEYS)), self.end());
-        json!({ "key": key, "range_end": end, "target": target, "result": result, field: value })
+        let relations = ["EQUAL", "NOT_EQUAL", "GREATER", "LESS"];
+        let relation = self.pick(if target == "LEASE" { &relations[..2] } else { &relations });
+        let (key, end) = (base64(self.pick(&KEYS)), self.range_end());
+        json!({ "key": key, "range_end": end, "target": target, "result": relation, field: value })
     }
 
     fn key(&mut self) -> String {
@@ -240,7 +250,7 @@ impl Operations {
     }
 
     /// A random `range_end`. Half of the time it is empty, which selects a single key.
-    fn end(&mut self) -> String {
+    fn range_end(&mut self) -> String {
         if self.one_in(2) { String::new() } else { base64(self.pick(&KEYS)) }
     }
 
@@ -248,7 +258,7 @@ impl Operations {
         base64(self.pick(&["", "1", "2", "22", "3"]))
     }
 
-    fn some_revision(&mut self) -> i64 {
+    fn random_revision(&mut self) -> i64 {
         if self.one_in(10) {
             self.pick(&[0, -1])
         } else {

@@ -12,7 +12,7 @@ fn health_has_the_fields_that_tools_rely_on() {
     assert_eq!(reply.status, 200);
     let health = reply.json();
     let fields: Vec<&str> = health.as_object().unwrap().keys().map(String::as_str).collect();
-    let mut wanted = [
+    let mut expected_fields = [
         "status",
         "id",
         "node_id",
@@ -29,8 +29,8 @@ fn health_has_the_fields_that_tools_rely_on() {
         "uptime_s",
         "health",
     ];
-    wanted.sort_unstable();
-    assert_eq!(fields, wanted);
+    expected_fields.sort_unstable();
+    assert_eq!(fields, expected_fields);
     for (field, value) in [
         ("status", json!("ok")),
         ("id", json!("node1")),
@@ -60,11 +60,11 @@ fn liveness_and_readiness() {
     assert_eq!(verbose.text(), "[+]node ok\n[+]storage ok\n[+]leader ok\n[+]applied ok\nok\n");
     let with_exclusions = node.get("/readyz?verbose&noleader&exclude=applied,storage");
     assert_eq!(with_exclusions.text(), "[+]node ok\nok\n");
-    assert_eq!(node.get("/readyz?exclude=disk").problem(), "invalid");
+    assert_eq!(node.get("/readyz?exclude=disk").problem_kind(), "invalid");
 }
 
 #[test]
-fn a_single_node_reports_its_cluster_and_refuses_transfers() {
+fn a_single_node_reports_its_cluster_and_cannot_transfer_leadership() {
     let node = OneNode::start("");
     let status = node.get("/cluster/status").json();
     assert_eq!((&status["quorum"], &status["failure_tolerance"]), (&json!(1), &json!(0)));
@@ -74,22 +74,22 @@ fn a_single_node_reports_its_cluster_and_refuses_transfers() {
     let leader = node.get("/cluster/leader").json();
     assert_eq!((&leader["id"], &leader["url"]), (&json!("node1"), &status["leader_url"]));
 
-    let transfer = |body: &str| node.ask("POST", "/cluster/leader", &[], body.as_bytes());
+    let transfer = |body: &str| node.request("POST", "/cluster/leader", &[], body.as_bytes());
     let already_leads = transfer("{\"id\":\"node1\"}").json();
     assert_eq!(already_leads, json!({"id": "node1", "changed": false}));
-    assert_eq!(transfer("{\"id\":\"node9\"}").problem(), "no-node");
-    assert_eq!(transfer("{\"name\":\"node1\"}").problem(), "invalid");
-    assert_eq!(transfer("").problem(), "no-voter");
+    assert_eq!(transfer("{\"id\":\"node9\"}").problem_kind(), "no-node");
+    assert_eq!(transfer("{\"name\":\"node1\"}").problem_kind(), "invalid");
+    assert_eq!(transfer("").problem_kind(), "no-voter");
 }
 
-/// Regression: a refused request used to change the address anyway, while its response said that
-/// nothing had changed.
+/// The request changes a member's address and also tries to make that voter a learner, which is
+/// refused. Regression: the node used to change the address anyway.
 #[test]
-fn a_change_of_a_member_that_is_refused_changes_nothing() {
+fn a_refused_member_update_changes_nothing() {
     let node = OneNode::start("");
     let change = br#"{"address":"127.0.0.1:1","voter":false}"#;
-    let refused = node.ask("PATCH", "/cluster/nodes/node1", &[], change);
-    assert_eq!(refused.problem(), "voter", "{}", refused.text());
+    let reply = node.request("PATCH", "/cluster/nodes/node1", &[], change);
+    assert_eq!(reply.problem_kind(), "voter", "{}", reply.text());
     let members = node.get("/cluster/nodes");
     assert!(members.text().contains("node1") && !members.text().contains("127.0.0.1:1\""));
 }
@@ -98,11 +98,11 @@ fn a_change_of_a_member_that_is_refused_changes_nothing() {
 fn a_snapshot_is_taken_on_request() {
     let mut node = OneNode::start("");
     node.put("/kv/a", b"x");
-    let taken = node.ask("POST", "/cluster/snapshot", &[], b"");
-    assert_eq!(taken.status, 200);
-    assert!(0 < taken.json()["bytes"].as_u64().unwrap(), "{}", taken.text());
-    let index = taken.json()["index"].clone();
-    assert_eq!(node.ask("POST", "/cluster/snapshot", &[], b"").json()["index"], index);
+    let reply = node.request("POST", "/cluster/snapshot", &[], b"");
+    assert_eq!(reply.status, 200);
+    assert!(0 < reply.json()["bytes"].as_u64().unwrap(), "{}", reply.text());
+    let index = reply.json()["index"].clone();
+    assert_eq!(node.request("POST", "/cluster/snapshot", &[], b"").json()["index"], index);
     assert_eq!(node.get("/cluster/status").json()["snapshot_index"], index);
     node.restart();
     assert_eq!(node.get("/kv/a").text(), "x");
@@ -129,16 +129,17 @@ fn exactly_the_documented_metrics_are_served() {
     let reply = node.get("/metrics");
     assert_eq!(reply.header("content-type"), "text/plain; version=0.0.4; charset=utf-8");
     let text = reply.text();
-    let mut documented = documented_metrics();
+    let mut documented_names = documented_metrics();
     if !cfg!(target_os = "linux") {
-        documented
+        documented_names
             .retain(|name| !name.starts_with("process_") || *name == "process_uptime_seconds");
     }
-    for kind in ["# HELP ", "# TYPE "] {
-        let lines = text.lines().filter_map(|line| line.strip_prefix(kind));
-        let mut served: Vec<&str> = lines.map(|line| line.split(' ').next().unwrap()).collect();
-        served.sort_unstable();
-        assert_eq!(served, documented);
+    for line_prefix in ["# HELP ", "# TYPE "] {
+        let lines = text.lines().filter_map(|line| line.strip_prefix(line_prefix));
+        let mut served_names: Vec<&str> =
+            lines.map(|line| line.split(' ').next().unwrap()).collect();
+        served_names.sort_unstable();
+        assert_eq!(served_names, documented_names);
     }
     for line in [
         "kv_raft_is_leader 1",
@@ -152,7 +153,7 @@ fn exactly_the_documented_metrics_are_served() {
         "kv_http_requests_total{route=\"/kv/{key}\",method=\"PUT\",code=\"201\"} 1",
         "kv_http_inflight 1",
     ] {
-        assert!(text.lines().any(|other| other == line), "{line} is not in {text}");
+        assert!(text.lines().any(|served_line| served_line == line), "{line} is not in {text}");
     }
     assert!(!text.contains("secret-key"), "labels must not contain keys");
 }

@@ -1,5 +1,5 @@
-//! `GET /events`: which events the stream sends, what it hides from a limited token, and when it
-//! ends.
+//! `GET /events`: which events the stream sends, what it hides from a token that is limited to a
+//! key prefix, and when the stream ends.
 
 use serde_json::{Value, json};
 
@@ -11,17 +11,18 @@ use crate::support::sandbox::Sandbox;
 use crate::support::{wait_for, wait_until};
 
 /// The response stream of a `GET /events` request.
-struct Events(Connection);
+struct EventStream(Connection);
 
-impl Events {
+impl EventStream {
     /// Returns `None` if the node has too many streams.
-    fn open(port: u16, token: &str) -> Option<Events> {
-        let mut connection = Connection::to(port);
-        let head = format!("GET /events HTTP/1.1\r\nhost: x\r\nauthorization: {token}\r\n\r\n");
-        connection.send(head.as_bytes()).unwrap();
-        let (line, _) = connection.read_head().unwrap();
-        assert!(line.contains(" 200 ") || line.contains(" 429 "), "{line}");
-        line.contains(" 200 ").then_some(Events(connection))
+    fn open(port: u16, authorization: &str) -> Option<EventStream> {
+        let mut connection = Connection::to_port(port);
+        let request =
+            format!("GET /events HTTP/1.1\r\nhost: x\r\nauthorization: {authorization}\r\n\r\n");
+        connection.send(request.as_bytes()).unwrap();
+        let (status_line, _) = connection.read_head().unwrap();
+        assert!(status_line.contains(" 200 ") || status_line.contains(" 429 "), "{status_line}");
+        status_line.contains(" 200 ").then_some(EventStream(connection))
     }
 
     /// The name and the data of the next event; `None` at the end of the stream.
@@ -32,22 +33,22 @@ impl Events {
     }
 
     /// Skips events until one with this name meets the condition.
-    fn find(&mut self, wanted: &str, condition: impl Fn(&Value) -> bool) -> Value {
-        wait_for(&format!("an event {wanted} meets the condition"), || {
+    fn wait_for_event(&mut self, wanted_name: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        wait_for(&format!("an event {wanted_name} meets the condition"), || {
             let (name, data) = self.next().expect("the stream continues");
-            (name == wanted && condition(&data)).then_some(data)
+            (name == wanted_name && condition(&data)).then_some(data)
         })
     }
 
     /// Each Raft log entry in the next `entries` event, as its kind and its key.
-    fn entries(&mut self) -> Vec<String> {
-        let entries = self.find("entries", |_| true);
-        let line = |entry: &Value| {
+    fn next_entries(&mut self) -> Vec<String> {
+        let entries = self.wait_for_event("entries", |_| true);
+        let kind_and_key = |entry: &Value| {
             assert!(entry["kind"] != "hidden" || entry["bytes"].is_null(), "{entry}");
             let parts = ["kind", "key", "key_b64"].map(|name| entry[name].as_str());
             parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
         };
-        entries.as_array().unwrap().iter().map(line).collect()
+        entries.as_array().unwrap().iter().map(kind_and_key).collect()
     }
 }
 
@@ -57,65 +58,83 @@ fn only_the_newest_entries_are_sent_and_each_only_once() {
     for number in 0..30 {
         node.put(&format!("/kv/{number}"), b"x");
     }
-    let mut events = Events::open(node.port(), "").unwrap();
-    events.find("role", |role| role["role"] == "leader" && role["leader"] == "node1");
-    assert_eq!(events.entries(), Vec::from_iter((14..30).map(|number| format!("put {number}"))));
-    node.ask("DELETE", "/kv/7", &[], b"");
-    assert_eq!(events.entries(), ["delete 7"]);
+    let mut events = EventStream::open(node.port(), "").unwrap();
+    events.wait_for_event("role", |role| role["role"] == "leader" && role["leader"] == "node1");
+    assert_eq!(
+        events.next_entries(),
+        Vec::from_iter((14..30).map(|number| format!("put {number}")))
+    );
+    node.request("DELETE", "/kv/7", &[], b"");
+    assert_eq!(events.next_entries(), ["delete 7"]);
+    // A key that is not UTF-8 is shown in base64.
     node.put("/kv/%ff", b"x");
-    assert_eq!(events.entries(), ["put /w=="]);
+    assert_eq!(events.next_entries(), ["put /w=="]);
 }
 
 #[test]
 fn a_token_sees_only_its_own_keys_and_only_while_it_is_valid() {
     let sandbox = Sandbox::new();
-    let file = sandbox.path("tokens").display().to_string();
-    let writer = new_token(&file, "writer", &["--role", "write"]);
-    let only_writer = std::fs::read(&file).unwrap();
-    let limited = new_token(&file, "limited", &["--prefix", "app/"]);
-    let node = OneNode::start(&format!("--auth-file {file}"));
-    let bearer = format!("Authorization: Bearer {writer}");
+    let token_file = sandbox.path("tokens").display().to_string();
+    let writer_token = new_token(&token_file, "writer", &["--role", "write"]);
+    let file_with_only_writer = std::fs::read(&token_file).unwrap();
+    let limited_token = new_token(&token_file, "limited", &["--prefix", "app/"]);
+    let node = OneNode::start(&format!("--auth-file {token_file}"));
+    let auth_header = format!("Authorization: Bearer {writer_token}");
     let put = |key| json!({"put": {"key": key, "value": "1"}});
-    let mixed = json!({"success": [put("app/a"), put("secret")]}).to_string();
-    let guarded = json!({"compare": [{"key": "secret", "value": "1"}], "success": [put("app/a")]});
-    let (guarded, large) = (guarded.to_string(), "x".repeat(20_000));
-    // Each row is a request, then how its log entry appears to the writer and to the limited token.
+    let txn_writing_secret = json!({"success": [put("app/a"), put("secret")]}).to_string();
+    let txn_comparing_secret =
+        json!({"compare": [{"key": "secret", "value": "1"}], "success": [put("app/a")]});
+    let (txn_comparing_secret, large_value) =
+        (txn_comparing_secret.to_string(), "x".repeat(20_000));
+    // Columns: method, target, body, the log entry as the writer's token sees it, and the log entry
+    // as the limited token sees it.
     let writes = [
         ("PUT", "/kv/app/a", "1", "put app/a", "put app/a"),
         ("PUT", "/kv/secret", "1", "put secret", "hidden"),
         ("PUT", "/kv/app/b?ttl=1h", "1", "put app/b", "put app/b"),
-        ("PUT", "/kv/secret", &large, "large", "hidden"),
-        ("POST", "/txn", &mixed, "transaction", "hidden"),
-        ("POST", "/txn", &guarded, "put app/a", "hidden"),
+        ("PUT", "/kv/secret", &large_value, "large", "hidden"),
+        ("POST", "/txn", &txn_writing_secret, "transaction", "hidden"),
+        ("POST", "/txn", &txn_comparing_secret, "put app/a", "hidden"),
         ("POST", "/leases", r#"{"ttl":"1h"}"#, "lease", "hidden"),
     ];
     for (number, (method, target, body, ..)) in writes.iter().enumerate() {
-        let retry_key = format!("Idempotency-Key: {number}");
-        let headers = &[bearer.as_str(), &retry_key][..1 + number % 2];
-        assert!(node.ask(method, target, headers, body.as_bytes()).status < 300, "{target}");
+        let idempotency_header = format!("Idempotency-Key: {number}");
+        // Every second request also has an idempotency key.
+        let headers = &[auth_header.as_str(), &idempotency_header][..1 + number % 2];
+        assert!(node.request(method, target, headers, body.as_bytes()).status < 300, "{target}");
     }
-    let seen = Events::open(node.port(), &writer).unwrap().entries();
-    assert!(seen.ends_with(&writes.map(|write| write.3.to_owned())), "{seen:?}");
-    let mut events = Events::open(node.port(), &limited).unwrap();
-    let seen = events.entries();
-    assert!(seen.ends_with(&writes.map(|write| write.4.to_owned())), "{seen:?}");
+    let writer_entries = EventStream::open(node.port(), &writer_token).unwrap().next_entries();
+    assert!(
+        writer_entries.ends_with(&writes.map(|write| write.3.to_owned())),
+        "{writer_entries:?}"
+    );
+    let mut events = EventStream::open(node.port(), &limited_token).unwrap();
+    let limited_entries = events.next_entries();
+    assert!(
+        limited_entries.ends_with(&writes.map(|write| write.4.to_owned())),
+        "{limited_entries:?}"
+    );
 
-    std::fs::write(&file, only_writer).unwrap();
+    std::fs::write(&token_file, file_with_only_writer).unwrap();
     wait_until("the stream of the removed token ends", || events.next().is_none());
-    // A `Basic` challenge makes a browser open its own password dialog. Only requests from scripts
-    // get `Bearer` instead.
-    let challenge = |headers| node.ask("GET", "/events", headers, b"");
-    assert!(challenge(&[]).header("www-authenticate").starts_with("Basic"));
-    assert_eq!(challenge(&["X-Requested-With: fetch"]).header("www-authenticate"), "Bearer");
+    // A `Basic` challenge makes a browser open its own password dialog. A script in a web page asks
+    // for the token itself, so its requests (marked by `X-Requested-With`) get only `Bearer`.
+    let get_without_token = |headers| node.request("GET", "/events", headers, b"");
+    assert!(get_without_token(&[]).header("www-authenticate").starts_with("Basic"));
+    assert_eq!(
+        get_without_token(&["X-Requested-With: fetch"]).header("www-authenticate"),
+        "Bearer"
+    );
 }
 
 #[test]
 fn the_number_of_streams_is_limited_and_closing_one_allows_another() {
     let node = OneNode::start("");
-    let mut open: Vec<Events> = (0..40).map_while(|_| Events::open(node.port(), "")).collect();
-    assert_eq!(open.len(), 32);
-    open.pop();
-    wait_for("another stream is accepted", || Events::open(node.port(), ""));
+    let mut streams: Vec<EventStream> =
+        (0..40).map_while(|_| EventStream::open(node.port(), "")).collect();
+    assert_eq!(streams.len(), 32);
+    streams.pop();
+    wait_for("another stream is accepted", || EventStream::open(node.port(), ""));
 }
 
 #[test]
@@ -123,17 +142,17 @@ fn a_follower_reports_the_log_indexes_of_all_members_and_the_next_election() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let follower = cluster.others(leader)[0];
-    let mut events = Events::open(cluster.ports()[follower], "").unwrap();
+    let mut events = EventStream::open(cluster.ports()[follower], "").unwrap();
     cluster.put(leader, "/kv/a", b"1");
-    let written = cluster.health(leader).unwrap().commit_index;
+    let commit_index = cluster.health(leader).unwrap().commit_index;
     let all_have_applied = |status: &Value| {
-        let indexes = ["match_index", "commit_index", "applied_index"];
+        let index_fields = ["match_index", "commit_index", "applied_index"];
         status["members"].as_array().unwrap().iter().all(|member| {
-            let has_reached = |index: &&str| Some(written) <= member[index].as_u64();
-            member["term"] == status["term"] && indexes.iter().all(has_reached)
+            let has_reached = |field: &&str| Some(commit_index) <= member[field].as_u64();
+            member["term"] == status["term"] && index_fields.iter().all(has_reached)
         })
     };
-    let status = events.find("status", all_have_applied);
+    let status = events.wait_for_event("status", all_have_applied);
     assert_eq!(status["id"], cluster.name(follower));
     wait_until("/cluster/status of the leader has the same indexes", || {
         let leader = cluster.wait_leader();
@@ -142,10 +161,12 @@ fn a_follower_reports_the_log_indexes_of_all_members_and_the_next_election() {
 
     let leader = cluster.wait_leader();
     let follower = cluster.others(leader)[0];
-    let mut events = Events::open(cluster.ports()[follower], "").unwrap();
+    let mut events = EventStream::open(cluster.ports()[follower], "").unwrap();
     let term = cluster.health(leader).unwrap().term;
     cluster.kill(leader);
-    events.find("role", |role| Some(term) < role["term"].as_u64() && role["leader"].is_string());
+    events.wait_for_event("role", |role| {
+        Some(term) < role["term"].as_u64() && role["leader"].is_string()
+    });
     // An open stream does not keep a node from stopping.
     cluster.stop(follower);
 }

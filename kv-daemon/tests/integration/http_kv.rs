@@ -27,8 +27,8 @@ fn a_value_is_created_replaced_read_and_deleted() {
         json!({"key": "app/color", "revision": 3, "version": 2, "created": false})
     );
 
-    let got = node.get("/kv/app/color");
-    assert_eq!((got.status, got.text()), (200, "red"));
+    let response = node.get("/kv/app/color");
+    assert_eq!((response.status, response.text()), (200, "red"));
     for (name, value) in [
         ("content-type", "application/octet-stream"),
         ("x-content-type-options", "nosniff"),
@@ -39,18 +39,24 @@ fn a_value_is_created_replaced_read_and_deleted() {
         ("kv-consistency", "linearizable"),
         ("kv-served-by", "node1"),
     ] {
-        assert_eq!(got.header(name), value, "{name}");
+        assert_eq!(response.header(name), value, "{name}");
     }
 
-    let deleted = node.ask("DELETE", "/kv/app/color", &[], b"");
+    let deleted = node.request("DELETE", "/kv/app/color", &[], b"");
     assert_eq!((deleted.status, deleted.json()), (200, json!({"deleted": 1, "revision": 4})));
-    let again = node.ask("DELETE", "/kv/app/color", &[], b"");
-    assert_eq!((again.status, again.json()), (200, json!({"deleted": 0, "revision": 4})));
+    let deleted_again = node.request("DELETE", "/kv/app/color", &[], b"");
+    assert_eq!(
+        (deleted_again.status, deleted_again.json()),
+        (200, json!({"deleted": 0, "revision": 4}))
+    );
 
-    let gone = node.get("/kv/app/color");
-    assert_eq!((gone.status, gone.problem().as_str()), (404, "no-key"));
-    assert_eq!((gone.header("kv-revision"), gone.json()["revision"].clone()), ("4", json!(4)));
-    assert!(gone.json().get("outcome").is_none(), "the error of a read must have no outcome");
+    let not_found = node.get("/kv/app/color");
+    assert_eq!((not_found.status, not_found.problem_kind().as_str()), (404, "no-key"));
+    assert_eq!(
+        (not_found.header("kv-revision"), not_found.json()["revision"].clone()),
+        ("4", json!(4))
+    );
+    assert!(not_found.json().get("outcome").is_none(), "the error of a read must have no outcome");
 }
 
 #[test]
@@ -62,7 +68,7 @@ fn head_is_get_without_a_body() {
     let head = client.call(&Request::new("HEAD", "/kv/a")).unwrap();
     assert_eq!((head.status, head.header("content-length")), (200, "5"));
     assert_eq!(head.header("etag"), get.header("etag"));
-    // The connection still works, so no body followed the response to HEAD.
+    // If a body followed the response to HEAD, the client could not parse the next responses.
     assert_eq!(client.call(&Request::new("HEAD", "/kv/b")).unwrap().status, 404);
     assert_eq!(client.call(&Request::new("HEAD", "/health")).unwrap().status, 200);
     assert_eq!(client.call(&Request::get("/kv/a")).unwrap().text(), "12345");
@@ -71,15 +77,15 @@ fn head_is_get_without_a_body() {
 #[test]
 fn a_write_with_a_failed_condition_changes_nothing() {
     let node = OneNode::start("");
-    let put = |line: &str, query: &str| {
-        let lines = if line.is_empty() { vec![] } else { vec![line] };
-        node.ask("PUT", &format!("/kv/a{query}"), &lines, b"x")
+    let put = |header: &str, query: &str| {
+        let headers = if header.is_empty() { vec![] } else { vec![header] };
+        node.request("PUT", &format!("/kv/a{query}"), &headers, b"x")
     };
-    let assert_failed = |reply: Response, current: Value| {
-        assert_eq!((reply.status, reply.problem().as_str()), (412, "precondition"));
+    let assert_failed = |reply: Response, current_revision: Value| {
+        assert_eq!((reply.status, reply.problem_kind().as_str()), (412, "precondition"));
         let json = reply.json();
         assert_eq!(json["outcome"], "not_applied");
-        assert_eq!(json.get("current_revision").cloned().unwrap_or_default(), current);
+        assert_eq!(json.get("current_revision").cloned().unwrap_or_default(), current_revision);
     };
     assert_failed(put("if-match: *", ""), json!(null));
     assert_failed(put("if-match: \"2\"", ""), json!(null));
@@ -93,7 +99,7 @@ fn a_write_with_a_failed_condition_changes_nothing() {
     assert_eq!(put("if-match: *", "").header("etag"), "\"5\"");
     assert_failed(put("if-none-match: \"5\"", ""), json!(5));
 
-    let delete = |query: &str| node.ask("DELETE", &format!("/kv/a{query}"), &[], b"");
+    let delete = |query: &str| node.request("DELETE", &format!("/kv/a{query}"), &[], b"");
     assert_failed(delete("?cas=4"), json!(5));
     assert_eq!(delete("?cas=5").json(), json!({"deleted": 1, "revision": 6}));
     assert_eq!(
@@ -107,7 +113,7 @@ fn a_write_with_a_failed_condition_changes_nothing() {
 fn reads_can_be_conditional() {
     let node = OneNode::start("");
     node.put("/kv/a", b"x");
-    let get = |line: &str| node.ask("GET", "/kv/a", &[line], b"");
+    let get = |header: &str| node.request("GET", "/kv/a", &[header], b"");
     let unchanged = get("if-none-match: \"2\"");
     assert_eq!((unchanged.status, unchanged.header("etag")), (304, "\"2\""));
     assert_eq!(get("if-none-match: *").status, 304);
@@ -119,7 +125,7 @@ fn reads_can_be_conditional() {
 #[test]
 fn an_error_names_the_invalid_parameter_or_header() {
     let node = OneNode::start("");
-    let rows: [(&str, &str, &[&str], &str); 16] = [
+    let cases: [(&str, &str, &[&str], &str); 16] = [
         ("PUT", "/kv/a?csa=1", &[], "`csa`"),
         ("PUT", "/kv/a?ttl=30", &[], "75ms"),
         ("PUT", "/kv/a?cas=x", &[], "`cas`"),
@@ -137,22 +143,22 @@ fn an_error_names_the_invalid_parameter_or_header() {
         ("GET", "/health?prety", &[], "`prety`"),
         ("GET", "/kv?prefix=%zz", &[], "hex digits"),
     ];
-    for (method, target, lines, expected_text) in rows {
-        let reply = node.ask(method, target, lines, b"");
-        assert_eq!((reply.status, reply.problem().as_str()), (400, "invalid"), "{target}");
+    for (method, target, headers, expected_text) in cases {
+        let reply = node.request(method, target, headers, b"");
+        assert_eq!((reply.status, reply.problem_kind().as_str()), (400, "invalid"), "{target}");
         let json = reply.json();
         assert!(json["detail"].as_str().unwrap().contains(expected_text), "{target}: {json}");
         if method == "PUT" {
             assert_eq!(json["outcome"], "not_applied", "{target}");
         }
     }
-    assert_eq!(node.get("/kv/a").status, 404, "a refused request has written the key");
+    assert_eq!(node.get("/kv/a").status, 404, "refused requests must not write the key");
 }
 
 #[test]
 fn a_key_is_the_rest_of_the_path_decoded_once() {
     let node = OneNode::start("");
-    let rows: [(&str, &str); 9] = [
+    let cases: [(&str, &str); 9] = [
         ("/kv//a", "/a"),
         ("/kv/a/", "a/"),
         ("/kv/a+b", "a+b"),
@@ -163,29 +169,29 @@ fn a_key_is_the_rest_of_the_path_decoded_once() {
         ("/kv/a%3Fb", "a?b"),
         ("/kv/%C3%A9", "é"),
     ];
-    for (path, key) in rows {
+    for (path, key) in cases {
         assert_eq!(node.put(path, path.as_bytes()).json()["key"], key, "{path}");
     }
-    for (path, _) in rows {
+    for (path, _) in cases {
         assert_eq!(node.get(path).text(), path);
     }
     assert_eq!(node.put("/kv/%ff", b"x").json()["key_b64"], "/w==");
     assert_eq!(node.get("/kv/%FF").text(), "x");
 
     for path in ["/kv/", "/kv/%", "/kv/%g0"] {
-        assert_eq!(node.put(path, b"x").problem(), "invalid", "{path}");
+        assert_eq!(node.put(path, b"x").problem_kind(), "invalid", "{path}");
     }
-    let longest = "k".repeat(4096);
-    assert_eq!(node.put(&format!("/kv/{longest}"), b"x").status, 201);
-    let reply = node.put(&format!("/kv/{longest}k"), b"x");
-    assert_eq!((reply.status, reply.problem().as_str()), (414, "key-too-long"));
+    let longest_key = "k".repeat(4096);
+    assert_eq!(node.put(&format!("/kv/{longest_key}"), b"x").status, 201);
+    let reply = node.put(&format!("/kv/{longest_key}k"), b"x");
+    assert_eq!((reply.status, reply.problem_kind().as_str()), (414, "key-too-long"));
     assert_eq!(node.put(&format!("/kv/{}", "%6b".repeat(4096)), b"y").status, 200);
 }
 
 #[test]
 fn unknown_methods_and_paths_are_refused() {
     let node = OneNode::start("");
-    let rows = [
+    let cases = [
         ("PATCH", "/kv/a", "GET, HEAD, PUT, DELETE, OPTIONS"),
         ("POST", "/kv/a", "GET, HEAD, PUT, DELETE, OPTIONS"),
         ("PUT", "/kv", "GET, HEAD, DELETE, OPTIONS"),
@@ -195,14 +201,14 @@ fn unknown_methods_and_paths_are_refused() {
         ("DELETE", "/cluster/leader", "GET, HEAD, POST, OPTIONS"),
         ("PUT", "/metrics", "GET, HEAD, OPTIONS"),
     ];
-    for (method, path, allow) in rows {
-        let reply = node.ask(method, path, &[], b"");
+    for (method, path, allow) in cases {
+        let reply = node.request(method, path, &[], b"");
         assert_eq!((reply.status, reply.header("allow")), (405, allow), "{method} {path}");
-        let options = node.ask("OPTIONS", path, &[], b"");
+        let options = node.request("OPTIONS", path, &[], b"");
         assert_eq!((options.status, options.header("allow")), (204, allow), "OPTIONS {path}");
     }
     for path in ["/nothing", "/kvx", "/health/", "/api/v2/health"] {
-        assert_eq!(node.get(path).problem(), "no-route", "{path}");
+        assert_eq!(node.get(path).problem_kind(), "no-route", "{path}");
     }
 }
 
@@ -215,10 +221,10 @@ fn lists_have_pages_and_filters() {
     let list = |query: &str| node.get(&format!("/kv?{query}")).json();
     let keys = |list: &Value| -> Vec<String> {
         let items = list["items"].as_array().expect("items");
-        let name = |item: &Value| {
+        let key_of = |item: &Value| {
             item.get("key").or(item.get("key_b64")).and_then(|key| key.as_str()).map(str::to_owned)
         };
-        items.iter().map(|item| name(item).expect("a key")).collect()
+        items.iter().map(|item| key_of(item).expect("a key")).collect()
     };
     assert_eq!(keys(&list("")), ["a/1", "a/2", "a/3", "b/1", "/w=="]);
     assert_eq!(keys(&list("prefix=a/")), ["a/1", "a/2", "a/3"]);
@@ -236,23 +242,23 @@ fn lists_have_pages_and_filters() {
     );
     assert!(list("keys")["items"][0].get("value").is_none());
 
-    let mut seen = Vec::new();
+    let mut listed_keys = Vec::new();
     let mut cursor = String::new();
     loop {
         let page = list(&format!("limit=2{cursor}"));
-        seen.extend(keys(&page));
+        listed_keys.extend(keys(&page));
         assert_eq!(page["count"], page["items"].as_array().unwrap().len());
         let Some(next) = page["next"].as_str() else { break };
         cursor = format!("&cursor={next}");
     }
-    assert_eq!(seen, ["a/1", "a/2", "a/3", "b/1", "/w=="]);
-    assert_eq!(node.get("/kv?cursor=!").problem(), "invalid");
+    assert_eq!(listed_keys, ["a/1", "a/2", "a/3", "b/1", "/w=="]);
+    assert_eq!(node.get("/kv?cursor=!").problem_kind(), "invalid");
 }
 
 /// `?ttl` and base64 also work for large values, which are handled on a different thread than small
 /// values.
 #[test]
-fn a_large_value_can_expire_or_come_in_base64() {
+fn a_large_value_can_be_written_with_a_ttl_or_in_base64() {
     let node = OneNode::start("");
     let value = vec![7; 2 << 20];
     assert_eq!(node.put("/kv/expires?ttl=1h", &value).status, 201);
@@ -266,14 +272,15 @@ fn a_large_value_can_expire_or_come_in_base64() {
 #[test]
 fn a_value_can_have_any_bytes_up_to_the_limit() {
     let node = OneNode::start("--max-value-size 1MiB");
-    let value: Vec<u8> = (0..1 << 20).map(|at: u32| at.to_le_bytes()[at as usize % 3]).collect();
+    let value: Vec<u8> =
+        (0..1 << 20).map(|offset: u32| offset.to_le_bytes()[offset as usize % 3]).collect();
     assert_eq!(node.put("/kv/big", &value).status, 201);
     assert_eq!(node.get("/kv/big").body, value);
     assert_eq!(node.put("/kv/empty", b"").status, 201);
     assert_eq!(node.get("/kv/empty").body, b"");
 
     let reply = node.put("/kv/more", &[0; (1 << 20) + 1]);
-    assert_eq!((reply.status, reply.problem().as_str()), (413, "too-large"));
+    assert_eq!((reply.status, reply.problem_kind().as_str()), (413, "too-large"));
     assert_eq!(reply.json()["outcome"], "not_applied");
     assert_eq!(node.get("/kv/more").status, 404);
 }
@@ -295,7 +302,7 @@ fn chunked_uploads_have_the_same_limit() {
     }
     // The node answers although the client has not finished the upload.
     let reply = client.receive("PUT").unwrap();
-    assert_eq!((reply.status, reply.problem().as_str()), (413, "too-large"));
+    assert_eq!((reply.status, reply.problem_kind().as_str()), (413, "too-large"));
     assert_eq!(node.get("/kv/a").text(), "abc-def");
 }
 
@@ -312,21 +319,21 @@ fn an_upload_above_the_limit_is_refused_before_it_is_sent() {
 #[test]
 fn the_format_of_the_answer_can_be_chosen() {
     let node = OneNode::start("");
-    let minimal = node.ask("PUT", "/kv/a", &["prefer: return=minimal"], b"x");
+    let minimal = node.request("PUT", "/kv/a", &["prefer: return=minimal"], b"x");
     assert_eq!((minimal.status, minimal.header("etag")), (204, "\"2\""));
     assert_eq!(minimal.header("preference-applied"), "return=minimal");
-    let json = node.ask("GET", "/kv/a?pretty", &["accept: application/json"], b"");
+    let json_response = node.request("GET", "/kv/a?pretty", &["accept: application/json"], b"");
     assert_eq!(
-        json.json(),
+        json_response.json(),
         json!({"key": "a", "value": "x", "revision": 2, "create_revision": 2, "version": 1})
     );
-    assert!(json.text().starts_with("{\n  \"key\": \"a\",\n"));
+    assert!(json_response.text().starts_with("{\n  \"key\": \"a\",\n"));
     for (target, status) in [("/kv/b?ttl=1h", 204), ("/kv/b?prev", 200)] {
-        assert_eq!(node.ask("PUT", target, &["prefer: return=minimal"], b"x").status, status);
+        assert_eq!(node.request("PUT", target, &["prefer: return=minimal"], b"x").status, status);
     }
     // `curl -d` sends the content type of a form. The value is stored unchanged.
-    let form = ["content-type: application/x-www-form-urlencoded"];
-    node.ask("PUT", "/kv/form", &form, b"a=1&b=%20");
+    let form_headers = ["content-type: application/x-www-form-urlencoded"];
+    node.request("PUT", "/kv/form", &form_headers, b"a=1&b=%20");
     assert_eq!(node.get("/kv/form").text(), "a=1&b=%20");
 }
 
@@ -350,19 +357,22 @@ fn reads_have_consistency_levels() {
         assert_eq!(list.header("kv-consistency"), level, "{query}");
         assert_eq!(reply.header("kv-last-contact-ms").is_empty(), level != "stale", "{query}");
     }
-    assert_eq!(node.get("/kv/a?stale&consistent").problem(), "invalid");
+    assert_eq!(node.get("/kv/a?stale&consistent").problem_kind(), "invalid");
 }
 
 /// Pitfall 37 of `docs/raft.md`: a restarted single node applies the writes that it had
 /// acknowledged.
 #[test]
-fn pitfall_37_what_was_acknowledged_is_there_after_a_restart() {
+fn pitfall_37_acknowledged_writes_survive_a_restart() {
     let mut node = OneNode::start("");
     node.put("/kv/a", b"x");
     node.put("/kv/a", b"y");
     node.restart();
-    let got = node.get("/kv/a");
-    assert_eq!((got.text(), got.header("etag"), got.header("kv-version")), ("y", "\"3\"", "2"));
+    let response = node.get("/kv/a");
+    assert_eq!(
+        (response.text(), response.header("etag"), response.header("kv-version")),
+        ("y", "\"3\"", "2")
+    );
     assert_eq!(node.put("/kv/a", b"z").json()["revision"], 4);
 }
 
@@ -372,22 +382,22 @@ fn keys_are_listed_as_folders_and_as_lines() {
     for key in ["app/a", "app/db/host", "app/db/port", "b", "z/1"] {
         node.put(&format!("/kv/{key}"), b"1");
     }
-    let names = |target: &str| {
+    let listed_names = |target: &str| {
         let items = node.get(target).json()["items"].as_array().unwrap().clone();
         let name = |item: &Value| {
-            let kind = if item["revision"].is_null() { "*" } else { "" };
-            format!("{}{kind}", item["key"].as_str().unwrap())
+            let folder_suffix = if item["revision"].is_null() { "*" } else { "" };
+            format!("{}{folder_suffix}", item["key"].as_str().unwrap())
         };
         items.iter().map(name).collect::<Vec<_>>().join(" ")
     };
-    assert_eq!(names("/kv?separator=/"), "app/* b z/*");
-    assert_eq!(names("/kv?separator=/&reverse&prefix=app/&keys"), "app/db/* app/a");
+    assert_eq!(listed_names("/kv?separator=/"), "app/* b z/*");
+    assert_eq!(listed_names("/kv?separator=/&reverse&prefix=app/&keys"), "app/db/* app/a");
     let page = node.get("/kv?separator=/&limit=1").json();
     let next = page["next"].as_str().expect("there are more pages");
-    assert_eq!(names(&format!("/kv?separator=/&cursor={next}")), "b z/*");
+    assert_eq!(listed_names(&format!("/kv?separator=/&cursor={next}")), "b z/*");
 
-    let lines = |target: &str| {
-        let answer = node.ask("GET", target, &["accept: application/x-ndjson"], b"");
+    let get_json_lines = |target: &str| {
+        let answer = node.request("GET", target, &["accept: application/x-ndjson"], b"");
         assert_eq!(answer.header("content-type"), "application/x-ndjson", "{}", answer.text());
         answer
             .text()
@@ -395,14 +405,17 @@ fn keys_are_listed_as_folders_and_as_lines() {
             .map(|line| serde_json::from_str(line).unwrap())
             .collect::<Vec<Value>>()
     };
-    let all = lines("/kv");
-    assert_eq!(all.len(), 5);
+    let all_items = get_json_lines("/kv");
+    assert_eq!(all_items.len(), 5);
     assert_eq!(
-        all[0],
+        all_items[0],
         json!({"key": "app/a", "value": "1", "revision": 2, "create_revision": 2, "version": 1})
     );
-    let last = lines("/kv?reverse&limit=1&keys");
-    assert_eq!((last.len(), &last[0]["key"], &last[0]["value"]), (1, &json!("z/1"), &json!(null)));
+    let last_items = get_json_lines("/kv?reverse&limit=1&keys");
+    assert_eq!(
+        (last_items.len(), &last_items[0]["key"], &last_items[0]["value"]),
+        (1, &json!("z/1"), &json!(null))
+    );
 
     for target in ["/kv?separator=//", "/kv?separator=/&rev=2", "/kv?separator=/&count"] {
         assert_eq!(node.get(target).status, 400, "{target}");
@@ -414,7 +427,11 @@ fn a_read_response_has_the_header_vary_accept() {
     let node = OneNode::start("");
     node.put("/kv/a", b"1");
     for header in ["Accept: */*", "Accept: application/json", "If-None-Match: *"] {
-        assert_eq!(node.ask("GET", "/kv/a", &[header], b"").header("vary"), "Accept", "{header}");
+        assert_eq!(
+            node.request("GET", "/kv/a", &[header], b"").header("vary"),
+            "Accept",
+            "{header}"
+        );
     }
 }
 
@@ -433,7 +450,8 @@ fn a_follower_redirects_a_write_only_on_request() {
     assert_eq!(cluster.call(follower, &Request::put("/kv/a%20b", b"1")).status, 201);
     for request in [
         Request::put("/kv/a%20b?redirect&timeout=9s", b"2"),
-        Request::put("/kv/a%20b?timeout=9s", b"2").with(&["Prefer: return=minimal, redirect"]),
+        Request::put("/kv/a%20b?timeout=9s", b"2")
+            .with_headers(&["Prefer: return=minimal, redirect"]),
         Request::new("DELETE", "/api/v1/kv/a%20b?redirect&timeout=9s"),
     ] {
         let response = cluster.call(follower, &request);

@@ -1,5 +1,5 @@
-//! Leases, keys that expire, and writes that are repeated with an `Idempotency-Key`, on a single
-//! node.
+//! Tests, on a single node: leases, keys that expire, and writes that are repeated with an
+//! `Idempotency-Key`.
 
 use crate::support::one_node::OneNode;
 use crate::support::wait_until;
@@ -8,12 +8,12 @@ use serde_json::json;
 #[test]
 fn a_lease_that_nobody_renews_ends_with_its_keys() {
     let node = OneNode::start("");
-    let granted = node.ask("POST", "/leases", &[], br#"{"ttl":"1s"}"#);
+    let granted = node.request("POST", "/leases", &[], br#"{"ttl":"1s"}"#);
     assert_eq!((granted.status, granted.json()), (201, json!({"id": 1, "ttl_ms": 1000})));
     assert_eq!(node.put("/kv/web-1?lease=1", b"10.0.0.1").json()["revision"], 2);
     assert_eq!(node.put("/kv/web-2?lease=1", b"10.0.0.2").json()["revision"], 3);
     node.put("/kv/stays", b"1");
-    // Both keys are deleted in one step.
+    // The store is at revision 4. The end of the lease deletes both keys in a single revision.
     wait_until("the lease ends", || node.get("/kv?keys").json()["revision"] == 5);
     assert_eq!(node.get("/kv?keys").json()["count"], 1);
     assert_eq!(node.get("/leases/1").status, 404);
@@ -23,17 +23,17 @@ fn a_lease_that_nobody_renews_ends_with_its_keys() {
 #[test]
 fn a_lease_is_renewed_shown_and_revoked() {
     let node = OneNode::start("");
-    let grant = |body: &str| node.ask("POST", "/leases", &[], body.as_bytes());
+    let grant = |body: &str| node.request("POST", "/leases", &[], body.as_bytes());
     assert_eq!(grant(r#"{"ttl":"1h","id":7}"#).status, 201);
     assert_eq!(grant(r#"{"ttl":"1h","id":7}"#).json()["type"], "urn:kv:lease-exists");
     assert_eq!(grant(r#"{"ttl":"10ms"}"#).status, 400);
     assert_eq!(grant(r#"{"ttl":"1h","name":"x"}"#).status, 400);
     node.put("/kv/a?lease=7", b"1");
-    let got = node.get("/kv/a");
-    assert_eq!((got.header("kv-lease"), got.header("kv-ttl-ms")), ("7", "3600000"));
+    let response = node.get("/kv/a");
+    assert_eq!((response.header("kv-lease"), response.header("kv-ttl-ms")), ("7", "3600000"));
     assert_eq!(node.get("/kv").json()["items"][0]["lease"], 7);
 
-    let lease = node.ask("POST", "/leases/7/keepalive", &[], b"").json();
+    let lease = node.request("POST", "/leases/7/keepalive", &[], b"").json();
     let expected = json!({
         "id": 7, "ttl_ms": 3_600_000, "left_ms": 3_600_000, "keys": [{"key": "a"}], "key_count": 1,
     });
@@ -41,14 +41,14 @@ fn a_lease_is_renewed_shown_and_revoked() {
     assert!(node.get("/leases/7").json()["left_ms"].as_u64().unwrap() <= 3_600_000);
     assert_eq!(node.get("/leases").json(), json!({"leases": [7], "next": null}));
     assert_eq!(
-        node.ask("DELETE", "/leases/7", &[], b"").json(),
+        node.request("DELETE", "/leases/7", &[], b"").json(),
         json!({"deleted": 1, "revision": 3})
     );
     assert_eq!((node.get("/kv/a").status, node.get("/leases/7").status), (404, 404));
     for (method, target) in
         [("POST", "/leases/7/keepalive"), ("DELETE", "/leases/7"), ("POST", "/leases/7/x")]
     {
-        assert_eq!(node.ask(method, target, &[], b"").status, 404, "{method} {target}");
+        assert_eq!(node.request(method, target, &[], b"").status, 404, "{method} {target}");
     }
 }
 
@@ -57,8 +57,12 @@ fn a_key_expires_unless_it_is_written_again() {
     let mut node = OneNode::start("");
     node.put("/kv/long", b"1");
     node.put("/kv/long?ttl=1h", b"2");
-    let old = node.get("/kv/long?rev=2");
-    assert_eq!((old.text(), old.header("kv-ttl-ms")), ("1", ""), "revision 2 had no TTL");
+    let old_version = node.get("/kv/long?rev=2");
+    assert_eq!(
+        (old_version.text(), old_version.header("kv-ttl-ms")),
+        ("1", ""),
+        "revision 2 had no TTL"
+    );
     assert_eq!(node.put("/kv/short?ttl=1s", b"1").status, 201);
     assert_eq!(node.put("/kv/kept?ttl=1s", b"1").status, 201);
     assert_eq!(node.get("/kv/kept").header("kv-ttl-ms"), "1000");
@@ -75,19 +79,22 @@ fn a_key_expires_unless_it_is_written_again() {
 fn a_write_with_the_same_idempotency_key_is_carried_out_once() {
     let mut node = OneNode::start("");
     let put = |node: &OneNode, value: &[u8]| {
-        node.ask("PUT", "/kv/n", &["Idempotency-Key: order-17"], value)
+        node.request("PUT", "/kv/n", &["Idempotency-Key: order-17"], value)
     };
     let first = put(&node, b"1");
     assert_eq!((first.status, first.header("etag")), (201, "\"2\""));
     node.put("/kv/n", b"2");
-    let again = put(&node, b"1");
-    assert_eq!((again.status, again.json()), (201, first.json()));
+    let retry = put(&node, b"1");
+    assert_eq!((retry.status, retry.json()), (201, first.json()));
     node.restart();
     assert_eq!(put(&node, b"1").json(), first.json());
     assert_eq!(node.get("/kv/n").text(), "2");
-    let other = put(&node, b"3");
-    assert_eq!((other.status, &other.json()["type"]), (422, &json!("urn:kv:retry-key")));
+    let different_write = put(&node, b"3");
+    assert_eq!(
+        (different_write.status, &different_write.json()["type"]),
+        (422, &json!("urn:kv:retry-key"))
+    );
 
-    let long = format!("Idempotency-Key: {}", "x".repeat(129));
-    assert_eq!(node.ask("PUT", "/kv/n", &[&long], b"1").status, 400);
+    let too_long_header = format!("Idempotency-Key: {}", "x".repeat(129));
+    assert_eq!(node.request("PUT", "/kv/n", &[&too_long_header], b"1").status, 400);
 }

@@ -13,12 +13,12 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
 fn a_client_that_never_completes_its_headers_is_disconnected() {
-    let node = OneNode::start_with("", |config| config.http.head_timeout = SHORT_TIMEOUT);
-    let mut slow = node.connect();
-    slow.send(b"GET /health HTTP/1.1\r\nhost: te").unwrap();
-    let mut healthy = node.connect();
-    assert!(slow.wait_closed(), "the slow client was not disconnected");
-    assert_eq!(healthy.call(&Request::get("/livez")).unwrap().status, 200);
+    let node = OneNode::start_with("", |config| config.http.header_timeout = SHORT_TIMEOUT);
+    let mut slow_client = node.connect();
+    slow_client.send(b"GET /health HTTP/1.1\r\nhost: te").unwrap();
+    let mut healthy_client = node.connect();
+    assert!(slow_client.wait_closed(), "the slow client was not disconnected");
+    assert_eq!(healthy_client.call(&Request::get("/livez")).unwrap().status, 200);
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_body_that_stalls_is_refused_with_408() {
     let mut client = node.connect();
     client.send(b"PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 10\r\n\r\n12345").unwrap();
     let reply = client.receive("PUT").unwrap();
-    assert_eq!((reply.status, reply.problem().as_str()), (408, "too-slow"));
+    assert_eq!((reply.status, reply.problem_kind().as_str()), (408, "too-slow"));
     assert_eq!(reply.json()["outcome"], "not_applied");
     assert_eq!(node.get("/kv/a").status, 404);
 }
@@ -57,8 +57,8 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     assert_eq!((reply.status, reply.header("retry-after")), (503, "1"));
     assert_eq!(reply.json()["type"], "urn:kv:connections");
     assert_eq!(reply.header("connection"), "close");
-    // After a refusal, the node reads the rest of the upload. Otherwise the client could lose the
-    // response.
+    // After a refusal, the node must still read the rest of the upload. Closing a socket with
+    // unread data would reset the connection, and the client could lose the response.
     wait_until("the body of a refused request is read", || {
         let mut upload = node.connect();
         let head = "PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 2000000\r\n\r\n";
@@ -73,7 +73,8 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     // `/livez` still answers, so that a supervisor does not restart a node that merely has too many
     // clients.
     assert_eq!(node.connect().call(&Request::get("/livez")).unwrap().status, 200);
-    // Other nodes can still connect. Otherwise clients could prevent an election.
+    // Other nodes can still connect. Otherwise clients could prevent an election by using up all
+    // connections.
     let mut peer = node.connect();
     assert_eq!(peer.call(&Request::get("/raft/hello")).unwrap().status, 200);
     assert!(peer.wait_closed(), "the connection of a peer must be closed after one answer");
@@ -86,65 +87,67 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     });
 }
 
-/// Uploads share a memory budget. Only received bytes count against it, so slow clients that
-/// announce large bodies do not block others.
+/// Uploads share a memory budget. Only received bytes count against the budget, so slow clients
+/// that announce large bodies do not block others.
 #[test]
-fn large_bodies_share_a_budget() {
+fn large_bodies_share_a_memory_budget() {
     let node = OneNode::start_with("", |config| {
-        config.http.bodies_bytes_max = 1 << 20;
+        config.http.total_body_bytes_max = 1 << 20;
         config.http.body_timeout = TIMEOUT;
     });
-    let begin_upload = |sent: usize| {
+    let begin_upload = |sent_bytes: usize| {
         let mut client = node.connect();
         let head = "PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 1000000\r\n\r\n";
-        client.send(head.as_bytes()).and_then(|()| client.send(&vec![0; sent])).unwrap();
+        client.send(head.as_bytes()).and_then(|()| client.send(&vec![0; sent_bytes])).unwrap();
         client
     };
-    let small_upload_gets = |expected: u16| {
+    let small_upload_gets_status = |expected: u16| {
         let mut client = node.connect();
         let head = "PUT /kv/b HTTP/1.1\r\nhost: test\r\ncontent-length: 500000\r\n\r\n";
         let _ = client.send(head.as_bytes()).and_then(|()| client.send(&[1; 500_000]));
         client.receive("PUT").is_ok_and(|reply| {
-            let busy = reply.status == 429;
-            assert!(!busy || reply.header("retry-after") == "1");
+            let is_busy = reply.status == 429;
+            assert!(!is_busy || reply.header("retry-after") == "1");
             reply.status == expected
         })
     };
     let barely_started_uploads: Vec<_> = (0..5).map(|_| begin_upload(1000)).collect();
-    assert!(small_upload_gets(201), "bytes that were only announced must take no memory");
+    assert!(small_upload_gets_status(201), "bytes that were only announced must take no memory");
     // The memory of the previous upload may still be in use, so retry.
     let mut almost_done_upload = wait_for("there is no memory left for another upload", || {
         let client = begin_upload(900_000);
-        small_upload_gets(429).then_some(client)
+        small_upload_gets_status(429).then_some(client)
     });
     almost_done_upload.send(&[0; 100_000]).unwrap();
     assert_eq!(almost_done_upload.receive("PUT").unwrap().status, 201);
-    wait_until("the budget is free again", || small_upload_gets(200));
+    wait_until("the budget is free again", || small_upload_gets_status(200));
     drop(barely_started_uploads);
 }
 
 #[test]
 fn json_responses_that_nobody_reads_take_limited_memory() {
     let node = OneNode::start_with("", |config| {
-        config.http.bodies_bytes_max = 40 << 20;
+        config.http.total_body_bytes_max = 40 << 20;
         config.http.write_timeout = TIMEOUT;
     });
     // The value is too large for the socket buffers, so an unread response stays in memory.
     let value = vec![b'7'; 20 << 20];
     assert_eq!(node.put("/kv/large", &value).status, 201);
-    let json = || node.ask("GET", "/kv/large", &["accept: application/json"], b"");
-    let mut slow = node.connect();
-    slow.send(b"GET /kv/large HTTP/1.1\r\nhost: test\r\naccept: application/json\r\n\r\n").unwrap();
-    slow.read_head().unwrap();
-    let refused = json();
-    assert_eq!((refused.status, refused.header("retry-after")), (429, "1"));
+    let get_as_json = || node.request("GET", "/kv/large", &["accept: application/json"], b"");
+    let mut slow_client = node.connect();
+    slow_client
+        .send(b"GET /kv/large HTTP/1.1\r\nhost: test\r\naccept: application/json\r\n\r\n")
+        .unwrap();
+    slow_client.read_head().unwrap();
+    let refusal = get_as_json();
+    assert_eq!((refusal.status, refusal.header("retry-after")), (429, "1"));
     assert_eq!(
         node.get("/kv/large").body,
         value,
         "a raw value needs no extra memory, so it must be served"
     );
-    drop(slow);
-    wait_until("the memory is free again", || json().status == 200);
+    drop(slow_client);
+    wait_until("the memory is free again", || get_as_json().status == 200);
 }
 
 #[test]
@@ -180,23 +183,23 @@ fn a_full_store_refuses_writes_that_need_more_memory_until_it_has_room_again() {
         507,
         "a value larger than the quota must be refused"
     );
-    let mut keys = 0;
-    let refused = loop {
-        let reply = node.put(&format!("/kv/k{keys}"), &value);
+    let mut key_count = 0;
+    let refusal = loop {
+        let reply = node.put(&format!("/kv/k{key_count}"), &value);
         if reply.status != 201 {
             break reply;
         }
-        keys += 1;
-        assert!(keys < 1000, "the quota is never reached");
+        key_count += 1;
+        assert!(key_count < 1000, "the quota is never reached");
     };
-    let json = refused.json();
-    assert_eq!((refused.status, &json["type"]), (507, &"urn:kv:quota".into()), "{json}");
+    let json = refusal.json();
+    assert_eq!((refusal.status, &json["type"]), (507, &"urn:kv:quota".into()), "{json}");
     assert_eq!(json["outcome"], "not_applied");
     assert!(node.get("/health").json()["warning"].as_str().unwrap().contains("--quota"));
     // Reads, and writes that free memory, still succeed.
     assert_eq!(node.put("/kv/k0", b"smaller").status, 200);
     assert_eq!(node.get("/kv/k1").body, value);
-    assert_eq!(node.ask("DELETE", "/kv?prefix=k", &[], b"").status, 200);
+    assert_eq!(node.request("DELETE", "/kv?prefix=k", &[], b"").status, 200);
     wait_until("the store has room again", || node.put("/kv/new", &value).status < 300);
     assert_eq!(node.get("/health").json().get("warning"), None);
 }

@@ -1,9 +1,10 @@
-//! How the files of the web page are served. The `web_` tests use the page in a browser.
+//! Tests how a node serves the files of its web page. The tests that use the page in a browser are
+//! in the `web_*` modules.
 
 use crate::support::one_node::OneNode;
 
 #[test]
-fn the_page_and_its_files_are_served_with_a_strict_policy() {
+fn the_page_and_its_files_have_a_strict_content_security_policy() {
     let node = OneNode::start("");
     for (path, content_type) in
         [("/ui", "text/html"), ("/ui/main.js", "text/javascript"), ("/ui/page.css", "text/css")]
@@ -16,7 +17,7 @@ fn the_page_and_its_files_are_served_with_a_strict_policy() {
     }
     assert_eq!(node.get("/ui/").header("location"), "../ui");
     for path in ["/ui/mod.rs", "/ui/../ui/main.js", "/api/v1/ui"] {
-        assert_eq!(node.get(path).problem(), "no-route", "{path}");
+        assert_eq!(node.get(path).problem_kind(), "no-route", "{path}");
     }
 }
 

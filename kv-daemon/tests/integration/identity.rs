@@ -1,5 +1,5 @@
 //! Nodes that are started with the data, the name or the address of another node. Each mistake has
-//! its own exit code and an error message that names both nodes, and changes nothing on disk.
+//! its own exit code. The refused node names both nodes in its error, and changes nothing on disk.
 
 use std::fs;
 use std::net::TcpListener;
@@ -8,71 +8,73 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, Exit, Setup};
-use crate::support::files::{contents, copy};
+use crate::support::files::{copy_dir, read_all};
 use crate::support::http::Request;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-/// Starts a single node and stores `color`.
-fn start_single(sandbox: &Sandbox, name: &str) -> Daemon {
-    let mut daemon = Setup::new(sandbox.root(), name, sandbox.port()).start();
+/// Starts a single node and writes its name to the key `color`.
+fn start_single_node(sandbox: &Sandbox, name: &str) -> Daemon {
+    let mut daemon = Setup::new(sandbox.root(), name, sandbox.reserve_port()).start();
     daemon.wait_ready();
     daemon.put("/kv/color", name.as_bytes());
     daemon
 }
 
-/// Checks that the node exits with this code and that its log contains each text in `parts`.
-fn assert_refuses(setup: &Setup, code: i32, parts: &[&str]) {
-    let (exit, daemon) = setup.run();
+/// Checks that the node exits with `exit_code` and that its log contains all `log_fragments`.
+fn assert_refuses_to_start(setup: &Setup, exit_code: i32, log_fragments: &[&str]) {
+    let (exit, daemon) = setup.run_until_exit();
     let log = daemon.stderr();
-    assert_eq!(exit, Exit::Code(code), "{log}");
-    for part in parts {
-        assert!(log.contains(part), "{part:?} is not in: {log}");
+    assert_eq!(exit, Exit::Code(exit_code), "{log}");
+    for fragment in log_fragments {
+        assert!(log.contains(fragment), "{fragment:?} is not in: {log}");
     }
 }
 
 #[test]
 fn a_second_process_on_a_directory_is_refused_and_names_the_first() {
     let sandbox = Sandbox::new();
-    let first = start_single(&sandbox, "node1");
+    let first = start_single_node(&sandbox, "node1");
     let mut second = first.setup().clone();
-    second.port = sandbox.port();
-    // A link to the same directory, so that the two processes have separate output files.
-    second.data = sandbox.path("link");
-    std::os::unix::fs::symlink(&first.setup().data, &second.data).expect("a link");
-    assert_refuses(&second, 11, &[&first.id().to_string()]);
+    second.port = sandbox.reserve_port();
+    // The output files of a process are named after its data directory. So the second process uses
+    // a link to the same directory, to get output files of its own.
+    second.data_dir = sandbox.path("link");
+    std::os::unix::fs::symlink(&first.setup().data_dir, &second.data_dir).expect("a link");
+    assert_refuses_to_start(&second, 11, &[&first.pid().to_string()]);
     assert_eq!(first.get("/kv/color").expect("the first node still runs").text(), "node1");
 }
 
 /// Pitfall 32 of `docs/raft.md`: the writes that a killed node has acknowledged survive a restart.
 /// The lock file that the node left behind does not prevent the restart.
 #[test]
-fn pitfall_32_what_was_acknowledged_survives_a_kill() {
+fn pitfall_32_acknowledged_writes_survive_a_kill() {
     let sandbox = Sandbox::new();
-    let mut daemon = start_single(&sandbox, "node1");
+    let mut daemon = start_single_node(&sandbox, "node1");
     for key in 0..20 {
         daemon.put(&format!("/kv/{key}"), b"x");
     }
     daemon.kill();
-    let mut again = daemon.setup().start();
-    again.wait_ready();
-    assert_eq!(again.get("/kv/color").unwrap().text(), "node1");
-    assert_eq!(again.get("/kv?count").unwrap().json()["count"], 21);
+    let mut restarted = daemon.setup().start();
+    restarted.wait_ready();
+    assert_eq!(restarted.get("/kv/color").unwrap().text(), "node1");
+    assert_eq!(restarted.get("/kv?count").unwrap().json()["count"], 21);
 }
 
-/// A node started with a different port or name gets a new, empty directory, which looks like lost
-/// data. So the node logs the flags that would serve the neighboring data directories.
+/// If a user restarts a node with a different port or name, the node gets a new, empty directory,
+/// and the data seems to be lost. To help, the node looks for other data directories next to its
+/// own, and logs the flags that would select each of them.
 #[test]
 fn a_new_node_logs_the_flags_that_select_neighboring_data_directories() {
     let sandbox = Sandbox::new();
     fs::create_dir(sandbox.path("data")).expect("a folder");
-    // Starts a node with these flags only, so that its directory is `data/ID`.
+    // Starts a node with these flags only, so that its directory defaults to `data/<--id>`.
     let start = |name: &str, flags: &[&str]| {
-        let setup = Setup::new(&sandbox.path("data"), name, sandbox.port());
+        let setup = Setup::new(&sandbox.path("data"), name, sandbox.reserve_port());
         let mut command = Command::new(setup.command().get_program());
         command.args(["--port", &setup.port.to_string()]).args(flags);
         command.current_dir(sandbox.root());
-        let mut daemon = setup.start_as(command);
+        let mut daemon = setup.start_with_command(command);
         daemon.wait_ready();
         daemon
     };
@@ -81,43 +83,49 @@ fn a_new_node_logs_the_flags_that_select_neighboring_data_directories() {
     old.terminate();
     assert!(!old.stderr().contains("also holds"), "{}", old.stderr());
     let mut new = start("new", &["--id", "new"]);
-    new.wait_log("data/ also holds the data of other nodes: to serve it, start with --id old");
-    assert_eq!(new.read("/kv/color"), None);
+    new.wait_for_log_text(
+        "data/ also holds the data of other nodes: to serve it, start with --id old",
+    );
+    assert_eq!(new.read_value("/kv/color"), None);
     new.terminate();
-    assert_eq!(start("old", &["--id", "old"]).read("/kv/color").as_deref(), Some(&b"blue"[..]));
+    assert_eq!(
+        start("old", &["--id", "old"]).read_value("/kv/color").as_deref(),
+        Some(&b"blue"[..])
+    );
 
-    // With another --data-dir, `--id` alone would not find the data, so the hint has `--data-dir`
-    // too.
+    // If the node was started with `--data-dir`, changing only `--id` would not select the old
+    // data. So the logged hint includes `--data-dir` too.
     let dir = sandbox.path("data/third").display().to_string();
     let third = start("third", &["--data-dir", &dir]);
-    let old = sandbox.path("data/old");
-    third.wait_log(&format!(" or --id old --data-dir {}", old.display()));
+    let old_data_dir = sandbox.path("data/old");
+    third.wait_for_log_text(&format!(" or --id old --data-dir {}", old_data_dir.display()));
 }
 
 #[test]
 fn a_directory_of_a_node_with_another_name_is_refused() {
     let sandbox = Sandbox::new();
-    let mut daemon = start_single(&sandbox, "node1");
+    let mut daemon = start_single_node(&sandbox, "node1");
     daemon.terminate();
-    let mut other = daemon.setup().clone();
-    other.name = "node2".to_owned();
-    let before = contents(&other.data);
-    assert_refuses(&other, 12, &["node1", "node2"]);
-    assert_eq!(before, contents(&other.data), "something on disk was changed");
+    let mut renamed_setup = daemon.setup().clone();
+    renamed_setup.name = "node2".to_owned();
+    let files_before = read_all(&renamed_setup.data_dir);
+    assert_refuses_to_start(&renamed_setup, 12, &["node1", "node2"]);
+    assert_eq!(files_before, read_all(&renamed_setup.data_dir), "something on disk was changed");
 }
 
 #[test]
 fn a_log_of_another_node_is_refused() {
     let sandbox = Sandbox::new();
-    let (mut one, mut two) = (start_single(&sandbox, "node1"), start_single(&sandbox, "node2"));
+    let (mut one, mut two) =
+        (start_single_node(&sandbox, "node1"), start_single_node(&sandbox, "node2"));
     one.terminate();
     two.terminate();
     let setup = two.setup();
-    fs::remove_dir_all(setup.data.join("wal")).expect("its own log can be removed");
-    copy(&one.setup().data.join("wal"), &setup.data.join("wal"));
-    let before = contents(&setup.data);
-    assert_refuses(setup, 12, &["wal/"]);
-    assert_eq!(before, contents(&setup.data), "something on disk was changed");
+    fs::remove_dir_all(setup.data_dir.join("wal")).expect("its own log can be removed");
+    copy_dir(&one.setup().data_dir.join("wal"), &setup.data_dir.join("wal"));
+    let files_before = read_all(&setup.data_dir);
+    assert_refuses_to_start(setup, 12, &["wal/"]);
+    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
 }
 
 /// Another node's snapshot is refused in two cases: under a file name that this node's log does not
@@ -125,43 +133,47 @@ fn a_log_of_another_node_is_refused() {
 #[test]
 fn a_snapshot_of_another_node_is_refused() {
     let sandbox = Sandbox::new();
-    let (mut one, mut two) = (start_single(&sandbox, "node1"), start_single(&sandbox, "node2"));
+    let (mut one, mut two) =
+        (start_single_node(&sandbox, "node1"), start_single_node(&sandbox, "node2"));
     for daemon in [&one, &two] {
-        let taken = daemon.call(&Request::post("/cluster/snapshot", b"")).expect("the node runs");
-        assert_eq!(taken.status, 200, "{}", taken.text());
+        let response =
+            daemon.call(&Request::post("/cluster/snapshot", b"")).expect("the node runs");
+        assert_eq!(response.status, 200, "{}", response.text());
     }
     one.terminate();
     two.terminate();
     let setup = two.setup();
-    let (from, to) = (one.setup().data.join("snap"), setup.data.join("snap"));
-    let only_file = |folder: &Path| {
+    let (foreign_snapshot_dir, own_snapshot_dir) =
+        (one.setup().data_dir.join("snap"), setup.data_dir.join("snap"));
+    let only_file_in = |folder: &Path| {
         let mut files = fs::read_dir(folder).expect("a folder").map(|file| file.unwrap().path());
         files.next().expect("a snapshot was taken")
     };
-    let (foreign, own) = (only_file(&from), only_file(&to));
-    let unknown = own.with_file_name("900-9.snap");
-    fs::copy(&foreign, &unknown).expect("the snapshot can be copied");
-    let before = contents(&setup.data);
-    assert_refuses(setup, 12, &["snap/"]);
-    assert_eq!(before, contents(&setup.data), "something on disk was changed");
-    fs::remove_file(&unknown).expect("the snapshot can be removed");
-    fs::copy(&foreign, &own).expect("the snapshot can be copied");
-    let before = contents(&setup.data);
-    assert_refuses(setup, 12, &["snap/"]);
-    assert_eq!(before, contents(&setup.data), "something on disk was changed");
+    let (foreign_snapshot, own_snapshot) =
+        (only_file_in(&foreign_snapshot_dir), only_file_in(&own_snapshot_dir));
+    let unknown_snapshot = own_snapshot.with_file_name("900-9.snap");
+    fs::copy(&foreign_snapshot, &unknown_snapshot).expect("the snapshot can be copied");
+    let files_before = read_all(&setup.data_dir);
+    assert_refuses_to_start(setup, 12, &["snap/"]);
+    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
+    fs::remove_file(&unknown_snapshot).expect("the snapshot can be removed");
+    fs::copy(&foreign_snapshot, &own_snapshot).expect("the snapshot can be copied");
+    let files_before = read_all(&setup.data_dir);
+    assert_refuses_to_start(setup, 12, &["snap/"]);
+    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
 }
 
 #[test]
 fn a_port_in_use_is_reported_with_the_node_that_holds_it_and_the_flag() {
     let sandbox = Sandbox::new();
-    let first = start_single(&sandbox, "node1");
+    let first = start_single_node(&sandbox, "node1");
     let second = Setup::new(sandbox.root(), "node2", first.setup().port);
-    assert_refuses(&second, 10, &[&first.setup().port.to_string(), "--port", "node1"]);
+    assert_refuses_to_start(&second, 10, &[&first.setup().port.to_string(), "--port", "node1"]);
 
     let other_program = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = other_program.local_addr().expect("a bound port").port();
     let third = Setup::new(sandbox.root(), "node3", port);
-    assert_refuses(&third, 10, &[&port.to_string(), "--port"]);
+    assert_refuses_to_start(&third, 10, &[&port.to_string(), "--port"]);
 }
 
 /// The test fakes a later format version in the file `META`. In every version of that file, the
@@ -169,19 +181,19 @@ fn a_port_in_use_is_reported_with_the_node_that_holds_it_and_the_flag() {
 #[test]
 fn a_directory_of_a_later_version_is_refused_and_not_changed() {
     let sandbox = Sandbox::new();
-    let mut daemon = start_single(&sandbox, "node1");
+    let mut daemon = start_single_node(&sandbox, "node1");
     daemon.terminate();
     let setup = daemon.setup();
-    let file = setup.data.join("META");
+    let file = setup.data_dir.join("META");
     let mut meta = fs::read(&file).expect("every data directory has a META file");
     meta[8..12].copy_from_slice(&77_u32.to_le_bytes());
-    let end = meta.len() - 4;
-    let crc = crc32fast::hash(&meta[..end]);
-    meta[end..].copy_from_slice(&crc.to_le_bytes());
+    let crc_offset = meta.len() - 4;
+    let crc = crc32fast::hash(&meta[..crc_offset]);
+    meta[crc_offset..].copy_from_slice(&crc.to_le_bytes());
     fs::write(&file, meta).expect("META can be written");
-    let before = contents(&setup.data);
-    assert_refuses(setup, 14, &["META", "77"]);
-    assert_eq!(before, contents(&setup.data), "something on disk was changed");
+    let files_before = read_all(&setup.data_dir);
+    assert_refuses_to_start(setup, 14, &["META", "77"]);
+    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
 }
 
 /// Two clusters use the same addresses, one after the other. A node of the old cluster then finds
@@ -193,11 +205,12 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     cluster.put(0, "/kv/color", b"blue");
     let old_cluster_id = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
     cluster.stop_all();
-    let old = cluster.sandbox.path("old");
-    fs::create_dir(&old).expect("a folder");
+    let old_cluster_dir = cluster.sandbox.path("old");
+    fs::create_dir(&old_cluster_dir).expect("a folder");
     for i in 0..3 {
-        let data = cluster.setup(i).data.clone();
-        fs::rename(&data, old.join(cluster.name(i))).expect("the directory can be moved");
+        let data_dir = cluster.node_setup_mut(i).data_dir.clone();
+        fs::rename(&data_dir, old_cluster_dir.join(cluster.name(i)))
+            .expect("the directory can be moved");
     }
     cluster.start_all();
     cluster.wait_leader();
@@ -210,27 +223,37 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
 
     // Start the first node of the old cluster together with two nodes of the new one.
     cluster.stop(0);
-    cluster.setup(0).data = old.join("node1");
+    cluster.node_setup_mut(0).data_dir = old_cluster_dir.join("node1");
     let leader = cluster.wait_leader();
-    let before = cluster.health(leader).expect("the node runs");
+    let health_before = cluster.health(leader).expect("the node runs");
     cluster.start_node(0);
     cluster.daemon(0).wait_alive();
-    let names_both = |text: &str| text.contains(&old_cluster_id) && text.contains(&new_cluster_id);
-    let health = cluster.wait_health(0, "names both clusters", |health| names_both(&health.status));
-    assert_eq!((health.http, health.cluster.as_ref()), (503, Some(&old_cluster_id)));
-    wait_until("the log names both clusters", || names_both(&cluster.daemon(0).stderr()));
+    let mentions_both_ids =
+        |text: &str| text.contains(&old_cluster_id) && text.contains(&new_cluster_id);
+    let health =
+        cluster.wait_health(0, "names both clusters", |health| mentions_both_ids(&health.status));
+    assert_eq!((health.http_status, health.cluster.as_ref()), (503, Some(&old_cluster_id)));
+    wait_until("the log names both clusters", || mentions_both_ids(&cluster.daemon(0).stderr()));
 
-    let refused = cluster.call(0, &Request::put("/kv/color?timeout=1s", b"green"));
-    assert!(matches!(refused.status, 503 | 504), "{} {}", refused.status, refused.text());
-    let after = cluster.health(leader).expect("the node runs");
-    assert_eq!((before.term, before.role, before.cluster), (after.term, after.role, after.cluster));
+    let put_response = cluster.call(0, &Request::put("/kv/color?timeout=1s", b"green"));
+    assert!(
+        matches!(put_response.status, 503 | 504),
+        "{} {}",
+        put_response.status,
+        put_response.text()
+    );
+    let health_after = cluster.health(leader).expect("the node runs");
+    assert_eq!(
+        (health_before.term, health_before.role, health_before.cluster),
+        (health_after.term, health_after.role, health_after.cluster)
+    );
     assert_eq!(cluster.get(leader, "/kv/color"), b"red");
 
     // Together with the other nodes of its own cluster, the old node serves requests again.
     cluster.stop_all();
     for i in 1..3 {
         let name = cluster.name(i).to_owned();
-        cluster.setup(i).data = old.join(name);
+        cluster.node_setup_mut(i).data_dir = old_cluster_dir.join(name);
     }
     cluster.start_all();
     cluster.wait_leader();

@@ -14,28 +14,29 @@ fn kill_all_repeatedly(flags: &[&str], writes_min: usize) {
     let mut random = Random::new(1);
     for round in 1..=number_from_env("ROUNDS", 2) {
         for _ in 0..writes_min + random.below(20) {
-            load.wait_acknowledged();
+            load.wait_for_acknowledged_write();
         }
         cluster.kill_all();
         cluster.start_all();
         let leader = cluster.wait_leader();
         println!("round {round}: all nodes restarted, {} is the leader", cluster.name(leader));
     }
-    load.wait_acknowledged();
-    load.check();
+    load.wait_for_acknowledged_write();
+    load.stop_and_check();
 }
 
 /// Pitfall 32 of `docs/raft.md`. The kernel keeps what a killed process wrote, even without a sync.
-/// So this test detects an acknowledged entry that was never written, but cannot detect a missing
-/// sync. Syncing is tested in `raft-core/tests/integration/node_single.rs`. For a long run:
+/// So this test notices if a node acknowledges an entry without writing it, but not if the node
+/// omits the sync. `raft-core/tests/integration/node_single.rs` tests syncing. For a long run:
 /// `ROUNDS=50 cargo test --release -p kv-daemon --test integration kill_all -- --nocapture`.
 #[test]
 fn pitfall_32_killing_all_nodes_at_once_loses_nothing() {
     kill_all_repeatedly(&[], 1);
 }
 
-/// Pitfalls 44 and 46 of `docs/raft.md`: with small segments and frequent snapshots, some kills
-/// happen while the node starts a new segment, writes a snapshot or removes old segments.
+/// Pitfalls 44 and 46 of `docs/raft.md`: with small segments (log files) and frequent snapshots,
+/// some kills happen while the node starts a new segment, writes a snapshot or removes old
+/// segments.
 #[test]
 fn pitfall_44_killing_all_nodes_amid_snapshots_loses_nothing() {
     let flags =
@@ -45,7 +46,7 @@ fn pitfall_44_killing_all_nodes_amid_snapshots_loses_nothing() {
 
 #[test]
 fn a_killed_follower_does_not_disturb_the_cluster() {
-    // The timeout is long, so that a busy machine causes no election.
+    // The election timeout is long, so that a busy test machine does not cause an election.
     let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
     let leader = cluster.wait_leader();
     let term = cluster.wait_health(leader, "leads", |health| health.role == "leader").term;
@@ -53,15 +54,15 @@ fn a_killed_follower_does_not_disturb_the_cluster() {
     let follower = cluster.others(leader)[0];
     cluster.kill(follower);
     for _ in 0..20 {
-        load.wait_acknowledged();
+        load.wait_for_acknowledged_write();
     }
     cluster.start_node(follower);
     cluster.wait_caught_up(follower);
-    let health = cluster.wait_health(leader, "is healthy", |health| health.http == 200);
+    let health = cluster.wait_health(leader, "is healthy", |health| health.http_status == 200);
     assert_eq!(
         (health.role.as_str(), health.term),
         ("leader", term),
         "the leader must stay the same"
     );
-    load.check();
+    load.stop_and_check();
 }

@@ -19,16 +19,16 @@ fn pitfall_32_killing_leaders_loses_nothing_and_clients_go_on() {
     let mut gaps = Vec::new();
     for kill in 1..=number_from_env("KILLS", 3) {
         let leader = cluster.wait_leader();
-        load.wait_acknowledged();
+        load.wait_for_acknowledged_write();
         let killed_at = Instant::now();
         cluster.kill(leader);
-        // `wait_acknowledged` counts only writes that begin after the kill.
-        let gap = load.wait_acknowledged() - killed_at;
+        // `wait_for_acknowledged_write` counts only writes that begin after the kill.
+        let gap = load.wait_for_acknowledged_write() - killed_at;
         let name = cluster.name(leader);
         println!("kill {kill}: {name} was the leader; writes continued after {gap:.0?}");
         gaps.push(gap);
-        let next = cluster.wait_leader();
-        assert_ne!(next, leader, "a node that is not running cannot lead");
+        let new_leader = cluster.wait_leader();
+        assert_ne!(new_leader, leader, "a node that is not running cannot lead");
         cluster.start_node(leader);
         cluster.wait_caught_up(leader);
     }
@@ -37,5 +37,5 @@ fn pitfall_32_killing_leaders_loses_nothing_and_clients_go_on() {
     let longest = gaps.last().copied().unwrap_or(Duration::ZERO);
     println!("gaps of {} kills: median {median:.0?}, longest {longest:.0?}", gaps.len());
     cluster.wait_leader();
-    load.check();
+    load.stop_and_check();
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Exit;
-use crate::support::fake_server::{FakeServer, answer, closed_port};
+use crate::support::fake_server::{FakeServer, answer, closed_address};
 use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::{wait_for, wait_until};
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL};
+use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::node;
 use raft_core::storage::StorageOptions;
 use raft_core::storage::disk::FileDisk;
@@ -35,21 +35,21 @@ fn a_cluster_of_one_grows_to_three() {
     let mut cluster = Cluster::start_only_first(3);
     put_numbered_keys(&cluster, 0, 50);
     cluster.start_node(1);
-    // Regression: the first new node used to look stuck, because nothing said that it was waiting
-    // for a second new node.
-    let why = "node2 has caught up and waits for one more node";
+    // The first new node becomes a voter only when a second one has joined. The cluster must report
+    // this reason, because the node would otherwise look stuck.
+    let waiting_reason = "node2 has caught up and waits for one more node";
     wait_until("the first new node has the log and waits for the second", || {
-        let waits = |member: &Value| {
+        let is_caught_up_and_waiting = |member: &Value| {
             let waiting = member["waiting"].as_str().unwrap_or_default();
-            waiting.contains(why) && member["lag"] == 0
+            waiting.contains(waiting_reason) && member["lag"] == 0
         };
-        cluster.members(0).iter().any(waits)
+        cluster.members(0).iter().any(is_caught_up_and_waiting)
     });
     let list = kv(&["-p", &cluster.ports()[0].to_string(), "member", "list"]);
-    assert!(list.code == Some(0) && list.text().contains(why), "{list:?}");
-    cluster.daemon(1).wait_log(why);
+    assert!(list.code == Some(0) && list.text().contains(waiting_reason), "{list:?}");
+    cluster.daemon(1).wait_for_log_text(waiting_reason);
     let log = cluster.daemon(1).stderr() + &cluster.daemon(0).stderr();
-    assert!(!log.contains("not a member"), "a false warning about a node that joins");
+    assert!(!log.contains("not a member"), "a joining node must not be reported as a non-member");
     let metrics = cluster.call(0, &Request::get("/metrics"));
     for (name, value) in [("voters", 1), ("learners", 1), ("is_joint", 0)] {
         assert_eq!(metrics.metric(&format!("kv_raft_{name}")), value, "{name}");
@@ -74,42 +74,44 @@ fn a_node_that_has_lost_its_disk_rejoins_its_cluster() {
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
     put_numbered_keys(&cluster, 0, 50);
-    // Node 0 is a special case worth testing: its command line names no other node.
-    for lost in [1, 0] {
-        cluster.kill(lost);
-        let data = cluster.setup(lost).data.clone();
+    // Node 0 is a special case: its command line names no other node.
+    for wiped_node in [1, 0] {
+        cluster.kill(wiped_node);
+        let data = cluster.node_setup_mut(wiped_node).data_dir.clone();
         fs::remove_dir_all(data).expect("the data of a stopped node");
-        cluster.start_node(lost);
+        cluster.start_node(wiped_node);
         cluster.wait_voters(&[0, 1, 2]);
         // All acknowledged writes are on a majority again, so they survive killing another node.
         let other = 2;
         cluster.kill(other);
         cluster.wait_leader();
-        check_numbered_keys(&cluster, lost, 50);
+        check_numbered_keys(&cluster, wiped_node, 50);
         cluster.start_node(other);
         cluster.wait_voters(&[0, 1, 2]);
     }
 }
 
-/// A node that rejoins after losing its disk is ready only when it is a voter. So it is safe to
-/// replace all disks, one after the other, and to wait only for `/readyz`.
+/// A node that rejoins after losing its disk reports that it is ready only once it is a voter. So
+/// an operator can safely replace all disks one after the other, waiting only for `/readyz` in
+/// between.
 #[test]
 fn all_disks_are_replaced_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.wait_leader();
     put_numbered_keys(&cluster, 0, 50);
-    for lost in 0..3 {
-        cluster.kill(lost);
-        fs::remove_dir_all(cluster.setup(lost).data.clone()).expect("the data of a stopped node");
-        cluster.start_node(lost);
-        cluster.daemon(lost).wait_ready();
+    for wiped_node in 0..3 {
+        cluster.kill(wiped_node);
+        fs::remove_dir_all(cluster.node_setup_mut(wiped_node).data_dir.clone())
+            .expect("the data of a stopped node");
+        cluster.start_node(wiped_node);
+        cluster.daemon(wiped_node).wait_ready();
     }
     check_numbered_keys(&cluster, 0, 50);
 }
 
-/// The first node has lost its disk, and starts before the others. The node cannot know that it had
-/// a cluster, so it forms a new one. It reports this mistake as soon as the other members contact
-/// it.
+/// The first node has lost its disk, and starts before the others. The node cannot know that it
+/// belonged to a cluster, so it forms a new one. The node reports this mistake as soon as the
+/// members of its old cluster contact it.
 #[test]
 fn a_node_that_started_alone_by_mistake_is_not_ready() {
     let mut cluster = Cluster::start_only_first(3);
@@ -117,32 +119,33 @@ fn a_node_that_started_alone_by_mistake_is_not_ready() {
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
     (0..3).for_each(|i| cluster.kill(i));
-    fs::remove_dir_all(cluster.setup(0).data.clone()).expect("the data of a stopped node");
-    cluster.setup(0).flags.clear();
+    fs::remove_dir_all(cluster.node_setup_mut(0).data_dir.clone())
+        .expect("the data of a stopped node");
+    cluster.node_setup_mut(0).flags.clear();
     cluster.start_node(0);
     cluster.daemon(0).wait_ready();
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_health(0, "says that it should be in another cluster", |health| {
-        health.http == 503 && health.status.contains("expects a member at this address")
+        health.http_status == 503 && health.status.contains("expects a member at this address")
     });
 }
 
-/// Two members lose their disks together, and their `--peers` name only each other. They do not
-/// form a second cluster, because the existing cluster contacts them.
+/// Two members lose their disks together, and their `--peers` name only each other. The two could
+/// form a second cluster, but the existing cluster contacts them before `--form-after` has passed.
 #[test]
 fn two_lost_disks_do_not_make_a_second_cluster() {
     let mut cluster = Cluster::start(5, &[]);
     cluster.wait_leader();
     put_numbered_keys(&cluster, 0, 10);
-    let address = |cluster: &mut Cluster, i: usize| cluster.setup(i).address();
-    let (first, second) = (address(&mut cluster, 0), address(&mut cluster, 1));
-    for (lost, other) in [(0, second), (1, first)] {
-        cluster.kill(lost);
-        let setup = cluster.setup(lost);
-        setup.peers = vec![other];
+    let address = |cluster: &mut Cluster, i: usize| cluster.node_setup_mut(i).address();
+    let (first_address, second_address) = (address(&mut cluster, 0), address(&mut cluster, 1));
+    for (wiped_node, peer_address) in [(0, second_address), (1, first_address)] {
+        cluster.kill(wiped_node);
+        let setup = cluster.node_setup_mut(wiped_node);
+        setup.peers = vec![peer_address];
         setup.flags = vec!["--form-after".to_owned(), "1500ms".to_owned()];
-        fs::remove_dir_all(setup.data.clone()).expect("the data of a stopped node");
+        fs::remove_dir_all(setup.data_dir.clone()).expect("the data of a stopped node");
     }
     cluster.start_node(0);
     cluster.start_node(1);
@@ -151,14 +154,14 @@ fn two_lost_disks_do_not_make_a_second_cluster() {
 }
 
 #[test]
-fn a_member_is_removed_and_disturbs_nobody() {
+fn a_removed_member_does_not_disturb_the_cluster() {
     let mut cluster = Cluster::start(4, &[]);
     let leader = cluster.wait_leader();
     let (name, others) = (cluster.name(leader).to_owned(), cluster.others(leader));
-    // Any node accepts the request, even a request to remove the leader.
+    // Any node accepts a request to remove a member, even if that member is the leader.
     let path = format!("/cluster/nodes/{name}");
-    let removed = cluster.call(others[0], &Request::new("DELETE", &path));
-    assert_eq!(removed.status, 204, "{removed:?}");
+    let reply = cluster.call(others[0], &Request::new("DELETE", &path));
+    assert_eq!(reply.status, 204, "{reply:?}");
     cluster.wait_voters(&others);
     cluster.wait_health(leader, "knows that it was removed", |health| {
         health.status.contains("removed from its cluster")
@@ -175,8 +178,8 @@ fn a_member_is_removed_and_disturbs_nobody() {
     });
     assert_eq!(cluster.health(others[0]).expect("the node runs").term, term);
 
-    // With one of three nodes down, removing a live node is refused: the two remaining voters would
-    // have no majority.
+    // With one of three nodes down, removing a live node is refused: only one of the two remaining
+    // voters would be running, which is not a majority.
     cluster.kill(others[0]);
     wait_until("the leader notices that the node is down", || {
         let is_down = |member: &Value| {
@@ -184,12 +187,12 @@ fn a_member_is_removed_and_disturbs_nobody() {
         };
         others[1..].iter().any(|i| cluster.members(*i).iter().any(is_down))
     });
-    let refused = wait_for("the removal is refused for lack of a quorum", || {
+    let refusal = wait_for("the removal is refused for lack of a quorum", || {
         let path = format!("/cluster/nodes/{}", cluster.name(others[1]));
         let answer = cluster.call(others[2], &Request::new("DELETE", &path));
         (answer.json()["type"] == "urn:kv:no-quorum").then_some(answer)
     });
-    let detail = refused.json()["detail"].to_string();
+    let detail = refusal.json()["detail"].to_string();
     assert!(detail.contains("Of 2, 1 answer, but 2 are needed"), "{detail}");
 }
 
@@ -199,11 +202,12 @@ fn a_removed_node_is_added_again_with_its_data() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let [removed, other] = cluster.others(leader)[..] else { panic!("there are three nodes") };
-    let (name, address) = (cluster.name(removed).to_owned(), cluster.setup(removed).address());
+    let (name, address) =
+        (cluster.name(removed).to_owned(), cluster.node_setup_mut(removed).address());
     let port = cluster.ports()[other].to_string();
-    let at_other = |args: &[&str]| kv(&[&["-p", &port], args].concat());
+    let kv_at_other = |args: &[&str]| kv(&[&["-p", &port], args].concat());
     for is_restarted in [false, true] {
-        assert_eq!(at_other(&["member", "remove", &name]).code, Some(0));
+        assert_eq!(kv_at_other(&["member", "remove", &name]).code, Some(0));
         put_numbered_keys(&cluster, other, 20);
         if is_restarted {
             cluster.kill(removed);
@@ -212,8 +216,8 @@ fn a_removed_node_is_added_again_with_its_data() {
         cluster.wait_health(removed, "says how to add it again", |health| {
             health.status.contains(&format!("kv member add {name} {address}"))
         });
-        let added = at_other(&["member", "add", &name, &address]);
-        assert_eq!((added.code, added.err), (Some(0), format!("{name} is a voter\n")));
+        let add_output = kv_at_other(&["member", "add", &name, &address]);
+        assert_eq!((add_output.code, add_output.stderr), (Some(0), format!("{name} is a voter\n")));
         cluster.wait_voters(&[0, 1, 2]);
     }
     // With the leader down, the cluster depends on the vote and the data of the re-added node.
@@ -227,22 +231,31 @@ fn the_command_line_changes_the_members() {
     let mut cluster = Cluster::prepare(4, &[]);
     let ports = cluster.ports();
     for i in 0..3 {
-        cluster.setup(i).peers.retain(|peer| !peer.ends_with(&format!(":{}", ports[3])));
+        cluster.node_setup_mut(i).peers.retain(|peer| !peer.ends_with(&format!(":{}", ports[3])));
         cluster.start_node(i);
     }
     cluster.wait_leader();
     let (port, address) = (ports[0].to_string(), format!("127.0.0.1:{}", ports[3]));
     let run_kv = |args: &[&str]| kv(&[&["-p", &port, "--timeout", "60s"], args].concat());
-    let missing = run_kv(&["member", "add", "node4", &address]);
-    assert!(missing.code == Some(1) && missing.err.contains("Start it first"), "{missing:?}");
+    let add_before_start = run_kv(&["member", "add", "node4", &address]);
+    assert!(
+        add_before_start.code == Some(1) && add_before_start.stderr.contains("Start it first"),
+        "{add_before_start:?}"
+    );
 
     // The fourth node lists the members in `--peers`, but the members do not know that node yet.
     cluster.start_node(3);
     cluster.wait_health(3, "says how to add it", |it| it.status.contains("kv member add node4"));
-    let added = run_kv(&["member", "add", "node4", &address, "--learner"]);
-    assert!(added.code == Some(0) && added.err.contains("read replica"), "{added:?}");
-    let promoted = run_kv(&["member", "promote", "node4"]);
-    assert!(promoted.code == Some(0) && promoted.err.contains("a voter"), "{promoted:?}");
+    let add_output = run_kv(&["member", "add", "node4", &address, "--learner"]);
+    assert!(
+        add_output.code == Some(0) && add_output.stderr.contains("read replica"),
+        "{add_output:?}"
+    );
+    let promote_output = run_kv(&["member", "promote", "node4"]);
+    assert!(
+        promote_output.code == Some(0) && promote_output.stderr.contains("a voter"),
+        "{promote_output:?}"
+    );
     cluster.wait_voters(&[0, 1, 2, 3]);
     assert_eq!(run_kv(&["leader", "transfer", "node4"]).code, Some(0));
     let list = run_kv(&["member", "list"]);
@@ -256,10 +269,10 @@ fn members_find_each_other_at_new_addresses() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
-    // One node moves: the others still have a leader.
+    // One node moves to a new port, while the other two keep the cluster running.
     cluster.stop(2);
-    let port = cluster.sandbox.port();
-    cluster.setup(2).port = port;
+    let port = cluster.sandbox.reserve_port();
+    cluster.node_setup_mut(2).port = port;
     cluster.start_node(2);
     let address = format!("127.0.0.1:{port}");
     wait_until("the new address is known", || {
@@ -269,12 +282,12 @@ fn members_find_each_other_at_new_addresses() {
 
     // All of them move at once, and `--peers` says where they are now.
     (0..3).for_each(|i| cluster.stop(i));
-    let ports: Vec<u16> = (0..3).map(|_| cluster.sandbox.port()).collect();
+    let ports: Vec<u16> = (0..3).map(|_| cluster.sandbox.reserve_port()).collect();
     for i in 0..3 {
         let others = ports.iter().enumerate().filter(|(other, _)| *other != i);
         let peers = others.map(|(_, port)| format!("127.0.0.1:{port}")).collect();
-        cluster.setup(i).port = ports[i];
-        cluster.setup(i).peers = peers;
+        cluster.node_setup_mut(i).port = ports[i];
+        cluster.node_setup_mut(i).peers = peers;
         cluster.start_node(i);
     }
     cluster.wait_leader();
@@ -293,8 +306,8 @@ fn members_find_each_other_at_new_addresses() {
 fn prepare_new_member(cluster: &mut Cluster, i: usize) -> Identity {
     let status = cluster.call(0, &Request::get("/cluster/status")).json();
     let id = status["cluster"].as_str().and_then(|id| u64::from_str_radix(id, 16).ok());
-    let (name, address) = (cluster.name(i).to_owned(), cluster.setup(i).address());
-    let disk = FileDisk::open(&cluster.setup(i).data).expect("a new directory");
+    let (name, address) = (cluster.name(i).to_owned(), cluster.node_setup_mut(i).address());
+    let disk = FileDisk::open(&cluster.node_setup_mut(i).data_dir).expect("a new directory");
     let mut dir = DataDir::open(Arc::new(disk), Some(&name), 7).expect("new data");
     let options = StorageOptions::new(7);
     node::join(&mut dir, ClusterId(id.expect("a cluster id")), &options).expect("an empty log");
@@ -310,38 +323,38 @@ fn a_member_that_was_removed_before_it_had_data_reports_its_removal() {
     cluster.wait_health(1, "says how to add it again", |health| {
         health.status.contains(&format!("kv member add {name} {address}"))
     });
-    let added = cluster.kv_member(0, &["add", &name, &address, "--learner"]);
-    assert_eq!(added.code, Some(0), "{}", added.err);
+    let add_output = cluster.kv_member(0, &["add", &name, &address, "--learner"]);
+    assert_eq!(add_output.code, Some(0), "{}", add_output.stderr);
     cluster.wait_caught_up(1);
     check_numbered_keys(&cluster, 1, 20);
 }
 
 #[test]
-fn a_member_that_moves_before_it_had_data_is_found() {
+fn a_member_without_data_is_found_at_its_new_address() {
     let mut cluster = Cluster::start_only_first(2);
     put_numbered_keys(&cluster, 0, 20);
     // Add the member at the address of a fake server. The real node later runs at another address.
-    let mut me = prepare_new_member(&mut cluster, 1);
-    let address = std::mem::replace(&mut me.address, closed_port().to_string());
-    let former = FakeServer::start(move |_, _| {
+    let mut identity = prepare_new_member(&mut cluster, 1);
+    let real_address = std::mem::replace(&mut identity.address, closed_address().to_string());
+    let fake_server = FakeServer::start(move |_, _| {
         let hello = Hello {
-            identity: me.clone(),
-            state: NodeState::Fresh { digest: None },
-            known_nodes: vec![me.clone()],
+            identity: identity.clone(),
+            state: NodeState::Fresh { proposed_cluster: None },
+            known_nodes: vec![identity.clone()],
             peers: Vec::new(),
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             version: String::new(),
         };
         answer(200, serde_json::to_string(&hello).expect("JSON"))
     });
-    let add = format!(r#"{{"address":"{}","voter":false}}"#, former.address);
-    let added = cluster.call(0, &Request::post("/cluster/nodes", add.as_bytes()));
-    assert!(added.status < 300, "{added:?}");
-    assert!(cluster.members(0).iter().all(|member| member["address"] != address.as_str()));
+    let add_body = format!(r#"{{"address":"{}","voter":false}}"#, fake_server.address);
+    let reply = cluster.call(0, &Request::post("/cluster/nodes", add_body.as_bytes()));
+    assert!(reply.status < 300, "{reply:?}");
+    assert!(cluster.members(0).iter().all(|member| member["address"] != real_address.as_str()));
     cluster.start_node(1);
     cluster.wait_caught_up(1);
     check_numbered_keys(&cluster, 1, 20);
-    assert!(cluster.members(0).iter().any(|member| member["address"] == address.as_str()));
+    assert!(cluster.members(0).iter().any(|member| member["address"] == real_address.as_str()));
 }
 
 #[test]
@@ -370,8 +383,8 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
     cluster.wait_voters(&[0, 1, 2]);
     cluster.put(0, "/kv/color", b"blue");
     (0..3).for_each(|i| cluster.stop(i));
-    fs::remove_dir_all(&cluster.setup(0).data).expect("the data of a stopped node");
-    cluster.setup(0).flags = Vec::new();
+    fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).expect("the data of a stopped node");
+    cluster.node_setup_mut(0).flags = Vec::new();
     cluster.start_node(0);
     cluster.daemon(0).wait_ready();
     cluster.start_node(1);
@@ -384,7 +397,7 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
     // Follow the advice of `/health`: delete the data directory and restart with `--join`.
     cluster.stop(0);
-    fs::remove_dir_all(&cluster.setup(0).data).expect("the data of a stopped node");
+    fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).expect("the data of a stopped node");
     cluster.join_through(0, 1);
     cluster.start_node(0);
     cluster.wait_voters(&[0, 1, 2]);
@@ -392,10 +405,11 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
 }
 
 #[test]
-fn a_deleted_data_directory_is_noticed_and_healed() {
+fn a_node_whose_data_directory_is_deleted_exits_and_can_rejoin() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
-    fs::remove_dir_all(&cluster.setup(2).data).expect("a directory in use can be deleted");
+    fs::remove_dir_all(&cluster.node_setup_mut(2).data_dir)
+        .expect("a directory in use can be deleted");
     assert_eq!(cluster.daemon(2).wait(), Exit::Code(15));
     cluster.kill(2);
     cluster.start_node(2);
@@ -406,11 +420,12 @@ fn a_deleted_data_directory_is_noticed_and_healed() {
 /// The only voter keeps running when its data directory is deleted, because no other node could
 /// restore the data.
 #[test]
-fn the_only_voter_goes_on_without_its_data_directory() {
+fn the_only_voter_keeps_running_without_its_data_directory() {
     let mut cluster = Cluster::start_only_first(1);
     cluster.put(0, "/kv/color", b"blue");
-    fs::remove_dir_all(&cluster.setup(0).data).expect("a directory in use can be deleted");
-    cluster.daemon(0).wait_log("Do not stop it");
+    fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir)
+        .expect("a directory in use can be deleted");
+    cluster.daemon(0).wait_for_log_text("Do not stop it");
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
 }
 
@@ -421,11 +436,11 @@ fn a_wrong_address_changes_no_other_member() {
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
-    cluster.setup(3).flags.push("--learner".to_owned());
+    cluster.node_setup_mut(3).flags.push("--learner".to_owned());
     cluster.start_node(3);
     cluster.wait_caught_up(3);
-    let advertised = cluster.setup(3).address();
-    cluster.setup(4).flags.extend(["--advertise".to_owned(), advertised]);
+    let advertised = cluster.node_setup_mut(3).address();
+    cluster.node_setup_mut(4).flags.extend(["--advertise".to_owned(), advertised]);
     cluster.start_node(4);
     cluster.wait_health(4, "names the member at that address", |it| it.status.contains("is node4"));
     let voters = cluster.members(0).iter().filter(|member| member["voter"] == true).count();
@@ -435,18 +450,18 @@ fn a_wrong_address_changes_no_other_member() {
 #[test]
 fn a_read_replica_is_promoted_by_a_post_to_any_member() {
     let mut cluster = Cluster::start_only_first(3);
-    cluster.setup(2).flags.push("--learner".to_owned());
+    cluster.node_setup_mut(2).flags.push("--learner".to_owned());
     for i in [1, 2] {
         cluster.start_node(i);
     }
     cluster.daemon(2).wait_ready();
-    let member = format!("/cluster/nodes/{}", cluster.name(2));
-    assert_eq!(cluster.call(2, &Request::post(&member, b"")).problem(), "no-route");
-    assert_eq!(cluster.call(2, &Request::get(&member)).json()["voter"], false);
-    // The leader refuses the request while it is still adding the other node.
-    let promote = format!("{member}/promote?wait");
+    let member_path = format!("/cluster/nodes/{}", cluster.name(2));
+    assert_eq!(cluster.call(2, &Request::post(&member_path, b"")).problem_kind(), "no-route");
+    assert_eq!(cluster.call(2, &Request::get(&member_path)).json()["voter"], false);
+    // The leader refuses the request while it is still adding node 1, so retry.
+    let promote_path = format!("{member_path}/promote?wait");
     wait_until("the promotion is accepted", || {
-        (200..300).contains(&cluster.call(2, &Request::post(&promote, b"")).status)
+        (200..300).contains(&cluster.call(2, &Request::post(&promote_path, b"")).status)
     });
     cluster.wait_voters(&[0, 1, 2]);
 }

@@ -1,5 +1,6 @@
 //! The members of a cluster change while clients read and write, and some processes are killed with
-//! `kill -9`. No acknowledged write is lost, no read is stale, and writes continue after a short gap.
+//! `kill -9`. No acknowledged write may be lost, no read may be stale, and writes must continue
+//! after a short gap.
 //!
 //! `MEMBERSHIP_ROUNDS=50 cargo test -p kv-daemon --test integration membership_load -- --nocapture`
 //! prints, for each round, the longest time without an acknowledged write.
@@ -27,7 +28,7 @@ fn members_are_replaced_under_load() {
     for round in 1..=number_from_env("MEMBERSHIP_ROUNDS", 3) {
         let started_at = Instant::now();
         let members = cluster.others(non_member);
-        let how_added = match cluster.setup(non_member).data.exists() {
+        let how_added = match cluster.node_setup_mut(non_member).data_dir.exists() {
             true if random.below(2) == 0 => {
                 add_again_with_its_data(&mut cluster, non_member, members[0]);
                 "with its data"
@@ -37,28 +38,28 @@ fn members_are_replaced_under_load() {
                 "with an empty directory"
             }
         };
-        let killed = (round % 3 == 0).then(|| members[random.below(members.len())]);
-        if let Some(killed) = killed {
+        let killed_node = (round % 3 == 0).then(|| members[random.below(members.len())]);
+        if let Some(killed) = killed_node {
             cluster.kill(killed);
             cluster.start_node(killed);
         }
         cluster.wait_voters(&[0, 1, 2, 3]);
         let leader = cluster.wait_leader();
-        let removed = if random.below(3) == 0 { members[random.below(3)] } else { leader };
-        let other = cluster.others(removed)[0];
-        remove_through(&mut cluster, removed, other);
-        load.wait_acknowledged();
+        let removed_node = if random.below(3) == 0 { members[random.below(3)] } else { leader };
+        let remaining_node = cluster.others(removed_node)[0];
+        remove_through(&mut cluster, removed_node, remaining_node);
+        load.wait_for_acknowledged_write();
 
         let gap = load.longest_gap_since(started_at);
         let name = |i: usize| cluster.name(i);
-        let role = if removed == leader { ", the leader" } else { "" };
-        let killed = killed.map(|i| format!(", {} killed", name(i))).unwrap_or_default();
-        let (added, removed_name) = (name(non_member), name(removed));
+        let leader_note = if removed_node == leader { ", the leader" } else { "" };
+        let killed_note = killed_node.map(|i| format!(", {} killed", name(i))).unwrap_or_default();
+        let (added_name, removed_name) = (name(non_member), name(removed_node));
         println!(
-            "round {round}: {added} added {how_added}{killed}, {removed_name} removed{role}; longest gap {gap:.0?}"
+            "round {round}: {added_name} added {how_added}{killed_note}, {removed_name} removed{leader_note}; longest gap {gap:.0?}"
         );
         gaps.push(gap);
-        non_member = removed;
+        non_member = removed_node;
     }
     gaps.sort();
     let median = gaps.get(gaps.len() / 2).copied().unwrap_or(Duration::ZERO);
@@ -67,7 +68,7 @@ fn members_are_replaced_under_load() {
     let member = cluster.others(non_member)[0];
     join_with_an_empty_directory(&mut cluster, non_member, member);
     cluster.wait_voters(&[0, 1, 2, 3]);
-    load.check();
+    load.stop_and_check();
 }
 
 /// Nodes are added with `--join` and removed with `kv member remove`. The removed node is always
@@ -90,11 +91,11 @@ fn a_cluster_grows_from_one_node_to_seven_and_shrinks_to_one() {
             remove_through(&mut cluster, leader, members[0]);
         }
         cluster.wait_voters(&members);
-        load.wait_acknowledged();
-        let (took, gap) = (started_at.elapsed(), load.longest_gap_since(started_at));
-        println!("{size} voters after {took:.1?}; longest gap {gap:.0?}");
+        load.wait_for_acknowledged_write();
+        let (elapsed, gap) = (started_at.elapsed(), load.longest_gap_since(started_at));
+        println!("{size} voters after {elapsed:.1?}; longest gap {gap:.0?}");
     }
-    load.check_at(&[cluster.ports()[members[0]]]);
+    load.stop_and_check_at(&[cluster.ports()[members[0]]]);
 }
 
 /// Two operators remove different nodes at the same moment, through different members. The later
@@ -105,35 +106,36 @@ fn two_operators_change_the_members_at_once() {
     let mut cluster = Cluster::start(5, &[]);
     let leader = cluster.wait_leader();
     let others = cluster.others(leader);
-    let remove = |i: usize, at: usize| cluster.kv_member(at, &["remove", cluster.name(i)]);
+    let remove =
+        |i: usize, via_node: usize| cluster.kv_member(via_node, &["remove", cluster.name(i)]);
     let (first, second) = thread::scope(|scope| {
         let first = scope.spawn(|| remove(others[0], others[2]));
         let second = remove(others[1], others[3]);
         (first.join().expect("no panic"), second)
     });
     assert!(first.code == Some(0) || second.code == Some(0), "{first:?} {second:?}");
-    for (i, operator) in [(others[0], first), (others[1], second)] {
-        println!("{}", operator.err.trim_end());
-        if operator.code != Some(0) {
-            assert!(operator.err.contains("Another membership change"), "{operator:?}");
-            cluster.repeat_kv_member(others[2], &["remove", cluster.name(i)]);
+    for (i, output) in [(others[0], first), (others[1], second)] {
+        println!("{}", output.stderr.trim_end());
+        if output.code != Some(0) {
+            assert!(output.stderr.contains("Another membership change"), "{output:?}");
+            cluster.retry_kv_member(others[2], &["remove", cluster.name(i)]);
         }
     }
     cluster.wait_voters(&[leader, others[2], others[3]]);
 }
 
-fn join_with_an_empty_directory(cluster: &mut Cluster, i: usize, member: usize) {
-    let data = cluster.setup(i).data.clone();
+fn join_with_an_empty_directory(cluster: &mut Cluster, i: usize, via_member: usize) {
+    let data = cluster.node_setup_mut(i).data_dir.clone();
     if data.exists() {
         fs::remove_dir_all(data).expect("the stopped node's data can be deleted");
     }
-    cluster.join_through(i, member);
+    cluster.join_through(i, via_member);
     cluster.start_node(i);
 }
 
 /// Restarts the removed node `i`, checks that it starts no election, and adds it to the cluster
-/// again through `member`.
-fn add_again_with_its_data(cluster: &mut Cluster, i: usize, member: usize) {
+/// again through `via_member`.
+fn add_again_with_its_data(cluster: &mut Cluster, i: usize, via_member: usize) {
     cluster.start_node(i);
     cluster.daemon(i).wait_alive();
     cluster.wait_health(i, "learns that it was removed", |health| {
@@ -141,12 +143,12 @@ fn add_again_with_its_data(cluster: &mut Cluster, i: usize, member: usize) {
     });
     let log = cluster.daemon(i).stderr();
     assert!(!log.contains("campaigns"), "a removed node has started an election:\n{log}");
-    let (name, address) = (cluster.name(i).to_owned(), cluster.setup(i).address());
-    cluster.repeat_kv_member(member, &["add", &name, &address]);
+    let (name, address) = (cluster.name(i).to_owned(), cluster.node_setup_mut(i).address());
+    cluster.retry_kv_member(via_member, &["add", &name, &address]);
 }
 
-/// Asks node `other` to remove member `i`, then kills `i`.
-fn remove_through(cluster: &mut Cluster, i: usize, other: usize) {
-    cluster.repeat_kv_member(other, &["remove", cluster.name(i)]);
+/// Removes member `i` with a request to node `via_member`, then kills `i`.
+fn remove_through(cluster: &mut Cluster, i: usize, via_member: usize) {
+    cluster.retry_kv_member(via_member, &["remove", cluster.name(i)]);
     cluster.kill(i);
 }

@@ -17,18 +17,18 @@ use crate::support::wait_for;
 fn can_mount() -> bool {
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "none", "/mnt"]);
-    let quiet = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    quiet.status().is_ok_and(|status| status.success())
+    let silent_command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    silent_command.status().is_ok_and(|status| status.success())
 }
 
 /// Starts a node whose data directory is a file system with a size of `megabytes` MiB.
 fn start_on_small_disk(setup: &Setup, megabytes: u32) -> Daemon {
-    fs::create_dir_all(&setup.data).expect("a folder");
+    fs::create_dir_all(&setup.data_dir).expect("the data directory can be created");
     let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && exec \"$@\"");
     let mut unshare = Command::new("unshare");
     unshare.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script]);
-    unshare.arg(&setup.data);
-    setup.start_through(unshare)
+    unshare.arg(&setup.data_dir);
+    setup.start_with_wrapper(unshare)
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
         return;
     }
     let sandbox = Sandbox::new();
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
     setup.flags = ["--segment-bytes", "1MiB"].map(str::to_owned).to_vec();
     let mut daemon = start_on_small_disk(&setup, 24);
     daemon.wait_alive();
@@ -49,20 +49,20 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
     wait_for("writes succeed", || (put("color", b"blue").status == 201).then_some(()));
 
     // Fill the disk with another file. `/proc` gives access to the mounts of the node.
-    let data_in_namespace = format!("/proc/{}/root{}", daemon.id(), setup.data.display());
-    let filler = format!("{data_in_namespace}/filler");
-    let mut file = File::create(&filler).expect("the node's disk is accessible");
+    let data_in_namespace = format!("/proc/{}/root{}", daemon.pid(), setup.data_dir.display());
+    let filler_path = format!("{data_in_namespace}/filler");
+    let mut file = File::create(&filler_path).expect("the node's disk is accessible");
     while file.write_all(&[1; 4096]).is_ok() {}
     drop(file);
     let value = vec![b'x'; 64 << 10];
-    let refused = wait_for("writes are refused", || {
+    let refusal = wait_for("writes are refused", || {
         let response = put("fill", &value);
         assert!(matches!(response.status, 200 | 201 | 507), "{}", response.text());
         (response.status == 507).then_some(response)
     });
-    assert_eq!(refused.json()["outcome"], "not_applied", "{}", refused.text());
-    let read = daemon.get("/kv/fill").expect("the node responds");
-    assert_eq!(read.status, 200, "reads must still work: {}", read.text());
+    assert_eq!(refusal.json()["outcome"], "not_applied", "{}", refusal.text());
+    let read_response = daemon.get("/kv/fill").expect("the node responds");
+    assert_eq!(read_response.status, 200, "reads must still work: {}", read_response.text());
     assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "blue");
     assert_eq!(put("color", b"red").status, 507, "small writes must be refused too");
     assert_eq!(
@@ -71,7 +71,7 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
         "`/livez` must still succeed"
     );
 
-    fs::remove_file(&filler).expect("the file can be removed");
+    fs::remove_file(&filler_path).expect("the file can be removed");
     wait_for("writes resume", || (put("color", b"green").status == 200).then_some(()));
     assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "green");
 }

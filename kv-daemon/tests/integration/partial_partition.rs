@@ -1,6 +1,7 @@
-//! Some pairs of nodes cannot reach each other, but one node reaches all. The cluster serves again
-//! after a few election timeouts. The scenarios are from the OmniPaxos paper (EuroSys 2023). In
-//! these scenarios, some Raft implementations make no progress until the partition ends.
+//! Partial partitions: some pairs of nodes cannot reach each other, but one node reaches all. The
+//! cluster should accept writes again after a few election timeouts. The scenarios are from the
+//! OmniPaxos paper (EuroSys 2023). In these scenarios, some Raft implementations make no progress
+//! until the partition ends.
 //!
 //! `PARTITION_ROUNDS=20 cargo test -p kv-daemon --test integration partial_partition -- --nocapture
 //! --test-threads=1` prints how long the recovery takes.
@@ -13,34 +14,35 @@ use crate::support::{number_from_env, wait_until};
 /// The default of `--election-timeout`.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Only the links to one follower, the hub, still work. So the leader has no majority.
+/// Only the links between one follower (the hub) and each other node (the spokes) still work. The
+/// leader is a spoke, so it reaches only the hub and has no majority.
 #[test]
-fn quorum_loss() {
-    measure("quorum loss", 5, |leader, others| {
+fn writes_resume_when_only_one_follower_reaches_all_nodes() {
+    measure_recovery("quorum loss", 5, |leader, others| {
         let hub = others[0];
         let spokes: Vec<usize> = others[1..].iter().copied().chain([leader]).collect();
-        let links_from =
+        let links_to_later_spokes =
             |(i, a): (usize, &usize)| spokes[i + 1..].iter().map(|b| (*a, *b)).collect();
-        (hub, spokes.iter().enumerate().flat_map::<Vec<_>, _>(links_from).collect())
+        (hub, spokes.iter().enumerate().flat_map::<Vec<_>, _>(links_to_later_spokes).collect())
     });
 }
 
 /// Three nodes form a chain: the leader reaches only one follower, and that follower reaches both
 /// other nodes.
 #[test]
-fn chained() {
-    measure("chained", 3, |leader, others| (others[0], vec![(leader, others[1])]));
+fn writes_resume_when_three_nodes_form_a_chain() {
+    measure_recovery("chained", 3, |leader, others| (others[0], vec![(leader, others[1])]));
 }
 
-/// Given the leader and the other nodes, `plan` returns the hub (the node that still reaches all
-/// others) and the links to cut. Each round cuts those links, writes through the hub for a few
-/// seconds, prints the longest time without a successful write, and restores the links.
-fn measure(
-    name: &str,
-    nodes: usize,
-    plan: impl Fn(usize, &[usize]) -> (usize, Vec<(usize, usize)>),
+/// In each round, cuts some links, writes through the hub (the node that still reaches all others)
+/// for a few seconds, prints the longest time without a successful write, and restores the links.
+/// `choose_partition` gets the leader and the other nodes, and returns the hub and the links to cut.
+fn measure_recovery(
+    scenario_name: &str,
+    node_count: usize,
+    choose_partition: impl Fn(usize, &[usize]) -> (usize, Vec<(usize, usize)>),
 ) {
-    let cluster = match HostCluster::start(nodes) {
+    let cluster = match HostCluster::start(node_count) {
         Ok(cluster) => cluster,
         Err(why) => return println!("{why}"),
     };
@@ -48,29 +50,34 @@ fn measure(
         let answer = cluster.ask(i, &Request::put("/kv/color?timeout=200ms", b"blue"));
         answer.is_some_and(|answer| answer.status < 300)
     };
-    let mut gaps = Vec::new();
+    let mut outages_in_timeouts = Vec::new();
     for _ in 0..number_from_env("PARTITION_ROUNDS", 1) {
         let leader = cluster.wait_leader();
-        let (hub, links) = plan(leader, &cluster.others(leader));
+        let (hub, links_to_cut) = choose_partition(leader, &cluster.others(leader));
         wait_until("writes succeed", || can_write(hub));
-        links.iter().for_each(|(a, b)| cluster.hosts.cut_between(*a, *b));
+        links_to_cut.iter().for_each(|(a, b)| cluster.hosts.disconnect_pair(*a, *b));
         let cut_at = Instant::now();
-        let (mut last_write_at, mut longest) = (cut_at, Duration::ZERO);
+        let (mut last_write_at, mut longest_outage) = (cut_at, Duration::ZERO);
         // Keep writing for ten election timeouts, which is long enough to notice a leader that is
         // replaced again and again.
         while last_write_at < cut_at + ELECTION_TIMEOUT * 10 {
             wait_until("writes succeed again", || can_write(hub));
-            longest = longest.max(last_write_at.elapsed());
+            longest_outage = longest_outage.max(last_write_at.elapsed());
             last_write_at = Instant::now();
         }
-        let serving = (0..nodes).filter(|i| can_write(*i)).count();
+        let writable_count = (0..node_count).filter(|i| can_write(*i)).count();
         println!(
-            "{name}: {longest:.1?} without a write, then {serving} of {nodes} nodes take writes"
+            "{scenario_name}: {longest_outage:.1?} without a write, then {writable_count} of {node_count} nodes take writes"
         );
-        gaps.push(longest.div_duration_f64(ELECTION_TIMEOUT));
-        links.iter().for_each(|(a, b)| cluster.hosts.heal_between(*a, *b));
+        outages_in_timeouts.push(longest_outage.div_duration_f64(ELECTION_TIMEOUT));
+        links_to_cut.iter().for_each(|(a, b)| cluster.hosts.reconnect_pair(*a, *b));
     }
-    gaps.sort_by(f64::total_cmp);
-    let (median, longest) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-    println!("{name}: median {median:.1} election timeouts without a write, at most {longest:.1}");
+    outages_in_timeouts.sort_by(f64::total_cmp);
+    let (median, longest) = (
+        outages_in_timeouts[outages_in_timeouts.len() / 2],
+        outages_in_timeouts[outages_in_timeouts.len() - 1],
+    );
+    println!(
+        "{scenario_name}: median {median:.1} election timeouts without a write, at most {longest:.1}"
+    );
 }

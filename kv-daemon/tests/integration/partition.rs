@@ -21,48 +21,48 @@ fn a_follower_that_was_disconnected_catches_up() {
     };
     let leader = cluster.wait_leader();
     let others = cluster.others(leader);
-    let (disconnected, other) = (others[0], others[1]);
+    let (disconnected_follower, other_follower) = (others[0], others[1]);
 
-    let (written, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let (last_written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
     // Writes the numbers 1, 2, 3 ..., and waits for each acknowledgement.
-    let write = || {
+    let write_numbers = || {
         let mut connection = Connection::open(PORT, Duration::from_secs(30)).expect("a connection");
-        while !done.load(Ordering::SeqCst) {
-            let next = written.load(Ordering::SeqCst) + 1;
+        while !is_done.load(Ordering::SeqCst) {
+            let next = last_written.load(Ordering::SeqCst) + 1;
             let answer = connection.call(&Request::put("/kv/count", next.to_string().as_bytes()));
             assert!(answer.expect("the leader responds").status < 300);
-            written.store(next, Ordering::SeqCst);
+            last_written.store(next, Ordering::SeqCst);
             thread::sleep(Duration::from_millis(2));
         }
     };
     thread::scope(|scope| {
-        scope.spawn(|| cluster.hosts.run_on(leader, write));
-        let _stop_writer = SetOnDrop(&done);
-        let value_at = |i: usize| {
+        scope.spawn(|| cluster.hosts.run_on(leader, write_numbers));
+        let _stop_writer = SetOnDrop(&is_done);
+        let value_on_node = |i: usize| {
             let read = cluster.ask(i, &Request::get("/kv/count?consistency=stale"))?;
             (read.status == 200).then(|| read.text().parse::<u64>().expect("a number"))
         };
-        wait_for("the follower has a first value", || value_at(disconnected));
-        cluster.hosts.cut(disconnected);
-        let seconds = number_from_env("CUT_SECONDS", 7);
-        thread::sleep(Duration::from_secs(seconds as u64));
-        let written_so_far = written.load(Ordering::SeqCst);
-        let value = wait_for("the follower answers", || value_at(disconnected));
+        wait_for("the follower has a first value", || value_on_node(disconnected_follower));
+        cluster.hosts.disconnect(disconnected_follower);
+        let outage_s = number_from_env("CUT_SECONDS", 7);
+        thread::sleep(Duration::from_secs(outage_s as u64));
+        let written_so_far = last_written.load(Ordering::SeqCst);
+        let value = wait_for("the follower answers", || value_on_node(disconnected_follower));
         assert!(value < written_so_far, "writes have reached the disconnected follower");
-        cluster.hosts.heal(disconnected);
+        cluster.hosts.reconnect(disconnected_follower);
         let healed_at = Instant::now();
         wait_for("the follower has what it missed", || {
-            value_at(disconnected).filter(|value| written_so_far <= *value)
+            value_on_node(disconnected_follower).filter(|value| written_so_far <= *value)
         });
         // For comparison: TCP's next retransmission would come 5 s after the end of a 7 s outage,
         // and 23 s after the end of a 28 s outage.
-        println!("cut off for {seconds} s, back after {:?}", healed_at.elapsed());
+        println!("cut off for {outage_s} s, back after {:?}", healed_at.elapsed());
 
         // The follower is part of the majority again: writes succeed without the other follower.
-        cluster.kill(other);
-        let written_so_far = written.load(Ordering::SeqCst);
+        cluster.kill(other_follower);
+        let written_so_far = last_written.load(Ordering::SeqCst);
         wait_for("writes succeed", || {
-            (written_so_far + 2 <= written.load(Ordering::SeqCst)).then_some(())
+            (written_so_far + 2 <= last_written.load(Ordering::SeqCst)).then_some(())
         });
     });
 }

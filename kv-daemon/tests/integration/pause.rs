@@ -13,93 +13,94 @@ use crate::support::wait_for;
 /// from a paused node.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Starts eight reads of a key, each on its own connection.
-fn start_reads(port: u16, key: &str) -> [JoinHandle<Response>; 8] {
+/// Starts eight `GET` requests for the same path, each on its own connection and thread.
+fn start_reads(port: u16, path: &str) -> [JoinHandle<Response>; 8] {
     [(); 8].map(|()| {
-        let key = key.to_owned();
-        // The kernel accepts connections for a paused process.
-        let mut connection = Connection::to(port);
-        thread::spawn(move || connection.call(&Request::get(&key)).expect("the node answers"))
+        let path = path.to_owned();
+        // This works even if the node is paused, because the kernel accepts the connection.
+        let mut connection = Connection::to_port(port);
+        thread::spawn(move || connection.call(&Request::get(&path)).expect("the node answers"))
     })
 }
 
 /// Pitfall 56 in `docs/raft.md`: a leader receives reads while it is paused, and answers them when
 /// its process is resumed. The leader must not answer from its old state.
 #[test]
-fn pitfall_56_a_leader_that_was_frozen_serves_nothing_stale() {
+fn pitfall_56_a_leader_that_was_paused_serves_no_stale_reads() {
     let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start_with(&cluster.ports(), SHORT_TIMEOUT);
-    let mut values_read = 0;
+    let load = Load::start_with_timeout(&cluster.ports(), SHORT_TIMEOUT);
+    let mut successful_reads = 0;
     for round in 0..3 {
         let old_leader = cluster.wait_leader();
-        let key = format!("/kv/frozen/{round}");
+        let path = format!("/kv/frozen/{round}");
         let others = cluster.others(old_leader);
-        cluster.put(old_leader, &key, b"old");
+        cluster.put(old_leader, &path, b"old");
         cluster.pause(old_leader);
 
         // These reads are sent before the write, and wait in the sockets of the paused node.
         let port = cluster.ports()[old_leader];
-        let before_write = start_reads(port, &key);
-        let next = cluster.wait_leader();
-        assert_ne!(next, old_leader, "the others must elect another leader");
-        cluster.put(others[0], &key, b"new");
+        let reads_before_write = start_reads(port, &path);
+        let new_leader = cluster.wait_leader();
+        assert_ne!(new_leader, old_leader, "the others must elect another leader");
+        cluster.put(others[0], &path, b"new");
 
         // These reads are sent after the write was acknowledged, so they must return its value.
-        let after_write = start_reads(port, &key);
+        let reads_after_write = start_reads(port, &path);
         cluster.resume(old_leader);
-        for answer in after_write {
+        for answer in reads_after_write {
             let answer = answer.join().unwrap();
             if answer.status == 200 {
-                values_read += 1;
+                successful_reads += 1;
                 assert_eq!(
                     answer.text(),
                     "new",
-                    "round {round}: a stale read from a frozen leader"
+                    "round {round}: a stale read from a paused leader"
                 );
             }
         }
-        for answer in before_write {
-            // Both values are correct, because these reads overlap the write.
+        for answer in reads_before_write {
+            // These reads overlap the write, so they may return `old` or `new`.
             let answer = answer.join().unwrap();
             assert!(matches!(answer.status, 200 | 503 | 504), "{answer:?}");
         }
         cluster.wait_leader();
         cluster.wait_caught_up(old_leader);
-        assert_eq!(cluster.get(old_leader, &key), b"new");
+        assert_eq!(cluster.get(old_leader, &path), b"new");
     }
-    assert!(0 < values_read, "no read was answered with a value, so nothing was checked");
-    load.check();
+    assert!(0 < successful_reads, "no read was answered with a value, so nothing was checked");
+    load.stop_and_check();
 }
 
 #[test]
 fn a_paused_follower_causes_no_election_and_catches_up() {
-    // The timeout is long, so that a busy machine causes no election.
+    // Use a long election timeout, so that a busy test machine does not cause an election.
     let mut cluster = Cluster::start(3, &["--election-timeout", "1500ms"]);
     let leader = cluster.wait_leader();
-    let before = cluster.wait_health(leader, "leads", |health| health.role == "leader");
-    let load = Load::start_with(&cluster.ports(), SHORT_TIMEOUT);
+    let health_before = cluster.wait_health(leader, "leads", |health| health.role == "leader");
+    let load = Load::start_with_timeout(&cluster.ports(), SHORT_TIMEOUT);
     let follower = cluster.others(leader)[0];
     cluster.pause(follower);
     // Sleep longer than the longest randomized election timeout, so that the follower's timer has
     // expired when it resumes.
     thread::sleep(Duration::from_millis(3_500));
-    load.wait_acknowledged();
+    load.wait_for_acknowledged_write();
     cluster.resume(follower);
     cluster.wait_caught_up(follower);
-    let after = cluster.wait_health(leader, "is healthy", |health| health.http == 200);
+    let health_after =
+        cluster.wait_health(leader, "is healthy", |health| health.http_status == 200);
     assert_eq!(
-        (after.role.as_str(), after.term),
-        ("leader", before.term),
+        (health_after.role.as_str(), health_after.term),
+        ("leader", health_before.term),
         "pre-vote must prevent an election"
     );
-    load.check();
+    load.stop_and_check();
 }
 
 /// With both followers paused, the leader has no majority. It must neither acknowledge a write that
 /// is only on its own disk, nor return a value that another leader might have replaced.
 #[test]
 fn a_leader_without_a_majority_answers_no_reads_or_writes() {
-    // The timeout is long, so that the leader does not step down during the requests.
+    // Use a long election timeout, so that the leader does not step down during the requests.
     let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
     let leader = cluster.wait_leader();
     let followers = cluster.others(leader);
@@ -125,12 +126,14 @@ fn a_leader_without_a_majority_answers_no_reads_or_writes() {
     assert_eq!(cluster.get(followers[1], "/kv/color"), color, "all nodes must have the same value");
 }
 
-/// The leader has received the write, so the outcome is `unknown`. The error is a timeout rather
-/// than `leader-lost`, because no other node has replaced the leader yet.
+/// A follower forwards a write to the paused leader. The leader might still apply it after the
+/// pause, so the outcome is `unknown`. The error is a timeout rather than `leader-lost`, because no
+/// other node has replaced the leader yet.
 #[test]
 fn a_write_that_a_paused_leader_does_not_answer_ends_with_a_timeout() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
-    // On a busy machine, the others may replace the leader before the request. Then try again.
+    // On a busy machine, the others may elect a new leader before the write is sent. In that case
+    // `wait_for` repeats the whole attempt.
     wait_for("the paused leader has the write", || {
         let leader = cluster.wait_leader();
         let follower = cluster.others(leader)[0];
@@ -139,7 +142,7 @@ fn a_write_that_a_paused_leader_does_not_answer_ends_with_a_timeout() {
         let write = cluster.call(follower, &Request::put("/kv/color?timeout=200ms", b"red"));
         cluster.resume(leader);
         (write.json()["outcome"] == "unknown").then(|| {
-            assert_eq!((write.status, write.problem().as_str()), (504, "deadline"));
+            assert_eq!((write.status, write.problem_kind().as_str()), (504, "deadline"));
         })
     });
 }
@@ -162,7 +165,7 @@ fn requests_for_a_paused_leader_end_when_another_node_leads() {
         }
         cluster.resume(leader);
         (write.json()["outcome"] == "unknown").then(|| {
-            assert_eq!((write.status, write.problem().as_str()), (503, "leader-lost"));
+            assert_eq!((write.status, write.problem_kind().as_str()), (503, "leader-lost"));
         })
     });
 }
@@ -171,7 +174,7 @@ fn requests_for_a_paused_leader_end_when_another_node_leads() {
 #[test]
 fn a_cluster_recovers_after_all_nodes_were_paused() {
     let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start_with(&cluster.ports(), SHORT_TIMEOUT);
+    let load = Load::start_with_timeout(&cluster.ports(), SHORT_TIMEOUT);
     for i in 0..3 {
         cluster.pause(i);
     }
@@ -180,6 +183,6 @@ fn a_cluster_recovers_after_all_nodes_were_paused() {
         cluster.resume(i);
     }
     cluster.wait_leader();
-    load.wait_acknowledged();
-    load.check();
+    load.wait_for_acknowledged_write();
+    load.stop_and_check();
 }

@@ -1,68 +1,71 @@
 //! Tests request forwarding between nodes: many requests can be in flight and be answered in any
 //! order, and an unanswered request is correctly reported as `NothingSent` (safe to send again) or
-//! `Broken` (it might have been received).
+//! `Unanswered` (it might have been received).
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use crate::support::peers::{
-    CLUSTER, Node, answer_with_success, membership_at, pair, put, send_http,
+    CLUSTER, Node, answer_with_success, membership_at, put, send_http, start_pair,
 };
 use crate::support::wait_until;
-use kv_service::call::Forwarded;
+use kv_service::call::ForwardResult;
 use kv_service::request::Answer;
 use raft_core::types::{ClusterId, NodeId};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn revision_of(forwarded: Forwarded) -> u64 {
-    match forwarded {
-        Forwarded::Answered(Ok(Answer::Put { revision, .. })) => revision,
+fn revision_of(result: ForwardResult) -> u64 {
+    match result {
+        ForwardResult::Answered(Ok(Answer::Put { revision, .. })) => revision,
         other => panic!("not answered: {other:?}"),
     }
 }
 
-/// The fake service answers with the length of the value, so the test notices if a request gets the
-/// answer to another one.
+/// The fake service answers each put with the length of its value as the revision. All lengths
+/// differ, so the test notices if a request gets the answer to another request.
 #[test]
 fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
-    let (one, two) = pair();
-    let hold = two.service.hold_answers();
+    let (one, two) = start_pair();
+    let release_answers = two.service.hold_answers();
     // Some values are larger than 64 KiB and are sent on another connection.
     let sizes: Vec<usize> = (0..300).map(|n| if n % 50 == 7 { 70_000 + n } else { n }).collect();
     let calls: Vec<_> =
         sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG_TIMEOUT)).collect();
     wait_until("all requests have arrived", || two.service.calls().len() == 300);
     assert!(calls.iter().all(|call| !call.is_finished()));
-    hold.notify_waiters();
+    release_answers.notify_waiters();
     for (size, call) in sizes.into_iter().zip(calls) {
         assert_eq!(revision_of(one.block_on(call).expect("no panic")), size as u64);
     }
-    let calls = two.service.calls();
-    assert!(calls.iter().all(|(_, hops)| *hops == 1), "each request must carry its hop count");
+    let received_calls = two.service.calls();
+    assert!(
+        received_calls.iter().all(|(_, hops)| *hops == 1),
+        "each request must carry its hop count"
+    );
 }
 
 #[test]
 fn an_unreachable_node_is_reported_as_nothing_sent() {
-    let (one, mut two) = pair();
+    let (one, mut two) = start_pair();
     two.kill();
     for size in [10, 100_000] {
         let call = one.forward(NodeId(2), put(size), LONG_TIMEOUT);
-        assert_eq!(one.block_on(call).expect("no panic"), Forwarded::NothingSent);
+        assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
     }
     // A node that is not a member has no known address.
     let call = one.forward(NodeId(9), put(1), LONG_TIMEOUT);
-    assert_eq!(one.block_on(call).expect("no panic"), Forwarded::NothingSent);
+    assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
     let to_itself = one.forward(NodeId(1), put(1), LONG_TIMEOUT);
-    assert_eq!(one.block_on(to_itself).expect("no panic"), Forwarded::NothingSent);
+    assert_eq!(one.block_on(to_itself).expect("no panic"), ForwardResult::NothingSent);
 }
 
 #[test]
 fn a_refused_stream_is_reported_as_nothing_sent() {
-    let listeners: Vec<TcpListener> = crate::support::peers::listeners(2);
+    let listeners: Vec<TcpListener> = crate::support::peers::bind_listeners(2);
     let membership = membership_at(&listeners);
     let mut listeners = listeners.into_iter();
-    let mut start = |id, cluster| {
+    let mut start_node = |id, cluster| {
         let listener = listeners.next().expect("there are two");
         Node::start(
             NodeId(id),
@@ -72,51 +75,51 @@ fn a_refused_stream_is_reported_as_nothing_sent() {
             Box::new(answer_with_success),
         )
     };
-    let one = start(1, CLUSTER);
-    let two = start(2, ClusterId(0xf0));
+    let one = start_node(1, CLUSTER);
+    let two = start_node(2, ClusterId(0xf0));
     let call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
-    assert_eq!(one.block_on(call).expect("no panic"), Forwarded::NothingSent);
-    assert!(one.peers.stats()[0].problem.is_some());
+    assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
+    assert!(one.peers.stats()[0].refusal_reason.is_some());
     assert!(two.service.calls().is_empty());
 }
 
 /// The leader may have applied the request before it died, so the result must not be `NothingSent`.
 #[test]
-fn a_request_sent_before_the_leader_died_is_reported_as_broken() {
-    let (one, mut two) = pair();
+fn a_request_sent_before_the_leader_died_is_reported_as_unanswered() {
+    let (one, mut two) = start_pair();
     two.service.hold_answers();
     let call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
     wait_until("the leader has the request", || two.service.calls().len() == 1);
     two.kill();
-    assert_eq!(one.block_on(call).expect("no panic"), Forwarded::Broken);
-    let next = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
-    assert_eq!(one.block_on(next).expect("no panic"), Forwarded::NothingSent);
+    assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::Unanswered);
+    let next_call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
+    assert_eq!(one.block_on(next_call).expect("no panic"), ForwardResult::NothingSent);
 }
 
 #[test]
-fn a_request_without_an_answer_in_time_is_reported_as_broken() {
-    let (one, two) = pair();
+fn a_request_that_times_out_is_reported_as_unanswered() {
+    let (one, two) = start_pair();
     two.service.hold_answers();
-    let first = one.forward(NodeId(2), put(10), Duration::from_secs(2));
+    let call = one.forward(NodeId(2), put(10), Duration::from_secs(2));
     wait_until("the leader has the request", || two.service.calls().len() == 1);
-    assert_eq!(one.block_on(first).expect("no panic"), Forwarded::Broken);
+    assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::Unanswered);
 }
 
-/// If the leader answers right at the deadline, the answer arrives slightly late. That answer must
-/// still be accepted.
+/// If the leader answers right at the deadline, the answer arrives slightly late. The forwarding
+/// node must still accept it. Here the deadline is the moment at which the request is sent.
 #[test]
 fn an_answer_after_the_deadline_is_still_used() {
-    let (one, _two) = pair();
-    let (request, now) = (put(10), Instant::now());
-    let answer = one.peers.forward(NodeId(2), &request, now, std::future::pending(), 1);
+    let (one, _two) = start_pair();
+    let (request, deadline) = (put(10), Instant::now());
+    let answer = one.peers.forward(NodeId(2), &request, deadline, std::future::pending(), 1);
     assert_eq!(revision_of(one.block_on(answer)), 10);
 }
 
-/// Forwarded requests need a `kv-from` header. An unknown sender is accepted, because it might be a
-/// member that was added a moment ago.
+/// Forwarded requests need a `kv-from` header, which holds the id of the sending node. An unknown
+/// sender is accepted, because it might be a member that was added a moment ago.
 #[test]
 fn forwarded_requests_name_their_sender() {
-    let (one, _two) = pair();
+    let (one, _two) = start_pair();
     let (status, text) = send_http(&one.address, "POST /raft/propose HTTP/1.1", b"");
     assert_eq!(status, 400, "{text}");
     let (status, text) = send_http(&one.address, "POST /raft/propose HTTP/1.1\nkv-from: 77", b"");

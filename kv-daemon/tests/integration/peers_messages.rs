@@ -1,6 +1,7 @@
 //! Messages between two nodes over real sockets: every request gets its answer, large messages do
 //! not delay small ones, a killed peer is noticed, and messages from outside the cluster are
-//! refused.
+//! refused. The nodes have the real transport, and a fake Raft core (`core`) that records the
+//! messages it receives. `message(from, to, id, body)` builds a message.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,12 +9,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::support::peers::{
-    CLUSTER, Node, answer_with_success, append, heartbeat, listeners, membership_at, message,
-    nodes, pair, send_http,
+    CLUSTER, Node, answer_with_success, append, bind_listeners, heartbeat, membership_at, message,
+    send_http, start_nodes, start_pair,
 };
 use crate::support::wait_until;
 use bytes::{Bytes, BytesMut};
-use kv_daemon::cluster::transport::{Core, PeersConfig};
+use kv_daemon::cluster::transport::{LocalNode, PeersConfig};
 use raft_core::codec::encode_frame;
 use raft_core::message::Body;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
@@ -30,17 +31,19 @@ fn block_on_mutex(mutex: &Mutex<()>) {
 
 #[test]
 fn each_request_on_the_control_stream_gets_its_answer() {
-    let (one, two) = pair();
+    let (one, two) = start_pair();
     one.send(message(1, 2, 11, Body::PreVote { last: last_position() }));
-    one.send(message(1, 2, 12, Body::RequestVote { last: last_position(), transfer: false }));
+    one.send(message(1, 2, 12, Body::RequestVote { last: last_position(), is_transfer: false }));
     one.send(message(1, 2, 13, Body::ReadIndex));
     one.send(message(1, 2, 14, heartbeat(9)));
     one.send(message(1, 2, 15, Body::TimeoutNow { last: last_position() }));
-    wait_until("all four answers have arrived", || one.core.ids(Body::is_reply).len() == 4);
-    wait_until("the request without an answer has arrived too", || {
-        two.core.ids(|_| true).len() == 5
+    wait_until("all four answers have arrived", || {
+        one.core.received_ids(Body::is_reply).len() == 4
     });
-    let answers = one.core.received.lock().expect("not poisoned");
+    wait_until("`TimeoutNow`, which has no answer, has arrived too", || {
+        two.core.received_ids(|_| true).len() == 5
+    });
+    let answers = one.core.received_messages.lock().expect("not poisoned");
     let received: Vec<(u64, &str)> = answers.iter().map(|a| (a.id, a.body.kind())).collect();
     let expected = [
         (11, "pre-vote-reply"),
@@ -51,25 +54,27 @@ fn each_request_on_the_control_stream_gets_its_answer() {
     assert_eq!(received, expected);
     let stats = &one.peers.stats()[0];
     assert!(stats.rtt.is_some() && 0 < stats.sent_bytes);
-    assert_eq!((stats.id, stats.up, stats.errors), (NodeId(2), Some(true), 0));
+    assert_eq!((stats.id, stats.is_up, stats.error_count), (NodeId(2), Some(true), 0));
 }
 
 #[test]
 fn appends_arrive_in_order_and_are_answered() {
-    let (one, two) = pair();
+    let (one, two) = start_pair();
     for id in 1..=500 {
         one.send(message(1, 2, id, append(id, (id as usize * 37) % 5000)));
     }
     let is_append = |body: &Body| matches!(body, Body::Append { .. });
-    wait_until("all appends have arrived", || two.core.ids(is_append).len() == 500);
-    assert_eq!(two.core.ids(is_append), (1..=500).collect::<Vec<_>>());
-    wait_until("the last one is answered", || one.core.ids(Body::is_reply).last() == Some(&500));
-    assert_eq!(one.peers.stats()[0].dropped, 0);
+    wait_until("all appends have arrived", || two.core.received_ids(is_append).len() == 500);
+    assert_eq!(two.core.received_ids(is_append), (1..=500).collect::<Vec<_>>());
+    wait_until("the last one is answered", || {
+        one.core.received_ids(Body::is_reply).last() == Some(&500)
+    });
+    assert_eq!(one.peers.stats()[0].dropped_messages, 0);
 }
 
 #[test]
 fn a_snapshot_is_sent_in_chunks() {
-    let (one, two) = pair();
+    let (one, two) = start_pair();
     let meta = SnapshotMeta {
         position: last_position(),
         membership: one.core.membership(),
@@ -81,23 +86,25 @@ fn a_snapshot_is_sent_in_chunks() {
         let body = Body::InstallSnapshot { meta: meta.clone(), offset: chunk << 20, data };
         // Like the Raft core, send the next chunk after the answer to this one.
         one.send(message(1, 2, chunk + 1, body));
-        wait_until("the chunk is answered", || one.core.ids(Body::is_reply).contains(&(chunk + 1)));
+        wait_until("the chunk is answered", || {
+            one.core.received_ids(Body::is_reply).contains(&(chunk + 1))
+        });
     }
-    assert_eq!(two.core.ids(|_| true), [1, 2, 3]);
-    let done = Body::SnapshotReply { position: last_position(), next_offset: None };
-    assert_eq!(one.core.bodies().last(), Some(&done));
+    assert_eq!(two.core.received_ids(|_| true), [1, 2, 3]);
+    let final_reply = Body::SnapshotReply { position: last_position(), next_offset: None };
+    assert_eq!(one.core.received_bodies().last(), Some(&final_reply));
 }
 
 /// The receiver blocks while it handles an append. Heartbeats are still answered.
 #[test]
 fn heartbeats_are_answered_while_a_large_append_is_blocked() {
-    let blocked = Arc::new(Mutex::new(()));
-    let guard = blocked.lock().expect("not poisoned");
-    let nodes = nodes(2, |_| {
-        let blocked = blocked.clone();
+    let append_gate = Arc::new(Mutex::new(()));
+    let guard = append_gate.lock().expect("not poisoned");
+    let nodes = start_nodes(2, |_| {
+        let append_gate = append_gate.clone();
         Box::new(move |message| {
             if matches!(message.body, Body::Append { .. }) {
-                block_on_mutex(&blocked);
+                block_on_mutex(&append_gate);
             }
             answer_with_success(message)
         })
@@ -109,51 +116,51 @@ fn heartbeats_are_answered_while_a_large_append_is_blocked() {
     for round in 1..=20 {
         one.send(message(1, 2, 100 + round, heartbeat(round)));
         wait_until("the heartbeat is answered", || {
-            one.core.ids(Body::is_reply).contains(&(100 + round))
+            one.core.received_ids(Body::is_reply).contains(&(100 + round))
         });
     }
-    assert_eq!(two.core.ids(|body| matches!(body, Body::Append { .. })), [] as [u64; 0]);
+    assert_eq!(two.core.received_ids(|body| matches!(body, Body::Append { .. })), [] as [u64; 0]);
     drop(guard);
-    wait_until("the appends are answered", || one.core.ids(Body::is_reply).contains(&3));
+    wait_until("the appends are answered", || one.core.received_ids(Body::is_reply).contains(&3));
 }
 
-/// One sync takes very long. The follower must still receive entries, or every linearizable read at
-/// the follower would wait for the disk.
+/// One disk sync of the follower takes very long. The follower must still receive entries.
+/// Otherwise every linearizable read at the follower would wait for the disk.
 #[test]
 fn appends_are_received_during_a_slow_sync() {
-    let (leader, follower) = pair();
-    let (release, held) = std::sync::mpsc::channel();
-    *follower.core.held_sync.lock().expect("not poisoned") = Some(held);
+    let (leader, follower) = start_pair();
+    let (sync_releaser, held_sync) = std::sync::mpsc::channel();
+    *follower.core.sync_gate.lock().expect("not poisoned") = Some(held_sync);
     leader.send(message(1, 2, 1, append(1, 10)));
-    let has = |id: u64| follower.core.ids(|_| true).contains(&id);
-    wait_until("the first append has arrived", || has(1));
+    let has_received = |id: u64| follower.core.received_ids(|_| true).contains(&id);
+    wait_until("the first append has arrived", || has_received(1));
     let mut round = 0;
     for id in 2..=5 {
         leader.send(message(1, 2, id, append(id, 10)));
         wait_until("the next append has arrived too", || {
             round += 1;
             leader.send(message(1, 2, 1000 + round, heartbeat(round)));
-            has(id)
+            has_received(id)
         });
     }
-    drop(release);
+    drop(sync_releaser);
     leader.send(message(1, 2, 6, append(6, 10)));
-    wait_until("appends arrive after the sync", || has(6));
-    let appends = follower.core.ids(|body| matches!(body, Body::Append { .. }));
+    wait_until("appends arrive after the sync", || has_received(6));
+    let appends = follower.core.received_ids(|body| matches!(body, Body::Append { .. }));
     assert_eq!(appends, [1, 2, 3, 4, 5, 6]);
 }
 
-/// When a leader is killed, its streams break at once, and its followers notice the failure without
-/// waiting for a timeout.
+/// When a leader is killed, its streams (long-lived connections) break at once, and its followers
+/// notice the failure without waiting for a timeout.
 #[test]
 fn a_killed_leader_is_reported_to_the_core_of_its_follower() {
-    let (mut leader, follower) = pair();
+    let (mut leader, follower) = start_pair();
     // The follower itself never sends a request.
     leader.send(message(1, 2, 1, append(1, 10)));
-    wait_until("the stream is open", || leader.core.ids(Body::is_reply) == [1]);
+    wait_until("the stream is open", || leader.core.received_ids(Body::is_reply) == [1]);
     leader.kill();
     wait_until("the follower reports the leader as gone", || {
-        *follower.core.down.lock().expect("not poisoned") == [NodeId(1)]
+        *follower.core.down_peers.lock().expect("not poisoned") == [NodeId(1)]
     });
 }
 
@@ -161,15 +168,15 @@ fn a_killed_leader_is_reported_to_the_core_of_its_follower() {
 /// follower is back.
 #[test]
 fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
-    let (leader, mut follower) = pair();
+    let (leader, mut follower) = start_pair();
     leader.send(message(1, 2, 1, append(1, 10)));
     leader.send(message(1, 2, 2, heartbeat(1)));
-    wait_until("both are answered", || leader.core.ids(Body::is_reply).len() == 2);
+    wait_until("both are answered", || leader.core.received_ids(Body::is_reply).len() == 2);
     follower.kill();
     wait_until("the leader reports the follower as gone", || {
-        leader.core.down.lock().expect("not poisoned").contains(&NodeId(2))
+        leader.core.down_peers.lock().expect("not poisoned").contains(&NodeId(2))
     });
-    assert_eq!(leader.peers.stats()[0].up, Some(false));
+    assert_eq!(leader.peers.stats()[0].is_up, Some(false));
 
     let port = follower.address.rsplit(':').next().expect("a port").to_owned();
     let mut listener = None;
@@ -189,50 +196,54 @@ fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
         id += 1;
         leader.send(message(1, 2, id, append(id, 10)));
         leader.send(message(1, 2, 1000 + id, heartbeat(id)));
-        let kinds: BTreeSet<&str> = restarted.core.bodies().iter().map(Body::kind).collect();
+        let kinds: BTreeSet<&str> =
+            restarted.core.received_bodies().iter().map(Body::kind).collect();
         kinds.len() == 2
     });
-    wait_until("the follower counts as up", || leader.peers.stats()[0].up == Some(true));
+    wait_until("the follower counts as up", || leader.peers.stats()[0].is_up == Some(true));
 }
 
 /// Pitfall 15 in `docs/raft.md`: a node of another cluster runs at the address of a member.
 /// Messages between that node and a member are refused with an explanation, and change nothing on
 /// either side.
 #[test]
-fn pitfall_15_a_node_of_another_cluster_is_refused_and_both_are_named() {
-    let mut listeners = listeners(2);
+fn pitfall_15_a_node_of_another_cluster_is_refused_and_the_error_names_both_clusters() {
+    let mut listeners = bind_listeners(2);
     let membership = membership_at(&listeners);
     let (second, first) = (listeners.pop().expect("two"), listeners.pop().expect("two"));
     let make_answer = || Box::new(answer_with_success);
     let one = Node::start(NodeId(1), CLUSTER, first, membership.clone(), make_answer());
-    let foreign = ClusterId(0xf0);
-    let two = Node::start(NodeId(2), foreign, second, membership, make_answer());
+    let foreign_cluster = ClusterId(0xf0);
+    let two = Node::start(NodeId(2), foreign_cluster, second, membership, make_answer());
     one.send(message(1, 2, 1, append(1, 10)));
     one.send(message(1, 2, 2, heartbeat(1)));
-    wait_until("the refusal has arrived", || one.peers.stats()[0].problem.is_some());
-    let problem = one.peers.stats()[0].problem.clone().expect("a refusal");
+    wait_until("the refusal has arrived", || one.peers.stats()[0].refusal_reason.is_some());
+    let refusal_reason = one.peers.stats()[0].refusal_reason.clone().expect("a refusal");
     for expected_text in
-        [CLUSTER.to_string(), foreign.to_string(), "n1".to_owned(), "n2".to_owned()]
+        [CLUSTER.to_string(), foreign_cluster.to_string(), "n1".to_owned(), "n2".to_owned()]
     {
-        assert!(problem.contains(&expected_text), "{expected_text} is not named in {problem:?}");
+        assert!(
+            refusal_reason.contains(&expected_text),
+            "{expected_text} is not named in {refusal_reason:?}"
+        );
     }
-    assert!(two.core.bodies().is_empty() && one.core.bodies().is_empty());
+    assert!(two.core.received_bodies().is_empty() && one.core.received_bodies().is_empty());
 }
 
 #[test]
 fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
-    let (one, _two) = pair();
-    let head = |from: &str, to: &str, cluster: &str, protocol: &str| {
+    let (one, _two) = start_pair();
+    let request_head = |from: &str, to: &str, cluster: &str, protocol: &str| {
         format!(
             "POST /raft/heartbeat HTTP/1.1\nkv-from: {from}\nkv-to: {to}\nkv-cluster: {cluster}\n\
              kv-protocol: {protocol}"
         )
     };
     for (head, expected_text) in [
-        (head("1", "1", "c1", "3"), "copies of one data directory"),
-        (head("2", "7", "c1", "3"), "the message is for node n7"),
-        (head("2", "1", "c2", "3"), "00000000000000c2"),
-        (head("2", "1", "c1", "1"), "protocol 1"),
+        (request_head("1", "1", "c1", "3"), "copies of one data directory"),
+        (request_head("2", "7", "c1", "3"), "the message is for node n7"),
+        (request_head("2", "1", "c2", "3"), "00000000000000c2"),
+        (request_head("2", "1", "c1", "1"), "protocol 1"),
     ] {
         let (status, text) = send_http(&one.address, &head, b"");
         assert_eq!(status, 409, "{text}");
@@ -241,7 +252,8 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
             "{text}"
         );
     }
-    // Without these headers, the cluster and the recipient in the frame itself are checked.
+    // If a request has no `kv-` headers, the node checks the cluster and the recipient that are
+    // named in the frame (the encoded message).
     for (cluster, from, to) in [(CLUSTER, 2, 7), (ClusterId(2), 2, 1)] {
         let mut frame = BytesMut::new();
         encode_frame(cluster, &message(from, to, 1, heartbeat(1)), &mut frame);
@@ -252,22 +264,22 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
         let (status, text) = send_http(&one.address, "POST /raft/append-entries HTTP/1.1", &frame);
         assert_eq!(status, 409, "{text}");
     }
-    assert!(one.core.bodies().is_empty(), "a refused message has reached the Raft core");
+    assert!(one.core.received_bodies().is_empty(), "a refused message has reached the Raft core");
 }
 
 #[test]
 fn single_http_requests_are_answered() {
-    let (one, _two) = pair();
+    let (one, _two) = start_pair();
     let (status, text) = send_http(&one.address, "GET /raft/hello HTTP/1.1", b"");
     assert_eq!(status, 200);
     assert!(text.contains(r#""node_id":"0000000000000001""#), "{text}");
     assert!(text.contains(r#""state":"formed","cluster":"00000000000000c1""#), "{text}");
 
-    let json = "HTTP/1.1\ncontent-type: application/json";
-    let question = br#"{"from":"2","term":3,"id":4,"last":{"index":5,"term":2}}"#;
+    let json_head_suffix = "HTTP/1.1\ncontent-type: application/json";
+    let vote_request = br#"{"from":"2","term":3,"id":4,"last":{"index":5,"term":2}}"#;
     for kind in ["pre-vote", "request-vote"] {
         let (status, text) =
-            send_http(&one.address, &format!("POST /raft/{kind} {json}"), question);
+            send_http(&one.address, &format!("POST /raft/{kind} {json_head_suffix}"), vote_request);
         assert_eq!(status, 200, "{text}");
         assert!(text.ends_with(r#"{"from":"0000000000000001","term":3,"id":4,"granted":true}"#));
     }
@@ -276,52 +288,52 @@ fn single_http_requests_are_answered() {
     encode_frame(CLUSTER, &message(2, 1, 8, append(1, 1000)), &mut frame);
     let (status, text) = send_http(&one.address, "POST /raft/append-entries HTTP/1.1", &frame);
     assert_eq!(status, 200, "{text}");
-    assert_eq!(one.core.ids(|body| matches!(body, Body::Append { .. })), [8]);
+    assert_eq!(one.core.received_ids(|body| matches!(body, Body::Append { .. })), [8]);
 }
 
 #[test]
 fn malformed_requests_are_refused_with_a_reason() {
-    let (one, two) = pair();
+    let (one, two) = start_pair();
     let mut frame = BytesMut::new();
     encode_frame(CLUSTER, &message(2, 1, 1, heartbeat(1)), &mut frame);
     let mut damaged = frame.clone();
     damaged[20] ^= 1;
-    let mut answer = BytesMut::new();
+    let mut reply_frame = BytesMut::new();
     let body = Body::VoteReply { granted: true };
-    encode_frame(CLUSTER, &message(2, 1, 1, body), &mut answer);
-    let large = vec![0; 70 << 10];
-    let json = "HTTP/1.1\ncontent-type: application/json";
-    let rows: [(u16, String, &[u8], &str); 13] = [
+    encode_frame(CLUSTER, &message(2, 1, 1, body), &mut reply_frame);
+    let oversized_body = vec![0; 70 << 10];
+    let json_head_suffix = "HTTP/1.1\ncontent-type: application/json";
+    let cases: [(u16, String, &[u8], &str); 13] = [
         (400, "POST /raft/heartbeat HTTP/1.1".into(), b"", "exactly one frame"),
         (400, "POST /raft/heartbeat HTTP/1.1".into(), &damaged, "CRC"),
         (400, "POST /raft/read-index HTTP/1.1".into(), &frame, "a heartbeat was sent to"),
-        (400, "POST /raft/request-vote HTTP/1.1".into(), &answer, "a vote-reply was sent to"),
+        (400, "POST /raft/request-vote HTTP/1.1".into(), &reply_frame, "a vote-reply was sent to"),
         (400, "POST /raft/append-entries HTTP/1.1".into(), b"\x05", "exactly one frame"),
         (400, "POST /raft/heartbeat HTTP/1.1\nkv-from: who".into(), &frame, "kv-from"),
-        (400, format!("POST /raft/pre-vote {json}"), b"{}", "missing field"),
-        (413, "POST /raft/heartbeat HTTP/1.1".into(), &large, "65536 bytes"),
+        (400, format!("POST /raft/pre-vote {json_head_suffix}"), b"{}", "missing field"),
+        (413, "POST /raft/heartbeat HTTP/1.1".into(), &oversized_body, "65536 bytes"),
         (404, "POST /raft/nothing HTTP/1.1".into(), b"", "/raft/nothing"),
         (405, "GET /raft/heartbeat HTTP/1.1".into(), b"", "allow: POST"),
         (405, "POST /raft/hello HTTP/1.1".into(), b"", "allow: GET"),
         (405, "POST /raft/log HTTP/1.1".into(), b"", "allow: GET"),
         (426, "GET /raft/log HTTP/1.1".into(), b"", "upgrade: kv-raft"),
     ];
-    for (expected, head, body, expected_text) in rows {
+    for (expected_status, head, body, expected_text) in cases {
         let (status, text) = send_http(&one.address, &head, body);
-        assert_eq!(status, expected, "{head}: {text}");
+        assert_eq!(status, expected_status, "{head}: {text}");
         assert!(text.contains(expected_text), "{head}: {expected_text:?} is not in {text}");
     }
-    assert!(one.core.bodies().is_empty(), "a refused message has reached the Raft core");
+    assert!(one.core.received_bodies().is_empty(), "a refused message has reached the Raft core");
     two.send(message(2, 1, 5, heartbeat(1)));
-    wait_until("the node still answers", || two.core.ids(Body::is_reply) == [5]);
+    wait_until("the node still answers", || two.core.received_ids(Body::is_reply) == [5]);
 }
 
-/// The core sends two answers together, the first for a stream and the second for an HTTP request.
-/// The first answer must be flushed to its stream, although no further message for that stream
-/// follows.
+/// The transport must flush a stream (a long-lived connection between two nodes) even if the last
+/// message of a batch goes elsewhere. Here the core sends a batch of two answers: the first goes to
+/// a stream, and the second is the response to a single HTTP request.
 #[test]
 fn an_answer_on_a_stream_is_sent_although_an_http_response_follows() {
-    let nodes = nodes(2, |_| Box::new(|_| None));
+    let nodes = start_nodes(2, |_| Box::new(|_| None));
     let (one, two) = (&nodes[0], &nodes[1]);
     two.send(message(2, 1, 5, heartbeat(5)));
     let mut frame = BytesMut::new();
@@ -329,31 +341,32 @@ fn an_answer_on_a_stream_is_sent_although_an_http_response_follows() {
     let address = one.address.clone();
     let http_request =
         std::thread::spawn(move || send_http(&address, "POST /raft/heartbeat HTTP/1.1", &frame).0);
-    wait_until("both requests have arrived", || one.core.ids(|_| true).len() == 2);
+    wait_until("both requests have arrived", || one.core.received_ids(|_| true).len() == 2);
     let reply = |round| {
         let [matched, received, applied] = [Index(0); 3];
         let body = Body::HeartbeatReply { round, matched, received, applied };
         message(1, 2, round, body)
     };
-    one.send_together(vec![reply(5), reply(9)]);
+    one.send_batch(vec![reply(5), reply(9)]);
     wait_until("the first answer has arrived on its stream", || {
-        two.core.ids(Body::is_reply) == [5]
+        two.core.received_ids(Body::is_reply) == [5]
     });
     assert_eq!(http_request.join().expect("no panic"), 200);
 }
 
-/// A request whose body never completes gets a 408, so that it cannot hold resources forever.
+/// A request whose body never completes gets the status 408 (Request Timeout), so that the request
+/// cannot hold resources forever.
 #[test]
 fn a_body_that_never_ends_is_refused_after_a_timeout() {
     use std::io::{Read, Write};
-    let listeners = listeners(1);
+    let listeners = bind_listeners(1);
     let membership = membership_at(&listeners);
     let body_timeout = Duration::from_millis(200);
     let config = PeersConfig { body_timeout, ..PeersConfig::new(NodeId(1), CLUSTER) };
     let listener = listeners.into_iter().next().expect("there is one");
-    let one = Node::start_with(config, listener, membership, Box::new(answer_with_success));
+    let one = Node::start_with_config(config, listener, membership, Box::new(answer_with_success));
     for kind in ["heartbeat", "append-entries"] {
-        let mut stream = one.socket();
+        let mut stream = one.connect();
         let head =
             format!("POST /raft/{kind} HTTP/1.1\r\nhost: t\r\ncontent-length: 9999\r\n\r\nx");
         stream.write_all(head.as_bytes()).expect("the node accepts the bytes");
@@ -368,10 +381,10 @@ fn a_body_that_never_ends_is_refused_after_a_timeout() {
 #[test]
 fn malformed_data_ends_only_its_own_stream() {
     use std::io::{Read, Write};
-    let (one, two) = pair();
+    let (one, two) = start_pair();
     let mut frame = BytesMut::new();
     encode_frame(CLUSTER, &message(2, 1, 1, append(1, 10)), &mut frame);
-    let mut stream = one.socket();
+    let mut stream = one.connect();
     let head = "GET /raft/log HTTP/1.1\r\nhost: t\r\nkv-from: 2\r\n\
                 connection: upgrade\r\nupgrade: kv-raft\r\n\r\n";
     stream.write_all(head.as_bytes()).expect("the node accepts the bytes");
@@ -382,7 +395,7 @@ fn malformed_data_ends_only_its_own_stream() {
     let mut rest = Vec::new();
     // This read can fail: closing a connection with unread bytes resets it.
     let _ = stream.read_to_end(&mut rest);
-    assert_eq!(one.core.ids(|body| matches!(body, Body::Append { .. })), [1]);
+    assert_eq!(one.core.received_ids(|body| matches!(body, Body::Append { .. })), [1]);
     two.send(message(2, 1, 5, append(5, 10)));
-    wait_until("the node still answers", || two.core.ids(Body::is_reply) == [5]);
+    wait_until("the node still answers", || two.core.received_ids(Body::is_reply) == [5]);
 }

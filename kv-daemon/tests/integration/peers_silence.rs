@@ -1,6 +1,6 @@
-//! Tests a network that drops all packets for a while. Connections opened before the outage stay
-//! silent afterwards. The same happens after a real long partition, because TCP waits longer and
-//! longer before it retransmits.
+//! Tests the transport between peers on a network that drops all packets for a while. In the test,
+//! connections opened before the outage stay silent afterwards. Real connections do that too after
+//! a long partition, because TCP waits longer and longer before it retransmits.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -10,69 +10,72 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::peers::{
-    CLUSTER, Node, answer_with_success, append, heartbeat, listeners, membership_at, message, put,
+    CLUSTER, Node, answer_with_success, append, bind_listeners, heartbeat, membership_at, message,
+    put,
 };
 use crate::support::wait_until;
 use kv_daemon::cluster::transport::PeersConfig;
-use kv_service::call::Forwarded;
+use kv_service::call::ForwardResult;
 use raft_core::message::Body;
 use raft_core::types::NodeId;
 
 /// A TCP proxy in front of a node. The proxy numbers its connections. Those with a number below
-/// `first_live_connection` stay open, but everything sent on them is lost.
+/// `first_live_connection` are *dead*: they stay open, but everything sent on them is lost.
 struct Proxy {
     connection_count: AtomicUsize,
     first_live_connection: AtomicUsize,
 }
 
 impl Proxy {
-    fn start(target: u16, listener: TcpListener) -> Arc<Proxy> {
+    fn start(target_port: u16, listener: TcpListener) -> Arc<Proxy> {
         let proxy = Arc::new(Proxy {
             connection_count: AtomicUsize::new(0),
             first_live_connection: AtomicUsize::new(0),
         });
-        let accepting = proxy.clone();
+        let acceptor_proxy = proxy.clone();
         thread::spawn(move || {
             for client in listener.incoming() {
-                let number = accepting.connection_count.fetch_add(1, Ordering::SeqCst);
-                let (Ok(client), Ok(server)) = (client, TcpStream::connect(("127.0.0.1", target)))
+                let connection_number =
+                    acceptor_proxy.connection_count.fetch_add(1, Ordering::SeqCst);
+                let (Ok(client), Ok(server)) =
+                    (client, TcpStream::connect(("127.0.0.1", target_port)))
                 else {
                     continue;
                 };
                 for (from, to) in [(&client, &server), (&server, &client)] {
                     let from = from.try_clone().expect("a socket");
                     let to = to.try_clone().expect("a socket");
-                    let proxy = accepting.clone();
-                    thread::spawn(move || proxy.copy(number, from, to));
+                    let proxy = acceptor_proxy.clone();
+                    thread::spawn(move || proxy.relay(connection_number, from, to));
                 }
             }
         });
         proxy
     }
 
-    fn copy(&self, number: usize, mut from: TcpStream, mut to: TcpStream) {
+    fn relay(&self, connection_number: usize, mut from: TcpStream, mut to: TcpStream) {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
-            if !self.is_dead(number) && to.write_all(&buffer[..length]).is_err() {
+            if !self.is_dead(connection_number) && to.write_all(&buffer[..length]).is_err() {
                 break;
             }
         }
         // On a dead connection, the close is lost too, so the other end never learns of it.
-        if !self.is_dead(number) {
+        if !self.is_dead(connection_number) {
             let _ = to.shutdown(Shutdown::Both);
         }
     }
 
-    fn is_dead(&self, number: usize) -> bool {
-        number < self.first_live_connection.load(Ordering::SeqCst)
+    fn is_dead(&self, connection_number: usize) -> bool {
+        connection_number < self.first_live_connection.load(Ordering::SeqCst)
     }
 
-    /// Loses everything on all connections, including new ones.
+    /// Makes all connections dead, including future ones.
     fn cut(&self) {
         self.first_live_connection.store(usize::MAX, Ordering::SeqCst);
     }
 
-    /// New connections work. Those opened before stay dead.
+    /// Lets future connections work. Existing connections stay dead.
     fn heal(&self) {
         self.first_live_connection
             .store(self.connection_count.load(Ordering::SeqCst), Ordering::SeqCst);
@@ -81,20 +84,21 @@ impl Proxy {
 
 /// Starts two nodes, each behind a proxy.
 fn nodes_behind_proxies() -> (Vec<Node>, Vec<Arc<Proxy>>) {
-    let (proxy_listeners, node_listeners) = (listeners(2), listeners(2));
+    let (proxy_listeners, node_listeners) = (bind_listeners(2), bind_listeners(2));
     let membership = membership_at(&proxy_listeners);
     let mut proxies = Vec::new();
     let mut nodes = Vec::new();
-    for (at, (proxy_listener, listener)) in
+    for (index, (proxy_listener, node_listener)) in
         proxy_listeners.into_iter().zip(node_listeners).enumerate()
     {
-        proxies.push(Proxy::start(listener.local_addr().expect("a port").port(), proxy_listener));
+        proxies
+            .push(Proxy::start(node_listener.local_addr().expect("a port").port(), proxy_listener));
         let answer_timeout = Duration::from_millis(400);
-        let id = NodeId(at as u64 + 1);
+        let id = NodeId(index as u64 + 1);
         let config = PeersConfig { answer_timeout, ..PeersConfig::new(id, CLUSTER) };
-        nodes.push(Node::start_with(
+        nodes.push(Node::start_with_config(
             config,
-            listener,
+            node_listener,
             membership.clone(),
             Box::new(answer_with_success),
         ));
@@ -102,56 +106,57 @@ fn nodes_behind_proxies() -> (Vec<Node>, Vec<Arc<Proxy>>) {
     (nodes, proxies)
 }
 
-/// After the partition the leader opens new streams to the follower, for appends too, and the
-/// follower opens a new connection for the requests it forwards to the leader.
+/// After the partition, the leader opens new streams to the follower, both for heartbeats and for
+/// appends. The follower opens a new connection for the requests that it forwards to the leader.
 #[test]
 fn dead_connections_are_replaced_after_a_partition() {
     let (nodes, proxies) = nodes_behind_proxies();
     let (leader, follower) = (&nodes[0], &nodes[1]);
-    let next = AtomicU64::new(1);
-    let id = || next.fetch_add(1, Ordering::SeqCst);
-    let answered = |message_id: u64| leader.core.ids(Body::is_reply).contains(&message_id);
+    let id_counter = AtomicU64::new(1);
+    let next_id = || id_counter.fetch_add(1, Ordering::SeqCst);
+    let is_answered =
+        |message_id: u64| leader.core.received_ids(Body::is_reply).contains(&message_id);
     let long_timeout = Duration::from_secs(60);
 
-    let (first, second) = (id(), id());
-    leader.send(message(1, 2, first, append(1, 10)));
-    leader.send(message(1, 2, second, heartbeat(1)));
-    wait_until("both are answered", || answered(first) && answered(second));
-    let sent =
+    let (append_id, heartbeat_id) = (next_id(), next_id());
+    leader.send(message(1, 2, append_id, append(1, 10)));
+    leader.send(message(1, 2, heartbeat_id, heartbeat(1)));
+    wait_until("both are answered", || is_answered(append_id) && is_answered(heartbeat_id));
+    let forward_result =
         follower.block_on(follower.forward(NodeId(1), put(10), long_timeout)).expect("no panic");
-    assert!(matches!(sent, Forwarded::Answered(Ok(_))), "{sent:?}");
+    assert!(matches!(forward_result, ForwardResult::Answered(Ok(_))), "{forward_result:?}");
 
     proxies.iter().for_each(|proxy| proxy.cut());
-    let stuck = follower.forward(NodeId(1), put(11), long_timeout);
-    // Wait for six answer timeouts (400 ms each). By then the follower has heard nothing from the
-    // leader for more than two seconds.
+    let stuck_request = follower.forward(NodeId(1), put(11), long_timeout);
+    // Wait until the leader has timed out six times waiting for an answer (400 ms each). By then
+    // the follower has heard nothing from the leader for more than two seconds.
     wait_until("heartbeats go unanswered", || {
         thread::sleep(Duration::from_millis(20));
-        leader.send(message(1, 2, id(), heartbeat(2)));
-        6 <= leader.peers.stats()[0].errors
+        leader.send(message(1, 2, next_id(), heartbeat(2)));
+        6 <= leader.peers.stats()[0].error_count
     });
     assert!(
-        !stuck.is_finished(),
+        !stuck_request.is_finished(),
         "the request must still wait, because TCP has not noticed the outage"
     );
 
     proxies.iter().for_each(|proxy| proxy.heal());
     wait_until("heartbeats are answered again", || {
-        let message_id = id();
+        let message_id = next_id();
         leader.send(message(1, 2, message_id, heartbeat(3)));
         thread::sleep(Duration::from_millis(20));
-        answered(message_id)
+        is_answered(message_id)
     });
     wait_until("appends are answered again", || {
-        let message_id = id();
+        let message_id = next_id();
         leader.send(message(1, 2, message_id, append(message_id, 10)));
         thread::sleep(Duration::from_millis(20));
-        answered(message_id)
+        is_answered(message_id)
     });
-    assert_eq!(follower.block_on(stuck).expect("no panic"), Forwarded::Broken);
-    let sent =
+    assert_eq!(follower.block_on(stuck_request).expect("no panic"), ForwardResult::Unanswered);
+    let forward_result =
         follower.block_on(follower.forward(NodeId(1), put(12), long_timeout)).expect("no panic");
-    assert!(matches!(sent, Forwarded::Answered(Ok(_))), "{sent:?}");
+    assert!(matches!(forward_result, ForwardResult::Answered(Ok(_))), "{forward_result:?}");
     // Only the network was down, so the Raft core must not be told that the leader is gone.
-    assert!(follower.core.down.lock().expect("not poisoned").is_empty());
+    assert!(follower.core.down_peers.lock().expect("not poisoned").is_empty());
 }

@@ -1,9 +1,12 @@
 //! A node's open files and memory stay bounded, no matter how many clients connect or how slow the
 //! clients are.
 //!
-//! `IDLE_CLIENTS=10000 SLOW_CLIENTS=1000 cargo test --release -p kv-daemon --test integration
-//! idle_and_slow -- --nocapture` prints the write latency before and while these clients are
-//! connected.
+//! This command prints the write latency, first without and then with many idle and slow clients:
+//!
+//! ```text
+//! IDLE_CLIENTS=10000 SLOW_CLIENTS=1000 \
+//!     cargo test --release -p kv-daemon --test integration idle_and_slow -- --nocapture
+//! ```
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -19,20 +22,20 @@ use crate::support::sandbox::Sandbox;
 use crate::support::{SetOnDrop, number_from_env};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Starts a node that can have at most `files` open files.
-fn start_limited(setup: &Setup, files: u32) -> Daemon {
-    setup.start_through(with_limit(&format!("-n {files}")))
+/// Starts a node that can have at most `open_files_max` open files.
+fn start_with_file_limit(setup: &Setup, open_files_max: u32) -> Daemon {
+    setup.start_with_wrapper(shell_with_ulimit(&format!("-n {open_files_max}")))
 }
 
 /// A shell command that sets `ulimit <limit>` and then runs the arguments appended to it.
-fn with_limit(limit: &str) -> Command {
+fn shell_with_ulimit(limit: &str) -> Command {
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("ulimit {limit} && exec \"$0\" \"$@\"")]);
     shell
 }
 
 /// Raises the open-file limit of the test process itself.
-fn allow_open_files(files: u64) {
+fn raise_open_file_limit(files: u64) {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < files) {
         let raised = Rlimit { current: Some(files), maximum: limit.maximum };
@@ -43,12 +46,12 @@ fn allow_open_files(files: u64) {
 #[test]
 fn idle_clients_leave_enough_file_descriptors_for_the_log() {
     let sandbox = Sandbox::new();
-    let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
-    let mut daemon = start_limited(&setup, 700);
+    let setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
+    let mut daemon = start_with_file_limit(&setup, 700);
     daemon.wait_ready();
-    let mut client = Connection::to(setup.port);
+    let mut client = Connection::to_port(setup.port);
     client.call(&Request::put("/kv/first", b"1")).expect("an answer");
-    allow_open_files(1024);
+    raise_open_file_limit(1024);
     let connect = |_| TcpStream::connect(("127.0.0.1", setup.port)).expect("a connection");
     let _idle: Vec<TcpStream> = (0..800).map(connect).collect();
     // These writes are large enough that the log has to open new files.
@@ -64,8 +67,8 @@ fn idle_clients_leave_enough_file_descriptors_for_the_log() {
 #[test]
 fn a_node_with_a_low_open_file_limit_says_how_to_raise_it() {
     let sandbox = Sandbox::new();
-    let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
-    let mut daemon = start_limited(&setup, 100);
+    let setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
+    let mut daemon = start_with_file_limit(&setup, 100);
     assert_eq!(daemon.wait(), Exit::Code(1));
     assert!(daemon.stderr().contains("ulimit -n"), "{}", daemon.stderr());
 }
@@ -75,23 +78,23 @@ fn a_node_with_a_low_open_file_limit_says_how_to_raise_it() {
 #[test]
 fn slow_readers_of_a_value_share_its_memory() {
     let sandbox = Sandbox::new();
-    let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
     let mut daemon = setup.start();
     daemon.wait_ready();
     let value = vec![b'7'; 16 << 20];
     daemon.put("/kv/large", &value);
     let memory = || daemon.get("/metrics").unwrap().metric("process_resident_memory_bytes");
-    let before = memory();
+    let memory_before = memory();
     let _slow: Vec<Connection> = (0..24)
         .map(|_| {
-            let mut client = Connection::to(setup.port);
+            let mut client = Connection::to_port(setup.port);
             client.send(b"GET /kv/large HTTP/1.1\r\nhost: test\r\n\r\n").unwrap();
             client.read_head().unwrap();
             client
         })
         .collect();
-    let values = memory().saturating_sub(before) / value.len() as u64;
-    assert!(values < 8, "24 readers take the memory of {values} values");
+    let value_copies = memory().saturating_sub(memory_before) / value.len() as u64;
+    assert!(value_copies < 8, "24 readers take the memory of {value_copies} values");
 }
 
 /// The nodes start with a soft limit of 1,024 open files, as in most shells, and raise that limit
@@ -99,55 +102,57 @@ fn slow_readers_of_a_value_share_its_memory() {
 #[cfg(target_os = "linux")]
 #[test]
 fn idle_and_slow_clients_do_not_disturb_others() {
-    let (idle, slow) = (number_from_env("IDLE_CLIENTS", 1500), number_from_env("SLOW_CLIENTS", 90));
-    allow_open_files(idle as u64 + slow as u64 + 1000);
+    let (idle_count, slow_count) =
+        (number_from_env("IDLE_CLIENTS", 1500), number_from_env("SLOW_CLIENTS", 90));
+    raise_open_file_limit(idle_count as u64 + slow_count as u64 + 1000);
     let mut cluster = Cluster::prepare(3, &[]);
-    (0..3).for_each(|i| cluster.start_node_through(i, with_limit("-Sn 1024")));
+    (0..3).for_each(|i| cluster.start_node_with_wrapper(i, shell_with_ulimit("-Sn 1024")));
     let leader = cluster.wait_leader();
     let port = cluster.ports()[leader];
     cluster.put(leader, "/kv/large", &vec![7; 8 << 20]);
     let term = cluster.health(leader).expect("the leader runs").term;
-    println!("writes before: {}", write_latencies(port));
+    println!("writes before: {}", measure_write_latencies(port));
 
     let idle_client = |_| TcpStream::connect(("127.0.0.1", port)).expect("a connection");
-    let idle: Vec<TcpStream> = (0..idle).map(idle_client).collect();
-    let mut slow: Vec<SlowClient> = (0..slow).map(|number| SlowClient::new(port, number)).collect();
-    let done = AtomicBool::new(false);
+    let idle_clients: Vec<TcpStream> = (0..idle_count).map(idle_client).collect();
+    let mut slow_clients: Vec<SlowClient> =
+        (0..slow_count).map(|number| SlowClient::new(port, number)).collect();
+    let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _stop = SetOnDrop(&done);
+        let _stop = SetOnDrop(&is_done);
         scope.spawn(|| {
-            while !done.load(Ordering::SeqCst) {
-                slow.iter_mut().for_each(SlowClient::transfer_one_byte);
+            while !is_done.load(Ordering::SeqCst) {
+                slow_clients.iter_mut().for_each(SlowClient::transfer_one_byte);
                 thread::sleep(Duration::from_millis(200));
             }
         });
         println!(
             "writes beside {} idle clients and slow ones: {}",
-            idle.len(),
-            write_latencies(port)
+            idle_clients.len(),
+            measure_write_latencies(port)
         );
     });
     assert_eq!(cluster.health(leader).expect("a response").term, term, "there was an election");
-    let memory = cluster.call(leader, &Request::get("/metrics"));
-    let memory = memory.metric("process_resident_memory_bytes");
-    println!("memory of the leader: {} MiB", memory >> 20);
-    for mut client in idle {
+    let metrics = cluster.call(leader, &Request::get("/metrics"));
+    let memory_bytes = metrics.metric("process_resident_memory_bytes");
+    println!("memory of the leader: {} MiB", memory_bytes >> 20);
+    for mut client in idle_clients {
         client.set_nonblocking(true).expect("a socket");
         let read = client.read(&mut [0]).map_err(|error| error.kind());
         assert_eq!(read, Err(ErrorKind::WouldBlock), "the node has closed an idle connection");
     }
-    assert!(memory < 512 << 20, "{memory} bytes");
+    assert!(memory_bytes < 512 << 20, "{memory_bytes} bytes");
 }
 
 /// Writes 200 times per second for three seconds, and returns the p50 and p99 latency as text.
-fn write_latencies(port: u16) -> String {
-    let mut client = Connection::to(port);
+fn measure_write_latencies(port: u16) -> String {
+    let mut client = Connection::to_port(port);
     let mut latencies: Vec<Duration> = (0..600)
         .map(|number| {
-            let begin = Instant::now();
+            let started_at = Instant::now();
             let response = client.call(&Request::put(&format!("/kv/{number}"), b"x"));
             assert!(response.expect("the node serves others").status < 300);
-            let latency = begin.elapsed();
+            let latency = started_at.elapsed();
             thread::sleep(Duration::from_millis(5).saturating_sub(latency));
             latency
         })
@@ -160,6 +165,8 @@ fn write_latencies(port: u16) -> String {
 /// connection.
 struct SlowClient {
     port: u16,
+    /// `number % 3` selects what the client does slowly: 0 sends headers, 1 sends a body, and 2
+    /// reads a response.
     number: usize,
     connection: TcpStream,
 }

@@ -1,5 +1,7 @@
 //! Tests tokens and TLS: which clients and nodes are accepted or refused, and renewing certificates
 //! under load.
+//!
+//! `kv` exits with code 7 if a node refuses its token, and with code 2 if it is used wrongly.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,14 +16,16 @@ use tempfile::TempDir;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
 use crate::support::http::Request;
-use crate::support::kv::{command, kv, kv_output, new_token};
+use crate::support::kv::{kv, kv_command, kv_output, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-/// The method, target (path and query) and required role of each endpoint: `-` = no token, `r` =
-/// reader, `w` = writer, `a` = admin, `n` = another node. A trailing `x` means that a token
-/// restricted to a different key prefix is refused.
+/// The method, target (path and query) and required role of each endpoint.
+///
+/// The roles are `-` (no token needed), `r` (reader), `w` (writer), `a` (admin) and `n` (another
+/// node). An `x` after the role means that the request also needs access to the keys under `app/`.
+/// For example, `wx` refuses a writer whose token is restricted to `log/`.
 const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/kv/app/a", "rx"),
     ("PUT", "/kv/app/a", "wx"),
@@ -43,7 +47,8 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/", "r"),
     ("GET", "/ui", "-"),
     ("GET", "/ui/main.js", "-"),
-    // A valid stream would never end, so add an invalid parameter. The token is checked first.
+    // A valid request would stream events forever, so add an invalid parameter. The node checks the
+    // token before the parameters, so the test still sees whether the token is refused.
     ("GET", "/events?unknown", "r"),
     ("GET", "/health", "r"),
     ("GET", "/livez", "-"),
@@ -84,19 +89,19 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn every_endpoint_checks_who_asks() {
+fn every_endpoint_enforces_its_required_role() {
     let dir = TempDir::new().unwrap();
-    let file = dir.path().join("tokens").display().to_string();
-    let token = |name: &str, arguments: &[&str]| new_token(&file, name, arguments);
-    let reader = token("reader", &[]);
-    let writer = token("writer", &["--role", "write"]);
-    let admin = token("admin", &["--role", "admin"]);
-    let other = token("other", &["--role", "write", "--prefix", "log/"]);
+    let token_file = dir.path().join("tokens").display().to_string();
+    let create_token = |name: &str, arguments: &[&str]| new_token(&token_file, name, arguments);
+    let reader = create_token("reader", &[]);
+    let writer = create_token("writer", &["--role", "write"]);
+    let admin = create_token("admin", &["--role", "admin"]);
+    let other_prefix_writer = create_token("other", &["--role", "write", "--prefix", "log/"]);
     // The container image sets `--insecure`, which must not weaken tokens.
-    let node = OneNode::start(&format!("--insecure --auth-file {file}"));
-    // Admin requests are sent without a body, so they cannot reconfigure the cluster. That is
-    // enough, because the token is checked before the body.
-    let ask = |method: &str, target: &str, token: &str| {
+    let node = OneNode::start(&format!("--insecure --auth-file {token_file}"));
+    // Admin requests are sent without a body, so they cannot reconfigure the cluster. Such requests
+    // still test the token, because the node checks the token before the body.
+    let status_of = |method: &str, target: &str, token: &str| {
         let authorization = format!("Authorization: Bearer {token}");
         // A valid watch would never end, so watches get an invalid `Last-Event-ID`.
         let headers: &[&str] = match (token, target.starts_with("/watch")) {
@@ -110,92 +115,97 @@ fn every_endpoint_checks_who_asks() {
             "/api/v1/kv/app/a" => br#"{"value":""}"#,
             _ => b"",
         };
-        node.ask(method, target, headers, body).status
+        node.request(method, target, headers, body).status
     };
-    for (method, target, needed) in ENDPOINTS {
-        let anonymous = if needed.starts_with('-') { None } else { Some(401) };
-        // The status that refuses `reader`, `writer`, `admin` and `other`; `None` if accepted.
-        let refusals = match &needed[..1] {
+    for (method, target, required_role) in ENDPOINTS {
+        let anonymous_refusal = if required_role.starts_with('-') { None } else { Some(401) };
+        // For `reader`, `writer`, `admin` and `other_prefix_writer`, in this order: the HTTP status
+        // of the refusal, or `None` if the token is accepted.
+        let refusals = match &required_role[..1] {
             "-" => [None; 4],
             "r" => [None, None, None, None],
             "w" => [Some(403), None, None, None],
             "a" => [Some(403), Some(403), None, Some(403)],
             _ => [Some(403); 4],
         };
-        let anonymous = if *needed == "n" { Some(403) } else { anonymous };
-        let is_other_refused = needed.ends_with('x');
-        let [reads, writes, admins, others] = refusals;
-        let others = if is_other_refused { Some(403) } else { others };
+        let anonymous_refusal = if *required_role == "n" { Some(403) } else { anonymous_refusal };
+        let is_other_prefix_refused = required_role.ends_with('x');
+        let [reader_refusal, writer_refusal, admin_refusal, other_prefix_refusal] = refusals;
+        let other_prefix_refusal =
+            if is_other_prefix_refused { Some(403) } else { other_prefix_refusal };
         let expected = [
-            ("", anonymous),
-            ("wrong", anonymous),
-            (&reader, reads),
-            (&writer, writes),
-            (&admin, admins),
-            (&other, others),
+            ("", anonymous_refusal),
+            ("wrong", anonymous_refusal),
+            (&reader, reader_refusal),
+            (&writer, writer_refusal),
+            (&admin, admin_refusal),
+            (&other_prefix_writer, other_prefix_refusal),
         ];
-        for (who, (token, expected_refusal)) in expected.into_iter().enumerate() {
-            let status = ask(method, target, token);
+        for (token_index, (token, expected_refusal)) in expected.into_iter().enumerate() {
+            let status = status_of(method, target, token);
             let refusal = Some(status).filter(|status| [401, 403].contains(status));
-            assert_eq!(refusal, expected_refusal, "{method} {target} as {who}: {status}");
+            assert_eq!(refusal, expected_refusal, "{method} {target} as {token_index}: {status}");
         }
     }
     // Of the keys attached to a lease, a client sees only those that its token allows.
     let bearer = |token: &str| format!("Authorization: Bearer {token}");
     let lease = br#"{"ttl":"1h","id":99}"#;
-    assert_eq!(node.ask("POST", "/leases", &[&bearer(&admin)], lease).status, 201);
-    assert_eq!(node.ask("PUT", "/kv/app/b?lease=99", &[&bearer(&admin)], b"1").status, 201);
-    let keys =
-        |token: &str| node.ask("GET", "/leases/99", &[&bearer(token)], b"").json()["keys"].clone();
-    assert_eq!(keys(&reader), json!([{"key": "app/b"}]));
-    assert_eq!(keys(&other), json!([]));
+    assert_eq!(node.request("POST", "/leases", &[&bearer(&admin)], lease).status, 201);
+    assert_eq!(node.request("PUT", "/kv/app/b?lease=99", &[&bearer(&admin)], b"1").status, 201);
+    let visible_lease_keys = |token: &str| {
+        node.request("GET", "/leases/99", &[&bearer(token)], b"").json()["keys"].clone()
+    };
+    assert_eq!(visible_lease_keys(&reader), json!([{"key": "app/b"}]));
+    assert_eq!(visible_lease_keys(&other_prefix_writer), json!([]));
     // The endpoints for other nodes are refused even with an admin token.
     for path in ["/raft/hello", "/raft/control", "/raft/propose", "/raft/request-vote"] {
-        assert_eq!(ask("GET", path, &admin), 403, "{path}");
+        assert_eq!(status_of("GET", path, &admin), 403, "{path}");
     }
 
-    let document =
-        node.ask("GET", "/openapi.json", &[&format!("authorization: bearer {reader}")], b"");
-    let document = document.json();
-    let listed = ENDPOINTS.iter().map(|(method, target, _)| {
+    // `ENDPOINTS` must list every endpoint of the OpenAPI document.
+    let openapi =
+        node.request("GET", "/openapi.json", &[&format!("authorization: bearer {reader}")], b"");
+    let openapi = openapi.json();
+    let tested_endpoints = ENDPOINTS.iter().map(|(method, target, _)| {
         let path = target.split('?').next().unwrap();
         (method.to_lowercase(), path.replace("/x", "/{id}").replace("/7", "/{id}"))
     });
-    let listed: BTreeSet<_> = listed
+    let tested_endpoints: BTreeSet<_> = tested_endpoints
         .map(|(method, path)| {
             let path = path.replace("main.js", "{file}");
             (method, path.replace("app/a", "{key}").replace("slots/1", "slots/{n}"))
         })
         .collect();
-    for (path, methods) in document["paths"].as_object().unwrap() {
+    for (path, methods) in openapi["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys().filter(|name| *name != "parameters") {
             assert!(
-                listed.contains(&(method.clone(), path.clone())),
+                tested_endpoints.contains(&(method.clone(), path.clone())),
                 "{method} {path} is not in the table"
             );
         }
     }
 
     // Changes to the token file take effect without a restart.
-    let late = token("late", &["--role", "write", "--prefix", "late/"]);
-    wait_until("the new token is known", || ask("PUT", "/kv/late/a", &late) == 201);
-    assert_eq!(ask("PUT", "/kv/late", &late), 403);
-    fs::write(&file, "nonsense").unwrap();
+    let late_token = create_token("late", &["--role", "write", "--prefix", "late/"]);
+    wait_until("the new token is known", || status_of("PUT", "/kv/late/a", &late_token) == 201);
+    assert_eq!(status_of("PUT", "/kv/late", &late_token), 403);
+    // Give the node time to read an invalid token file, which it must ignore.
+    fs::write(&token_file, "nonsense").unwrap();
     thread::sleep(Duration::from_millis(1500));
-    assert_eq!(ask("PUT", "/kv/late/a", &late), 200, "the old tokens stay");
+    assert_eq!(status_of("PUT", "/kv/late/a", &late_token), 200, "the old tokens stay");
 
     // `kv` is refused without a token, and can take a lock with a writer's token.
     let port = node.port().to_string();
-    let run = |token: &str, arguments: &[&str]| {
-        let mut run = command(&[&["-p", &port], arguments].concat());
-        kv_output(run.env("KV_TOKEN", token).output().unwrap())
+    let kv_with_token = |token: &str, arguments: &[&str]| {
+        let mut process = kv_command(&[&["-p", &port], arguments].concat());
+        kv_output(process.env("KV_TOKEN", token).output().unwrap())
     };
-    assert_eq!(run("", &["get", "late/a"]).code, Some(7));
-    assert_eq!(run(&writer, &["lock", "x", "--", "true"]).code, Some(0));
+    assert_eq!(kv_with_token("", &["get", "late/a"]).code, Some(7));
+    assert_eq!(kv_with_token(&writer, &["lock", "x", "--", "true"]).code, Some(0));
 }
 
 #[test]
-fn a_page_of_another_site_cannot_write() {
+fn cross_origin_writes_are_refused() {
     let node = OneNode::start("");
     for (origin, status) in [("http://evil.example", 403), ("null", 403), ("http://db:1", 200)] {
         let mut connection = node.connect();
@@ -206,39 +216,46 @@ fn a_page_of_another_site_cannot_write() {
 }
 
 #[test]
-fn each_token_has_its_own_retry_keys_and_removing_it_ends_its_open_requests() {
+fn idempotency_keys_are_per_token_and_revoking_a_token_ends_its_open_requests() {
     let dir = TempDir::new().unwrap();
-    let file = dir.path().join("tokens").display().to_string();
-    let bearer =
-        |name| format!("Authorization: Bearer {}", new_token(&file, name, &["--role", "write"]));
-    let kept = bearer("stays");
-    let one_token = fs::read(&file).unwrap();
+    let token_file = dir.path().join("tokens").display().to_string();
+    let new_auth_header = |name| {
+        format!("Authorization: Bearer {}", new_token(&token_file, name, &["--role", "write"]))
+    };
+    let kept_header = new_auth_header("stays");
+    let file_with_one_token = fs::read(&token_file).unwrap();
     // Simulate a text editor that strips the final newline.
-    fs::write(&file, one_token.trim_ascii_end()).unwrap();
-    let revoked = bearer("leaves");
-    // `kv token new` rejects this prefix, because a node would not start with it in the file.
-    assert_eq!(kv(&["token", "new", "x", "--file", &file, "--prefix", "app"]).code, Some(2));
-    let node = OneNode::start(&format!("--auth-file {file}"));
-    for (token, revision) in [(&kept, 2), (&revoked, 3), (&kept, 2)] {
-        let put = node.ask("PUT", "/kv/a", &[token, "Idempotency-Key: same"], b"1");
+    fs::write(&token_file, file_with_one_token.trim_ascii_end()).unwrap();
+    let revoked_header = new_auth_header("leaves");
+    // `kv token new` must reject the invalid prefix `app`. If the command wrote that prefix to the
+    // token file, the node below could not start.
+    assert_eq!(kv(&["token", "new", "x", "--file", &token_file, "--prefix", "app"]).code, Some(2));
+    let node = OneNode::start(&format!("--auth-file {token_file}"));
+    // Only the third put counts as a retry, because it repeats both the token and the idempotency
+    // key of the first put.
+    for (auth_header, revision) in [(&kept_header, 2), (&revoked_header, 3), (&kept_header, 2)] {
+        let put = node.request("PUT", "/kv/a", &[auth_header, "Idempotency-Key: same"], b"1");
         assert_eq!(put.json()["revision"], revision);
     }
 
-    let open = |target: &str| {
+    let start_get = |target: &str| {
         let mut connection = node.connect();
-        let request = format!("GET {target} HTTP/1.1\r\nhost: x\r\n{revoked}\r\n\r\n");
+        let request = format!("GET {target} HTTP/1.1\r\nhost: x\r\n{revoked_header}\r\n\r\n");
         connection.send(request.as_bytes()).unwrap();
         connection
     };
-    let (_watch, mut long_poll) = (open("/watch?key=a"), open("/kv/a?wait=10m&index=3"));
+    let (_watch, mut long_poll) = (start_get("/watch?key=a"), start_get("/kv/a?wait=10m&index=3"));
     let mut upload = node.connect();
-    let head = format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{revoked}\r\ncontent-length: 1\r\n\r\n");
+    let head =
+        format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{revoked_header}\r\ncontent-length: 1\r\n\r\n");
     upload.send(head.as_bytes()).unwrap();
-    let watches = || node.ask("GET", "/metrics", &[&kept], b"").metric("kv_watchers");
-    wait_until("the watch and the long poll are waiting", || watches() == 2);
-    fs::write(&file, one_token).unwrap();
-    wait_until("the watch has ended", || watches() == 1);
-    node.ask("PUT", "/kv/a", &[&kept], b"secret");
+    let watcher_count =
+        || node.request("GET", "/metrics", &[&kept_header], b"").metric("kv_watchers");
+    wait_until("the watch and the long poll are waiting", || watcher_count() == 2);
+    // Revoke the second token.
+    fs::write(&token_file, file_with_one_token).unwrap();
+    wait_until("the watch has ended", || watcher_count() == 1);
+    node.request("PUT", "/kv/a", &[&kept_header], b"secret");
     assert_eq!(long_poll.receive("GET").unwrap().status, 401);
     upload.send(b"1").unwrap();
     assert_eq!(upload.receive("PUT").unwrap().status, 401);
@@ -246,7 +263,7 @@ fn each_token_has_its_own_retry_keys_and_removing_it_ends_its_open_requests() {
 
 /// Creates a temporary directory with certificate authorities and certificates. Also returns a
 /// function that maps a file name to its path in that directory.
-fn certificates() -> (TempDir, impl Fn(&str) -> String) {
+fn create_certificates() -> (TempDir, impl Fn(&str) -> String) {
     let dir = TempDir::new().unwrap();
     let path = dir.path().to_owned();
     assert_eq!(kv(&["dev", "certs", path.to_str().unwrap()]).code, Some(0));
@@ -254,15 +271,18 @@ fn certificates() -> (TempDir, impl Fn(&str) -> String) {
 }
 
 /// Replaces each file name among the flags with its full path.
-fn with_paths(flags: &[&str], file: &impl Fn(&str) -> String) -> Vec<String> {
-    flags.iter().map(|it| if it.starts_with('-') { (*it).to_owned() } else { file(it) }).collect()
+fn with_paths(flags: &[&str], path_of: &impl Fn(&str) -> String) -> Vec<String> {
+    flags
+        .iter()
+        .map(|it| if it.starts_with('-') { (*it).to_owned() } else { path_of(it) })
+        .collect()
 }
 
 #[test]
 fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
-    let (_dir, file) = certificates();
+    let (_dir, path_of) = create_certificates();
     let flags = ["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"];
-    let flags = with_paths(&flags, &file);
+    let flags = with_paths(&flags, &path_of);
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let mut cluster = Cluster::start(3, &flags);
     let leader = cluster.wait_leader();
@@ -272,21 +292,23 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
     cluster.put(cluster.others(leader)[1], "/kv/large", &large);
     assert_eq!(cluster.get(leader, "/kv/large"), large);
     cluster.kill(leader);
-    let next = cluster.wait_leader();
-    cluster.put(next, "/kv/a", b"2");
-    cluster.call(next, &Request::post("/cluster/snapshot", b""));
-    cluster.daemon(next).wait_log("audit] somebody at 127.0.0.1: POST /cluster/snapshot: 200");
+    let new_leader = cluster.wait_leader();
+    cluster.put(new_leader, "/kv/a", b"2");
+    cluster.call(new_leader, &Request::post("/cluster/snapshot", b""));
+    cluster
+        .daemon(new_leader)
+        .wait_for_log_text("audit] somebody at 127.0.0.1: POST /cluster/snapshot: 200");
 
     // A node that presents a client's certificate is not accepted as a peer.
-    let good_flags = cluster.setup(leader).flags.clone();
-    for flag in &mut cluster.setup(leader).flags {
+    let good_flags = cluster.node_setup_mut(leader).flags.clone();
+    for flag in &mut cluster.node_setup_mut(leader).flags {
         *flag =
             flag.replace("/node.pem", "/client.pem").replace("/node-key.pem", "/client-key.pem");
     }
     cluster.start_node(leader);
-    cluster.daemon(next).wait_log("a valid certificate from the same authority");
+    cluster.daemon(new_leader).wait_for_log_text("a valid certificate from the same authority");
     assert_eq!(cluster.health(leader).map(|it| it.leader), Some(None), "no leader is found");
-    cluster.setup(leader).flags = good_flags;
+    cluster.node_setup_mut(leader).flags = good_flags;
     cluster.kill(leader);
     cluster.start_node(leader);
     cluster.wait_caught_up(leader);
@@ -294,135 +316,148 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
 
 #[test]
 fn clients_and_nodes_cannot_have_the_same_authority() {
-    let ((_dir, file), sandbox) = (certificates(), Sandbox::new());
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
-    let nodes = ["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"];
-    let clients =
+    let ((_dir, path_of), sandbox) = (create_certificates(), Sandbox::new());
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
+    let peer_flags =
+        ["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"];
+    let client_flags =
         ["--tls-cert", "node.pem", "--tls-key", "node-key.pem", "--tls-client-ca", "ca.pem"];
-    setup.flags = with_paths(&[nodes, clients].concat(), &file);
-    let (_, node) = setup.run();
+    setup.flags = with_paths(&[peer_flags, client_flags].concat(), &path_of);
+    let (_, node) = setup.run_until_exit();
     assert!(node.stderr().contains("have the same authority"), "{}", node.stderr());
 }
 
-/// Regression: `kv mirror` had no way to give a token or certificates to its target.
+/// Regression: `kv mirror`, which copies keys from a source cluster to a target cluster, had no way
+/// to present a token or certificates to the target.
 #[test]
 fn a_mirror_has_its_own_token_and_certificates_for_the_target() {
-    let ((_dir, file), sandbox) = (certificates(), Sandbox::new());
-    let source_token = new_token(&file("source-tokens"), "source", &["--role", "write"]);
-    let target_token = new_token(&file("target-tokens"), "target", &["--role", "write"]);
-    let source = OneNode::start(&format!("--auth-file {}", file("source-tokens")));
+    let ((_dir, path_of), sandbox) = (create_certificates(), Sandbox::new());
+    let source_token = new_token(&path_of("source-tokens"), "source", &["--role", "write"]);
+    let target_token = new_token(&path_of("target-tokens"), "target", &["--role", "write"]);
+    let source = OneNode::start(&format!("--auth-file {}", path_of("source-tokens")));
     let bearer = format!("Authorization: Bearer {source_token}");
-    assert_eq!(source.ask("PUT", "/kv/color", &[&bearer], b"blue").status, 201);
+    assert_eq!(source.request("PUT", "/kv/color", &[&bearer], b"blue").status, 201);
 
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
-    let tls =
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
+    let tls_flags =
         ["--tls-cert", "node.pem", "--tls-key", "node-key.pem", "--tls-client-ca", "client-ca.pem"];
-    setup.flags = with_paths(&tls, &file);
-    setup.flags.extend(["--auth-file".to_owned(), file("target-tokens")]);
+    setup.flags = with_paths(&tls_flags, &path_of);
+    setup.flags.extend(["--auth-file".to_owned(), path_of("target-tokens")]);
     let _target = setup.start();
     let url = format!("https://127.0.0.1:{}", setup.port);
-    let (ca, cert, key) = (file("ca.pem"), file("client.pem"), file("client-key.pem"));
-    let at_target = |arguments: &[&str]| {
-        let mut run = command(&["-s", &url, "--ca", &ca, "--cert", &cert, "--cert-key", &key]);
-        kv_output(run.args(arguments).env("KV_TOKEN", &target_token).output().unwrap())
+    let (ca, cert, key) = (path_of("ca.pem"), path_of("client.pem"), path_of("client-key.pem"));
+    let kv_at_target = |arguments: &[&str]| {
+        let mut process =
+            kv_command(&["-s", &url, "--ca", &ca, "--cert", &cert, "--cert-key", &key]);
+        kv_output(process.args(arguments).env("KV_TOKEN", &target_token).output().unwrap())
     };
     // This write also waits until the target has started.
-    assert_eq!(at_target(&["put", "color", "red"]).code, Some(0));
+    assert_eq!(kv_at_target(&["put", "color", "red"]).code, Some(0));
 
-    let mut mirror = command(&["-p", &source.port().to_string(), "mirror", &url]);
+    let mut mirror = kv_command(&["-p", &source.port().to_string(), "mirror", &url]);
     mirror.args(["--dest-ca", &ca, "--dest-cert", &cert, "--dest-cert-key", &key]);
     mirror.env("KV_TOKEN", &source_token).env("KV_DEST_TOKEN", &target_token);
     let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("the key is copied", || at_target(&["get", "color"]).text().trim() == "blue");
+    wait_until("the key is copied", || kv_at_target(&["get", "color"]).text().trim() == "blue");
     mirror.kill().unwrap();
     mirror.wait().unwrap();
 }
 
 /// Starts a node that requires a token. Returns the node, its URL, and a token that may write.
-fn node_with_a_token_for_writing(dir: &TempDir) -> (OneNode, String, String) {
-    let file = dir.path().join("tokens").display().to_string();
-    let token = new_token(&file, "mirror", &["--role", "write"]);
-    let node = OneNode::start(&format!("--auth-file {file}"));
+fn start_node_with_write_token(dir: &TempDir) -> (OneNode, String, String) {
+    let token_file = dir.path().join("tokens").display().to_string();
+    let token = new_token(&token_file, "mirror", &["--role", "write"]);
+    let node = OneNode::start(&format!("--auth-file {token_file}"));
     let url = format!("http://127.0.0.1:{}", node.port());
     (node, url, token)
 }
 
-/// One node is both source and target here, so the target would accept the source's token if the
-/// mirror sent it. Once the mirror is authenticated, it notices that both are the same cluster, and
-/// exits.
+/// One node is both source and target, so the source's token is valid for the target too. If the
+/// target still refuses the mirror, the mirror has not sent that token. With `--dest-token`, the
+/// target accepts the mirror. The mirror then exits, because both ends are the same cluster.
 #[test]
 fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
     let dir = TempDir::new().unwrap();
-    let (_node, url, token) = node_with_a_token_for_writing(&dir);
-    let mirror = |arguments: &[&str]| {
-        let mut run = command(&["-s", &url, "mirror", &url]);
+    let (_node, url, token) = start_node_with_write_token(&dir);
+    let run_mirror = |arguments: &[&str]| {
+        let mut process = kv_command(&["-s", &url, "mirror", &url]);
         // An empty variable counts as unset.
-        run.args(arguments).env("KV_TOKEN", &token).env("KV_DEST_CA", "");
-        kv_output(run.output().unwrap())
+        process.args(arguments).env("KV_TOKEN", &token).env("KV_DEST_CA", "");
+        kv_output(process.output().unwrap())
     };
-    let refused = mirror(&[]);
-    assert!(refused.code == Some(7) && refused.err.contains("--dest-token"), "{refused:?}");
-    let accepted = mirror(&["--dest-token", &token]);
-    assert!(accepted.code == Some(2) && accepted.err.contains("same cluster"), "{accepted:?}");
+    let refused = run_mirror(&[]);
+    assert!(refused.code == Some(7) && refused.stderr.contains("--dest-token"), "{refused:?}");
+    let accepted = run_mirror(&["--dest-token", &token]);
+    assert!(accepted.code == Some(2) && accepted.stderr.contains("same cluster"), "{accepted:?}");
 }
 
-/// Regression: `kv mirror` reported that no server could be reached if the source refused the
-/// mirror's token, or if the target refused the token and another server of the target was down.
+/// Regression: `kv mirror` wrongly reported that no server could be reached in two cases:
+///
+/// - The source refused the mirror's token.
+/// - One server of the target refused the token, and another server of the target was down.
 #[test]
 fn a_mirror_reports_a_refused_token_with_the_reason_of_the_server() {
     let dir = TempDir::new().unwrap();
-    let (_node, url, token) = node_with_a_token_for_writing(&dir);
-    let source = kv(&["-s", &url, "mirror", &url, "--dest-token", &token]);
-    assert_eq!(source.code, Some(7), "{source:?}");
-    let reason = source.err.trim().strip_prefix("kv: ").unwrap();
+    let (_node, url, token) = start_node_with_write_token(&dir);
+    let refused_by_source = kv(&["-s", &url, "mirror", &url, "--dest-token", &token]);
+    assert_eq!(refused_by_source.code, Some(7), "{refused_by_source:?}");
+    let reason = refused_by_source.stderr.trim().strip_prefix("kv: ").unwrap();
 
     // Nothing listens on port 1.
     let servers = format!("{url},http://127.0.0.1:1");
-    let target = kv(&["-s", &url, "--token", &token, "mirror", &servers]);
-    assert!(target.code == Some(7) && target.err.contains(reason), "{target:?}");
+    let refused_by_target = kv(&["-s", &url, "--token", &token, "mirror", &servers]);
+    assert!(
+        refused_by_target.code == Some(7) && refused_by_target.stderr.contains(reason),
+        "{refused_by_target:?}"
+    );
 }
 
 #[test]
 fn certificates_are_renewed_under_load() {
-    let (dir, file) = certificates();
+    let (dir, path_of) = create_certificates();
     let sandbox = Sandbox::new();
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
     let flags =
         ["--tls-cert", "node.pem", "--tls-key", "node-key.pem", "--tls-client-ca", "client-ca.pem"];
-    setup.flags = with_paths(&flags, &file);
+    setup.flags = with_paths(&flags, &path_of);
     let node = setup.start();
-    let (port, ca) = (setup.port.to_string(), file("ca.pem"));
+    let (port, ca) = (setup.port.to_string(), path_of("ca.pem"));
     // The clients use a copy of their certificate, which the renewals below do not overwrite.
-    let (cert, key) = (file("mine.pem"), file("mine-key.pem"));
-    fs::copy(file("client.pem"), &cert).unwrap();
-    fs::copy(file("client-key.pem"), &key).unwrap();
-    let secure = ["-p", &port, "--ca", &ca, "--cert", &cert, "--cert-key", &key];
-    assert_eq!(kv(&[&secure[..], &["put", "a", "1"]].concat()).code, Some(0));
-    let shown =
-        kv(&[&secure[..], &["cluster-status", "--format", "json"]].concat()).json().to_string();
-    assert!(shown.contains("https://"), "{shown}");
+    let (cert, key) = (path_of("mine.pem"), path_of("mine-key.pem"));
+    fs::copy(path_of("client.pem"), &cert).unwrap();
+    fs::copy(path_of("client-key.pem"), &key).unwrap();
+    let tls_args = ["-p", &port, "--ca", &ca, "--cert", &cert, "--cert-key", &key];
+    assert_eq!(kv(&[&tls_args[..], &["put", "a", "1"]].concat()).code, Some(0));
+    let status_json =
+        kv(&[&tls_args[..], &["cluster-status", "--format", "json"]].concat()).json().to_string();
+    assert!(status_json.contains("https://"), "{status_json}");
     // Three clients fail: one has no certificate, one does not trust the node's authority, and one
     // uses no TLS.
     let url = format!("https://127.0.0.1:{port}");
     // In TLS 1.3, a client without a certificate learns of the refusal only after the handshake.
-    // That can be before it sends the request (exit code 3) or after (exit code 6).
+    // The refusal can arrive before the client sends its request (exit code 3) or afterwards (exit
+    // code 6).
     let refused = kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]);
-    assert!(matches!(refused.code, Some(3 | 6)) && refused.out.is_empty(), "{refused:?}");
+    assert!(matches!(refused.code, Some(3 | 6)) && refused.stdout.is_empty(), "{refused:?}");
     assert_eq!(kv(&["-s", &url, "--timeout", "1s", "get", "a"]).code, Some(3));
-    let plain = node.get("/kv/a").unwrap();
-    assert!(plain.status == 400 && plain.text().contains("https://"), "{}", plain.text());
+    let plain_http_response = node.get("/kv/a").unwrap();
+    assert!(
+        plain_http_response.status == 400 && plain_http_response.text().contains("https://"),
+        "{}",
+        plain_http_response.text()
+    );
 
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         let clients: Vec<_> = (0..3)
             .map(|client| {
-                let (secure, is_done) = (&secure, &is_done);
+                let (tls_args, is_done) = (&tls_args, &is_done);
                 scope.spawn(move || {
                     let mut requests = 0;
                     while !is_done.load(Ordering::Relaxed) {
                         // Each run of `kv` opens a new connection.
-                        let name = format!("client/{client}");
-                        let put = kv(&[&secure[..], &["put", &name, "1"]].concat());
+                        let client_key = format!("client/{client}");
+                        let put = kv(&[&tls_args[..], &["put", &client_key, "1"]].concat());
                         if put.code != Some(0) {
                             return Err(put);
                         }
@@ -433,9 +468,9 @@ fn certificates_are_renewed_under_load() {
             })
             .collect();
         for _ in 0..3 {
-            let before = fs::read(dir.path().join("node.pem")).unwrap();
+            let old_certificate = fs::read(dir.path().join("node.pem")).unwrap();
             assert_eq!(kv(&["dev", "certs", dir.path().to_str().unwrap()]).code, Some(0));
-            assert_ne!(fs::read(dir.path().join("node.pem")).unwrap(), before);
+            assert_ne!(fs::read(dir.path().join("node.pem")).unwrap(), old_certificate);
             thread::sleep(Duration::from_millis(1300));
         }
         is_done.store(true, Ordering::Relaxed);
@@ -443,13 +478,14 @@ fn certificates_are_renewed_under_load() {
             assert!(0 < client.join().unwrap().expect("no request fails"));
         }
     });
-    // Replace the authorities too. The node must pick up the new files without a restart.
-    fs::remove_file(file("ca-key.pem")).unwrap();
-    fs::remove_file(file("client-ca-key.pem")).unwrap();
+    // Replace the authorities too: `kv dev certs` creates new ones if their key files are missing.
+    // The node must pick up the new files without a restart.
+    fs::remove_file(path_of("ca-key.pem")).unwrap();
+    fs::remove_file(path_of("client-ca-key.pem")).unwrap();
     assert_eq!(kv(&["dev", "certs", dir.path().to_str().unwrap()]).code, Some(0));
-    fs::copy(file("client.pem"), &cert).unwrap();
-    fs::copy(file("client-key.pem"), &key).unwrap();
+    fs::copy(path_of("client.pem"), &cert).unwrap();
+    fs::copy(path_of("client-key.pem"), &key).unwrap();
     wait_until("the new authority is in use", || {
-        kv(&[&secure[..], &["--timeout", "1s", "get", "a"]].concat()).code == Some(0)
+        kv(&[&tls_args[..], &["--timeout", "1s", "get", "a"]].concat()).code == Some(0)
     });
 }

@@ -17,7 +17,7 @@ use serde_json::json;
 #[test]
 fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
     let sandbox = Sandbox::new();
-    let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
     for signal in [Signal::TERM, Signal::INT] {
         let mut daemon = setup.start();
         daemon.wait_ready();
@@ -25,6 +25,7 @@ fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
             daemon.stdout().contains("try: curl -X PUT http://")
         });
         if signal == Signal::INT {
+            // This is the second run, so the value from the first run must still be there.
             assert_eq!(daemon.get("/kv/color").unwrap().text(), "blue");
         }
         daemon.put("/kv/color", b"blue");
@@ -33,15 +34,16 @@ fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
     }
 }
 
-/// Regression: in its first second, a node was ready as soon as it knew a leader, even if it had
-/// not applied its log yet. It then answered, for example, that it had no shard map.
+/// Regression: in the first second after a restart, a node used to report "ready" as soon as it
+/// knew a leader, even before it had applied its log. Clients then got outdated answers, for
+/// example "there is no shard map".
 #[test]
 fn restarted_nodes_are_ready_only_when_they_have_applied_their_logs() {
     // A transaction with this many operations takes long to apply.
     let puts = (0..5_000).map(|key| json!({ "put": { "key": key.to_string(), "value": "x" } }));
     let body = json!({ "success": Vec::from_iter(puts) }).to_string();
-    for nodes in [1, 3] {
-        let mut cluster = Cluster::start(nodes, &[]);
+    for node_count in [1, 3] {
+        let mut cluster = Cluster::start(node_count, &[]);
         let leader = cluster.wait_leader();
         for _ in 0..4 {
             let response = cluster.call(leader, &Request::post("/txn", body.as_bytes()));
@@ -51,9 +53,10 @@ fn restarted_nodes_are_ready_only_when_they_have_applied_their_logs() {
         cluster.kill_all();
         cluster.start_all();
         wait_until("all nodes are ready", || {
-            let all = (0..nodes).filter_map(|i| cluster.daemon(i).health());
-            let ready = all.filter(|health| health["status"] == "ok");
-            ready.inspect(|health| assert_eq!(health["revision"], revision)).count() == nodes
+            let health_reports = (0..node_count).filter_map(|i| cluster.daemon(i).health());
+            let ready_reports = health_reports.filter(|health| health["status"] == "ok");
+            ready_reports.inspect(|health| assert_eq!(health["revision"], revision)).count()
+                == node_count
         });
     }
 }
@@ -64,10 +67,10 @@ fn restarted_nodes_are_ready_only_when_they_have_applied_their_logs() {
 fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     let (read_end, mut write_end) = pipe().expect("a pipe");
     let stderr = write_end.try_clone().expect("another handle");
-    // Keeps the pipe full until the other end is closed.
+    // This thread keeps the pipe full until the read end is closed.
     let filler_thread = thread::spawn(move || write_end.write_all(&vec![b'\n'; 16 << 20]));
     let sandbox = Sandbox::new();
-    let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
     let mut daemon = setup.start_with_stderr(stderr);
     daemon.wait_ready();
     daemon.put("/kv/color", b"blue");
@@ -88,16 +91,16 @@ fn a_node_that_is_waiting_for_its_peers_stops() {
 fn a_follower_stops_without_an_election() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
     let leader = cluster.wait_leader();
-    let before = cluster.health(leader).expect("the leader runs");
+    let health_before = cluster.health(leader).expect("the leader runs");
     let load = Load::start(&cluster.ports());
     let follower = cluster.others(leader)[0];
     cluster.stop(follower);
-    load.wait_acknowledged();
-    let after = cluster.health(leader).expect("the leader runs");
-    assert_eq!((before.term, after.role.as_str()), (after.term, "leader"));
+    load.wait_for_acknowledged_write();
+    let health_after = cluster.health(leader).expect("the leader runs");
+    assert_eq!((health_before.term, health_after.role.as_str()), (health_after.term, "leader"));
     cluster.start_node(follower);
     cluster.wait_leader();
-    load.check();
+    load.stop_and_check();
 }
 
 /// A stopping leader waits only about a second for its successor, and two seconds for requests in
@@ -105,12 +108,13 @@ fn a_follower_stops_without_an_election() {
 /// out, the test tries again.
 #[test]
 fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
-    // The timeout is long, so that the new leader comes from a transfer and not from an election.
+    // The election timeout is long, so that the new leader comes from a transfer and not from an
+    // election.
     let mut cluster = Cluster::start(3, &["--election-timeout", "3s"]);
     for _ in 0..10 {
         let leader = cluster.wait_leader();
         let port = cluster.ports()[leader];
-        let mut upload = Connection::to(port);
+        let mut upload = Connection::to_port(port);
         upload.begin_chunked_put("/kv/color").expect("the leader accepts the upload");
         upload.send_chunk(b"bl").expect("the leader accepts the upload");
         wait_until("the upload has started", || {
@@ -123,16 +127,17 @@ fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
             let log = daemon.stderr();
             log.contains("is the new leader") || log.contains("no other node took over leadership")
         });
-        let sent = [&b"ue"[..], b""].iter().try_for_each(|chunk| upload.send_chunk(chunk));
-        let answer = sent.and_then(|()| upload.receive("PUT"));
+        // Send the rest of the value "blue", and the empty chunk that ends the body.
+        let send_result = [&b"ue"[..], b""].iter().try_for_each(|chunk| upload.send_chunk(chunk));
+        let answer = send_result.and_then(|()| upload.receive("PUT"));
         assert_eq!(daemon.wait(), Exit::Code(0));
         let log = daemon.stderr();
         cluster.kill(leader);
         if log.contains("is the new leader") && !log.contains("requests are still in progress") {
             let answer = answer.expect("a request in progress is answered");
             assert_eq!(answer.status, 201, "{}", answer.text());
-            let next = cluster.wait_leader();
-            assert_eq!(cluster.get(next, "/kv/color"), b"blue");
+            let new_leader = cluster.wait_leader();
+            assert_eq!(cluster.get(new_leader, "/kv/color"), b"blue");
             return;
         }
         cluster.start_node(leader);
@@ -148,14 +153,14 @@ fn leaders_that_stop_under_load_lose_nothing() {
     let load = Load::start(&cluster.ports());
     for _ in 0..3 {
         let leader = cluster.wait_leader();
-        load.wait_acknowledged();
+        load.wait_for_acknowledged_write();
         cluster.stop(leader);
-        load.wait_acknowledged();
+        load.wait_for_acknowledged_write();
         cluster.start_node(leader);
         cluster.wait_leader();
         cluster.wait_caught_up(leader);
     }
-    load.check();
+    load.stop_and_check();
 }
 
 #[test]
@@ -166,10 +171,10 @@ fn a_node_stops_although_its_peers_are_dead() {
         cluster.kill(follower);
     }
     // Send a write that cannot be committed.
-    let mut stuck = Connection::to(cluster.ports()[leader]);
-    let write = thread::spawn(move || stuck.call(&Request::put("/kv/color", b"blue")));
+    let mut connection = Connection::to_port(cluster.ports()[leader]);
+    let write_thread = thread::spawn(move || connection.call(&Request::put("/kv/color", b"blue")));
     assert_eq!(cluster.daemon(leader).terminate(), Exit::Code(0));
-    if let Ok(answer) = write.join().expect("the client does not panic") {
+    if let Ok(answer) = write_thread.join().expect("the client does not panic") {
         assert!(500 <= answer.status, "the write cannot have been committed: {}", answer.text());
         let outcome = answer.json()["outcome"].as_str().map(str::to_owned);
         assert!(matches!(outcome.as_deref(), Some("unknown" | "not_applied")), "{}", answer.text());

@@ -1,5 +1,5 @@
 //! Watches: every change is delivered exactly once and in order, even if the client reconnects or
-//! nodes are killed.
+//! nodes are killed. The event id `3.2` means change number 2 (counted from 0) of revision 3.
 //!
 //! `RECONNECTS=1000 KILLS=30 cargo test --release -p kv-daemon --test integration watch --
 //! --nocapture` runs a longer version.
@@ -22,17 +22,17 @@ use crate::support::one_node::OneNode;
 use crate::support::{SetOnDrop, TIMEOUT, number_from_env, wait_until};
 
 /// An open `GET /watch`.
-struct Stream {
+struct WatchStream {
     socket: TcpStream,
     received: String,
 }
 
-impl Stream {
-    fn open(port: u16, query: &str, headers: &str) -> Stream {
+impl WatchStream {
+    fn open(port: u16, query: &str, headers: &str) -> WatchStream {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(socket, "GET /watch?{query} HTTP/1.1\r\nhost: x\r\n{headers}\r\n").unwrap();
-        let mut stream = Stream { socket, received: String::new() };
+        let mut stream = WatchStream { socket, received: String::new() };
         stream.read_until("\r\n\r\n");
         stream
     }
@@ -53,14 +53,14 @@ impl Stream {
 fn events_have_ids_from_which_a_client_can_continue() {
     let node = OneNode::start("");
     node.put("/kv/other", b"x");
-    let mut stream = Stream::open(node.port(), "prefix=a/&prev", "");
+    let mut stream = WatchStream::open(node.port(), "prefix=a/&prev", "");
     assert!(stream.received.starts_with("HTTP/1.1 200"), "{}", stream.received);
     let batch = json!({"success": [
         {"put": {"key": "a/1", "value": "1"}}, {"put": {"key": "b", "value": "2"}},
         {"put": {"key": "a/3", "value": "3"}},
     ]});
-    node.ask("POST", "/txn", &[], batch.to_string().as_bytes());
-    node.ask("DELETE", "/kv/a/1", &[], b"");
+    node.request("POST", "/txn", &[], batch.to_string().as_bytes());
+    node.request("DELETE", "/kv/a/1", &[], b"");
     let text = stream.read_until("id:4.0").replace('\r', "");
     let text = &text[text.find("event:put").unwrap()..];
     assert!(text.contains("\"key\":\"a/1\",\"value\":\"1\",\"revision\":3"), "{text}");
@@ -68,20 +68,20 @@ fn events_have_ids_from_which_a_client_can_continue() {
         text.contains("id:3.0") && text.contains("id:3.2") && !text.contains("id:3.1"),
         "{text}"
     );
-    let deleted = stream.read_until("\"version\":1}}").rsplit("event:").next().unwrap();
+    let delete_event = stream.read_until("\"version\":1}}").rsplit("event:").next().unwrap();
     assert!(
-        deleted.contains("{\"key\":\"a/1\",\"revision\":4,\"previous\":{\"value\":\"1\""),
-        "{deleted}"
+        delete_event.contains("{\"key\":\"a/1\",\"revision\":4,\"previous\":{\"value\":\"1\""),
+        "{delete_event}"
     );
 
     // Resume in the middle of the transaction, then after it, then from a given revision.
-    let mut rest = Stream::open(node.port(), "", "last-event-id: 3.0\r\n");
-    assert!(rest.read_until("id:4.0").contains("id:3.1"));
-    let mut rest = Stream::open(node.port(), "", "last-event-id: 3\r\n");
-    assert!(!rest.read_until("id:4.0").contains("id:3."));
-    let mut key = Stream::open(node.port(), "key=b&from=2", "");
+    let mut resumed_stream = WatchStream::open(node.port(), "", "last-event-id: 3.0\r\n");
+    assert!(resumed_stream.read_until("id:4.0").contains("id:3.1"));
+    let mut resumed_stream = WatchStream::open(node.port(), "", "last-event-id: 3\r\n");
+    assert!(!resumed_stream.read_until("id:4.0").contains("id:3."));
+    let mut key_stream = WatchStream::open(node.port(), "key=b&from=2", "");
     node.put("/kv/b", b"last");
-    let text = key.read_until("id:5.0");
+    let text = key_stream.read_until("id:5.0");
     assert!(text.contains("id:3.1") && !text.contains("id:3.0"), "{text}");
 
     for (query, headers, status) in [
@@ -91,7 +91,7 @@ fn events_have_ids_from_which_a_client_can_continue() {
         ("", "last-event-id: x\r\n", 400),
         ("from=x", "", 400),
     ] {
-        let refused = Stream::open(node.port(), query, headers);
+        let refused = WatchStream::open(node.port(), query, headers);
         assert!(refused.received.starts_with(&format!("HTTP/1.1 {status}")), "{query} {headers}");
     }
 }
@@ -103,11 +103,11 @@ fn a_read_can_wait_for_a_change() {
     let port = node.port();
     let response = thread::scope(|scope| {
         let request = Request::get("/kv/a?wait=1m&index=2");
-        let waiting = scope.spawn(move || send_once(port, &request).unwrap());
+        let long_poll = scope.spawn(move || send_once(port, &request).unwrap());
         wait_until("the read waits", || node.get("/metrics").text().contains("kv_watchers 1"));
         node.put("/kv/b", b"other");
         node.put("/kv/a", b"2");
-        waiting.join().unwrap()
+        long_poll.join().unwrap()
     });
     assert_eq!((response.text(), response.header("etag")), ("2", "\"4\""));
     assert_eq!(node.get("/kv/a?wait=1m&index=2").text(), "2", "the key has already changed");
@@ -121,7 +121,7 @@ fn older_states_can_be_read_until_the_history_is_compacted() {
     (1..=3).for_each(|n| drop(node.put("/kv/a", n.to_string().as_bytes())));
     assert_eq!(node.get("/kv/a?rev=3").text(), "2");
     assert_eq!(node.get("/kv?rev=2").json()["items"][0]["value"], "1");
-    assert_eq!(node.get("/kv/a?rev=5").problem(), "future-revision");
+    assert_eq!(node.get("/kv/a?rev=5").problem_kind(), "future-revision");
     // The history is limited to an eighth of the quota, so these writes cause a compaction.
     let mut connection = node.connect();
     let value = [b'v'; 1000];
@@ -130,7 +130,7 @@ fn older_states_can_be_read_until_the_history_is_compacted() {
         assert_eq!(connection.call(&put).unwrap().status / 100, 2);
     }
     wait_until("the leader compacts the history", || node.get("/kv/a?rev=3").status == 410);
-    let refused = Stream::open(node.port(), "from=3", "");
+    let refused = WatchStream::open(node.port(), "from=3", "");
     assert!(refused.received.starts_with("HTTP/1.1 410"), "{}", refused.received);
     assert_eq!(node.get("/kv/a").text(), "3");
 }
@@ -165,13 +165,13 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
 /// The client reopens its watch again and again while nodes are killed. Each revision is one write
 /// here, so the revisions reveal any missing, duplicate or out-of-order event.
 #[test]
-fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
+fn a_reconnecting_client_misses_no_event_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3, &[]);
     let runtime = Runtime::new().unwrap();
     let client = client(&cluster.ports());
-    let (stop, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, acknowledged_revision) = (AtomicBool::new(false), AtomicU64::new(0));
     let kills_are_over = AtomicBool::new(false);
-    let reconnects = number_from_env("RECONNECTS", 60);
+    let reconnects_min = number_from_env("RECONNECTS", 60);
     thread::scope(|scope| {
         let _stop = SetOnDrop(&stop);
         let (client, handle) = (&client, runtime.handle());
@@ -184,7 +184,7 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
                     // The outcome may be unknown while a node is killed.
                     let put = client.put(key.as_bytes(), number.to_string(), Precondition::Always);
                     if let Ok(put) = put.await {
-                        acknowledged.fetch_max(put.revision, Ordering::Relaxed);
+                        acknowledged_revision.fetch_max(put.revision, Ordering::Relaxed);
                     }
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
@@ -192,17 +192,17 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
         });
         let watcher = scope.spawn(|| {
             handle.block_on(async {
-                let mut next = EventId { revision: 2, number: 0 };
+                let mut next_id = EventId { revision: 2, number: 0 };
                 let mut round = 0;
-                while round < reconnects || !kills_are_over.load(Ordering::Relaxed) {
+                while round < reconnects_min || !kills_are_over.load(Ordering::Relaxed) {
                     round += 1;
-                    for event in next_events(client, next, 1 + round % 5).await {
-                        assert_eq!(event.id, next, "missing, duplicate or out-of-order event");
-                        next.revision += 1;
+                    for event in next_events(client, next_id, 1 + round % 5).await {
+                        assert_eq!(event.id, next_id, "missing, duplicate or out-of-order event");
+                        next_id.revision += 1;
                     }
                 }
                 println!("the client came back {round} times");
-                next
+                next_id
             })
         });
         for _ in 0..number_from_env("KILLS", 2) {
@@ -213,19 +213,22 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
             cluster.wait_caught_up(leader);
         }
         kills_are_over.store(true, Ordering::Relaxed);
-        let next = watcher.join().expect("every event came once and in order");
+        let next_id = watcher.join().expect("every event came once and in order");
         stop.store(true, Ordering::Relaxed);
-        let last = acknowledged.load(Ordering::Relaxed);
-        println!("{} events were seen, {last} revisions were acknowledged", next.revision - 2);
+        let last_revision = acknowledged_revision.load(Ordering::Relaxed);
+        println!(
+            "{} events were seen, {last_revision} revisions were acknowledged",
+            next_id.revision - 2
+        );
         // Writes that were acknowledged after the watcher's last event must be delivered too.
-        let missing = (last + 1).saturating_sub(next.revision) as usize;
-        let events = handle.block_on(next_events(client, next, missing));
-        assert!(events.iter().map(|event| event.id.revision).eq(next.revision..=last));
+        let unseen_count = (last_revision + 1).saturating_sub(next_id.revision) as usize;
+        let events = handle.block_on(next_events(client, next_id, unseen_count));
+        assert!(events.iter().map(|event| event.id.revision).eq(next_id.revision..=last_revision));
     });
 }
 
-/// A long poll waits even if the key's last change has been compacted out of the history. If the
-/// poll returned at once, a client waiting on an old key would poll in a busy loop.
+/// A long poll (a read with `?wait=`) waits even if the key's last change has been compacted out of
+/// the history. If the poll returned at once, the client would poll that key in a busy loop.
 #[test]
 fn a_long_poll_waits_although_the_last_change_of_the_key_is_compacted() {
     let node = OneNode::start("--quota 1MiB");
@@ -234,51 +237,56 @@ fn a_long_poll_waits_although_the_last_change_of_the_key_is_compacted() {
         node.put("/kv/other", &[b'x'; 60_000]);
         node.get("/kv/old?rev=2").status == 410
     });
-    let begin = Instant::now();
+    let start = Instant::now();
     assert_eq!(node.get("/kv/old?wait=300ms&index=2").text(), "1");
-    assert!(Duration::from_millis(300) <= begin.elapsed());
+    assert!(Duration::from_millis(300) <= start.elapsed());
     assert_eq!(node.get("/kv/old?wait=1m&index=1").text(), "1", "changed after index 1");
 }
 
 /// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers --
 /// --nocapture` shows how much memory idle watchers use. It also measures how soon a change reaches
-/// another 1000 watchers that all watch the same key.
+/// up to 1000 more watchers that all watch the same key.
 #[test]
 fn many_watchers_wait_for_their_keys_and_all_get_a_change() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.wait_leader();
     let port = cluster.ports()[0];
-    let memory = || {
+    let resident_bytes = || {
         let metrics = send_once(port, &Request::get("/metrics")).unwrap();
         if cfg!(target_os = "linux") { metrics.metric("process_resident_memory_bytes") } else { 0 }
     };
     let count = number_from_env("WATCHERS", 200);
-    let before = memory();
-    let idle: Vec<Stream> =
-        (0..count).map(|number| Stream::open(port, &format!("key=idle/{number}"), "")).collect();
-    let bytes = memory().saturating_sub(before);
-    println!("{count} idle watchers take {} MB", bytes / 1_000_000);
-    let mut hot: Vec<Stream> =
-        (0..count.min(1000)).map(|_| Stream::open(port, "key=hot", "")).collect();
-    let mut times = Vec::new();
+    let bytes_before = resident_bytes();
+    let idle_streams: Vec<WatchStream> = (0..count)
+        .map(|number| WatchStream::open(port, &format!("key=idle/{number}"), ""))
+        .collect();
+    let idle_bytes = resident_bytes().saturating_sub(bytes_before);
+    println!("{count} idle watchers take {} MB", idle_bytes / 1_000_000);
+    let mut hot_key_streams: Vec<WatchStream> =
+        (0..count.min(1000)).map(|_| WatchStream::open(port, "key=hot", "")).collect();
+    let mut latencies = Vec::new();
     for round in 0..5 {
-        let begin = Instant::now();
+        let start = Instant::now();
         send_once(port, &Request::put("/kv/hot", format!("round {round}").as_bytes())).unwrap();
-        for stream in &mut hot {
+        for stream in &mut hot_key_streams {
             stream.read_until(&format!("\"round {round}\""));
         }
-        times.push(begin.elapsed());
+        latencies.push(start.elapsed());
     }
-    times.sort();
-    println!("a change reaches {} other watchers within {:.1?} (median of 5)", hot.len(), times[2]);
-    drop(idle);
+    latencies.sort();
+    println!(
+        "a change reaches {} other watchers within {:.1?} (median of 5)",
+        hot_key_streams.len(),
+        latencies[2]
+    );
+    drop(idle_streams);
 }
 
 #[test]
 fn a_watch_of_an_unchanged_key_survives_the_compaction_of_the_history() {
     let node = OneNode::start("--quota 1MiB");
-    let mut quiet = Stream::open(node.port(), "key=quiet", "");
-    quiet.read_until("event:progress");
+    let mut stream = WatchStream::open(node.port(), "key=quiet", "");
+    stream.read_until("event:progress");
     wait_until("the history is compacted past the start of the watch", || {
         thread::sleep(Duration::from_millis(50));
         node.put("/kv/busy", &[b'x'; 2000]);
@@ -290,17 +298,18 @@ fn a_watch_of_an_unchanged_key_survives_the_compaction_of_the_history() {
         node.put("/kv/busy", &[b'x'; 2000]);
     }
     node.put("/kv/quiet", b"now");
-    let received = quiet.read_until("event:put");
+    let received = stream.read_until("event:put");
     assert!(!received.contains("compacted"), "{received}");
 }
 
-/// The server detects a dead client only by sending to it. Regression: a watch never sent a
-/// progress event while unrelated changes kept waking it.
+/// An idle watch must send progress events, because the server detects a dead client only when a
+/// send fails. Regression: a watch used to send no progress events while changes of other keys kept
+/// waking it.
 #[test]
 fn a_watch_that_unrelated_changes_keep_waking_still_sends_progress_events() {
     let node = OneNode::start("");
     // The keys of this range have no common prefix, so every change wakes the watch.
-    let mut stream = Stream::open(node.port(), "start=a&end=c", "");
+    let mut stream = WatchStream::open(node.port(), "start=a&end=c", "");
     stream.read_until("event:progress");
     stream.received.clear();
     let (port, stop) = (node.port(), AtomicBool::new(false));

@@ -11,14 +11,15 @@ use crate::support::kv::{kv, new_token};
 use crate::support::sandbox::Sandbox;
 use crate::support::{SetOnDrop, number_from_env, wait_until};
 
-/// The statuses with which requests are refused during an election or a change of the members.
+/// The HTTP statuses of requests that fail during an election or a membership change.
 const TRANSIENT_STATUSES: [&str; 3] = ["409", "503", "504"];
 
-/// Confirms the open dialog, and retries for as long as the change is refused.
-fn confirm(tab: &Tab<'_>) {
+/// Clicks the confirm button of the open dialog until the dialog closes. The dialog stays open if
+/// the cluster refuses the change.
+fn confirm_dialog(tab: &Tab<'_>) {
     wait_until("the change is accepted", || {
         tab.click("dialog .primary", "");
-        tab.wait("!document.querySelector('dialog .primary:disabled')");
+        tab.wait_for("!document.querySelector('dialog .primary:disabled')");
         tab.evaluate("!document.querySelector('dialog[open]')") == true
     });
     tab.wait_count("dialog", 0);
@@ -28,9 +29,9 @@ fn confirm(tab: &Tab<'_>) {
 fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::prepare(4, &[]);
-    let fourth = cluster.setup(3).address();
+    let fourth_address = cluster.node_setup_mut(3).address();
     for node in 0..3 {
-        cluster.setup(node).peers.retain(|peer| *peer != fourth);
+        cluster.node_setup_mut(node).peers.retain(|peer| *peer != fourth_address);
         cluster.start_node(node);
     }
     let leader = cluster.wait_leader();
@@ -39,31 +40,31 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     tab.wait_text(".verdict", "3 of 3 voting nodes answer, and a write needs 2. 1 more may fail.");
 
     tab.click("button", "Make leader");
-    let name = tab.text("dialog h2").replace("Hand over to ", "");
-    confirm(&tab);
-    tab.wait_text(".member.leader", &name);
+    let new_leader_name = tab.text("dialog h2").replace("Hand over to ", "");
+    confirm_dialog(&tab);
+    tab.wait_text(".member.leader", &new_leader_name);
 
     tab.click("button", "Add a node");
     tab.wait_text("dialog", "A write then needs 3 of 4 voters");
-    tab.fill("[name=address]", &fourth);
+    tab.fill("[name=address]", &fourth_address);
     tab.click("[name=replica]", "");
     tab.press("Enter");
-    tab.wait_text("dialog .bad", &format!("No node answers at {fourth}"));
+    tab.wait_text("dialog .bad", &format!("No node answers at {fourth_address}"));
     // Give the new node a peer that never answers, so that it neither forms a cluster nor joins one
     // by itself.
-    cluster.setup(3).peers = vec![format!("127.0.0.1:{}", cluster.sandbox.port())];
+    cluster.node_setup_mut(3).peers = vec![format!("127.0.0.1:{}", cluster.sandbox.reserve_port())];
     cluster.start_node(3);
-    confirm(&tab);
+    confirm_dialog(&tab);
     tab.wait_text(".member.learner", "a read replica");
-    tab.screenshot("cluster");
+    tab.check_width_and_screenshot("cluster");
 
     tab.click("[aria-label='Promote: node4']", "");
-    confirm(&tab);
+    confirm_dialog(&tab);
     cluster.wait_voters(&[0, 1, 2, 3]);
     tab.wait_text(".verdict", "4 of 4 voting nodes answer, and a write needs 3.");
     tab.click("[aria-label='Remove: node4']", "");
     tab.wait_text("dialog", "A write then needs 2 of 3 voters");
-    confirm(&tab);
+    confirm_dialog(&tab);
     cluster.wait_voters(&[0, 1, 2]);
     tab.wait_count(".member", 3);
     browser.assert_clean_console(&TRANSIENT_STATUSES);
@@ -85,10 +86,11 @@ fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
 
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = SetOnDrop(&is_done);
+        let _stop_guard = SetOnDrop(&is_done);
         scope.spawn(|| {
             for number in (0..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
                 let _ = send_once(port, &Request::put(&format!("/kv/job/{number}"), b"queued"));
+                // Change the pace every 50 writes, so that the Rates charts are not flat.
                 std::thread::sleep(Duration::from_millis(20 + number / 50 % 5 * 15));
             }
         });
@@ -96,22 +98,22 @@ fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
         cluster.kill(leader);
         tab.wait_text(".verdict", &format!("Working without {}.", cluster.name(leader)));
         tab.wait_text(".log.unreachable", "behind");
-        let next = cluster.wait_leader();
-        let term = cluster.health(next).unwrap().term;
-        tab.wait_text(".timeline", &format!("term {term}: {}", cluster.name(next)));
+        let new_leader = cluster.wait_leader();
+        let term = cluster.health(new_leader).unwrap().term;
+        tab.wait_text(".timeline", &format!("term {term}: {}", cluster.name(new_leader)));
         tab.wait_text(".log.leader .entry", &format!("term {term}"));
-        tab.screenshot("log");
+        tab.check_width_and_screenshot("log");
 
         tab.click("nav a", "Rates");
         std::thread::sleep(Duration::from_secs(number_from_env("RATES_SECONDS", 0) as u64 / 2));
         assert_eq!(cluster.call(follower, &Request::post("/cluster/snapshot", b"")).status, 200);
         std::thread::sleep(Duration::from_secs(number_from_env("RATES_SECONDS", 0) as u64 / 2));
         tab.wait_text(".legend", "taken 1");
-        for line in ["HTTP", "p99", "syncs", "process"] {
-            tab.wait(&format!("/{line} [\\d.]*[1-9]/.test(document.body.innerText)"));
+        for legend_label in ["HTTP", "p99", "syncs", "process"] {
+            tab.wait_for(&format!("/{legend_label} [\\d.]*[1-9]/.test(document.body.innerText)"));
         }
         tab.set_color_scheme("dark");
-        tab.screenshot("rates");
+        tab.check_width_and_screenshot("rates");
     });
     browser.assert_clean_console(&[]);
 
@@ -136,24 +138,24 @@ fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
     tab.wait_count(&format!(".entry.applied[title^='entry {index} ']"), 3);
     let others = cluster.others(survivor);
     others.iter().for_each(|other| cluster.kill(*other));
-    // Usually the leader has not stepped down yet, and appends the write. Otherwise the page
-    // retries the write.
+    // Usually the leader has not stepped down yet when the write arrives, and appends it to its
+    // log. If it has stepped down, the page retries the write.
     tab.click("button", "Try a write");
 
     tab.wait_text(".verdict", "Only 1 of 3 voting nodes answers, and a write needs 2.");
     tab.wait_text("details", "Now there is no leader.");
     tab.wait_text(".why", "1 copy, but 2 are needed");
-    tab.wait("/has been waiting for [\\d.]+ s: 2 nodes must/.test(document.body.innerText)");
-    tab.screenshot("no-majority-log");
+    tab.wait_for("/has been waiting for [\\d.]+ s: 2 nodes must/.test(document.body.innerText)");
+    tab.check_width_and_screenshot("no-majority-log");
     tab.click("nav a", "Cluster");
     tab.wait_count(".member.unreachable", 2);
-    tab.screenshot("no-majority-cluster");
+    tab.check_width_and_screenshot("no-majority-cluster");
 
     tab.resize(390, 800);
     tab.set_color_scheme("dark");
     tab.click("nav a", "Log");
     tab.wait_text(".bar", "The test write has been waiting");
-    tab.screenshot("no-majority-phone");
+    tab.check_width_and_screenshot("no-majority-phone");
     assert_eq!(cluster.call(survivor, &Request::get("/kv/ui/test?stale")).status, 404);
 
     cluster.start_node(others[0]);
@@ -168,34 +170,37 @@ fn the_page_can_do_only_what_its_token_allows() {
     let Some(browser) = Browser::start() else { return };
     let sandbox = Sandbox::new();
     let path = |name: &str| sandbox.path(name).display().to_string();
-    let (tokens, certs) = (path("tokens"), path("certs"));
-    assert_eq!(kv(&["dev", "certs", &certs]).code, Some(0));
-    let admin = new_token(&tokens, "admin", &["--role", "admin"]);
-    let only_admin = std::fs::read(&tokens).unwrap();
-    let reader = new_token(&tokens, "reader", &["--prefix", "app/"]);
+    let (token_file, cert_dir) = (path("tokens"), path("certs"));
+    assert_eq!(kv(&["dev", "certs", &cert_dir]).code, Some(0));
+    let admin_token = new_token(&token_file, "admin", &["--role", "admin"]);
+    let token_file_without_reader = std::fs::read(&token_file).unwrap();
+    let reader_token = new_token(&token_file, "reader", &["--prefix", "app/"]);
     let flags = format!(
-        "--auth-file {tokens} --peer-cert {certs}/node.pem --peer-key {certs}/node-key.pem \
-         --peer-ca {certs}/ca.pem"
+        "--auth-file {token_file} --peer-cert {cert_dir}/node.pem --peer-key {cert_dir}/node-key.pem \
+         --peer-ca {cert_dir}/ca.pem"
     );
     let mut cluster = Cluster::prepare(3, &flags.split(' ').collect::<Vec<_>>());
     cluster.start_all();
     (0..3).for_each(|node| cluster.daemon(node).wait_ready());
-    let bearer = format!("Authorization: Bearer {admin}");
-    let call = |request: Request<'_>| cluster.call(0, &request.with(&[&bearer]));
+    let bearer = format!("Authorization: Bearer {admin_token}");
+    let call_as_admin = |request: Request<'_>| cluster.call(0, &request.with_headers(&[&bearer]));
     for target in ["/kv/app/color", "/kv/secret"] {
-        wait_until("the key is written", || call(Request::put(target, b"blue")).status < 300);
+        wait_until("the key is written", || {
+            call_as_admin(Request::put(target, b"blue")).status < 300
+        });
     }
-    let is_leader = call(Request::get("/health")).json()["role"] == "leader";
+    // Open the page on a follower: node 1 if node 0 is the leader, and node 0 otherwise.
+    let is_leader = call_as_admin(Request::get("/health")).json()["role"] == "leader";
     let tab = browser.open_panel(cluster.ports()[usize::from(is_leader)], "log");
-    let enter = |token: &str| {
+    let enter_token = |token: &str| {
         tab.fill("[name=token]", token);
         tab.press("Enter");
     };
 
     tab.wait_text("dialog", "This cluster needs a token.");
-    enter("wrong");
+    enter_token("wrong");
     tab.wait_text("dialog", "The token was refused.");
-    enter(&reader);
+    enter_token(&reader_token);
     tab.wait_text("td", "put app/color");
     tab.wait_text("td", "your token may not see it");
     assert!(!tab.text("body").contains("secret"));
@@ -216,7 +221,8 @@ fn the_page_can_do_only_what_its_token_allows() {
     tab.click("button", "Save");
     tab.wait_text(".editor .bad", "This needs the role `write`.");
 
-    std::fs::write(&tokens, only_admin).unwrap();
+    // Revoke the reader's token: restore the token file as it was before that token was added.
+    std::fs::write(&token_file, token_file_without_reader).unwrap();
     tab.wait_text("dialog", "The token was refused.");
     assert!(!tab.text("body").contains("app/color"));
     browser.assert_clean_console(&["401", "403"]);

@@ -2,7 +2,7 @@
 //! page's CPU cost and speed.
 //!
 //! `COST_SECONDS=20 cargo test --workspace --test integration web_keys::ten -- --nocapture`
-//! prints the figures of `docs/performance.md`.
+//! prints the measurements that are quoted in `docs/performance.md`.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use crate::support::{number_from_env, wait_until};
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
-fn wait_value(tab: &Tab<'_>, value: &str) {
-    tab.wait(&format!("document.querySelector('textarea').value == {}", json!(value)));
+fn wait_for_editor_value(tab: &Tab<'_>, value: &str) {
+    tab.wait_for(&format!("document.querySelector('textarea').value == {}", json!(value)));
 }
 
 /// Writes `key` until the page highlights its row. One write may not be enough: on a busy machine
@@ -50,7 +50,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
 
     // Markup in keys and values is shown as plain text.
     tab.click(".row", MARKUP);
-    wait_value(&tab, MARKUP);
+    wait_for_editor_value(&tab, MARKUP);
     tab.wait_text(".editor h2", MARKUP);
     assert_eq!(tab.evaluate("document.images.length"), 0);
 
@@ -72,17 +72,17 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     tab.click("button", "History");
     tab.wait_text("td", r#"{"retries":1}"#);
     write_until_highlighted(&cluster, &tab, "app/flags/beta");
-    tab.screenshot("keys");
+    tab.check_width_and_screenshot("keys");
     tab.click("td button", "Edit");
     tab.click("button", "Save");
-    // Regression: saving used to remove the time to live.
+    // Saving must keep the key's time to live.
     tab.wait_text(".editor", "version 4");
     tab.wait_text(".editor", "expires 1 h after each write");
     assert_eq!(cluster.get(2, "/kv/app/config"), br#"{"retries":2}"#);
 
     // The editor shows changes from the store, as long as the user has not edited the value.
     cluster.put(2, "/kv/app/config", b"theirs");
-    wait_value(&tab, "theirs");
+    wait_for_editor_value(&tab, "theirs");
 
     tab.click("button", "New key");
     tab.fill("[name=key]", "photo");
@@ -117,27 +117,28 @@ fn only_one_of_two_concurrent_edits_is_written() {
     let tabs = [0, 1].map(|node| {
         let tab = browser.open_panel(cluster.ports()[node], "keys");
         tab.click(".row", "color");
-        wait_value(&tab, "blue");
+        wait_for_editor_value(&tab, "blue");
         tab.fill("textarea", values[node]);
         tab
     });
     tabs.iter().for_each(|tab| tab.click("button", "Save"));
     let has_won = tabs.each_ref().map(|tab| {
-        tab.wait("/Saved|Nothing was written/.exec(document.body.innerText)?.[0]") == "Saved"
+        tab.wait_for("/Saved|Nothing was written/.exec(document.body.innerText)?.[0]") == "Saved"
     });
     assert_ne!(has_won[0], has_won[1]);
     let loser = usize::from(has_won[0]);
     assert_eq!(cluster.get(2, "/kv/color"), values[1 - loser].as_bytes());
 
     tabs[loser].wait_text(".editor", "Somebody else has written revision");
-    wait_value(&tabs[loser], values[loser]);
+    wait_for_editor_value(&tabs[loser], values[loser]);
     tabs[loser].click("button", "Overwrite it");
-    wait_value(&tabs[1 - loser], values[loser]);
+    wait_for_editor_value(&tabs[1 - loser], values[loser]);
     browser.assert_clean_console(&["412"]);
 }
 
-/// Scrolls the tree by about eight rows per frame. Returns the times between frames, sorted.
-const SCROLL: &str = "(async tree => {
+/// JavaScript that scrolls the tree of keys by about eight rows per frame, and returns the times
+/// between frames, sorted. The caller replaces `FRAMES` by the number of frames.
+const SCROLL_SCRIPT: &str = "(async tree => {
     const [times, frame] = [[], () => new Promise(requestAnimationFrame)];
     for (let before = await frame(); times.length < FRAMES; tree.scrollTop += 233) {
         const now = await frame();
@@ -158,13 +159,16 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     });
     let leader = cluster.wait_leader();
     let nodes = [cluster.others(leader)[0], leader];
-    let seconds = number_from_env("COST_SECONDS", 0);
-    let without_page = [0, 10].map(|writes| cpu_percent(&mut cluster, nodes, writes, seconds));
+    let measured_seconds = number_from_env("COST_SECONDS", 0);
+    let cpu_without_page =
+        [0, 10].map(|write_rate| cpu_percent(&mut cluster, nodes, write_rate, measured_seconds));
 
     let tab = browser.open_panel(cluster.ports()[nodes[0]], "keys");
     tab.click(".row", "user/");
     tab.wait_text(".row", "00001");
-    let frames = tab.wait(&SCROLL.replace("FRAMES", if seconds == 0 { "20" } else { "1200" }));
+    let frame_intervals_ms = tab.wait_for(
+        &SCROLL_SCRIPT.replace("FRAMES", if measured_seconds == 0 { "20" } else { "1200" }),
+    );
     wait_until("the last key is shown", || {
         tab.press("End");
         tab.text(".tree").contains("09999")
@@ -174,48 +178,58 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     assert_eq!(tab.evaluate("document.querySelectorAll('.row').length < 50"), true);
     write_until_highlighted(&cluster, &tab, "user/09998");
 
-    if seconds != 0 {
-        let with_page = [0, 10].map(|writes| cpu_percent(&mut cluster, nodes, writes, seconds));
+    if measured_seconds != 0 {
+        let cpu_with_page = [0, 10]
+            .map(|write_rate| cpu_percent(&mut cluster, nodes, write_rate, measured_seconds));
         println!("% of a core of [the page's follower, the leader], idle and at 10 writes/s:");
-        println!("  without the page {without_page:.2?}\n  with the page    {with_page:.2?}");
-        let [median, p99, longest] = [600, 1188, 1199].map(|rank| frames[rank].as_f64().unwrap());
+        println!(
+            "  without the page {cpu_without_page:.2?}\n  with the page    {cpu_with_page:.2?}"
+        );
+        let [median, p99, longest] =
+            [600, 1188, 1199].map(|rank| frame_intervals_ms[rank].as_f64().unwrap());
         println!("ms between frames: median {median:.1}, p99 {p99:.1}, longest {longest:.1}");
-        println!("ms until the first paint: {:.0?}", first_paints(&tab));
+        println!("ms until the first paint: {:.0?}", first_paint_times_ms(&tab));
     }
     browser.assert_clean_console(&[]);
 }
 
-/// The CPU usage of two nodes in percent of a core, while the second one receives `writes` writes
-/// per second.
-fn cpu_percent(cluster: &mut Cluster, nodes: [usize; 2], writes: u32, seconds: usize) -> [f64; 2] {
-    let processes = nodes.map(|node| cluster.daemon(node).id());
-    let nanos = |process: u32| -> f64 {
-        let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+/// Measures the CPU usage of two nodes in percent of a core, while the second node receives writes
+/// at the given rate (at most 10 per second).
+fn cpu_percent(
+    cluster: &mut Cluster,
+    nodes: [usize; 2],
+    writes_per_second: u32,
+    seconds: usize,
+) -> [f64; 2] {
+    let pids = nodes.map(|node| cluster.daemon(node).pid());
+    let cpu_nanos = |pid: u32| -> f64 {
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
         let stats = threads.flat_map(|thread| fs::read_to_string(thread.path().join("schedstat")));
         stats.filter_map(|stat| stat.split(' ').next()?.parse::<f64>().ok()).sum()
     };
-    let (before, began) = (processes.map(nanos), Instant::now());
-    for tenth in 0..10 * seconds as u32 {
-        if tenth % 10 < writes {
+    let (cpu_nanos_before, started_at) = (pids.map(cpu_nanos), Instant::now());
+    for tick in 0..10 * seconds as u32 {
+        if tick % 10 < writes_per_second {
             cluster.put(nodes[1], "/kv/user/09999", b"z");
         }
-        let next = began + Duration::from_millis(100) * (tenth + 1);
-        std::thread::sleep(next.saturating_duration_since(Instant::now()));
+        let next_tick_at = started_at + Duration::from_millis(100) * (tick + 1);
+        std::thread::sleep(next_tick_at.saturating_duration_since(Instant::now()));
     }
-    let elapsed = began.elapsed().as_nanos() as f64;
-    [0, 1].map(|node| 100.0 * (nanos(processes[node]) - before[node]) / elapsed)
+    let elapsed_nanos = started_at.elapsed().as_nanos() as f64;
+    [0, 1].map(|node| 100.0 * (cpu_nanos(pids[node]) - cpu_nanos_before[node]) / elapsed_nanos)
 }
 
 /// Loads the page eleven times without the cache. Returns the times to the first contentful paint,
 /// in milliseconds and sorted.
-fn first_paints(tab: &Tab<'_>) -> Vec<f64> {
-    let load = |_| {
+fn first_paint_times_ms(tab: &Tab<'_>) -> Vec<f64> {
+    let reload_and_measure = |_| {
         tab.evaluate("window.isOld = true");
         tab.call("Page.reload", json!({"ignoreCache": true}));
-        tab.wait("!window.isOld && !!document.querySelector('.row')");
-        tab.wait("performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
+        tab.wait_for("!window.isOld && !!document.querySelector('.row')");
+        tab.wait_for("performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
     };
-    let mut times: Vec<f64> = (0..11).map(load).filter_map(|it| it.as_f64()).collect();
+    let mut times: Vec<f64> =
+        (0..11).map(reload_and_measure).filter_map(|it| it.as_f64()).collect();
     times.sort_by(f64::total_cmp);
     times
 }

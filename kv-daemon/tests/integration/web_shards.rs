@@ -5,8 +5,9 @@ use crate::support::daemon::Setup;
 use crate::support::dev::DevDir;
 use crate::support::http::{Request, send_once};
 
-/// A script that counts the distinct colors in the leftmost pixel column of the slot map.
-const COUNT_COLORS: &str =
+/// The panel has a picture that shows each slot (a group of keys) in the color of the cluster that
+/// owns the slot. This script counts the distinct colors in the picture's leftmost pixel column.
+const COUNT_COLORS_SCRIPT: &str =
     "new Set(new Uint32Array(document.querySelector('canvas').getContext('2d')
     .getImageData(0, 0, 1, 512).data.buffer).filter((_, y) => y % 4 == 0)).size";
 
@@ -16,8 +17,9 @@ fn the_clusters_their_slots_and_the_owner_of_a_key_are_shown() {
     let dev = DevDir::new();
     let ports = dev.up(3, 1);
     let tab = browser.open_panel(ports[0], "shards");
+    // Each of the three clusters owns about a third of the 16,384 slots.
     tab.wait_text("tr", "5,462");
-    assert_eq!(tab.evaluate(COUNT_COLORS), 3);
+    assert_eq!(tab.evaluate(COUNT_COLORS_SCRIPT), 3);
 
     let route = send_once(ports[1], &Request::get("/carp/route?key=color")).unwrap().json();
     tab.fill("[aria-label=Key]", "color");
@@ -32,49 +34,52 @@ fn a_cluster_is_added_and_the_page_shows_the_slots_moving_to_it() {
     let Some(browser) = Browser::start() else { return };
     let dev = DevDir::new();
     let port = dev.up(3, 1)[0];
-    let call = |request: Request<'_>| {
+    let send_successfully = |request: Request<'_>| {
         let response = send_once(port, &request).unwrap();
         assert!(response.status < 300, "{}: {}", request.target, response.text());
     };
     for number in 0..300 {
-        call(Request::put(&format!("/kv/{number}"), &[b'x'; 4000]));
+        send_successfully(Request::put(&format!("/kv/{number}"), &[b'x'; 4000]));
     }
-    let mut setup = Setup::new(dev.sandbox.root(), "d1", dev.sandbox.port());
+    let mut setup = Setup::new(dev.sandbox.root(), "d1", dev.sandbox.reserve_port());
     setup.flags = vec!["--cluster-name".to_owned(), "d".to_owned()];
     let mut new_cluster = setup.start();
     new_cluster.wait_ready();
-    call(Request::post("/carp/moves/pause", b""));
+    send_successfully(Request::post("/carp/moves/pause", b""));
 
     let tab = browser.open_panel(port, "shards");
-    let confirm = || {
+    let confirm_dialog = || {
         tab.click("dialog .primary", "");
         tab.wait_count("dialog", 0);
     };
     tab.click("button", "Add a cluster");
     tab.fill("[name=id]", "d");
     tab.fill("[name=urls]", &format!("http://{}", setup.address()));
-    confirm();
+    confirm_dialog();
     tab.wait_text("p", "0 of 4,096 slots moved, paused.");
     // The new cluster serves no slot yet, but the page already draws stripes of its color on the
     // slots that will move to it.
-    assert_eq!(tab.evaluate(COUNT_COLORS), 4);
+    assert_eq!(tab.evaluate(COUNT_COLORS_SCRIPT), 4);
 
     tab.click("button", "Limit");
     tab.fill("[name=limit]", "0.03125");
-    confirm();
+    confirm_dialog();
     tab.wait_text("button", "Limit: 32 KiB/s");
     tab.click("button", "Resume");
-    confirm();
-    tab.wait(r"/\n[12],\d+ of 4,096.*left|No slots are moving/.test(document.body.innerText)");
-    tab.screenshot("shards");
-    call(Request::put("/carp/limit", br#"{"bytes_per_s":0}"#));
+    confirm_dialog();
+    tab.wait_for(r"/\n[12],\d+ of 4,096.*left|No slots are moving/.test(document.body.innerText)");
+    tab.check_width_and_screenshot("shards");
+    send_successfully(Request::put("/carp/limit", br#"{"bytes_per_s":0}"#));
     tab.wait_text("section", "No slots are moving.");
-    tab.wait("document.querySelector('table').innerText.match(/4,096/g).length == 4");
+    tab.wait_for("document.querySelector('table').innerText.match(/4,096/g).length == 4");
 
-    call(Request::post("/carp/moves/pause", b""));
-    call(Request { body: br#"{"weight":2}"#, ..Request::new("PATCH", "/carp/members/d") });
+    send_successfully(Request::post("/carp/moves/pause", b""));
+    send_successfully(Request {
+        body: br#"{"weight":2}"#,
+        ..Request::new("PATCH", "/carp/members/d")
+    });
     tab.click("button", "Cancel");
-    confirm();
+    confirm_dialog();
     tab.wait_text("section", "No slots are moving.");
     browser.assert_clean_console(&[]);
 }

@@ -1,6 +1,6 @@
-//! Parses the addresses in `--peers`: `host:port`, or `name=host:port`. With a name, a cluster
-//! forms only if the node at that address has that name (its `--id`). Host names are never
-//! resolved.
+//! Parses the addresses in `--peers`: `host:port`, or `name=host:port`. If a name is given, the
+//! cluster forms only if the node at that address was started with that name as its `--id`. This
+//! module never resolves host names.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -23,15 +23,15 @@ impl FromStr for PeerSpec {
             Some((name, address)) => (Some(name.to_owned()), address),
             None => (None, text.trim()),
         };
-        let malformed = || {
+        let syntax_error = || {
             format!(
                 "{text:?} is neither host:port nor name=host:port, as in localhost:8002 \
                  or node2=localhost:8002"
             )
         };
-        let (host, port) = split_address(address).ok_or_else(malformed)?;
+        let (host, port) = split_address(address).ok_or_else(syntax_error)?;
         if host.is_empty() || host.contains(['/', '@', ' ']) || name.as_deref() == Some("") {
-            return Err(malformed());
+            return Err(syntax_error());
         }
         if port == 0 {
             return Err(format!("{text:?} has port 0; use the port of that node"));
@@ -51,7 +51,7 @@ impl fmt::Display for PeerSpec {
 
 /// The address in a form that can be compared: in lower case, and with `localhost` for every
 /// loopback host.
-pub fn canonical(address: &str) -> String {
+pub fn canonical_address(address: &str) -> String {
     match split_address(address) {
         Some((host, port)) if is_loopback(host) => format!("localhost:{port}"),
         _ => address.to_ascii_lowercase(),
@@ -64,9 +64,9 @@ pub fn split_address(address: &str) -> Option<(&str, u16)> {
     let port = port.parse().ok()?;
     match host.strip_prefix('[') {
         Some(rest) => {
-            let inner = rest.strip_suffix(']')?;
-            inner.parse::<Ipv6Addr>().ok()?;
-            Some((inner, port))
+            let ipv6_host = rest.strip_suffix(']')?;
+            ipv6_host.parse::<Ipv6Addr>().ok()?;
+            Some((ipv6_host, port))
         }
         None => (!host.contains(':')).then_some((host, port)),
     }

@@ -1,5 +1,6 @@
 //! A node's description of itself, sent in answer to a hello request (`GET /raft/hello` in
-//! kv-daemon). The answer does not commit the node to anything.
+//! kv-daemon). New nodes exchange these answers to find each other and to form a cluster. An answer
+//! is only information: the node promises nothing by sending it.
 
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
@@ -9,13 +10,14 @@ use super::hex_id;
 
 /// The version of the protocol between nodes. It is increased whenever older nodes would
 /// misinterpret a message.
-pub const PROTOCOL: u32 = 3;
+pub const PROTOCOL_VERSION: u32 = 3;
 
 /// Size limits for a `Hello`, which may come from an untrusted process.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
-const NODES_MAX: usize = 256;
+const LISTED_NODES_MAX: usize = 256;
 
-/// How a node identifies itself. The cluster id is a digest of the identities of all members.
+/// A node's id, name and address. The nodes that form a new cluster compute the cluster's id by
+/// hashing the `Identity` of each of them, so they all get the same id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Identity {
     /// The random id that is stored in the node's data directory.
@@ -37,13 +39,13 @@ pub struct Hello {
     #[serde(flatten)]
     pub state: NodeState,
     /// A fresh node (one without a cluster) lists itself and the nodes that have answered it. A
-    /// member lists the members of its cluster; that list is empty until it has read its log.
+    /// member lists the members of its cluster, or no nodes if it has not read its log yet.
     #[serde(rename = "set")]
     pub known_nodes: Vec<Identity>,
-    /// The addresses in the node's `--peers`. They are only used in a message to operators, when
-    /// two nodes have different `known_nodes`.
+    /// The addresses in the node's `--peers`. Nodes with different `known_nodes` cannot form a
+    /// cluster; the addresses are used only to explain that difference to operators.
     pub peers: Vec<String>,
-    /// See [`PROTOCOL`].
+    /// See [`PROTOCOL_VERSION`].
     pub protocol: u32,
     /// The program's version, shown in messages to operators.
     pub version: String,
@@ -55,10 +57,11 @@ pub struct Hello {
 pub enum NodeState {
     /// The node belongs to no cluster yet.
     Fresh {
-        /// The id of the cluster that it would form with the nodes it knows; `None` until all its
-        /// peers have answered.
+        /// The id of the cluster that the node would form with the nodes it knows: a digest of
+        /// their identities. `None` until all its peers have answered.
         #[serde(with = "hex_id::option", default)]
-        digest: Option<ClusterId>,
+        #[serde(rename = "digest")]
+        proposed_cluster: Option<ClusterId>,
     },
     /// The node belongs to a cluster, and has stored the cluster id on disk.
     Formed {
@@ -75,8 +78,8 @@ impl Hello {
         for identity in self.known_nodes.iter().chain([&self.identity]) {
             identity.check().map_err(|why| format!("not a hello: {why}"))?;
         }
-        if NODES_MAX < self.known_nodes.len() || NODES_MAX < self.peers.len() {
-            return Err(format!("not a hello: it lists more than {NODES_MAX} nodes"));
+        if LISTED_NODES_MAX < self.known_nodes.len() || LISTED_NODES_MAX < self.peers.len() {
+            return Err(format!("not a hello: it lists more than {LISTED_NODES_MAX} nodes"));
         }
         Ok(())
     }

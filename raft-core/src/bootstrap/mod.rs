@@ -3,21 +3,21 @@
 //! A node is *fresh* if its data directory belongs to no cluster yet. [`Bootstrap`] forms a cluster
 //! of fresh nodes in two steps:
 //!
-//! 1. Each node asks every address in its `--peers` which node is there ([`Hello`]). Once all have
-//!    answered, it knows the *set* of nodes: the id, name and address of each, as stated by that
-//!    node itself. The cluster id is a digest of this set.
+//! 1. Each node asks every address in its `--peers` which node is there ([`Hello`]). Each answer
+//!    states the id, name and address of the answering node. Together, the answers give the *set*
+//!    of nodes. The cluster id is a digest of this set.
 //! 2. Each node asks all its peers again. If every node answers that it is fresh and has the same
 //!    digest, the nodes of the set form the cluster ([`BootstrapDecision`]).
 //!
 //! Every node then writes the same membership to its log, as entry 1 of term 1. After that it
-//! stores the cluster id. From then on only the log determines the membership. At a restart
-//! `--peers` is only compared with that membership ([`check_restart`]).
+//! stores the cluster id. From then on only the log determines the membership. If `--peers` differs
+//! from that membership at a restart, the node only warns about it ([`check_restart`]).
 //!
 //! Nothing here uses a socket, a clock or a file: the caller sends the hello requests and writes
 //! the result ([`node::form`](crate::node::form)). Most programs only need
 //! [`Node::open_member`](crate::node::Node::open_member), which does both for them. kv-daemon
 //! drives `Bootstrap` directly. The comments here name the flags of kv-daemon (`--peers`, `--join`,
-//! `--id`); a [`Wording`] sets the option names used in messages to operators.
+//! `--id`); with [`OptionNames`], a program sets the names that appear in messages to operators.
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
 //! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the
@@ -28,17 +28,17 @@ mod admission;
 mod explain;
 mod hello;
 pub mod hex_id;
+mod option_names;
 mod restart;
 mod rounds;
-mod wording;
 
 pub use address::PeerSpec;
 pub use admission::{MissingMajority, admit, check_removal};
 pub(crate) use hello::ADDRESS_BYTES_MAX;
-pub use hello::{Hello, Identity, NodeState, PROTOCOL};
+pub use hello::{Hello, Identity, NodeState, PROTOCOL_VERSION};
+pub use option_names::OptionNames;
 pub use restart::{RestartCheck, check_restart};
-pub use rounds::{Bootstrap, BootstrapDecision, Formation, HelloRequest, listen_time};
-pub use wording::Wording;
+pub use rounds::{Bootstrap, BootstrapDecision, Formation, HelloRequest, default_formation_delay};
 
 use std::hash::Hasher;
 
@@ -47,9 +47,10 @@ use twox_hash::XxHash64;
 use crate::membership::{Member, Membership};
 use crate::types::ClusterId;
 
-/// Returns the cluster that the nodes in `set` form, all as voters. Their order does not matter.
-pub fn formation_of(set: &[Identity]) -> Formation {
-    let membership = Membership::of_voters(set.iter().cloned().map(|identity| {
+/// Returns the membership and the id of a new cluster in which all `nodes` are voters. The order of
+/// `nodes` does not matter.
+pub fn cluster_formed_by(nodes: &[Identity]) -> Formation {
+    let membership = Membership::of_voters(nodes.iter().cloned().map(|identity| {
         (identity.node_id, Member { name: identity.name, address: identity.address })
     }));
     let cluster = cluster_id_of(&membership);
@@ -57,7 +58,8 @@ pub fn formation_of(set: &[Identity]) -> Formation {
 }
 
 /// Returns the member list for a [`Hello`]. Pass the *committed* membership: a node that sees
-/// itself listed joins the cluster permanently, so the list must never be rolled back.
+/// itself listed joins the cluster permanently, and an uncommitted membership could still be rolled
+/// back.
 pub fn identities_of(membership: &Membership) -> Vec<Identity> {
     let identity = |(node_id, member): (_, &Member)| Identity {
         node_id,

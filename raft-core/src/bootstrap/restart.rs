@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::address::canonical;
-use super::{Identity, PeerSpec, Wording};
+use super::address::canonical_address;
+use super::{Identity, OptionNames, PeerSpec};
 use crate::membership::Membership;
 
 /// What the caller of [`check_restart`] has to do.
@@ -16,72 +16,83 @@ pub struct RestartCheck {
 }
 
 /// Compares the flags of a restarting node with the newest membership on its disk. Reports nothing
-/// if the log contains no membership yet, or if the membership does not list this node. A
-/// membership without this node might be uncommitted, so it does not prove that the node was
-/// removed. The node finds that out once it is running.
+/// if the log contains no membership yet.
+///
+/// Also reports nothing if the membership does not list this node. Such a membership might be
+/// uncommitted, so it does not prove that the node was removed. A node that really was removed
+/// learns of its removal once it is running.
 pub fn check_restart(
     me: &Identity,
     peers: &[PeerSpec],
-    join: &[PeerSpec],
+    join_peers: &[PeerSpec],
     membership: &Membership,
-    wording: Wording,
+    option_names: OptionNames,
 ) -> RestartCheck {
     let Some(member) = membership.member(me.node_id) else { return RestartCheck::default() };
-    let moved = canonical(&member.address) != canonical(&me.address);
-    let new_address = moved.then(|| me.address.clone());
-    let warning = peers_mismatch(me, peers, membership, wording.peers)
-        .or_else(|| join_mismatch(join, membership, wording.join));
+    let has_moved = canonical_address(&member.address) != canonical_address(&me.address);
+    let new_address = has_moved.then(|| me.address.clone());
+    let warning = peers_mismatch_warning(me, peers, membership, option_names.peers)
+        .or_else(|| join_mismatch_warning(join_peers, membership, option_names.join));
     RestartCheck { warning, new_address }
 }
 
-/// A warning if none of the `--join` addresses belongs to a member: a node that has data cannot
-/// join another cluster.
-fn join_mismatch(join: &[PeerSpec], membership: &Membership, setting: &str) -> Option<String> {
+/// Returns a warning if none of the `--join` addresses belongs to a member. The operator then
+/// probably wants to join another cluster, but a node that has data cannot change clusters.
+fn join_mismatch_warning(
+    join_peers: &[PeerSpec],
+    membership: &Membership,
+    setting_name: &str,
+) -> Option<String> {
     let is_member = |peer: &PeerSpec| {
-        membership
-            .members()
-            .any(|(_, member)| canonical(&member.address) == canonical(&peer.address))
+        membership.members().any(|(_, member)| {
+            canonical_address(&member.address) == canonical_address(&peer.address)
+        })
     };
-    if join.is_empty() || join.iter().any(is_member) {
+    if join_peers.is_empty() || join_peers.iter().any(is_member) {
         return None;
     }
-    let given: Vec<String> = join.iter().map(PeerSpec::to_string).collect();
+    let configured_peers: Vec<String> = join_peers.iter().map(PeerSpec::to_string).collect();
     Some(format!(
-        "{setting} names {}, but this node has the data of a cluster with the members {}, and \
+        "{setting_name} names {}, but this node has the data of a cluster with the members {}, and \
          stays in that cluster: to join another cluster, stop the node, delete its data directory, \
          and start it again",
-        given.join(","),
-        listed(membership)
+        configured_peers.join(","),
+        format_members(membership)
     ))
 }
 
 /// If `--peers` differs from the membership, returns a warning that lists both.
-fn peers_mismatch(
+fn peers_mismatch_warning(
     me: &Identity,
     peers: &[PeerSpec],
     membership: &Membership,
-    setting: &str,
+    setting_name: &str,
 ) -> Option<String> {
     if peers.is_empty() {
         return None;
     }
-    let given: BTreeSet<String> = peers.iter().map(|peer| canonical(&peer.address)).collect();
-    let own = canonical(&me.address);
+    let configured_addresses: BTreeSet<String> =
+        peers.iter().map(|peer| canonical_address(&peer.address)).collect();
+    let own_address = canonical_address(&me.address);
     let others = membership.members().filter(|(id, _)| *id != me.node_id);
-    let members: BTreeSet<String> = others.map(|(_, member)| canonical(&member.address)).collect();
-    let same = given.iter().filter(|address| **address != own).eq(members.iter());
-    (!same).then(|| {
-        let given: Vec<String> = peers.iter().map(PeerSpec::to_string).collect();
+    let other_addresses: BTreeSet<String> =
+        others.map(|(_, member)| canonical_address(&member.address)).collect();
+    let is_same = configured_addresses
+        .iter()
+        .filter(|address| **address != own_address)
+        .eq(other_addresses.iter());
+    (!is_same).then(|| {
+        let configured_peers: Vec<String> = peers.iter().map(PeerSpec::to_string).collect();
         format!(
-            "{setting} names {}, but the members of the cluster are {}: the node uses this member \
-             list, and {setting} only helps to find members that have moved",
-            given.join(","),
-            listed(membership)
+            "{setting_name} names {}, but the members of the cluster are {}: the node uses this member \
+             list, and {setting_name} only helps to find members that have moved",
+            configured_peers.join(","),
+            format_members(membership)
         )
     })
 }
 
-fn listed(membership: &Membership) -> String {
+fn format_members(membership: &Membership) -> String {
     let members = membership.members();
     members
         .map(|(_, member)| format!("{} ({})", member.name, member.address))

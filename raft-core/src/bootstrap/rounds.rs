@@ -1,24 +1,35 @@
 //! Fresh nodes (nodes without a cluster) ask each other "who are you?" in rounds, until they agree
-//! on the set of nodes; see the top of `bootstrap/mod.rs`. The caller sends the questions, passes
-//! in the time, and writes the decision to disk.
+//! on the set of nodes that form the cluster; see the top of `bootstrap/mod.rs`. Such a question is
+//! a [`HelloRequest`], and its answer is a [`Hello`]. The caller sends the questions, passes in the
+//! time, and writes the decision to disk.
 //!
 //! If a node finds that its peers belong to a cluster already, it asks to be added to that cluster
-//! ([`Bootstrap::member_to_ask`]). But it does so only if it was told to join, or if the cluster
+//! ([`Bootstrap::member_to_ask`]). The node asks only if it was told to join, or if the cluster
 //! lists a member with the node's own name or address. Such a match means that the node is that
-//! member, restarted after losing its disk. The node has joined once a peer lists it as a member.
+//! member, restarted after losing its disk. The node has joined once a peer lists the node's id
+//! among the members.
 //!
 //! Several members might lose their disks together. They must not form a new cluster beside the
 //! existing one. So a fresh node waits for a while before it agrees to form a cluster, which gives
-//! the members of its old cluster time to contact it ([`Bootstrap::record_caller`]). A node whose
-//! data is damaged knows that it had a cluster, and never forms one
+//! the members of its old cluster time to contact it ([`Bootstrap::record_member_contact`]). A node
+//! whose data is damaged knows that it had a cluster, and never forms one
 //! ([`Bootstrap::replacing_damaged_dir`]).
 //!
-//! **At most one cluster can form.** A node decides only when every other member has confirmed its
-//! set, in answer to a question that was sent after the set had last changed. After the decision
-//! the set never changes. Now suppose that two members, A and B, formed different clusters. When B
-//! confirmed A's set, A's set was already final. B formed its cluster with a different set, so B's
-//! set must have changed after that confirmation. So B's set became final later than A's. In the
-//! same way, A's set became final later than B's: a contradiction.
+//! A node's *set* consists of the node itself and the nodes that have answered it.
+//!
+//! **At most one cluster can form**, because each node follows three rules:
+//!
+//! - The node forms a cluster only after every other node in its set has reported the same set.
+//! - Whenever its set changes, the node asks everybody again. Answers to earlier questions do not
+//!   count as confirmations.
+//! - After the decision, the node's set never changes.
+//!
+//! Proof: suppose that A and B are in each other's sets but formed different clusters.
+//!
+//! 1. A asked B after the last change of A's set, and B reported that same set.
+//! 2. B formed its cluster with a different set, so B's set changed after B had answered.
+//! 3. So the last change of B's set came after the last change of A's set.
+//! 4. With A and B swapped, the same steps show the opposite order: a contradiction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,8 +37,10 @@ use std::time::Duration;
 use crate::membership::{MEMBERS_MAX, Membership};
 use crate::types::{ClusterId, NodeId, Time};
 
-use super::address::canonical;
-use super::{Hello, Identity, NodeState, PROTOCOL, PeerSpec, Wording, explain, formation_of};
+use super::address::canonical_address;
+use super::{
+    Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION, PeerSpec, cluster_formed_by, explain,
+};
 
 /// A question without an answer after this time counts as failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -36,8 +49,8 @@ const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
 /// How long a fresh node should wait to be contacted by an existing cluster before it forms a new
 /// one. This is long enough for the members of an existing cluster to notice that their leader is
-/// gone, and to contact every silent member.
-pub fn listen_time(election_timeout_min: Duration) -> Duration {
+/// gone, and to start an election, in which they contact the other members.
+pub fn default_formation_delay(election_timeout_min: Duration) -> Duration {
     election_timeout_min.saturating_mul(2).saturating_add(Duration::from_millis(700))
 }
 
@@ -49,11 +62,11 @@ pub struct Bootstrap {
     pub(super) must_join: bool,
     /// Whether this node forms a single-node cluster if it knows no peer.
     may_form_alone: bool,
-    pub(super) wording: Wording,
+    pub(super) option_names: OptionNames,
     /// The node does not agree to form a cluster before this time, because a member of an existing
     /// cluster may still contact it.
-    listens_until: Time,
-    /// Set if this node replaces a member whose data is damaged: names the damaged data directory.
+    form_not_before: Time,
+    /// The name of the damaged data directory, if this node replaces a member with damaged data.
     pub(super) damaged_dir: Option<String>,
     version: String,
     pub(super) peers: Vec<Peer>,
@@ -61,17 +74,18 @@ pub struct Bootstrap {
     /// begins when the set changes, or some time after all questions of the previous round were
     /// answered or failed.
     round: u64,
-    round_began: Time,
+    round_started_at: Time,
     last_request_id: u64,
-    /// The cluster that the known nodes would form; `None` until all have answered.
-    proposed: Option<Formation>,
+    /// The cluster that the known nodes would form. `None` while this node does not agree to form
+    /// one, for example because some address has not answered.
+    proposed_formation: Option<Formation>,
     decision: BootstrapDecision,
-    /// When the decision, including the reason to wait, last changed.
+    /// The time of the last change of `decision`. A new reason to wait counts as a change.
     unchanged_since: Time,
     /// The reason that the cluster gave for not adding this node yet.
-    pub(super) refusal: Option<String>,
+    pub(super) last_refusal: Option<String>,
     /// The number of refused join requests. After each refusal, the next member is asked.
-    refusals: usize,
+    refusal_count: usize,
 }
 
 /// One address of `--peers`.
@@ -81,11 +95,11 @@ pub(super) struct Peer {
     /// The question that is not answered yet, if there is one.
     pending: Option<PendingHello>,
     /// The round in which this address was last asked.
-    last_round: u64,
+    last_asked_round: u64,
     /// The newest answer, and the round in which its question was *sent*.
     pub(super) answer: Option<(u64, Hello)>,
     /// Why the newest question was not answered.
-    pub(super) failure: Option<String>,
+    pub(super) last_error: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -120,34 +134,35 @@ pub enum BootstrapDecision {
     Wait(String),
     /// All nodes agree. Write and sync the membership, then the cluster id.
     Form(Formation),
-    /// A peer has already formed exactly this cluster. Write it to disk as for `Form`.
-    Adopt(Formation),
+    /// A peer has already formed this cluster, with this node among its first members. Write the
+    /// cluster to disk as for `Form`.
+    AlreadyFormed(Formation),
     /// This existing cluster has added this node. Write its id; the log comes from the leader.
     Join(ClusterId),
 }
 
 impl Bootstrap {
-    /// Starts to form a cluster with `peers`, or to join their cluster. During `listen_for`, the
-    /// node does not agree to form a new cluster, so that members of an existing cluster have time
-    /// to contact it; they try to reach a silent member about once a second. `version` is the
-    /// program's version, used in messages.
+    /// Starts to form a cluster with `peers`, or to join their cluster. During `formation_delay`,
+    /// the node does not agree to form a new cluster, so that members of an existing cluster have
+    /// time to contact it. Those members try to reach each silent member about once a second.
+    /// `version` is the program's version, used in messages.
     pub fn new(
         me: Identity,
         peers: Vec<PeerSpec>,
-        listen_for: Duration,
+        formation_delay: Duration,
         version: &str,
         now: Time,
     ) -> Bootstrap {
-        Bootstrap::start(me, peers, false, now + listen_for, version, now)
+        Bootstrap::start(me, peers, false, now + formation_delay, version, now)
     }
 
-    /// Starts to form a cluster of one node, after `listen_for` has passed. If a member of an
+    /// Starts to form a cluster of one node, after `formation_delay` has passed. If a member of an
     /// existing cluster makes contact before then, this node was a member and has lost its disk. It
     /// then rejoins that cluster instead.
-    pub fn alone(me: Identity, listen_for: Duration, version: &str, now: Time) -> Bootstrap {
+    pub fn alone(me: Identity, formation_delay: Duration, version: &str, now: Time) -> Bootstrap {
         Bootstrap {
             may_form_alone: true,
-            ..Bootstrap::new(me, Vec::new(), listen_for, version, now)
+            ..Bootstrap::new(me, Vec::new(), formation_delay, version, now)
         }
     }
 
@@ -160,44 +175,45 @@ impl Bootstrap {
     /// `damaged_dir` names its old, damaged data directory. Several members may be damaged by one
     /// power failure, and together they would otherwise form an empty cluster.
     pub fn replacing_damaged_dir(self, damaged_dir: String) -> Bootstrap {
-        Bootstrap { damaged_dir: Some(damaged_dir), listens_until: Time::NEVER, ..self }
+        Bootstrap { damaged_dir: Some(damaged_dir), form_not_before: Time::NEVER, ..self }
     }
 
-    /// Uses the option names of `wording` in the `Wait` messages, instead of [`Wording::FLAGS`].
-    pub fn with_wording(self, wording: Wording) -> Bootstrap {
-        Bootstrap { wording, ..self }
+    /// Sets the names by which the `Wait` messages refer to options. The default is
+    /// [`OptionNames::FLAGS`].
+    pub fn with_option_names(self, option_names: OptionNames) -> Bootstrap {
+        Bootstrap { option_names, ..self }
     }
 
     fn start(
         me: Identity,
         peers: Vec<PeerSpec>,
         must_join: bool,
-        listens_until: Time,
+        form_not_before: Time,
         version: &str,
         now: Time,
     ) -> Bootstrap {
-        let mut distinct: BTreeMap<String, PeerSpec> = BTreeMap::new();
+        let mut specs_by_address: BTreeMap<String, PeerSpec> = BTreeMap::new();
         for spec in peers {
-            distinct.entry(spec.address.clone()).or_insert(spec);
+            specs_by_address.entry(spec.address.clone()).or_insert(spec);
         }
-        let peers = distinct.into_values().map(Peer::new).collect();
+        let peers = specs_by_address.into_values().map(Peer::new).collect();
         let mut bootstrap = Bootstrap {
             me,
             must_join,
             may_form_alone: false,
-            wording: Wording::FLAGS,
-            listens_until,
+            option_names: OptionNames::FLAGS,
+            form_not_before,
             damaged_dir: None,
             version: version.to_owned(),
             peers,
             round: 1,
-            round_began: now,
+            round_started_at: now,
             last_request_id: 0,
-            proposed: None,
+            proposed_formation: None,
             decision: BootstrapDecision::Wait(String::new()),
             unchanged_since: now,
-            refusal: None,
-            refusals: 0,
+            last_refusal: None,
+            refusal_count: 0,
         };
         bootstrap.decide(now);
         bootstrap
@@ -208,10 +224,10 @@ impl Bootstrap {
     pub fn wake(&mut self, now: Time) -> Vec<HelloRequest> {
         for peer in &mut self.peers {
             if peer.pending.is_some_and(|pending| pending.sent_at + ANSWER_TIMEOUT <= now) {
-                peer.fail(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
+                peer.record_error(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
             }
         }
-        if self.round_is_over() && self.round_began + ROUND_INTERVAL_MIN <= now {
+        if self.is_round_over() && self.round_started_at + ROUND_INTERVAL_MIN <= now {
             self.begin_round(now);
         }
         self.decide(now);
@@ -220,10 +236,10 @@ impl Bootstrap {
         }
         let mut requests = Vec::new();
         for peer in &mut self.peers {
-            if peer.pending.is_none() && peer.last_round < self.round {
+            if peer.pending.is_none() && peer.last_asked_round < self.round {
                 self.last_request_id += 1;
                 let id = self.last_request_id;
-                peer.last_round = self.round;
+                peer.last_asked_round = self.round;
                 peer.pending = Some(PendingHello { id, round: self.round, sent_at: now });
                 requests.push(HelloRequest { id, address: peer.spec.address.clone() });
             }
@@ -235,23 +251,23 @@ impl Bootstrap {
     /// after the timeout is ignored. Call [`wake`](Bootstrap::wake) next: if the set has changed,
     /// it returns new questions at once.
     pub fn handle_answer(&mut self, now: Time, request_id: u64, answer: Result<Hello, String>) {
-        let is_asked =
+        let has_this_request =
             |peer: &&mut Peer| peer.pending.is_some_and(|pending| pending.id == request_id);
-        let Some(peer) = self.peers.iter_mut().find(is_asked) else { return };
+        let Some(peer) = self.peers.iter_mut().find(has_this_request) else { return };
         match answer {
             Ok(hello) => {
                 let pending = peer.pending.take().expect("this peer has a pending request");
                 peer.answer = Some((pending.round, hello));
-                peer.failure = None;
+                peer.last_error = None;
             }
-            Err(error) => peer.fail(error),
+            Err(error) => peer.record_error(error),
         }
         self.decide(now);
     }
 
     /// Reports that `member`, which belongs to an existing cluster, has contacted this node and
     /// expects a member at this address. This means that this node was a member and lost its disk.
-    pub fn record_caller(&mut self, now: Time, member: PeerSpec) {
+    pub fn record_member_contact(&mut self, now: Time, member: PeerSpec) {
         let is_new = self.peers.iter().all(|peer| peer.spec.address != member.address);
         if is_new && self.peers.len() < MEMBERS_MAX {
             self.peers.push(Peer::new(member));
@@ -260,63 +276,70 @@ impl Bootstrap {
     }
 
     /// The address of a member that should be asked to add this node to its cluster; `None` if this
-    /// node has not found one, or must not ask. Ask again as long as there is no decision.
+    /// node has not found one, or must not ask. The caller should repeat the join request, each
+    /// time to the address returned here, until there is a decision.
     pub fn member_to_ask(&self) -> Option<&str> {
-        let our_address = canonical(&self.me.address);
-        let knows_us = |hello: &Hello| {
-            let is_same =
-                |it: &Identity| it.name == self.me.name || canonical(&it.address) == our_address;
-            self.must_join || hello.known_nodes.iter().any(is_same)
+        let our_address = canonical_address(&self.me.address);
+        let may_join_cluster = |hello: &Hello| {
+            let has_our_name_or_address = |it: &Identity| {
+                it.name == self.me.name || canonical_address(&it.address) == our_address
+            };
+            self.must_join || hello.known_nodes.iter().any(has_our_name_or_address)
         };
         let hellos = self.peers.iter().filter_map(|peer| peer.answer.as_ref());
-        let member_hellos = hellos
-            .map(|(_, hello)| hello)
-            .filter(|hello| matches!(hello.state, NodeState::Formed { .. }) && knows_us(hello));
+        let member_hellos = hellos.map(|(_, hello)| hello).filter(|hello| {
+            matches!(hello.state, NodeState::Formed { .. }) && may_join_cluster(hello)
+        });
         // A member that has also lost its data cannot add anybody.
         let is_fresh = |address: &str| {
-            self.others().any(|(_, hello)| {
+            self.answers_of_others().any(|(_, hello)| {
                 matches!(hello.state, NodeState::Fresh { .. })
-                    && canonical(&hello.identity.address) == canonical(address)
+                    && canonical_address(&hello.identity.address) == canonical_address(address)
             })
         };
-        // The members that answered may have stopped or been removed since, so the members that
-        // they list are asked too.
+        // A member that answered may have stopped or been removed in the meantime. So also ask the
+        // other members that its answer lists.
         let mut members: BTreeSet<&str> = member_hellos
             .flat_map(|hello| hello.known_nodes.iter().chain([&hello.identity]))
             .map(|member| member.address.as_str())
             .collect();
-        members.retain(|address| canonical(address) != our_address && !is_fresh(address));
+        members.retain(|address| canonical_address(address) != our_address && !is_fresh(address));
         let may_ask =
             !members.is_empty() && !self.is_decided() && explain::config_mistake(self).is_none();
-        may_ask.then(|| members.iter().copied().nth(self.refusals % members.len())).flatten()
+        may_ask.then(|| members.iter().copied().nth(self.refusal_count % members.len())).flatten()
     }
 
     /// Reports that the member from `member_to_ask` has not added this node, for the reason `why`.
     pub fn record_refusal(&mut self, now: Time, why: String) {
-        self.refusal = Some(why);
-        self.refusals += 1;
+        self.last_refusal = Some(why);
+        self.refusal_count += 1;
         self.decide(now);
     }
 
-    /// When [`wake`](Bootstrap::wake) is next needed; [`Time::NEVER`] once there is a decision.
+    /// The time at which the caller must next call [`wake`](Bootstrap::wake); [`Time::NEVER`] once
+    /// there is a decision.
     pub fn deadline(&self) -> Time {
         if self.is_decided() {
             return Time::NEVER;
         }
-        if self.peers.iter().any(|peer| peer.pending.is_none() && peer.last_round < self.round) {
+        if self
+            .peers
+            .iter()
+            .any(|peer| peer.pending.is_none() && peer.last_asked_round < self.round)
+        {
             return Time(0);
         }
-        let timeouts = self.peers.iter().filter_map(|peer| peer.pending);
-        let timeout = timeouts.map(|pending| pending.sent_at + ANSWER_TIMEOUT).min();
-        timeout.unwrap_or(self.round_began + ROUND_INTERVAL_MIN)
+        let pending_requests = self.peers.iter().filter_map(|peer| peer.pending);
+        let first_timeout = pending_requests.map(|pending| pending.sent_at + ANSWER_TIMEOUT).min();
+        first_timeout.unwrap_or(self.round_started_at + ROUND_INTERVAL_MIN)
     }
 
-    /// The current decision. All except `Wait` are final.
+    /// The current decision. Every decision except `Wait` is final.
     pub fn decision(&self) -> &BootstrapDecision {
         &self.decision
     }
 
-    /// When the decision, including the reason to wait, last changed.
+    /// The time of the last change of the decision. A new reason to wait counts as a change.
     pub fn unchanged_since(&self) -> Time {
         self.unchanged_since
     }
@@ -325,10 +348,10 @@ impl Bootstrap {
     pub fn hello(&self) -> Hello {
         Hello {
             identity: self.me.clone(),
-            state: NodeState::Fresh { digest: self.digest() },
-            known_nodes: self.known().into_values().cloned().collect(),
+            state: NodeState::Fresh { proposed_cluster: self.proposed_cluster() },
+            known_nodes: self.known_nodes().into_values().cloned().collect(),
             peers: self.peers.iter().map(|peer| peer.spec.address.clone()).collect(),
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             version: self.version.clone(),
         }
     }
@@ -338,14 +361,14 @@ impl Bootstrap {
         if self.is_decided() {
             return;
         }
-        let proposed = if self.listens_until <= now { self.possible_formation() } else { None };
-        if proposed != self.proposed {
+        let proposed = if self.form_not_before <= now { self.possible_formation() } else { None };
+        if proposed != self.proposed_formation {
             // Earlier answers confirmed a different set, so all peers must be asked again.
-            self.proposed = proposed;
+            self.proposed_formation = proposed;
             self.begin_round(now);
         }
-        let decision = match (&self.proposed, self.decision_as_member()) {
-            (_, Some(joined)) => joined,
+        let decision = match (&self.proposed_formation, self.decision_if_already_member()) {
+            (_, Some(member_decision)) => member_decision,
             (Some(formation), None) if self.all_confirm(formation.cluster) => {
                 BootstrapDecision::Form(formation.clone())
             }
@@ -361,51 +384,56 @@ impl Bootstrap {
     /// reveal no mistake in the configuration.
     fn possible_formation(&self) -> Option<Formation> {
         let all_answered = self.peers.iter().all(|peer| peer.answer.is_some());
-        let known = self.known();
-        let is_enough = 2 <= known.len() || (self.may_form_alone && self.peers.is_empty());
-        let possible = all_answered && is_enough && explain::config_mistake(self).is_none();
-        possible.then(|| formation_of(&Vec::from_iter(known.into_values().cloned())))
+        let known_nodes = self.known_nodes();
+        let has_enough_nodes =
+            2 <= known_nodes.len() || (self.may_form_alone && self.peers.is_empty());
+        let can_form = all_answered && has_enough_nodes && explain::config_mistake(self).is_none();
+        can_form.then(|| cluster_formed_by(&Vec::from_iter(known_nodes.into_values().cloned())))
     }
 
     /// The decision, if a peer belongs to a cluster that has this node as a member.
-    fn decision_as_member(&self) -> Option<BootstrapDecision> {
-        let joined = self.others().find_map(|(_, hello)| match hello.state {
+    fn decision_if_already_member(&self) -> Option<BootstrapDecision> {
+        let our_cluster = self.answers_of_others().find_map(|(_, hello)| match hello.state {
             NodeState::Formed { cluster }
-                if hello.protocol == PROTOCOL
+                if hello.protocol == PROTOCOL_VERSION
                     && hello.known_nodes.iter().any(|it| it.node_id == self.me.node_id) =>
             {
-                Some((cluster, formation_of(&hello.known_nodes)))
+                Some((cluster, cluster_formed_by(&hello.known_nodes)))
             }
             _ => None,
         });
-        let (cluster, formation) = joined?;
-        // If the members are still those that formed the cluster, this node is one of them and can
-        // write the first membership itself. Then it can also vote before there is a leader.
+        let (cluster, formation) = our_cluster?;
+        // Find out whether this node is one of the cluster's founders. The cluster id is a digest
+        // of the first membership. If the digest of the current members equals that id, the current
+        // members are the founders. This node can then write the first membership itself, and vote
+        // before there is a leader. Otherwise it has to get the log from the leader.
         Some(if formation.cluster == cluster {
-            BootstrapDecision::Adopt(formation)
+            BootstrapDecision::AlreadyFormed(formation)
         } else {
             BootstrapDecision::Join(cluster)
         })
     }
 
-    /// Whether every other node has answered in the current round that it is fresh and has this
-    /// digest.
-    fn all_confirm(&self, digest: ClusterId) -> bool {
-        self.others().all(|(round, hello)| {
-            round == self.round && hello.state == NodeState::Fresh { digest: Some(digest) }
+    /// Whether every other node has answered in the current round that it is fresh and would form
+    /// the cluster whose id is `cluster`.
+    fn all_confirm(&self, cluster: ClusterId) -> bool {
+        self.answers_of_others().all(|(round, hello)| {
+            round == self.round
+                && hello.state == NodeState::Fresh { proposed_cluster: Some(cluster) }
         })
     }
 
     /// This node, and every other node that has answered. A node that answers at several addresses
     /// is counted once.
-    pub(super) fn known(&self) -> BTreeMap<NodeId, &Identity> {
-        let identities = self.others().map(|(_, hello)| &hello.identity).chain([&self.me]);
+    pub(super) fn known_nodes(&self) -> BTreeMap<NodeId, &Identity> {
+        let identities =
+            self.answers_of_others().map(|(_, hello)| &hello.identity).chain([&self.me]);
         identities.map(|identity| (identity.node_id, identity)).collect()
     }
 
     /// The newest answer from each address, with its round. An address in `--peers` at which this
     /// node itself answers is left out.
-    pub(super) fn others(&self) -> impl Iterator<Item = (u64, &Hello)> {
+    pub(super) fn answers_of_others(&self) -> impl Iterator<Item = (u64, &Hello)> {
         let answers = self.peers.iter().filter_map(|peer| peer.answer.as_ref());
         answers
             .filter(|(_, hello)| hello.identity.node_id != self.me.node_id)
@@ -417,8 +445,8 @@ impl Bootstrap {
     }
 
     /// The id of the cluster that this node would form now, if there is one.
-    pub fn digest(&self) -> Option<ClusterId> {
-        self.proposed.as_ref().map(|formation| formation.cluster)
+    pub fn proposed_cluster(&self) -> Option<ClusterId> {
+        self.proposed_formation.as_ref().map(|formation| formation.cluster)
     }
 
     fn is_decided(&self) -> bool {
@@ -427,21 +455,21 @@ impl Bootstrap {
 
     fn begin_round(&mut self, now: Time) {
         self.round += 1;
-        self.round_began = now;
+        self.round_started_at = now;
     }
 
-    fn round_is_over(&self) -> bool {
-        self.peers.iter().all(|peer| peer.pending.is_none() && peer.last_round == self.round)
+    fn is_round_over(&self) -> bool {
+        self.peers.iter().all(|peer| peer.pending.is_none() && peer.last_asked_round == self.round)
     }
 }
 
 impl Peer {
     fn new(spec: PeerSpec) -> Peer {
-        Peer { spec, pending: None, last_round: 0, answer: None, failure: None }
+        Peer { spec, pending: None, last_asked_round: 0, answer: None, last_error: None }
     }
 
-    fn fail(&mut self, error: String) {
+    fn record_error(&mut self, error: String) {
         self.pending = None;
-        self.failure = Some(error);
+        self.last_error = Some(error);
     }
 }

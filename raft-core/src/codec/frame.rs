@@ -10,9 +10,10 @@
 //! ```
 //!
 //! Integers are little-endian. The indexes of an append's entries are not sent, because they count
-//! up from the append's `prev` position. [`FrameDecoder::decode`] returns only well-formed
-//! messages: terms never decrease, memberships are valid, chunks lie inside their snapshot. The
-//! consensus core checks whether a message is consistent with the node's state.
+//! up from `prev`, the position before the first entry. [`FrameDecoder::decode`] returns only
+//! well-formed messages: the terms of entries never decrease, memberships are valid, and chunks lie
+//! inside their snapshot.
+//! Whether a message fits the node's state is checked later, by the consensus core.
 
 use std::borrow::Cow;
 
@@ -35,7 +36,7 @@ use crate::write::SnapshotMeta;
 /// large entries of its leader could never catch up.
 pub const FRAME_BYTES_MAX: usize = ENTRY_BYTES_LIMIT as usize + HEAD_BYTES_MAX + (1 << 20);
 
-/// Bytes of a frame that `len` does not count.
+/// The size of the fields `len` and `crc` at the start of a frame. `len` does not count them.
 const PREFIX_BYTES: usize = 8;
 const HEAD_LEN_BYTES: usize = 4;
 
@@ -49,91 +50,95 @@ pub struct FrameDecoder {
 ///
 /// # Panics
 ///
-/// When the entries of the message have a gap, when its head (the message without payloads) is
-/// longer than [`HEAD_BYTES_MAX`], or when the frame has 4 GiB or more.
+/// Panics if the indexes of the message's entries have a gap, if its head (the message without
+/// payloads) is longer than [`HEAD_BYTES_MAX`], or if the frame has 4 GiB or more.
 pub fn encode_frame(cluster: ClusterId, message: &Message, out: &mut BytesMut) {
-    let large = encode_frame_without_large(cluster, message, usize::MAX, out);
-    assert!(large.is_empty(), "no payload should have been left out");
+    let large_payloads = encode_frame_without_large_payloads(cluster, message, usize::MAX, out);
+    assert!(large_payloads.is_empty(), "no payload should have been left out");
 }
 
-/// Like [`encode_frame`], but leaves out payloads of `large_min` bytes or more, which are too large
-/// to copy. Returns those payloads in order, each with the offset in `out` at which it belongs.
-pub(super) fn encode_frame_without_large(
+/// Like [`encode_frame`], but leaves out payloads of `large_bytes_min` bytes or more, to avoid
+/// copying them. Returns those payloads in order, each with the offset in `out` where it belongs.
+pub(super) fn encode_frame_without_large_payloads(
     cluster: ClusterId,
     message: &Message,
-    large_min: usize,
+    large_bytes_min: usize,
     out: &mut BytesMut,
 ) -> Vec<(usize, Bytes)> {
     let Message { from, to, term, id, .. } = *message;
-    let body = head_of(&message.body);
-    let lengths = body.payload_lengths();
-    let copied_bytes: usize = lengths.filter(|length| *length < large_min).sum();
+    let head_body = to_head_body(&message.body);
+    let lengths = head_body.payload_lengths();
+    let copied_bytes: usize = lengths.filter(|length| *length < large_bytes_min).sum();
     let start = out.len();
     out.reserve(PREFIX_BYTES + HEAD_LEN_BYTES + HEAD_BYTES_TYPICAL + copied_bytes);
     // Lengths and checksum are filled in at the end.
     out.extend_from_slice(&[0; PREFIX_BYTES + HEAD_LEN_BYTES]);
-    let head_len = append_value(&Head { cluster, from, to, term, id, body }, out);
-    let mut large = Vec::new();
-    let mut put = |payload: &Bytes| {
-        if payload.len() < large_min {
+    let head_len = append_value(&Head { cluster, from, to, term, id, body: head_body }, out);
+    let mut large_payloads = Vec::new();
+    let mut write_payload = |payload: &Bytes| {
+        if payload.len() < large_bytes_min {
             out.extend_from_slice(payload);
         } else {
-            large.push((out.len(), payload.clone()));
+            large_payloads.push((out.len(), payload.clone()));
         }
     };
     match &message.body {
-        Body::Append { entries, .. } => entries.iter().for_each(|it| put(&payload_of(it).1)),
-        Body::InstallSnapshot { data, .. } => put(data),
+        Body::Append { entries, .. } => {
+            entries.iter().for_each(|it| write_payload(&kind_and_payload(it).1))
+        }
+        Body::InstallSnapshot { data, .. } => write_payload(data),
         _ => {}
     }
-    let large_bytes: usize = large.iter().map(|(_, payload)| payload.len()).sum();
+    let large_bytes: usize = large_payloads.iter().map(|(_, payload)| payload.len()).sum();
     let frame = &mut out[start..];
     let len = u32::try_from(frame.len() - PREFIX_BYTES + large_bytes);
     let len = len.expect("limits on messages keep frames below 4 GiB");
     frame[..4].copy_from_slice(&len.to_le_bytes());
     frame[PREFIX_BYTES..][..HEAD_LEN_BYTES].copy_from_slice(&(head_len as u32).to_le_bytes());
-    let crc = frame_crc(frame, large.iter().map(|(at, payload)| (at - start, payload)));
+    let crc = frame_crc(frame, large_payloads.iter().map(|(at, payload)| (at - start, payload)));
     frame[4..PREFIX_BYTES].copy_from_slice(&crc.to_le_bytes());
-    large
+    large_payloads
 }
 
 impl FrameDecoder {
-    /// A decoder that refuses frames of more than this many bytes, as soon as their length is
-    /// known.
+    /// A decoder that refuses a frame of more than `frame_bytes_max` bytes as soon as it has read
+    /// the frame's length.
     pub fn new(frame_bytes_max: usize) -> FrameDecoder {
         FrameDecoder { frame_bytes_max }
     }
 
     /// How many bytes of the first frame in `buffer` are still missing; 0 if that is not known yet,
     /// or if the frame is complete.
-    pub fn missing(&self, buffer: &[u8]) -> usize {
+    pub fn missing_bytes(&self, buffer: &[u8]) -> usize {
         let Some(len) = buffer.get(..4) else { return 0 };
-        // The result is based on at most `frame_bytes_max` bytes, because `decode` refuses a longer
-        // frame.
-        (PREFIX_BYTES + u32_of(len) as usize).min(self.frame_bytes_max).saturating_sub(buffer.len())
+        // Cap the length at `frame_bytes_max`: `decode` refuses a longer frame, so the caller
+        // should not make room for it.
+        (PREFIX_BYTES + read_u32_le(len) as usize)
+            .min(self.frame_bytes_max)
+            .saturating_sub(buffer.len())
     }
 
     /// Removes the first message from the front of `buffer`, and returns it with the cluster it
-    /// belongs to; `None` when it is not complete yet. After an error the rest of the stream cannot
-    /// be decoded.
+    /// belongs to. Returns `None` if the first frame is not complete yet. After an error the rest
+    /// of the stream cannot be decoded.
     ///
     /// Each payload is copied into a buffer of its own: a slice would keep all of `buffer` in
     /// memory for as long as the entry exists.
     #[inline]
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<(ClusterId, Message)>, Malformed> {
         let Some(len) = buffer.get(..4) else { return Ok(None) };
-        let len = u32_of(len) as usize;
-        let max = self.frame_bytes_max.saturating_sub(PREFIX_BYTES);
-        if len < HEAD_LEN_BYTES || max < len {
+        let len = read_u32_le(len) as usize;
+        let len_max = self.frame_bytes_max.saturating_sub(PREFIX_BYTES);
+        if len < HEAD_LEN_BYTES || len_max < len {
             return Err(Malformed::new(format!(
-                "a frame of {len} bytes, expected {HEAD_LEN_BYTES} to {max}"
+                "a frame of {len} bytes, expected {HEAD_LEN_BYTES} to {len_max}"
             )));
         }
         if buffer.len().saturating_sub(PREFIX_BYTES) < len {
             return Ok(None);
         }
         let frame_len = PREFIX_BYTES + len;
-        let decoded = read_frame(&buffer[..frame_len]);
+        let decoded = decode_frame(&buffer[..frame_len]);
         // `advance` instead of `split_to`: no part of the frame is kept, and `split_to` would
         // needlessly make the buffer reference-counted.
         buffer.advance(frame_len);
@@ -142,14 +147,14 @@ impl FrameDecoder {
 }
 
 #[inline(always)]
-fn read_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
-    let (computed, stored) = (frame_crc(frame, []), u32_of(&frame[4..PREFIX_BYTES]));
+fn decode_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
+    let (computed, stored) = (frame_crc(frame, []), read_u32_le(&frame[4..PREFIX_BYTES]));
     if computed != stored {
         let text = format!("a frame with CRC {stored:08x}, but the computed CRC is {computed:08x}");
         return Err(Malformed::new(text));
     }
     let (head_len, rest) = frame[PREFIX_BYTES..].split_at(HEAD_LEN_BYTES);
-    let head_len = u32_of(head_len) as usize;
+    let head_len = read_u32_le(head_len) as usize;
     if HEAD_BYTES_MAX < head_len || rest.len() < head_len {
         let text =
             format!("a head of {head_len} bytes in a frame of {}", frame.len() - PREFIX_BYTES);
@@ -163,7 +168,7 @@ fn read_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
     if TERM_OR_INDEX_MAX < term.0 {
         return Err(Malformed::new(format!("a message with the implausibly high term {term}")));
     }
-    let mut payloads = Payloads { rest: payloads };
+    let mut payloads = PayloadReader { rest: payloads };
     let body = build_body(body, term, &mut payloads)?;
     if !payloads.rest.is_empty() {
         let text = format!("{} bytes after the last payload", payloads.rest.len());
@@ -187,12 +192,12 @@ struct Head {
 #[derive(Serialize, Deserialize)]
 enum HeadBody {
     PreVote { last: LogPosition },
-    PreVoteReply { granted: bool, request_term: Term, removed: Option<LogPosition> },
-    RequestVote { last: LogPosition, transfer: bool },
+    PreVoteReply { granted: bool, request_term: Term, removal_position: Option<LogPosition> },
+    RequestVote { last: LogPosition, is_transfer: bool },
     VoteReply { granted: bool },
     Append { prev: LogPosition, commit: Index, entries: Vec<HeadEntry> },
     AppendMatched { index: Index },
-    AppendConflict { prev: Index, hint: LogPosition },
+    AppendConflict { prev_index: Index, hint: LogPosition },
     Heartbeat { round: u64, commit: Index, leader_commit: Index },
     HeartbeatReply { round: u64, matched: Index, received: Index, applied: Index },
     InstallSnapshot { meta: Box<SnapshotMeta>, offset: u64, data_length: u32 },
@@ -211,7 +216,7 @@ struct HeadEntry {
 }
 
 /// The payloads of a frame that are not decoded yet.
-struct Payloads<'a> {
+struct PayloadReader<'a> {
     rest: &'a [u8],
 }
 
@@ -227,7 +232,7 @@ impl HeadBody {
 }
 
 /// Like [`encode_payload`], but borrows the bytes of a command instead of cloning them.
-fn payload_of(entry: &Entry) -> (u8, Cow<'_, Bytes>) {
+fn kind_and_payload(entry: &Entry) -> (u8, Cow<'_, Bytes>) {
     if let Payload::Command(command) = &entry.payload {
         return (KIND_COMMAND, Cow::Borrowed(command));
     }
@@ -235,16 +240,16 @@ fn payload_of(entry: &Entry) -> (u8, Cow<'_, Bytes>) {
     (kind, Cow::Owned(bytes))
 }
 
-fn head_of(body: &Body) -> HeadBody {
+fn to_head_body(body: &Body) -> HeadBody {
     match body {
         Body::PreVote { last } => HeadBody::PreVote { last: *last },
-        Body::PreVoteReply { granted, request_term, removed } => HeadBody::PreVoteReply {
+        Body::PreVoteReply { granted, request_term, removal_position } => HeadBody::PreVoteReply {
             granted: *granted,
             request_term: *request_term,
-            removed: *removed,
+            removal_position: *removal_position,
         },
-        Body::RequestVote { last, transfer } => {
-            HeadBody::RequestVote { last: *last, transfer: *transfer }
+        Body::RequestVote { last, is_transfer } => {
+            HeadBody::RequestVote { last: *last, is_transfer: *is_transfer }
         }
         Body::VoteReply { granted } => HeadBody::VoteReply { granted: *granted },
         Body::Append { prev, entries, commit } => {
@@ -253,7 +258,7 @@ fn head_of(body: &Body) -> HeadBody {
             for entry in entries {
                 assert_eq!(entry.index(), index.next(), "entries of an append must have no gap");
                 index = entry.index();
-                let (kind, payload) = payload_of(entry);
+                let (kind, payload) = kind_and_payload(entry);
                 heads.push(HeadEntry { term: entry.term(), kind, length: length_of(&payload) });
             }
             HeadBody::Append { prev: *prev, commit: *commit, entries: heads }
@@ -261,12 +266,14 @@ fn head_of(body: &Body) -> HeadBody {
         Body::AppendReply { result: AppendResult::Matched(index) } => {
             HeadBody::AppendMatched { index: *index }
         }
-        Body::AppendReply { result: AppendResult::Conflict { prev, hint } } => {
-            HeadBody::AppendConflict { prev: *prev, hint: *hint }
+        Body::AppendReply { result: AppendResult::Conflict { prev_index, hint } } => {
+            HeadBody::AppendConflict { prev_index: *prev_index, hint: *hint }
         }
-        Body::Heartbeat { round, commit, leader_commit } => {
-            HeadBody::Heartbeat { round: *round, commit: *commit, leader_commit: *leader_commit }
-        }
+        Body::Heartbeat { round, capped_commit, leader_commit } => HeadBody::Heartbeat {
+            round: *round,
+            commit: *capped_commit,
+            leader_commit: *leader_commit,
+        },
         Body::HeartbeatReply { round, matched, received, applied } => HeadBody::HeartbeatReply {
             round: *round,
             matched: *matched,
@@ -286,48 +293,55 @@ fn head_of(body: &Body) -> HeadBody {
     }
 }
 
-/// Joins a head and its payloads. `term` is the sender's current term, so the sender's log cannot
-/// hold an entry of a later term.
+/// Builds a message body from a head and its payloads. `term` is the sender's current term. Fails
+/// if the sender claims to have an entry of a later term, because no log can hold such an entry.
 #[inline(always)]
-fn build_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<Body, Malformed> {
+fn build_body(
+    head: HeadBody,
+    term: Term,
+    payloads: &mut PayloadReader<'_>,
+) -> Result<Body, Malformed> {
     Ok(match head {
         HeadBody::PreVote { last } => {
-            Body::PreVote { last: check_position("the last entry", last, term)? }
+            Body::PreVote { last: check_sender_position("the last entry", last, term)? }
         }
-        HeadBody::PreVoteReply { granted, request_term, removed } => {
-            let removed = removed.map(|at| check_position("a removal", at, term)).transpose()?;
-            Body::PreVoteReply { granted, request_term, removed }
+        HeadBody::PreVoteReply { granted, request_term, removal_position: unchecked_position } => {
+            let removal_position = unchecked_position
+                .map(|at| check_sender_position("a removal", at, term))
+                .transpose()?;
+            Body::PreVoteReply { granted, request_term, removal_position }
         }
-        HeadBody::RequestVote { last, transfer } => {
-            Body::RequestVote { last: check_position("the last entry", last, term)?, transfer }
-        }
+        HeadBody::RequestVote { last, is_transfer } => Body::RequestVote {
+            last: check_sender_position("the last entry", last, term)?,
+            is_transfer,
+        },
         HeadBody::VoteReply { granted } => Body::VoteReply { granted },
         HeadBody::Append { prev, commit, entries } => {
-            let prev = check_position("the previous entry", prev, term)?;
+            let prev = check_sender_position("the previous entry", prev, term)?;
             let entries = decode_entries(prev, entries, term, payloads)?;
             Body::Append { prev, entries, commit }
         }
         HeadBody::AppendMatched { index } => {
             Body::AppendReply { result: AppendResult::Matched(index) }
         }
-        HeadBody::AppendConflict { prev, hint } => {
-            let hint = check_position("the hint", hint, term)?;
-            Body::AppendReply { result: AppendResult::Conflict { prev, hint } }
+        HeadBody::AppendConflict { prev_index, hint } => {
+            let hint = check_sender_position("the hint", hint, term)?;
+            Body::AppendReply { result: AppendResult::Conflict { prev_index, hint } }
         }
-        HeadBody::Heartbeat { round, commit, leader_commit } => {
-            Body::Heartbeat { round, commit, leader_commit }
+        HeadBody::Heartbeat { round, commit: capped_commit, leader_commit } => {
+            Body::Heartbeat { round, capped_commit, leader_commit }
         }
         HeadBody::HeartbeatReply { round, matched, received, applied } => {
             Body::HeartbeatReply { round, matched, received, applied }
         }
         HeadBody::InstallSnapshot { meta, offset, data_length } => {
             let meta = validate_meta(*meta)?;
-            check_position("the snapshot", meta.position, term)?;
+            check_sender_position("the snapshot", meta.position, term)?;
             let data = payloads.take(data_length)?;
             if offset.checked_add(u64::from(data_length)).is_none_or(|end| meta.body_bytes < end) {
-                let body = meta.body_bytes;
+                let body_bytes = meta.body_bytes;
                 let text = format!(
-                    "a chunk of {data_length} bytes at {offset} exceeds the {body}-byte snapshot"
+                    "a chunk of {data_length} bytes at {offset} exceeds the {body_bytes}-byte snapshot"
                 );
                 return Err(Malformed::new(text));
             }
@@ -338,36 +352,39 @@ fn build_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result
             Body::SnapshotReply { position, next_offset }
         }
         HeadBody::TimeoutNow { last } => {
-            Body::TimeoutNow { last: check_position("the last entry", last, term)? }
+            Body::TimeoutNow { last: check_sender_position("the last entry", last, term)? }
         }
         HeadBody::ReadIndex => Body::ReadIndex,
         HeadBody::ReadIndexReply { index } => Body::ReadIndexReply { index },
     })
 }
 
-/// Decodes the entries that follow `prev`. They have no gap, and their terms never decrease.
+/// Decodes the entries that follow `prev`, and gives them consecutive indexes. Fails if their terms
+/// decrease.
 fn decode_entries(
     prev: LogPosition,
     heads: Vec<HeadEntry>,
     term: Term,
-    payloads: &mut Payloads<'_>,
+    payloads: &mut PayloadReader<'_>,
 ) -> Result<Vec<Entry>, Malformed> {
-    let mut before = prev;
+    let mut previous_position = prev;
     let mut entries = Vec::with_capacity(heads.len());
     for head in heads {
-        let position = LogPosition::new(before.index.next(), head.term);
-        check_position("an entry", position, term)?;
-        if position.term < before.term {
-            return Err(Malformed::new(format!("{position} after {before}: terms never decrease")));
+        let position = LogPosition::new(previous_position.index.next(), head.term);
+        check_sender_position("an entry", position, term)?;
+        if position.term < previous_position.term {
+            return Err(Malformed::new(format!(
+                "{position} after {previous_position}: terms never decrease"
+            )));
         }
         let payload = decode_payload(head.kind, payloads.take(head.length)?)?;
         entries.push(Entry { position, payload });
-        before = position;
+        previous_position = position;
     }
     Ok(entries)
 }
 
-impl Payloads<'_> {
+impl PayloadReader<'_> {
     /// Takes the next payload, copied into a buffer of its own.
     fn take(&mut self, length: u32) -> Result<Bytes, Malformed> {
         let (payload, rest) = self.rest.split_at_checked(length as usize).ok_or_else(|| {
@@ -381,7 +398,11 @@ impl Payloads<'_> {
 }
 
 /// Checks a position that the sender of a message in `term` claims to have in its log.
-fn check_position(what: &str, position: LogPosition, term: Term) -> Result<LogPosition, Malformed> {
+fn check_sender_position(
+    what: &str,
+    position: LogPosition,
+    term: Term,
+) -> Result<LogPosition, Malformed> {
     if term < position.term {
         return Err(Malformed::new(format!(
             "{what} is {position}, but its sender is in term {term}"
@@ -390,18 +411,21 @@ fn check_position(what: &str, position: LogPosition, term: Term) -> Result<LogPo
     validate_position(what, position)
 }
 
-/// Computes the CRC of a frame, skipping its CRC field. `large` lists the payloads that were left
-/// out of `frame`, each with the offset at which it belongs; the CRC covers them too.
-fn frame_crc<'a>(frame: &[u8], large: impl IntoIterator<Item = (usize, &'a Bytes)>) -> u32 {
+/// Computes the CRC of a frame, skipping its CRC field. `large_payloads` lists the payloads that
+/// were left out of `frame`, each with the offset at which it belongs; the CRC covers them too.
+fn frame_crc<'a>(
+    frame: &[u8],
+    large_payloads: impl IntoIterator<Item = (usize, &'a Bytes)>,
+) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&frame[..4]);
-    let mut done = PREFIX_BYTES;
-    for (at, payload) in large {
-        crc.update(&frame[done..at]);
+    let mut hashed_up_to = PREFIX_BYTES;
+    for (offset, payload) in large_payloads {
+        crc.update(&frame[hashed_up_to..offset]);
         crc.update(payload);
-        done = at;
+        hashed_up_to = offset;
     }
-    crc.update(&frame[done..]);
+    crc.update(&frame[hashed_up_to..]);
     crc.finalize()
 }
 
@@ -409,6 +433,6 @@ fn length_of(payload: &Bytes) -> u32 {
     u32::try_from(payload.len()).expect("limits on entries and chunks keep payloads below 4 GiB")
 }
 
-fn u32_of(bytes: &[u8]) -> u32 {
+fn read_u32_le(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(bytes.try_into().expect("the caller passes four bytes"))
 }

@@ -1,15 +1,17 @@
 //! Encodes values as bytes, for the log and for the network. This is the only module that uses
 //! bincode.
 //!
-//! Decoding untrusted bytes returns either a valid value or [`Malformed`] with a reason. It never
-//! panics, and never allocates much more than the size of the input, apart from temporary
-//! allocations of up to [`HEAD_BYTES_MAX`]. This module does not access files or sockets.
+//! Decoding untrusted bytes returns either a valid value or [`Malformed`] with a reason. Decoding
+//! never panics. It may temporarily allocate up to [`HEAD_BYTES_MAX`] bytes, but the decoded value
+//! is never much larger than the input. This module does not access files or sockets.
 //!
 //! bincode is used in its simplest form: little-endian integers of fixed width; lengths are u64,
 //! enum variants are u32 in the order of their declaration, and an option is a tag byte followed by
-//! its content. The part that bincode encodes (the *head*) has at most [`HEAD_BYTES_MAX`] bytes.
-//! Commands bypass bincode: their bytes follow the head unchanged, so that log, network and state
-//! machine can share one buffer.
+//! its content.
+//!
+//! The *head* of a message is the part that bincode encodes, at most [`HEAD_BYTES_MAX`] bytes.
+//! Commands for the state machine are not part of the head. Their bytes follow the head unchanged,
+//! so that the log, the network and the state machine can share one buffer.
 //!
 //! ```text
 //! payload of an entry     kind u8 | bytes
@@ -36,7 +38,8 @@ use crate::state_machine::Malformed;
 use crate::types::{Index, LogPosition, Payload, Term};
 use crate::write::SnapshotMeta;
 
-/// The maximum length of a value that bincode encodes: heads and memberships, never commands.
+/// The maximum length of a value that bincode encodes, such as the head of a message or a
+/// membership. The limit does not apply to commands.
 pub const HEAD_BYTES_MAX: usize = 16 << 20;
 
 /// The capacity to reserve for a head. Most heads fit: a heartbeat's head has 68 bytes.
@@ -63,8 +66,8 @@ pub fn encode_payload(payload: &Payload) -> (u8, Bytes) {
     }
 }
 
-/// Decodes a payload of this kind. A decoded command keeps `bytes` without copying it, so do not
-/// pass a slice of a larger buffer: the whole buffer would stay in memory.
+/// Decodes a payload of this kind. Do not pass a slice of a larger buffer: a decoded command keeps
+/// `bytes` without copying it, so the whole buffer would stay in memory.
 pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
     match kind {
         KIND_NOOP if bytes.is_empty() => Ok(Payload::Noop),
@@ -98,16 +101,16 @@ pub(crate) fn encode_value<T: Serialize>(value: &T) -> BytesMut {
 
 /// Appends an encoded value, and returns its length.
 fn append_value<T: Serialize>(value: &T, out: &mut BytesMut) -> usize {
-    let before = out.len();
+    let len_before = out.len();
     bincode::serde::encode_into_writer(value, Appender(out), BINCODE_CONFIG)
         .expect("our own types can always be encoded into memory");
-    let len = out.len() - before;
+    let len = out.len() - len_before;
     assert!(len <= HEAD_BYTES_MAX, "a head of {len} bytes exceeds the limit");
     len
 }
 
-/// Lets bincode append to a buffer. Each integer is written with a few instructions, whereas
-/// `io::Write` would call `memcpy` for it.
+/// Lets bincode append to a buffer. This is faster than going through `io::Write`, which would call
+/// `memcpy` for each integer.
 struct Appender<'a>(&'a mut BytesMut);
 
 impl Writer for Appender<'_> {
@@ -118,7 +121,8 @@ impl Writer for Appender<'_> {
     }
 }
 
-/// Decodes the value at the beginning of `bytes`, and returns it with its length.
+/// Decodes the value at the beginning of `bytes`, and returns the value and its encoded length.
+/// `what` names the value in error messages, for example "a membership".
 #[inline(always)]
 pub(crate) fn decode_head<T: DeserializeOwned>(
     bytes: &[u8],
@@ -130,9 +134,12 @@ pub(crate) fn decode_head<T: DeserializeOwned>(
 
 #[inline(always)]
 pub(crate) fn decode_value<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Malformed> {
-    let (value, used) = decode_head(bytes, what)?;
-    if used < bytes.len() {
-        return Err(Malformed::new(format!("{what} with {} bytes after it", bytes.len() - used)));
+    let (value, decoded_len) = decode_head(bytes, what)?;
+    if decoded_len < bytes.len() {
+        return Err(Malformed::new(format!(
+            "{what} with {} bytes after it",
+            bytes.len() - decoded_len
+        )));
     }
     Ok(value)
 }

@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 
 use crate::state_machine::Malformed;
 
-/// Without a limit, a corrupt length field could cause a huge allocation and abort the process.
+/// The most bytes that are decoded for one value. Without a limit, a corrupt length field could
+/// cause a huge allocation and abort the process.
 const BYTES_MAX: usize = i32::MAX as usize;
 
 const CONFIG: Configuration<LittleEndian, Fixint, Limit<BYTES_MAX>> =
@@ -18,20 +19,21 @@ const CONFIG: Configuration<LittleEndian, Fixint, Limit<BYTES_MAX>> =
 pub(crate) fn encode<T: Serialize>(value: &T, mut bytes: Vec<u8>) -> Result<Vec<u8>, Malformed> {
     match bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG) {
         Ok(_) => Ok(bytes),
-        Err(error) => Err(failed::<T>("encoded", &error.to_string())),
+        Err(error) => Err(codec_error::<T>("encoded", &error.to_string())),
     }
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
     match bincode::serde::decode_from_slice(bytes, CONFIG) {
-        Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok((_, used)) => {
-            Err(failed::<T>("decoded", &format!("{} bytes are left over", bytes.len() - used)))
-        }
-        Err(error) => Err(failed::<T>("decoded", &error.to_string())),
+        Ok((value, bytes_read)) if bytes_read == bytes.len() => Ok(value),
+        Ok((_, bytes_read)) => Err(codec_error::<T>(
+            "decoded",
+            &format!("{} bytes are left over", bytes.len() - bytes_read),
+        )),
+        Err(error) => Err(codec_error::<T>("decoded", &error.to_string())),
     }
 }
 
-fn failed<T>(verb: &str, why: &str) -> Malformed {
+fn codec_error<T>(verb: &str, why: &str) -> Malformed {
     Malformed::new(format!("a {} cannot be {verb}: {why}", std::any::type_name::<T>()))
 }

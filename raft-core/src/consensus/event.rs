@@ -1,4 +1,7 @@
 //! The inputs ([`Event`]) and outputs ([`Effects`]) of the consensus core.
+//!
+//! The *core* ([`Raft`](super::Raft)) is the Raft algorithm without any I/O. The *node* is the
+//! runtime around it, which passes in the events and carries out the effects.
 
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ pub enum Event {
     /// Time has passed. Must be sent when [`deadline`](super::Raft::deadline) is reached; sending
     /// it earlier is harmless.
     Wake,
-    /// A message arrived. No message that the codec accepts makes the core panic.
+    /// A message arrived. No message that the codec can decode makes the core panic.
     Receive(Message),
     /// A client proposes a command. The answer is in [`Effects::proposals`].
     Propose {
@@ -32,7 +35,7 @@ pub enum Event {
         /// Chosen by the reader.
         id: ReadId,
     },
-    /// This write and all before it are synced.
+    /// The write with this id ([`Effects::write`]) and all earlier writes are synced to disk.
     Persisted(WriteId),
     /// A received snapshot did not match its metadata, and was not installed. This event must come
     /// before the `Persisted` of the write that asked for the installation.
@@ -43,13 +46,13 @@ pub enum Event {
     NoSpaceForSnapshot(LogPosition),
     /// The state machine now holds the snapshot that [`Effects::restore`] named.
     Restored(LogPosition),
-    /// A snapshot of our own state is durable, but the log does not refer to it yet.
+    /// A snapshot of this node's state machine is durable, but the log does not refer to it yet.
     SnapshotWritten(SnapshotMeta),
     /// The answer to a [`ChunkRequest`].
-    Chunk {
+    FollowerChunk {
         /// The request this answers.
         request: ChunkRequest,
-        /// Exactly the bytes asked for; `None` if the snapshot cannot be read (any more).
+        /// Exactly the bytes asked for; `None` if the snapshot is gone or cannot be read.
         data: Option<Bytes>,
     },
     /// The process of this peer has ended: the connection to it broke, *and* new connections were
@@ -71,13 +74,16 @@ pub enum Event {
     },
 }
 
-/// The actions that the core has requested since the last `take_effects`. It is safe to carry out
-/// all of them immediately and in any order, except that writes must keep the order of their ids
-/// and entries must be applied in log order. The core withholds anything that depends on a write
-/// until [`Event::Persisted`] names that write.
+/// The actions that the core has requested since the last `take_effects`.
+///
+/// The node may carry out all actions at once, without waiting for the disk. If an action depends
+/// on a write, the core withholds the action until [`Event::Persisted`] names that write. Order
+/// matters in only two cases: the node must carry out writes in the order of their ids, and apply
+/// entries in log order.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// To be made durable; answer with `Event::Persisted(write.id)`.
+    /// Changes to write and sync to disk. When that is done, answer with
+    /// `Event::Persisted(write.id)`.
     pub write: Option<Write>,
     /// Messages to send now.
     pub send: Vec<Message>,
@@ -87,8 +93,8 @@ pub struct Effects {
     /// Committed entries to apply, in log order, each once. Entries that the snapshot in `restore`
     /// covers are left out.
     pub apply: Vec<Entry>,
-    /// Chunks of a snapshot to read for a follower; answer each with `Event::Chunk`.
-    pub chunks: Vec<ChunkRequest>,
+    /// Chunks of a snapshot to read for a follower; answer each with `Event::FollowerChunk`.
+    pub follower_chunk_requests: Vec<ChunkRequest>,
     /// For each proposal: its position in the log (not committed yet), or why it was refused.
     pub proposals: Vec<(ProposalId, Result<LogPosition, ProposalRefusal>)>,
     /// For each read: the index that must be applied before it is answered, or why it was refused.
@@ -98,8 +104,9 @@ pub struct Effects {
     /// For each membership change: its position in the log (not committed yet), or why it was
     /// refused.
     pub membership_changes: Vec<(AdminRequestId, Result<LogPosition, MembershipRefusal>)>,
-    /// Log messages: role changes, and every decision when [`trace`](super::Raft::trace) is on.
-    pub notes: Vec<Note>,
+    /// Diagnostic messages: role changes, and every decision if tracing is on (see
+    /// [`set_tracing`](super::Raft::set_tracing)).
+    pub decision_notes: Vec<Note>,
 }
 
 /// A chunk of a snapshot that a follower needs.
@@ -137,8 +144,7 @@ pub enum ProposalRefusal {
     },
     /// Too many requests are in progress; try again in a moment.
     Busy,
-    /// The disk is full; reads still work. Reported by the node (the runtime around the core), not
-    /// by the core itself.
+    /// The disk is full; reads still work. Reported by the node, not by the core.
     NoSpace,
     /// The deadline passed before the command reached the log. Reported by the node.
     Deadline,
@@ -149,7 +155,7 @@ pub enum ProposalRefusal {
 /// Why a read was refused. A read changes nothing, so it is always safe to try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadRefusal {
-    /// No leader confirmed the read: neither this node, nor a leader that it knows.
+    /// No leader confirmed the read, neither this node nor another one.
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -218,14 +224,15 @@ pub enum MembershipRefusal {
     /// Another change is under way.
     InProgress {
         /// The log position of that change's membership entry.
-        since: LogPosition,
+        position: LogPosition,
     },
     /// There is no such member.
     NoSuchMember {
         /// The node.
         id: NodeId,
     },
-    /// Another member has the same name or address, or the voter to replace still answers.
+    /// Another member has the same name or address. Also returned if the new node would replace a
+    /// voter that is still reachable.
     InUse {
         /// That member or voter.
         by: NodeId,
@@ -244,17 +251,17 @@ pub enum MembershipRefusal {
         /// How many of them are needed for a quorum.
         needed: usize,
         /// How many of them are reachable now.
-        reached: usize,
+        reachable: usize,
     },
     /// The node is stopping, or its disk has failed. Reported by the node.
     Stopped,
 }
 
-/// A log message.
+/// A message for the diagnostic log (not the Raft log).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     /// True for messages meant for operators, such as role changes; false for trace messages.
-    pub important: bool,
+    pub is_important: bool,
     /// For example `n2@3 vote? from n1 last 5@2, ours 5@2 -> granted`, where `n2@3` is node 2 in
     /// term 3, and `5@2` is the entry with index 5 and term 2.
     pub text: String,
@@ -284,36 +291,36 @@ pub struct Status {
     pub term: Term,
     /// The leader of that term, as far as known.
     pub leader: Option<NodeId>,
-    /// When this node last heard from the leader (on the leader itself: from a quorum).
-    pub contact: Option<Time>,
+    /// The time at which this node last heard from the leader or, if it leads, from a quorum.
+    pub last_contact: Option<Time>,
     /// The newest snapshot's position.
     pub snapshot: LogPosition,
     /// The last entry of the log.
-    pub last: LogPosition,
+    pub last_entry: LogPosition,
     /// The log is synced up to this index.
     pub durable: Index,
-    /// The highest index that this node knows to be committed.
+    /// This node's commit index: the last entry in its own log that it knows to be committed.
     pub committed: Index,
     /// The term of the entry at `committed`.
     pub committed_term: Term,
-    /// The highest index that this node knows to be committed, even if it lacks that entry; shows
-    /// how far this node is behind. An election resets it to `committed`.
+    /// The leader's commit index, as far as this node knows. It is higher than `committed` if this
+    /// node still lacks committed entries. An election resets it to `committed`.
     pub leader_commit: Index,
-    /// Entries up to here were handed out to be applied.
+    /// The last index that the core has handed out in [`Effects::apply`].
     pub applied: Index,
     /// Whether this node leads and has committed an entry of its own term. Only then are reads
     /// answered.
-    pub ready: bool,
-    /// The membership in force: the newest one in the log, committed or not.
+    pub is_ready_leader: bool,
+    /// The active membership: the newest one in the log, committed or not.
     pub membership: Membership,
     /// The newest committed membership.
     pub committed_membership: Membership,
     /// Whether this node knows that it is no longer a member.
-    pub removed: bool,
+    pub is_removed: bool,
     /// On a leader: what it knows about every other member.
     pub peers: Vec<PeerStatus>,
     /// Messages dropped because they were invalid, not for this node, or of an older term.
-    pub dropped: u64,
+    pub dropped_messages: u64,
 }
 
 /// What a leader knows about a follower.
@@ -330,24 +337,26 @@ pub struct PeerStatus {
     /// Bytes of entries that were sent and not acknowledged.
     pub inflight_bytes: u64,
     /// How the leader replicates to the follower: `probe`, `replicate` or `snapshot`.
-    pub state: &'static str,
-    /// The time of the follower's last answer, not counting answers that took an election timeout
-    /// or longer. Until the first answer, this is the time at which this leader began to send to
-    /// the follower.
-    pub contact: Option<Time>,
+    pub replication_state: &'static str,
+    /// The time of the follower's last answer. An answer counts only if it took less than an
+    /// election timeout. Until the first answer, this is the time at which this leader began to
+    /// send to the follower.
+    pub last_contact: Option<Time>,
 }
 
 impl Status {
-    /// The time since a member last answered this leader or, if it never has, since the leader
-    /// began to send to it. Zero for this node itself. For any other id, the result is
-    /// `Duration::MAX` if this node does not lead or there is no such member.
+    /// The time since the member `id` last answered this leader. If the member has never answered,
+    /// the time counts from when this leader began to send to it.
+    ///
+    /// Returns zero if `id` is this node. Otherwise returns `Duration::MAX` if this node does not
+    /// lead or there is no such member.
     pub fn silent_for(&self, id: NodeId, now: Time) -> Duration {
         if id == self.id {
             return Duration::ZERO;
         }
         let peer = self.peers.iter().find(|peer| peer.id == id);
-        let contact = peer.and_then(|peer| peer.contact);
-        contact.map_or(Duration::MAX, |contact| now.since(contact))
+        let last_contact = peer.and_then(|peer| peer.last_contact);
+        last_contact.map_or(Duration::MAX, |last_contact| now.since(last_contact))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The invariants of a single node's consensus core. [`check`] tests one state, and
-//! [`check_change`] compares the states before and after a step. The tests and the simulator call
+//! The invariants of a single node's consensus core. [`assert_invariants`] tests one state, and
+//! [`assert_valid_step`] compares the states before and after a step. The tests and the simulator call
 //! both after every step. `tests/integration/support/safety.rs` and the simulator check the
 //! invariants of a whole cluster.
 
@@ -13,58 +13,58 @@ pub struct CoreState {
     term: Term,
     vote: Option<NodeId>,
     role: RoleName,
-    last: LogPosition,
+    last_position: LogPosition,
     committed: Index,
     applied: Index,
-    snapshot: Index,
+    snapshot_index: Index,
     /// On a leader: the match index of each follower.
-    progress: Vec<(NodeId, Index)>,
+    match_indexes: Vec<(NodeId, Index)>,
 }
 
 impl CoreState {
     /// The current state of a core.
     pub fn of(raft: &Raft) -> CoreState {
-        CoreState::with_buffer(raft, Vec::new())
+        CoreState::of_reusing_buffer(raft, Vec::new())
     }
 
     /// Replaces this state by the current state of a core.
     pub fn update(&mut self, raft: &Raft) {
-        *self = CoreState::with_buffer(raft, std::mem::take(&mut self.progress));
+        *self = CoreState::of_reusing_buffer(raft, std::mem::take(&mut self.match_indexes));
     }
 
-    fn with_buffer(raft: &Raft, mut progress: Vec<(NodeId, Index)>) -> CoreState {
+    fn of_reusing_buffer(raft: &Raft, mut match_indexes: Vec<(NodeId, Index)>) -> CoreState {
         let log = raft.log();
-        progress.clear();
+        match_indexes.clear();
         if let Role::Leader(leader) = &raft.role {
-            progress.extend(leader.progress.iter().map(|(id, it)| (*id, it.matched)));
+            match_indexes.extend(leader.progress.iter().map(|(id, it)| (*id, it.matched)));
         }
         CoreState {
             term: raft.term(),
             vote: raft.vote(),
             role: raft.role_name(),
-            last: log.last(),
+            last_position: log.last(),
             committed: log.committed(),
             applied: log.applied(),
-            snapshot: log.snapshot().position.index,
-            progress,
+            snapshot_index: log.snapshot().position.index,
+            match_indexes,
         }
     }
 }
 
 /// Panics if an invariant does not hold.
-pub fn check(raft: &Raft) {
-    raft.common.log.check();
+pub fn assert_invariants(raft: &Raft) {
+    raft.common.log.assert_invariants();
     let Raft { common, role } = raft;
     let (log, me) = (&common.log, common.config.id);
     assert!(log.last().term <= raft.term(), "the log holds an entry of a later term");
     match role {
         Role::Follower(follower) => {
             assert!(
-                log.committed() <= follower.matching_to,
+                log.committed() <= follower.matching_index,
                 "the commit index is beyond the entries known to match the leader's log"
             );
             assert!(
-                follower.matching_to <= log.last().index,
+                follower.matching_index <= log.last().index,
                 "the entries known to match the leader's log end after our log"
             );
             assert!(follower.leader != Some(me), "a node follows itself");
@@ -75,32 +75,35 @@ pub fn check(raft: &Raft) {
         }
         Role::Leader(leader) => {
             assert!(raft.vote() == Some(me), "a leader must have voted for itself");
-            assert!(common.out.hard_state_durable(), "a leader's own vote must be durable");
+            assert!(common.outbox.is_hard_state_durable(), "a leader's own vote must be durable");
             assert!(
                 log.term_at(leader.noop_index).is_none_or(|term| term == raft.term()),
                 "a leader's term must begin with its no-op"
             );
             for progress in leader.progress.values() {
-                progress.check();
+                progress.assert_invariants();
                 assert!(progress.matched <= log.last().index, "matched beyond the end of the log");
-                assert!(progress.round <= leader.round, "answered a round that was never sent");
+                assert!(
+                    progress.answered_round <= leader.heartbeat_round,
+                    "answered a round that was never sent"
+                );
             }
         }
     }
 }
 
 /// Panics if the step since `before` broke an invariant.
-pub fn check_change(before: &CoreState, raft: &Raft) {
+pub fn assert_valid_step(before: &CoreState, raft: &Raft) {
     let log = raft.log();
     assert!(before.term <= raft.term(), "the term decreased");
     if before.term == raft.term() {
         assert!(before.vote.is_none() || before.vote == raft.vote(), "voted twice in a term");
         if let (RoleName::Leader, Role::Leader(leader)) = (before.role, &raft.role) {
-            assert!(before.last <= log.last(), "a leader dropped entries of its log");
-            for (id, matched) in &before.progress {
-                let now = leader.progress.get(id);
+            assert!(before.last_position <= log.last(), "a leader dropped entries of its log");
+            for (id, matched) in &before.match_indexes {
+                let progress = leader.progress.get(id);
                 assert!(
-                    now.is_none_or(|now| *matched <= now.matched),
+                    progress.is_none_or(|progress| *matched <= progress.matched),
                     "the match index of {id} decreased"
                 );
             }
@@ -108,5 +111,5 @@ pub fn check_change(before: &CoreState, raft: &Raft) {
     }
     assert!(before.committed <= log.committed(), "the commit index decreased");
     assert!(before.applied <= log.applied(), "the applied index decreased");
-    assert!(before.snapshot <= log.snapshot().position.index, "the snapshot index decreased");
+    assert!(before.snapshot_index <= log.snapshot().position.index, "the snapshot index decreased");
 }

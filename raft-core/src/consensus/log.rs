@@ -1,5 +1,5 @@
-//! The log in memory: all entries since the last snapshot, some older ones, and the cursors that
-//! say how far the log is written, durable, committed and applied.
+//! The log in memory: all entries since the last snapshot, some older entries (retained for slow
+//! followers), and the indexes that say how far the log is written, durable, committed and applied.
 //!
 //! ```text
 //!   start        snapshot          applied   committed             last
@@ -8,10 +8,10 @@
 //!                   ^ ............... durable lies in here ......... ^
 //! ```
 //!
-//! The rules, asserted in [`Log::check`]:
+//! The rules, asserted in [`Log::assert_invariants`]:
 //! - `start <= snapshot <= applied <= committed <= last`
-//! - `snapshot <= durable <= last`; `applied` can be above `durable`, if other nodes hold the entry
-//!   durably
+//! - `snapshot <= durable <= last`; `applied` can be above `durable`, because the disks of other
+//!   nodes can be enough to commit an entry
 //! - `durable <= written <= last`, where `written` is the last entry passed to storage for writing
 //! - indexes are contiguous, terms never decrease
 
@@ -30,8 +30,8 @@ pub struct Log {
     slots: VecDeque<LogSlot>,
     /// The last entry, or `start` if there is none.
     last: LogPosition,
-    /// The newest snapshot. Both its file and its mark (the record in the write-ahead log that
-    /// names the snapshot) are durable.
+    /// The newest snapshot. Both its file and the record in the write-ahead log that names it are
+    /// durable.
     snapshot: SnapshotMeta,
     /// The memberships in entries above the snapshot.
     memberships: BTreeMap<Index, Membership>,
@@ -39,7 +39,7 @@ pub struct Log {
     durable: Index,
     committed: Index,
     applied: Index,
-    /// Entries that are no longer part of the log and wait to be freed: see
+    /// Entries that were removed from the log but have not been freed yet: see
     /// [`Log::free_discarded`].
     discarded: VecDeque<LogSlot>,
 }
@@ -49,18 +49,18 @@ struct LogSlot {
     entry: Entry,
     /// A running total of entry sizes, up to and including this entry. So the size of a range is
     /// the difference of two totals.
-    size_sum: u64,
+    cumulative_bytes: u64,
 }
 
 impl Log {
     /// The log that was read from disk: all of it is durable, and nothing above the snapshot is
     /// known to be committed.
-    pub(crate) fn recovered(
+    pub(crate) fn from_recovered(
         snapshot: SnapshotMeta,
         start: LogPosition,
         entries: Vec<Entry>,
     ) -> Log {
-        let at = snapshot.position.index;
+        let snapshot_index = snapshot.position.index;
         let mut log = Log {
             start,
             slots: VecDeque::with_capacity(entries.len()),
@@ -69,8 +69,8 @@ impl Log {
             memberships: BTreeMap::new(),
             written: start.index,
             durable: start.index,
-            committed: at,
-            applied: at,
+            committed: snapshot_index,
+            applied: snapshot_index,
             discarded: VecDeque::new(),
         };
         for entry in entries {
@@ -78,12 +78,12 @@ impl Log {
         }
         log.written = log.last().index;
         log.durable = log.last().index;
-        log.check();
+        log.assert_invariants();
         log
     }
 
-    /// The position before the first entry held. Anything at or below it is only available as a
-    /// snapshot.
+    /// The position before the first entry held. The entries up to this position are available only
+    /// as part of the snapshot.
     pub fn start(&self) -> LogPosition {
         self.start
     }
@@ -120,12 +120,12 @@ impl Log {
         LogPosition::new(self.committed, term)
     }
 
-    /// Entries up to here were handed out to be applied.
+    /// Entries up to here were handed to the state machine.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// The term of an entry; `None` below the start or above the last.
+    /// The term of an entry; `None` if `index` is below the start or above the last entry.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.start.index {
             return Some(self.start.term);
@@ -137,19 +137,19 @@ impl Log {
     }
 
     /// Whether the log contains exactly this entry, or begins right after it.
-    pub fn holds(&self, position: LogPosition) -> bool {
+    pub fn contains(&self, position: LogPosition) -> bool {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// The entries from `first` to `last`, up to `bytes_max` in total but at least one. The log
-    /// must contain both ends.
+    /// The entries from `first` to `last`, as many as fit into `bytes_max`, but always at least one
+    /// entry. The log must contain both `first` and `last`.
     pub fn entries(&self, first: Index, last: Index, bytes_max: u64) -> Vec<Entry> {
         let mut entries = Vec::new();
         self.copy_entries(first, last, bytes_max, &mut entries);
         entries
     }
 
-    /// Like [`Log::entries`], but puts them into an empty list.
+    /// Like [`Log::entries`], but puts the entries into `entries`, which must be empty.
     fn copy_entries(&self, first: Index, last: Index, bytes_max: u64, entries: &mut Vec<Entry>) {
         let mut bytes = 0;
         for slot in self.slots.range(self.offset(first)..self.offset(last.next())) {
@@ -165,34 +165,42 @@ impl Log {
     }
 
     /// The last `count` entries, or all if the log holds fewer.
-    pub fn newest(&self, count: usize) -> Vec<Entry> {
+    pub fn last_entries(&self, count: usize) -> Vec<Entry> {
         let first = self.slots.len().saturating_sub(count);
         self.slots.range(first..).map(|slot| slot.entry.clone()).collect()
     }
 
-    /// The total size of the entries above `low`, up to `high`.
+    /// The total size in bytes of the entries with `low < index <= high`.
     pub fn size_between(&self, low: Index, high: Index) -> u64 {
-        let sum = |index: Index| match self.slot(index) {
-            Some(slot) => slot.size_sum,
+        let cumulative_bytes_at = |index: Index| match self.slot(index) {
+            Some(slot) => slot.cumulative_bytes,
             // `index` is the start of the log, which has no slot.
-            None => self.slots.front().map_or(0, |slot| slot.size_sum - slot.entry.size()),
+            None => self.slots.front().map_or(0, |slot| slot.cumulative_bytes - slot.entry.size()),
         };
-        sum(high).saturating_sub(sum(low))
+        cumulative_bytes_at(high).saturating_sub(cumulative_bytes_at(low))
     }
 
-    /// The last entry with an index of at most `at.index` and a term of at most `at.term`; `None`
-    /// if that entry is below the start. If this log lacks `at` and another log contains `at`, the
-    /// two logs cannot match beyond the returned entry. So the leader can skip a whole term after
-    /// one rejected append (thesis 3.5).
-    pub fn possible_match(&self, at: LogPosition) -> Option<LogPosition> {
-        if at.index < self.start.index {
+    /// Finds where our log may still match the log of another node, so that a leader can skip a
+    /// whole term after one rejected append (thesis 3.5). The argument is an entry of the other
+    /// node's log. A follower passes the entry that precedes the leader's append. A leader passes
+    /// the hint from the follower's rejection.
+    ///
+    /// Returns our last entry whose index and term are both at most those of the argument; `None`
+    /// if that entry is below the start of our log.
+    ///
+    /// For example, the other node has term 2 at index 4, and our entries have the terms 1 1 3 3.
+    /// Terms never decrease, so the other node cannot have term 3 at index 3. The result is our
+    /// entry at index 2.
+    pub fn last_possible_match(&self, other_entry: LogPosition) -> Option<LogPosition> {
+        if other_entry.index < self.start.index {
             return None;
         }
-        let by_index = self.offset(at.index.min(self.last().index).next());
+        let count_by_index = self.offset(other_entry.index.min(self.last().index).next());
         // Terms never decrease along the log.
-        let by_term = self.slots.partition_point(|slot| slot.entry.position.term <= at.term);
-        match by_term.min(by_index) {
-            0 => (self.start.term <= at.term).then_some(self.start),
+        let count_by_term =
+            self.slots.partition_point(|slot| slot.entry.position.term <= other_entry.term);
+        match count_by_term.min(count_by_index) {
+            0 => (self.start.term <= other_entry.term).then_some(self.start),
             count => Some(self.slots[count - 1].entry.position),
         }
     }
@@ -222,17 +230,21 @@ impl Log {
         self.membership_position().index <= self.committed
     }
 
-    /// The second newest membership; empty if there was none. If no entry above the snapshot
-    /// contains a membership, the second newest is no longer known, and the one in force is
-    /// returned.
+    /// The membership that was in force before the current one; empty if the current membership is
+    /// the cluster's first.
+    ///
+    /// Exception: a snapshot stores only one membership. So once the snapshot covers the entry of
+    /// the current membership, the previous membership is lost, and this function returns the
+    /// current one.
     pub fn previous_membership(&self) -> &Membership {
         self.memberships.values().rev().nth(1).unwrap_or(&self.snapshot.membership)
     }
 
-    /// The newest membership that can no longer be truncated: the one in force if it is known to be
-    /// committed, and otherwise the previous one, because a leader commits each membership before
-    /// it appends the next. The very first membership counts as committed, because all members
-    /// wrote it when they formed the cluster.
+    /// The newest membership that is known to be committed, and so can no longer be truncated.
+    ///
+    /// While the membership in force is uncommitted, the result is the previous membership: a
+    /// leader commits each membership before it appends the next. The very first membership always
+    /// counts as committed, because all members wrote it when they formed the cluster.
     pub fn committed_membership(&self) -> &Membership {
         let previous = self.previous_membership();
         if self.is_membership_committed() || previous.is_empty() {
@@ -260,27 +272,27 @@ impl Log {
         {
             self.memberships.insert(entry.index(), membership.clone());
         }
-        let before = self.slots.back().map_or(0, |slot| slot.size_sum);
+        let bytes_before = self.slots.back().map_or(0, |slot| slot.cumulative_bytes);
         self.last = entry.position;
-        self.slots.push_back(LogSlot { size_sum: before + entry.size(), entry });
+        self.slots.push_back(LogSlot { cumulative_bytes: bytes_before + entry.size(), entry });
     }
 
-    /// Removes every entry from `first` on, with the memberships they contain (pitfalls 3 and 4).
-    /// Returns whether any removed entry was handed to the disk, so that the log on disk must be
-    /// truncated too.
+    /// Removes every entry from `first` on, with the memberships they contain (pitfalls 3 and 4 in
+    /// `docs/raft.md`). Returns whether any removed entry was handed to the disk, so that the log
+    /// on disk must be truncated too.
     pub(crate) fn truncate(&mut self, first: Index) -> bool {
         assert!(self.committed < first, "tried to truncate a committed entry");
         self.slots.truncate(self.offset(first));
         self.last = self.slots.back().map_or(self.start, |slot| slot.entry.position);
         self.memberships.split_off(&first);
         self.durable = self.durable.min(first.prev());
-        let on_disk = first <= self.written;
+        let must_truncate_disk = first <= self.written;
         self.written = self.written.min(first.prev());
-        on_disk
+        must_truncate_disk
     }
 
     /// Records that all entries were handed to the disk.
-    pub(crate) fn set_written(&mut self) {
+    pub(crate) fn mark_all_written(&mut self) {
         self.written = self.last().index;
     }
 
@@ -299,8 +311,8 @@ impl Log {
         is_new
     }
 
-    /// Puts the next committed entries into an empty list, and marks them as applied. So each is
-    /// handed out only once.
+    /// Puts the next committed entries into `entries`, which must be empty. Marks them as applied,
+    /// so that each entry is returned only once.
     pub(crate) fn take_committed(&mut self, bytes_max: u64, entries: &mut Vec<Entry>) {
         if self.applied < self.committed {
             self.copy_entries(self.applied.next(), self.committed, bytes_max, entries);
@@ -309,45 +321,56 @@ impl Log {
     }
 
     /// Discards the entries that `snapshot` covers, except for the last `retained_bytes`. The
-    /// snapshot must be of our own state. Its file, and the log record that names it, must be
-    /// durable.
+    /// snapshot must have been taken by this node, not received from the leader. Its file, and the
+    /// log record that names it, must be durable.
     pub(crate) fn compact(&mut self, snapshot: SnapshotMeta, retained_bytes: u64) {
-        let at = snapshot.position.index;
-        assert!(self.snapshot.position.index < at, "a new snapshot must have a higher index");
-        assert!(at <= self.applied && at <= self.durable, "the snapshot is ahead of the log");
-        assert!(self.holds(snapshot.position), "the snapshot's last entry is not in our log");
-        self.memberships = self.memberships.split_off(&at.next());
+        let snapshot_index = snapshot.position.index;
+        assert!(
+            self.snapshot.position.index < snapshot_index,
+            "a new snapshot must have a higher index"
+        );
+        assert!(
+            snapshot_index <= self.applied && snapshot_index <= self.durable,
+            "the snapshot is ahead of the log"
+        );
+        assert!(self.contains(snapshot.position), "the snapshot's last entry is not in our log");
+        self.memberships = self.memberships.split_off(&snapshot_index.next());
         self.snapshot = snapshot;
         self.discard_before_snapshot(retained_bytes);
     }
 
-    /// Discards the entries at or below the snapshot, except for the last `bytes` of them.
-    pub(crate) fn discard_before_snapshot(&mut self, bytes: u64) {
-        let at = self.snapshot.position.index;
-        let Some(sum) = self.slot(at).map(|slot| slot.size_sum) else { return };
-        let is_discarded = |slot: &LogSlot| {
-            let before = slot.size_sum - slot.entry.size();
-            slot.entry.index() <= at && bytes < sum - before
+    /// Discards the entries at or below the snapshot, except for the last `retained_bytes` of them.
+    pub(crate) fn discard_before_snapshot(&mut self, retained_bytes: u64) {
+        let snapshot_index = self.snapshot.position.index;
+        let Some(bytes_through_snapshot) =
+            self.slot(snapshot_index).map(|slot| slot.cumulative_bytes)
+        else {
+            return;
         };
-        let count = self.slots.partition_point(is_discarded);
-        if let Some(last) = count.checked_sub(1).and_then(|last| self.slots.get(last)) {
+        let is_discarded = |slot: &LogSlot| {
+            let bytes_before = slot.cumulative_bytes - slot.entry.size();
+            slot.entry.index() <= snapshot_index
+                && retained_bytes < bytes_through_snapshot - bytes_before
+        };
+        let discard_count = self.slots.partition_point(is_discarded);
+        if let Some(last) = discard_count.checked_sub(1).and_then(|last| self.slots.get(last)) {
             self.start = last.entry.position;
-            let kept = self.slots.split_off(count);
-            self.replace_slots(kept);
+            let kept_slots = self.slots.split_off(discard_count);
+            self.replace_slots(kept_slots);
         }
-        // After the log has held a million entries, its unused capacity would take 64 MiB.
+        // Free unused capacity, which would take 64 MiB after the log has held a million entries.
         if self.slots.len() < self.slots.capacity() / 4 {
             self.slots.shrink_to_fit();
         }
     }
 
-    /// Frees at most `count` discarded entries. There is a limit because freeing a million of them
-    /// at once would delay the next heartbeat.
-    pub(crate) fn free_discarded(&mut self, count: usize) {
+    /// Frees at most `count_max` discarded entries. There is a limit because freeing a million of
+    /// them at once would delay the next heartbeat.
+    pub(crate) fn free_discarded(&mut self, count_max: usize) {
         if self.discarded.is_empty() {
             return;
         }
-        self.discarded.truncate(self.discarded.len().saturating_sub(count));
+        self.discarded.truncate(self.discarded.len().saturating_sub(count_max));
         if self.discarded.is_empty() {
             self.discarded = VecDeque::new();
         }
@@ -355,11 +378,11 @@ impl Log {
 
     /// Replaces the slots, and adds the old ones to `discarded`.
     fn replace_slots(&mut self, slots: VecDeque<LogSlot>) {
-        let old = mem::replace(&mut self.slots, slots);
-        // Usually `discarded` is almost empty, so appending it to the old slots is faster than the
-        // reverse.
-        let mut earlier = mem::replace(&mut self.discarded, old);
-        self.discarded.append(&mut earlier);
+        let old_slots = mem::replace(&mut self.slots, slots);
+        // `append` moves every element of its argument. `old_slots` can be huge and `discarded` is
+        // usually almost empty, so swap the two first, and move only the short list.
+        let mut already_discarded = mem::replace(&mut self.discarded, old_slots);
+        self.discarded.append(&mut already_discarded);
     }
 
     /// Replaces the whole log by a snapshot from the leader (thesis 5.3). Must not be called if the
@@ -378,7 +401,7 @@ impl Log {
     }
 
     /// Asserts the rules at the top of this file.
-    pub fn check(&self) {
+    pub fn assert_invariants(&self) {
         let (snapshot, last) = (self.snapshot.position.index, self.last().index);
         assert!(self.start.index <= snapshot, "the log starts above its snapshot");
         assert!(snapshot <= self.applied, "applied {} below snapshot {snapshot}", self.applied);
@@ -397,10 +420,10 @@ impl Log {
         self.slots.get(usize::try_from(offset).ok()?)
     }
 
-    /// How many slots are below `index`, which must be above the start and at most one above the
-    /// last.
+    /// The offset of entry `index` in `slots`. `index` must be above the start, and at most one
+    /// above the last entry.
     fn offset(&self, index: Index) -> usize {
-        let above = index.0.saturating_sub(self.start.index.0).saturating_sub(1);
-        usize::try_from(above).expect("the log fits in memory").min(self.slots.len())
+        let slots_below = index.0.saturating_sub(self.start.index.0).saturating_sub(1);
+        usize::try_from(slots_below).expect("the log fits in memory").min(self.slots.len())
     }
 }

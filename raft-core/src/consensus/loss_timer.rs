@@ -1,22 +1,23 @@
 //! Decides when a message to a follower counts as lost, so that it is sent again.
 //!
-//! No fixed timeout works: a megabyte takes a millisecond on a fast network and a second on a slow
-//! one, and resending too early makes the slow network even slower. So the speed of the connection
-//! is measured, as TCP does for its retransmission timer (RFC 6298). Messages queue behind each
-//! other, so the timeout depends on all bytes in flight.
+//! A fixed timeout would not work: a megabyte takes a millisecond on a fast network and a second on
+//! a slow one, and resending too early makes the slow network even slower. So the timer measures
+//! the speed of the connection, as TCP does for its retransmission timer (RFC 6298). Messages queue
+//! behind each other, so the timeout depends on all bytes in flight.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::types::Time;
 
-/// Tracks the messages in flight to one follower, and the time allowed for them.
+/// Tracks the messages in flight to one follower, and how long their answers may take.
 #[derive(Debug)]
 pub struct LossTimer {
     /// Messages that were not answered yet, oldest first.
     unanswered: VecDeque<SentMessage>,
     /// The total size of the unanswered messages.
-    bytes: u64,
+    bytes_in_flight: u64,
+    /// The estimated time that the connection needs for one byte.
     nanos_per_byte: u64,
 }
 
@@ -26,26 +27,30 @@ struct SentMessage {
     sent_at: Time,
     bytes: u64,
     /// The bytes in flight when this message was sent, including its own.
-    queued_bytes: u64,
+    bytes_in_flight: u64,
 }
 
 /// The speed that is assumed until it is measured: 20 MB/s.
 const INITIAL_NANOS_PER_BYTE: u64 = 50;
 
-/// The slowest speed that is accepted: 10 KB/s. Slower measurements are raised to this speed,
-/// because they are caused by a disk that hangs, not by the connection.
+/// The slowest speed that is accepted: 10 KB/s. A slower measurement counts as 10 KB/s, because
+/// its likely cause is that the follower's disk hangs, not that the connection is so slow.
 const NANOS_PER_BYTE_MAX: u64 = 100_000;
 
 /// The speed is measured only with at least this many bytes in flight. With fewer, the response
 /// time depends on the latency, not on the bandwidth.
-const MEASURED_BYTES_MIN: u64 = 256 << 10;
+const SPEED_SAMPLE_BYTES_MIN: u64 = 256 << 10;
 
 /// How many unanswered messages are remembered. If there are more, the oldest are forgotten.
 const UNANSWERED_MAX: usize = 1024;
 
 impl Default for LossTimer {
     fn default() -> LossTimer {
-        LossTimer { unanswered: VecDeque::new(), bytes: 0, nanos_per_byte: INITIAL_NANOS_PER_BYTE }
+        LossTimer {
+            unanswered: VecDeque::new(),
+            bytes_in_flight: 0,
+            nanos_per_byte: INITIAL_NANOS_PER_BYTE,
+        }
     }
 }
 
@@ -54,24 +59,29 @@ impl LossTimer {
         if self.unanswered.len() == UNANSWERED_MAX
             && let Some(oldest) = self.unanswered.pop_front()
         {
-            self.bytes -= oldest.bytes;
+            self.bytes_in_flight -= oldest.bytes;
         }
-        self.bytes += bytes;
-        let queued_bytes = self.bytes;
-        self.unanswered.push_back(SentMessage { id, sent_at: now, bytes, queued_bytes });
+        self.bytes_in_flight += bytes;
+        let bytes_in_flight = self.bytes_in_flight;
+        self.unanswered.push_back(SentMessage { id, sent_at: now, bytes, bytes_in_flight });
     }
 
-    /// Records the answer to message `id`; earlier messages are no longer in flight either. Returns
-    /// when message `id` was sent, or `None` if it is no longer tracked.
+    /// Records the answer to message `id`. That message and all earlier ones no longer count as in
+    /// flight. Returns the time at which message `id` was sent, or `None` if it is not tracked.
     pub(crate) fn record_answer(&mut self, id: u64, now: Time) -> Option<Time> {
-        let newest = self.unanswered.binary_search_by_key(&id, |message| message.id).ok()?;
-        self.bytes -= self.unanswered.range(..=newest).map(|message| message.bytes).sum::<u64>();
-        let message = self.unanswered.drain(..=newest).next_back()?;
-        if MEASURED_BYTES_MIN <= message.queued_bytes {
-            let took = u64::try_from(now.since(message.sent_at).as_nanos()).unwrap_or(u64::MAX);
-            let measured = (took / message.queued_bytes).clamp(1, NANOS_PER_BYTE_MAX);
+        let answered_index =
+            self.unanswered.binary_search_by_key(&id, |message| message.id).ok()?;
+        self.bytes_in_flight -=
+            self.unanswered.range(..=answered_index).map(|message| message.bytes).sum::<u64>();
+        let message = self.unanswered.drain(..=answered_index).next_back()?;
+        if SPEED_SAMPLE_BYTES_MIN <= message.bytes_in_flight {
+            let elapsed_nanos =
+                u64::try_from(now.since(message.sent_at).as_nanos()).unwrap_or(u64::MAX);
+            let measured_nanos_per_byte =
+                (elapsed_nanos / message.bytes_in_flight).clamp(1, NANOS_PER_BYTE_MAX);
             // Adopt a slower speed at once, but a faster speed only gradually.
-            self.nanos_per_byte = measured.max((self.nanos_per_byte * 3 + measured) / 4);
+            self.nanos_per_byte = measured_nanos_per_byte
+                .max((self.nanos_per_byte * 3 + measured_nanos_per_byte) / 4);
         }
         Some(message.sent_at)
     }
@@ -79,11 +89,11 @@ impl LossTimer {
     /// Forgets all messages in flight, because the connection was lost.
     pub(crate) fn reset(&mut self) {
         self.unanswered.clear();
-        self.bytes = 0;
+        self.bytes_in_flight = 0;
     }
 
-    /// Whether everything sent should have arrived by `now`. `timeout_min` is the time allowed for
-    /// a small message.
+    /// Whether everything sent should have arrived by `now`; also `true` if nothing is in flight.
+    /// `timeout_min` is the time allowed for a small message.
     pub(crate) fn is_overdue(&self, timeout_min: Duration, now: Time) -> bool {
         let Some(newest) = self.unanswered.back() else { return true };
         newest.sent_at + self.timeout(timeout_min) <= now
@@ -92,7 +102,8 @@ impl LossTimer {
     /// The time allowed for the newest message, which is queued behind all bytes in flight.
     pub(crate) fn timeout(&self, timeout_min: Duration) -> Duration {
         // Allow twice the measured time, since other traffic shares the connection.
-        timeout_min + Duration::from_nanos(self.bytes.saturating_mul(self.nanos_per_byte * 2))
+        timeout_min
+            + Duration::from_nanos(self.bytes_in_flight.saturating_mul(self.nanos_per_byte * 2))
     }
 }
 
@@ -103,35 +114,42 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const TIMEOUT_MIN: Duration = Duration::from_millis(150);
 
-    fn at(millis: u64) -> Time {
+    fn at_millis(millis: u64) -> Time {
         Time(0) + Duration::from_millis(millis)
     }
 
     #[test]
     fn a_slow_connection_gets_more_time_once_it_is_measured() {
         let mut timer = LossTimer::default();
-        timer.record_sent(1, MIB, at(0));
-        assert!(timer.is_overdue(TIMEOUT_MIN, at(300)), "20 MB/s are assumed");
+        timer.record_sent(1, MIB, at_millis(0));
+        assert!(timer.is_overdue(TIMEOUT_MIN, at_millis(300)), "20 MB/s are assumed");
         // The message is sent again, and both copies arrive: the connection carries 1 MiB/s.
-        timer.record_sent(2, MIB, at(300));
-        assert_eq!(timer.record_answer(1, at(1000)), Some(at(0)));
-        timer.record_sent(3, MIB, at(1000));
-        assert!(!timer.is_overdue(TIMEOUT_MIN, at(4000)), "an earlier copy is still in flight");
-        assert_eq!(timer.record_answer(3, at(3000)), Some(at(1000)), "also covers message 2");
-        assert_eq!(timer.record_answer(2, at(3000)), None, "late");
-        assert!(timer.is_overdue(TIMEOUT_MIN, at(3000)), "nothing is under way");
+        timer.record_sent(2, MIB, at_millis(300));
+        assert_eq!(timer.record_answer(1, at_millis(1000)), Some(at_millis(0)));
+        timer.record_sent(3, MIB, at_millis(1000));
+        assert!(
+            !timer.is_overdue(TIMEOUT_MIN, at_millis(4000)),
+            "an earlier copy is still in flight"
+        );
+        assert_eq!(
+            timer.record_answer(3, at_millis(3000)),
+            Some(at_millis(1000)),
+            "the answer to message 3 also ends the wait for message 2"
+        );
+        assert_eq!(timer.record_answer(2, at_millis(3000)), None, "message 2 is no longer tracked");
+        assert!(timer.is_overdue(TIMEOUT_MIN, at_millis(3000)), "nothing is in flight");
     }
 
     #[test]
     fn the_timeout_shrinks_gradually_when_a_connection_becomes_fast_again() {
         let mut timer = LossTimer::default();
-        timer.record_sent(1, MIB, at(0));
-        timer.record_answer(1, at(2000));
+        timer.record_sent(1, MIB, at_millis(0));
+        timer.record_answer(1, at_millis(2000));
         let mut timeouts = Vec::new();
         for id in 2..20 {
-            timer.record_sent(id, MIB, at(3000));
+            timer.record_sent(id, MIB, at_millis(3000));
             timeouts.push(timer.timeout(TIMEOUT_MIN));
-            timer.record_answer(id, at(3001));
+            timer.record_answer(id, at_millis(3001));
         }
         assert!(timeouts.is_sorted_by(|earlier, later| later < earlier), "{timeouts:?}");
         assert!(timeouts[17] < TIMEOUT_MIN * 2, "{timeouts:?}");

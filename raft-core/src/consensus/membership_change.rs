@@ -1,22 +1,22 @@
-//! Changes of the membership (thesis 4): which ones a leader accepts, how learners become voters,
-//! and how a node learns that it is no longer a member.
+//! Changes of the membership (chapter 4 of Ongaro's Raft thesis): which ones a leader accepts, how
+//! learners become voters, and how a node learns that it is no longer a member.
 //!
-//! A change that does not affect the voters is a single entry. Any other change goes through a
-//! joint membership, in which the new and the old voters decide together:
+//! A change that does not affect the voters is a single entry. A change of the voters goes through
+//! a joint membership, in which the new voters and the old ("outgoing") voters decide together:
 //!
 //! ```text
 //!   voters A  ->  voters B outgoing A (joint)  ->  voters B
-//!                 ^ appended on request, or      ^ appended by any leader that finds the joint
-//!                   when a learner is ready        membership committed
+//!                 ^ appended on request, or      ^ appended by any leader once the joint
+//!                   when a learner is ready        membership is committed
 //! ```
 //!
 //! The rules:
 //! - A leader appends a membership only after an entry of its own term is committed, and the
 //!   previous membership is committed too. So a log never contains two uncommitted memberships.
 //! - A node is allowed to campaign if it is a voter in its newest membership. Until that membership
-//!   is known to be committed, so are the voters of the previous membership, because a removed
-//!   voter might be the only node with the entries that the others need.
-//! - A leader that is no longer a voter leads until its removal is committed. Then it transfers
+//!   is known to be committed, the voters of the previous membership may campaign too, because a
+//!   removed voter might be the only node with the entries that the others need.
+//! - A leader that is no longer a voter leads until its removal is committed. Then it transfers its
 //!   leadership.
 
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ use std::time::Duration;
 use super::event::{MembershipChange, MembershipRefusal};
 use super::leader::Leader;
 use super::progress::Progress;
-use super::raft::{Common, Raft, Role};
+use super::raft::{CommonState, Raft, Role};
 use crate::membership::{LearnerGoal, MEMBERS_MAX, Member, Membership};
 use crate::types::{AdminRequestId, Entry, Index, LogPosition, NodeId, Payload, Time};
 
@@ -35,64 +35,77 @@ use crate::types::{AdminRequestId, Entry, Index, LogPosition, NodeId, Payload, T
 /// its state from a snapshot could not serve clients.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
-    began: Time,
-    target: Index,
+    round_started_at: Time,
+    round_target: Index,
     /// Whether the last round took less than an election timeout.
-    last_was_short: bool,
+    was_last_round_short: bool,
 }
 
 impl CatchUp {
-    pub(crate) fn new(target: Index, now: Time) -> CatchUp {
-        CatchUp { began: now, target, last_was_short: false }
+    pub(crate) fn new(round_target: Index, now: Time) -> CatchUp {
+        CatchUp { round_started_at: now, round_target, was_last_round_short: false }
     }
 
     /// Ends the round if the learner has reached its target, and begins the next one. Returns
-    /// whether the learner has caught up, so that it would not noticeably delay commits as a voter.
-    fn update(&mut self, reached: Index, committed: Index, now: Time, timeout: Duration) -> bool {
-        let is_short = now < self.began + timeout;
-        if self.target <= reached {
-            *self = CatchUp { began: now, target: committed, last_was_short: is_short };
+    /// whether the learner has caught up: the last round took less than `timeout`, and the current
+    /// round began less than `timeout` ago. As a voter, such a learner would hardly delay commits.
+    fn update(
+        &mut self,
+        learner_index: Index,
+        committed: Index,
+        now: Time,
+        timeout: Duration,
+    ) -> bool {
+        let is_round_short = now < self.round_started_at + timeout;
+        if self.round_target <= learner_index {
+            *self = CatchUp {
+                round_started_at: now,
+                round_target: committed,
+                was_last_round_short: is_round_short,
+            };
         }
-        self.last_was_short && now < self.began + timeout
+        self.was_last_round_short && now < self.round_started_at + timeout
     }
 }
 
 impl Progress {
     /// Whether the member has answered within the last three heartbeat intervals.
-    pub(super) fn is_responsive(&self, common: &Common) -> bool {
-        self.has_answered && self.answered_within(common.now, common.config.heartbeat * 3)
+    pub(super) fn is_responsive(&self, common: &CommonState) -> bool {
+        self.has_answered && self.answered_within(common.now, common.config.heartbeat_interval * 3)
     }
 }
 
 impl Leader {
     /// Whether the member `id` is this node, or has answered us recently (see `is_responsive`).
-    fn can_reach(&self, common: &Common, id: NodeId) -> bool {
+    fn can_reach(&self, common: &CommonState, id: NodeId) -> bool {
         let is_responsive = |progress: &Progress| progress.is_responsive(common);
         id == common.config.id || self.progress.get(&id).is_some_and(is_responsive)
     }
 
-    /// Whether a membership may be appended now, joint or not.
-    fn may_append_membership(&self, common: &Common) -> Result<(), MembershipRefusal> {
-        if !self.ready(&common.log) || self.transfer.is_some() {
+    /// Checks that a membership entry of any kind, joint or not, may be appended now.
+    fn check_can_append_membership(&self, common: &CommonState) -> Result<(), MembershipRefusal> {
+        if !self.has_committed_in_term(&common.log) || self.transfer.is_some() {
             return Err(MembershipRefusal::NotReady);
         }
         if !common.log.is_membership_committed() {
-            return Err(MembershipRefusal::InProgress { since: common.log.membership_position() });
+            return Err(MembershipRefusal::InProgress {
+                position: common.log.membership_position(),
+            });
         }
         Ok(())
     }
 
     /// The next set of voters: adds the learners that have caught up and are meant to vote, and
     /// removes the voters that those learners replace.
-    fn next_voters(&mut self, common: &Common) -> BTreeSet<NodeId> {
+    fn next_voters(&mut self, common: &CommonState) -> BTreeSet<NodeId> {
         let (now, committed) = (common.now, common.log.committed());
         let timeout = common.config.election_timeout_min;
         let membership = common.membership();
         let mut voters = membership.voters().clone();
         for (id, goal) in membership.learners() {
             let Some(progress) = self.progress.get_mut(id) else { continue };
-            let reached = progress.matched.min(progress.applied);
-            if !progress.catch_up.update(reached, committed, now, timeout)
+            let learner_index = progress.matched.min(progress.applied);
+            if !progress.catch_up.update(learner_index, committed, now, timeout)
                 || !progress.is_responsive(common)
             {
                 continue;
@@ -100,8 +113,8 @@ impl Leader {
             match goal {
                 LearnerGoal::Reader => continue,
                 LearnerGoal::Voter => {}
-                LearnerGoal::Replacement(old) => {
-                    voters.remove(old);
+                LearnerGoal::Replacement(old_voter) => {
+                    voters.remove(old_voter);
                 }
             }
             voters.insert(*id);
@@ -109,17 +122,17 @@ impl Leader {
         voters
     }
 
-    /// Whether a majority of these voters has answered us recently.
-    fn check_quorum(
+    /// Checks that a majority of these voters has answered us recently.
+    fn check_majority_reachable(
         &self,
-        common: &Common,
+        common: &CommonState,
         voters: &BTreeSet<NodeId>,
     ) -> Result<(), MembershipRefusal> {
-        let (voters_count, needed) = (voters.len(), voters.len() / 2 + 1);
-        let reached = voters.iter().filter(|id| self.can_reach(common, **id)).count();
-        match needed <= reached {
+        let (voter_count, needed) = (voters.len(), voters.len() / 2 + 1);
+        let reachable = voters.iter().filter(|id| self.can_reach(common, **id)).count();
+        match needed <= reachable {
             true => Ok(()),
-            false => Err(MembershipRefusal::NoQuorum { voters: voters_count, needed, reached }),
+            false => Err(MembershipRefusal::NoQuorum { voters: voter_count, needed, reachable }),
         }
     }
 }
@@ -129,9 +142,9 @@ impl Raft {
     pub(crate) fn change_membership(&mut self, id: AdminRequestId, change: MembershipChange) {
         let result = self.accept_membership_change(&change);
         if let Err(refusal) = &result {
-            self.common.note(|_| format!("{change:?} refused: {refusal:?}"));
+            self.common.note_decision(|_| format!("{change:?} refused: {refusal:?}"));
         }
-        self.common.out.effects.membership_changes.push((id, result));
+        self.common.outbox.effects.membership_changes.push((id, result));
     }
 
     /// Appends the changed membership and returns its position. If nothing changes, returns the
@@ -140,16 +153,16 @@ impl Raft {
         &mut self,
         change: &MembershipChange,
     ) -> Result<LogPosition, MembershipRefusal> {
-        let hint = self.leader();
+        let leader_hint = self.leader();
         let Raft { common, role: Role::Leader(leader) } = self else {
-            return Err(MembershipRefusal::NotLeader { leader: hint });
+            return Err(MembershipRefusal::NotLeader { leader: leader_hint });
         };
         let current = common.membership();
         if let MembershipChange::Add { id, goal, .. } = change {
             if current.outgoing().contains(id) && !current.voters().contains(id) {
                 // The node to add is still being removed.
                 return Err(MembershipRefusal::InProgress {
-                    since: common.log.membership_position(),
+                    position: common.log.membership_position(),
                 });
             }
             if let LearnerGoal::Replacement(old) = goal
@@ -158,7 +171,7 @@ impl Raft {
                 return Err(MembershipRefusal::InUse { by: *old });
             }
         }
-        let changed = match change {
+        let new_membership = match change {
             // When the last voter is removed, the learners that have caught up take its place, so
             // that a single-node cluster can move to another machine.
             MembershipChange::Remove(id) if current.voters().iter().eq([id]) => {
@@ -169,20 +182,22 @@ impl Raft {
                 }
                 current.joint_with(voters)
             }
-            _ => changed_membership(current, change)?,
+            _ => membership_after(current, change)?,
         };
-        if changed == *current {
+        if new_membership == *current {
             return Ok(common.log.membership_position());
         }
-        leader.may_append_membership(common)?;
+        leader.check_can_append_membership(common)?;
         if current.is_joint() {
-            return Err(MembershipRefusal::InProgress { since: common.log.membership_position() });
+            return Err(MembershipRefusal::InProgress {
+                position: common.log.membership_position(),
+            });
         }
-        if changed.is_joint() {
-            leader.check_quorum(common, changed.outgoing())?;
-            leader.check_quorum(common, changed.voters())?;
+        if new_membership.is_joint() {
+            leader.check_majority_reachable(common, new_membership.outgoing())?;
+            leader.check_majority_reachable(common, new_membership.voters())?;
         }
-        Ok(common.append_membership(changed))
+        Ok(common.append_membership(new_membership))
     }
 
     /// Takes the next step of a membership change: leaves a joint membership, promotes learners, or
@@ -190,7 +205,7 @@ impl Raft {
     /// and with every heartbeat.
     pub(crate) fn continue_membership_change(&mut self) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
-        if leader.may_append_membership(common).is_err() {
+        if leader.check_can_append_membership(common).is_err() {
             return;
         }
         let membership = common.membership().clone();
@@ -199,9 +214,9 @@ impl Raft {
             return;
         }
         if !membership.voters().contains(&common.config.id) {
-            common.note_important(|_| String::from("is no longer a voter -> hands over"));
+            common.note_important_decision(|_| String::from("is no longer a voter -> hands over"));
             // If nobody takes over in time, this node steps down; see `expire_transfer`.
-            let _ = self.transfer(None, false);
+            let _ = self.start_transfer(None, false);
             return;
         }
         if membership.learners().is_empty() {
@@ -219,22 +234,23 @@ impl Raft {
         }
         let voters = leader.next_voters(common);
         // A cluster of two stops when either node fails, so it is less reliable than a single node.
-        // A single voter therefore waits for two learners.
-        let would_be_two = membership.voters().len() == 1 && voters.len() == 2;
-        if !would_be_two && voters != *membership.voters() {
+        // A single voter therefore promotes learners only when two of them are ready.
+        let would_have_two_voters = membership.voters().len() == 1 && voters.len() == 2;
+        if !would_have_two_voters && voters != *membership.voters() {
             common.append_membership(membership.joint_with(voters));
         }
     }
 
-    /// Handles a report from node `from`: as of the committed position `at`, this node is not a
-    /// member.
-    pub(crate) fn learn_removal(&mut self, from: NodeId, at: LogPosition) {
-        let was_known = self.common.is_removed();
-        self.common.removed_at = self.common.removed_at.max(Some(at));
-        if !was_known && self.common.is_removed() {
+    /// Handles a removal report, in which node `from` tells us that we are not a member as of the
+    /// committed position `at`.
+    pub(crate) fn handle_removal_report(&mut self, from: NodeId, at: LogPosition) {
+        let knew_of_removal = self.common.is_removed();
+        self.common.reported_removal_position = self.common.reported_removal_position.max(Some(at));
+        if !knew_of_removal && self.common.is_removed() {
             let term = self.common.hard_state.term;
-            self.common
-                .note_important(|_| format!("is no longer a member as of {at}, says {from}"));
+            self.common.note_important_decision(|_| {
+                format!("is no longer a member as of {at}, says {from}")
+            });
             if !matches!(self.role, Role::Follower(_)) {
                 self.become_follower(term, None, "it is not a member");
             }
@@ -242,11 +258,13 @@ impl Raft {
     }
 }
 
-impl Common {
+impl CommonState {
     /// Appends a membership. It is in force from now on.
     fn append_membership(&mut self, membership: Membership) -> LogPosition {
-        let position = LogPosition::new(self.last().index.next(), self.hard_state.term);
-        self.note_important(|_| format!("changes the membership: {position} {membership}"));
+        let position = LogPosition::new(self.last_position().index.next(), self.hard_state.term);
+        self.note_important_decision(|_| {
+            format!("changes the membership: {position} {membership}")
+        });
         self.log.append(Entry { position, payload: Payload::Membership(membership) });
         position
     }
@@ -258,22 +276,30 @@ impl Common {
         (log.membership().is_voter(me) || was_voter()) && !self.is_removed()
     }
 
-    /// Whether this node knows that it is no longer a member: from its own log, or from another
-    /// node. Being absent from the membership in its log is not enough: the log of a new node might
-    /// end before the entry that adds it.
+    /// Whether this node knows, from its own log or from another node, that it is no longer a
+    /// member.
+    ///
+    /// The log proves a removal if the newest membership is committed and lacks this node, and the
+    /// previous membership contained this node. The last condition protects a new node, whose log
+    /// might end before the entry that adds the node. A report from another node (`reported_removal_position`)
+    /// counts unless this node has a membership that is newer than the report.
     pub(crate) fn is_removed(&self) -> bool {
         let (log, me) = (&self.log, self.config.id);
-        let by_log = log.has_membership_entry()
+        let is_removed_by_log = log.has_membership_entry()
             && !log.membership().contains(me)
             && log.previous_membership().contains(me)
             && log.is_membership_committed();
-        by_log || self.removed_at.is_some_and(|at| log.membership_position() <= at)
+        is_removed_by_log
+            || self.reported_removal_position.is_some_and(|at| log.membership_position() <= at)
     }
 
-    /// Returns the last committed position if `id` is not a member at that position. The result
-    /// tells node `id` that it was removed. The position of the membership entry would not do: node
-    /// `id` might have a newer snapshot, and would then ignore the report as outdated (see
-    /// [`Common::is_removed`]).
+    /// The position to send to node `id` to tell it that it was removed. `None` unless the newest
+    /// membership is committed and lacks `id`.
+    ///
+    /// The result is the last committed position, and not the position of the membership entry.
+    /// The receiver ignores a report that is older than its own membership, and a membership from a
+    /// snapshot has the position of that snapshot. So a receiver with a snapshot at index 20 would
+    /// ignore a report of a membership entry at index 15.
     pub(crate) fn removal_position(&self, id: NodeId) -> Option<LogPosition> {
         let membership = self.membership();
         let is_removed = self.log.is_membership_committed()
@@ -284,24 +310,24 @@ impl Common {
 }
 
 /// The membership after a change; joint if the voters change.
-fn changed_membership(
+fn membership_after(
     current: &Membership,
     change: &MembershipChange,
 ) -> Result<Membership, MembershipRefusal> {
-    let member = |id: NodeId| current.member(id).ok_or(MembershipRefusal::NoSuchMember { id });
+    let find_member = |id: NodeId| current.member(id).ok_or(MembershipRefusal::NoSuchMember { id });
     match change {
         MembershipChange::Add { id, member, goal } => {
-            let replaced = match goal {
+            let replaced_id = match goal {
                 LearnerGoal::Replacement(old) => Some(*old),
                 LearnerGoal::Reader | LearnerGoal::Voter => None,
             };
-            let is_same =
+            let conflicts_with =
                 |other: &Member| other.name == member.name || other.address == member.address;
-            check_no_conflict(current, *id, replaced, is_same)?;
+            check_no_conflict(current, *id, replaced_id, conflicts_with)?;
             if current.voters().contains(id) {
                 return Ok(current.with_member(*id, member.clone()));
             }
-            let changed = match replaced {
+            let new_membership = match replaced_id {
                 // A learner is replaced at once: no quorum depends on it.
                 Some(old) if current.learners().contains_key(&old) => current
                     .without_learner(old)
@@ -311,24 +337,26 @@ fn changed_membership(
                 }
                 _ => current.with_learner(*id, member.clone(), *goal),
             };
-            match changed.members().count() {
-                ..=MEMBERS_MAX => Ok(changed),
+            match new_membership.members().count() {
+                ..=MEMBERS_MAX => Ok(new_membership),
                 _ => Err(MembershipRefusal::TooMany { members_max: MEMBERS_MAX }),
             }
         }
         MembershipChange::Promote(id) => match current.learners().get(id) {
             Some(LearnerGoal::Reader) => {
-                Ok(current.with_learner(*id, member(*id)?.clone(), LearnerGoal::Voter))
+                Ok(current.with_learner(*id, find_member(*id)?.clone(), LearnerGoal::Voter))
             }
-            _ => member(*id).map(|_| current.clone()),
+            _ => find_member(*id).map(|_| current.clone()),
         },
-        MembershipChange::Update { id, member: new } => {
-            // Do not check the address: if two nodes have swapped addresses, one of them announces
-            // its new address while the other is still listed there. Check the name only if it
-            // changes, because a voter and its replacement share a name.
-            let has_new_name = member(*id)?.name != new.name;
-            check_no_conflict(current, *id, None, |other| has_new_name && other.name == new.name)?;
-            Ok(current.with_member(*id, new.clone()))
+        MembershipChange::Update { id, member: updated_member } => {
+            // The new address may belong to another member: if A and B swap addresses, A announces
+            // its new address while B is still listed with that address. The name is checked only
+            // if it changes, because a voter and the learner that replaces it may share a name.
+            let has_new_name = find_member(*id)?.name != updated_member.name;
+            check_no_conflict(current, *id, None, |other| {
+                has_new_name && other.name == updated_member.name
+            })?;
+            Ok(current.with_member(*id, updated_member.clone()))
         }
         MembershipChange::Remove(id) => {
             if current.learners().contains_key(id) {
@@ -345,20 +373,23 @@ fn changed_membership(
     }
 }
 
-/// Checks that no other member has the same name or address, except a voter and its replacement.
+/// Checks that `conflicts_with` is false for every member except `id` itself and the member that
+/// `id` replaces. A replacement may have the name and address of the member that it replaces.
 fn check_no_conflict(
     current: &Membership,
     id: NodeId,
-    replaced: Option<NodeId>,
-    is_same: impl Fn(&Member) -> bool,
+    replaced_id: Option<NodeId>,
+    conflicts_with: impl Fn(&Member) -> bool,
 ) -> Result<(), MembershipRefusal> {
-    let may_share = |other: NodeId| {
-        other == id || replaced == Some(other) || {
-            let goal = replaced.map(LearnerGoal::Replacement);
+    let may_share_name_or_address = |other: NodeId| {
+        other == id || replaced_id == Some(other) || {
+            let goal = replaced_id.map(LearnerGoal::Replacement);
             // An earlier replacement for the same voter is no conflict: this change removes it.
             goal.is_some() && current.learners().get(&other) == goal.as_ref()
         }
     };
-    let conflict = current.members().find(|(other, theirs)| !may_share(*other) && is_same(theirs));
+    let conflict = current
+        .members()
+        .find(|(other, member)| !may_share_name_or_address(*other) && conflicts_with(member));
     conflict.map_or(Ok(()), |(by, _)| Err(MembershipRefusal::InUse { by }))
 }

@@ -3,15 +3,19 @@
 //!
 //! The same inputs give the same outputs, byte for byte: time is an argument, random numbers come
 //! from a seed, maps are ordered. Nothing here uses a file, a socket, a clock, a thread, a random
-//! source, a hashed map, or `storage`.
+//! source, a hash map, or the `storage` module.
 //!
-//! Read [`event`] first (inputs and outputs), then `raft` (the term check), then the roles
-//! `follower`, `candidate`, `leader`. The other files: `log` (the entries, and the indexes up to
-//! which they are durable, committed and applied), `outbox` (the next write, and votes that wait
-//! for it), [`progress`] (what a leader knows about one follower), `loss_timer` (when to send
-//! again), [`quorum`] (majorities), `reads`, `transfer`, `snapshot`, `membership_change`, and
-//! [`invariants`]. Comments refer to Ongaro's Raft thesis by section, and to the numbered pitfalls
-//! in `docs/raft.md`.
+//! Read [`event`] first (inputs and outputs), then `raft` (which checks the term of each message),
+//! then the roles `follower`, `candidate` and `leader`. The other files are:
+//! - `log`: the entries, and the indexes up to which they are durable, committed and applied
+//! - `outbox`: the next disk write, and the votes that must wait for that write
+//! - [`progress`]: what a leader knows about one follower
+//! - `loss_timer`: when a message counts as lost and is sent again
+//! - [`quorum`]: what a majority of the voters has reached or decided
+//! - `reads`, `transfer` (of leadership), `snapshot`, `membership_change` and [`invariants`]
+//!
+//! Comments refer to Ongaro's Raft thesis by section, and to the numbered pitfalls in
+//! `docs/raft.md`.
 
 mod candidate;
 pub mod event;

@@ -1,18 +1,14 @@
-//! What a leader knows about one follower, and how it replicates to it.
+//! What a leader knows about one follower, and how the leader replicates its log to that follower.
 //!
 //! ```text
-//!        the logs match                   an append was lost or refused
-//!   +-------------------------+         +----------------------------+
-//!   |                         v         |                            |
-//! Probe                    Replicate ---+                            |
-//!   ^  one append in flight,  |   many appends in flight,            |
-//!   |  to find where the      |   at most inflight_bytes_max         |
-//!   |  logs agree             |                                      |
-//!   +----------------------------------------------------------------+
-//!   |                         |
-//!   |  the next entry to send is no longer in the log
-//!   v                         v
-//! Snapshot: one chunk in flight; back to Probe once the follower has all that the snapshot covers
+//! Probe      one append in flight, to find where the logs match
+//!   -> Replicate   when the logs match
+//!   -> Snapshot    when the next entry to send is no longer in the leader's log
+//! Replicate  many appends in flight, up to inflight_bytes_max
+//!   -> Probe       when an append was lost or refused
+//!   -> Snapshot    when the next entry to send is no longer in the leader's log
+//! Snapshot   one chunk of the snapshot in flight
+//!   -> Probe       when the follower has all entries that the snapshot covers
 //! ```
 //!
 //! The rules: `matched < next`; `matched` never decreases within a term; at most one append is in
@@ -29,31 +25,31 @@ use crate::write::SnapshotMeta;
 /// A follower (or learner), as its leader sees it.
 #[derive(Debug)]
 pub struct Progress {
-    /// The follower's log is durable and equal to ours up to here.
+    /// The follower's log is durable and equal to the leader's up to this index.
     pub matched: Index,
     /// The follower has applied the log up to here, as of its last answer to a heartbeat; 0 while
-    /// it restores its state from a snapshot.
+    /// the follower restores its state from a snapshot.
     pub applied: Index,
     /// The next entry to send.
     pub next: Index,
     /// How the leader replicates to the follower.
     pub state: ProgressState,
-    /// When the follower last answered. An answer to an append or a snapshot chunk counts only if
-    /// it came within an election timeout. Until the first answer, this is the time at which this
-    /// leader began to send to the follower.
-    pub contact: Time,
+    /// The time of the follower's last answer, not counting answers that took an election timeout
+    /// or longer. The initial value is the time at which the leader began to send to the follower.
+    pub last_contact: Time,
     /// Whether the follower has answered this leader. Reset when the transport reports that the
     /// follower's process has ended.
     pub(crate) has_answered: bool,
-    /// The newest heartbeat round that the follower answered.
-    pub round: u64,
+    /// The newest heartbeat round that the follower answered. The leader numbers its rounds, and
+    /// sends one heartbeat to each follower per round.
+    pub answered_round: u64,
     /// The newest commit index that was sent to the follower.
     pub sent_commit: Index,
-    /// Tracks whether a learner has caught up.
+    /// Tracks whether a learner has caught up with the leader's log.
     pub(crate) catch_up: CatchUp,
     /// Tells when appends and snapshot chunks count as lost.
-    pub(crate) timer: LossTimer,
-    /// The appends in flight: the last index of each, and its bytes.
+    pub(crate) loss_timer: LossTimer,
+    /// The appends in flight: the last index and the size in bytes of each.
     inflight: VecDeque<(Index, u64)>,
     inflight_bytes: u64,
 }
@@ -79,7 +75,7 @@ pub struct SnapshotTransfer {
     /// What has happened to the current chunk.
     pub stage: ChunkStage,
     /// How many times the current chunk was sent.
-    pub(crate) attempts: u32,
+    pub(crate) send_count: u32,
     /// The id of the first message that carried the current chunk. Answers to messages with a lower
     /// id are outdated, so they do not decide which chunk is sent next.
     pub(crate) first_send_id: u64,
@@ -94,13 +90,14 @@ pub enum ChunkStage {
     Reading,
     /// The chunk was sent, and not answered yet.
     Sent {
-        /// When the chunk was sent.
+        /// The time at which the chunk was sent.
         at: Time,
     },
 }
 
 impl Progress {
-    /// A follower about which nothing is known yet: probing begins at the end of our log.
+    /// The progress of a follower about which nothing is known yet. Probing begins at `next`, the
+    /// end of the leader's log.
     pub(crate) fn new(next: Index, now: Time) -> Progress {
         Progress {
             matched: Index::ZERO,
@@ -108,12 +105,12 @@ impl Progress {
             next,
             state: ProgressState::Probe,
             // A new leader gives each follower one election timeout to answer.
-            contact: now,
+            last_contact: now,
             has_answered: false,
-            round: 0,
+            answered_round: 0,
             sent_commit: Index::ZERO,
             catch_up: CatchUp::new(next.prev(), now),
-            timer: LossTimer::default(),
+            loss_timer: LossTimer::default(),
             inflight: VecDeque::new(),
             inflight_bytes: 0,
         }
@@ -131,7 +128,7 @@ impl Progress {
 
     /// Records that the append `id` was sent, with entries up to `last`.
     pub(crate) fn record_sent(&mut self, id: u64, last: Index, bytes: u64, now: Time) {
-        self.timer.record_sent(id, bytes, now);
+        self.loss_timer.record_sent(id, bytes, now);
         self.inflight.push_back((last, bytes));
         self.inflight_bytes += bytes;
         if self.state == ProgressState::Replicate {
@@ -144,25 +141,25 @@ impl Progress {
     pub(crate) fn record_heartbeat_reply(&mut self, now: Time, timeout: Duration) -> bool {
         let was_silent = !self.answered_within(now, timeout);
         self.has_answered = true;
-        self.contact = now;
+        self.last_contact = now;
         was_silent
     }
 
     /// Records that the follower answered the append or snapshot chunk `id`. An answer that took
     /// `timeout` or longer does not count as contact.
     pub(crate) fn record_answer(&mut self, id: u64, now: Time, timeout: Duration) {
-        if let Some(sent_at) = self.timer.record_answer(id, now)
+        if let Some(sent_at) = self.loss_timer.record_answer(id, now)
             && now < sent_at + timeout
         {
-            self.contact = now;
+            self.last_contact = now;
             self.has_answered = true;
         }
     }
 
-    /// Whether the follower's last answer is less than `time` old. The moment at which the leader
-    /// began to send to the follower counts as an answer.
-    pub(crate) fn answered_within(&self, now: Time, time: Duration) -> bool {
-        now < self.contact + time
+    /// Whether the follower's last answer is less than `duration` old. The moment at which the
+    /// leader began to send to the follower counts as an answer.
+    pub(crate) fn answered_within(&self, now: Time, duration: Duration) -> bool {
+        now < self.last_contact + duration
     }
 
     /// Records that the follower holds everything up to `index` durably. Returns whether that was
@@ -179,27 +176,27 @@ impl Progress {
         }
         match &self.state {
             // The transfer is over once the follower holds all entries that the snapshot covers,
-            // whether from this snapshot or not.
-            ProgressState::Snapshot(sending) if self.matched < sending.meta.position.index => {}
-            ProgressState::Snapshot(_) => self.probe(self.matched.next()),
+            // whether it got them from this snapshot or in another way.
+            ProgressState::Snapshot(transfer) if self.matched < transfer.meta.position.index => {}
+            ProgressState::Snapshot(_) => self.become_probe(self.matched.next()),
             ProgressState::Probe | ProgressState::Replicate => {}
         }
         is_new
     }
 
-    /// Starts to stream entries, now that the logs are known to match up to `next - 1`. Entries
-    /// that are already in flight with a probe are not sent again.
-    pub(crate) fn replicate(&mut self) {
+    /// Starts to stream entries, now that the logs are known to match up to `next - 1`. If an
+    /// append from the Probe state is still in flight, its entries are not sent again.
+    pub(crate) fn become_replicate(&mut self) {
         if self.state == ProgressState::Probe {
             self.state = ProgressState::Replicate;
-            let probed = self.inflight.back().map_or(Index::ZERO, |(last, _)| *last);
-            self.next = self.next.max(probed.next());
+            let last_inflight = self.inflight.back().map_or(Index::ZERO, |(last, _)| *last);
+            self.next = self.next.max(last_inflight.next());
         }
     }
 
     /// Starts to search for the last position at which the logs match. The first probe (an append
     /// that tests for a match) tests the index `next - 1`.
-    pub(crate) fn probe(&mut self, next: Index) {
+    pub(crate) fn become_probe(&mut self, next: Index) {
         self.next = next.max(self.matched.next());
         self.state = ProgressState::Probe;
         self.inflight.clear();
@@ -207,14 +204,14 @@ impl Progress {
     }
 
     /// Starts to send a snapshot, because the log no longer contains what the follower needs.
-    pub(crate) fn send_snapshot(&mut self, meta: SnapshotMeta) {
+    pub(crate) fn become_snapshot(&mut self, meta: SnapshotMeta) {
         self.inflight.clear();
         self.inflight_bytes = 0;
         self.state = ProgressState::Snapshot(SnapshotTransfer {
             meta,
             offset: 0,
             stage: ChunkStage::Needed,
-            attempts: 0,
+            send_count: 0,
             first_send_id: 0,
         });
     }
@@ -229,7 +226,7 @@ impl Progress {
     }
 
     /// Asserts the rules at the top of this file.
-    pub fn check(&self) {
+    pub fn assert_invariants(&self) {
         assert!(self.matched < self.next, "matched {} >= next {}", self.matched, self.next);
         let inflight_max = match self.state {
             ProgressState::Probe => 1,

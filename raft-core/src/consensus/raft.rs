@@ -1,5 +1,5 @@
-//! The core as a whole: what all roles share, the term check that every message passes, and the
-//! dispatch by role.
+//! The entry point of the consensus core: the state that all roles share, the check of each
+//! message's term, and the dispatch by role. "Thesis" refers to Ongaro's dissertation on Raft.
 //!
 //! The rules of each role are in `follower`, `candidate` and `leader`; except for pre-votes, those
 //! files only see messages of the current term. Nothing here uses a clock, a file, a socket or a
@@ -22,50 +22,52 @@ use crate::config::Config;
 use crate::membership::Membership;
 use crate::message::{AppendResult, Body, Message};
 use crate::types::{HardState, Index, LogPosition, NodeId, Term, Time, WriteId};
-use crate::write::Recovered;
+use crate::write::RecoveredState;
 
-/// Messages whose term is further ahead than this are dropped: no cluster holds so many elections
-/// while a node is away.
+/// A message is dropped if its term exceeds ours by more than this. Such a term must be corrupt,
+/// because no cluster holds so many elections while a node is away.
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
-/// How many discarded entries are freed each time effects are taken: about 50 us of work.
+/// Entries that were discarded from the log are freed gradually, to avoid a long pause. Each call
+/// of `take_effects` frees at most this many, which takes about 50 us.
 const FREED_ENTRIES_MAX: usize = 512;
 
-/// The consensus state of one node. Pass in what happens ([`Raft::step`]), carry out what it asks
-/// for ([`Raft::take_effects`]), and wake it in time ([`Raft::deadline`]).
+/// The consensus state of one node. The caller passes in events ([`Raft::step`]), carries out the
+/// resulting effects ([`Raft::take_effects`]), and wakes the node in time ([`Raft::deadline`]).
 #[derive(Debug)]
 pub struct Raft {
-    pub(crate) common: Common,
+    pub(crate) common: CommonState,
     pub(crate) role: Role,
 }
 
 /// The state that a node has in every role.
 #[derive(Debug)]
-pub(crate) struct Common {
+pub(crate) struct CommonState {
     pub(crate) config: Config,
     pub(crate) now: Time,
     pub(crate) random: Random,
     pub(crate) hard_state: HardState,
     pub(crate) log: Log,
-    pub(crate) out: Outbox,
+    pub(crate) outbox: Outbox,
     pub(crate) snapshots: SnapshotState,
-    /// When this node last heard from the leader of this term. Until an election timeout has passed
-    /// since then, this node does not help to replace that leader (thesis 4.2.3).
-    pub(crate) leader_contact: Option<Time>,
+    /// The time at which this node last heard from the leader of this term. For one election
+    /// timeout after that time, this node does not help to replace the leader (thesis 4.2.3).
+    pub(crate) last_leader_contact: Option<Time>,
     /// The highest message id received from the leader of this term. A message with a lower id
     /// might have been delayed for minutes, so it does not show that the leader is alive.
-    pub(crate) newest_from_leader: u64,
-    /// Set when another node reports that this node was removed: a committed log position at which
-    /// this node is not a member. The report is ignored once our own log has a newer membership.
-    pub(crate) removed_at: Option<LogPosition>,
-    /// Set if this node stopped leading during a leadership transfer: the transfer has failed if no
+    pub(crate) newest_leader_message_id: u64,
+    /// Evidence that this node was removed from the cluster: another node has reported that this
+    /// node is not a member as of this committed position. The report no longer counts once our own
+    /// log has a membership at a later position, which may have added this node again.
+    pub(crate) reported_removal_position: Option<LogPosition>,
+    /// Set if this node stopped leading during a leadership transfer. The transfer has failed if no
     /// new leader is known by this deadline.
     pub(crate) transfer_deadline: Option<Time>,
     /// The id of the last request that this node sent.
-    pub(crate) message_id: u64,
-    /// How many messages were dropped; see [`Status::dropped`].
-    pub(crate) dropped: u64,
-    tracing: bool,
+    pub(crate) last_request_id: u64,
+    /// How many messages were dropped; see [`Status::dropped_messages`].
+    pub(crate) dropped_message_count: u64,
+    is_tracing: bool,
 }
 
 /// The role of a node, with the data that only this role needs.
@@ -82,63 +84,65 @@ pub(crate) enum Role {
 }
 
 impl Raft {
-    /// A node that starts from its disk: a follower that does not know the leader yet.
-    pub fn new(config: Config, recovered: Recovered, now: Time) -> Raft {
-        if let Some(fault) = config.first_error() {
-            panic!("invalid settings: {fault}");
+    /// Creates a node from the state on its disk. It starts as a follower that does not know the
+    /// leader yet.
+    pub fn new(config: Config, recovered: RecoveredState, now: Time) -> Raft {
+        if let Some(error) = config.first_error() {
+            panic!("invalid settings: {error}");
         }
         let mut random = Random::new(config.seed);
         // Message ids must differ from those used before a restart in the same term. Otherwise an
         // answer to an old request could be mistaken for an answer to a new request (pitfall 54 in
         // `docs/raft.md`).
-        let message_id = random.next() >> 2;
-        let restore = recovered.snapshot.clone();
-        let mut log = Log::recovered(
+        let last_request_id = random.next_u64() >> 2;
+        let snapshot_to_restore = recovered.snapshot.clone();
+        let mut log = Log::from_recovered(
             recovered.snapshot.unwrap_or_default(),
             recovered.log_start,
             recovered.entries,
         );
         log.discard_before_snapshot(config.retained_bytes_min);
-        let mut common = Common {
+        let mut common = CommonState {
             now,
             hard_state: recovered.hard_state,
             log,
-            out: Outbox::default(),
-            snapshots: SnapshotState::new(restore.as_ref()),
-            leader_contact: None,
-            newest_from_leader: 0,
-            removed_at: None,
+            outbox: Outbox::default(),
+            snapshots: SnapshotState::new(snapshot_to_restore.as_ref()),
+            last_leader_contact: None,
+            newest_leader_message_id: 0,
+            reported_removal_position: None,
             transfer_deadline: None,
-            message_id,
-            dropped: 0,
-            tracing: false,
+            last_request_id,
+            dropped_message_count: 0,
+            is_tracing: false,
             random,
             config,
         };
-        common.out.effects.restore = restore;
+        common.outbox.effects.restore = snapshot_to_restore;
         let mut follower = Follower::new(&mut common, None);
-        if common.is_alone() {
+        if common.is_only_voter() {
             // No other node can lead, so there is no reason to wait.
             follower.election_deadline = now;
         }
         Raft { common, role: Role::Follower(follower) }
     }
 
-    /// Handles an event. `now` never goes back.
+    /// Handles an event. Time never goes back: if an earlier call passed a later `now`, that time
+    /// is used instead.
     pub fn step(&mut self, now: Time, event: Event) {
         self.common.now = self.common.now.max(now);
         match event {
             Event::Wake => self.wake(),
             Event::Receive(message) => self.receive(message),
             Event::Propose { id, command } => self.propose(id, command),
-            Event::Read { id } => self.read(id),
+            Event::Read { id } => self.handle_read(id),
             Event::Persisted(id) => self.handle_persisted(id),
             Event::InstallFailed(position) => self.handle_install_failed(position),
             Event::NoSpaceForSnapshot(position) => self.handle_no_space(position),
             Event::Restored(position) => self.handle_restored(position),
             Event::SnapshotWritten(meta) => self.handle_snapshot_written(meta),
-            Event::Chunk { request, data } => self.send_chunk(request, data),
-            Event::PeerDown(peer) => self.peer_down(peer),
+            Event::FollowerChunk { request, data } => self.send_chunk(request, data),
+            Event::PeerDown(peer) => self.handle_peer_down(peer),
             Event::Transfer { to } => self.transfer_on_request(to),
             Event::ChangeMembership { id, change } => self.change_membership(id, change),
         }
@@ -147,14 +151,15 @@ impl Raft {
     /// Takes the effects of the steps since the last call. It is safe to carry out all of them
     /// immediately; see [`Effects`].
     pub fn take_effects(&mut self) -> Effects {
-        mem::take(self.complete_effects())
+        mem::take(self.prepare_effects())
     }
 
     /// Like [`Raft::take_effects`], but leaves the effects in the core. The caller must empty all
-    /// their fields before the next step. This lets the lists reuse their allocations.
-    pub(crate) fn complete_effects(&mut self) -> &mut Effects {
-        // Requests are created here and not in each step, so that everything since the last call is
-        // sent together.
+    /// their fields before the next step. This way, the vectors in [`Effects`] keep their
+    /// allocations.
+    pub(crate) fn prepare_effects(&mut self) -> &mut Effects {
+        // Requests to peers are created here and not in each step, so that all entries and reads
+        // that have arrived since the last call are sent together.
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.start_read_round(&mut self.common);
@@ -163,46 +168,46 @@ impl Raft {
             Role::Follower(follower) => follower.request_read_index(&mut self.common),
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
-        let Common { log, out, config, snapshots, .. } = &mut self.common;
-        out.effects.write = out.take_write(log, snapshots.installing());
-        if !snapshots.restoring() {
-            log.take_committed(config.apply_bytes_max, &mut out.effects.apply);
+        let CommonState { log, outbox, config, snapshots, .. } = &mut self.common;
+        outbox.effects.write = outbox.take_write(log, snapshots.is_installing());
+        if !snapshots.is_restoring() {
+            log.take_committed(config.apply_bytes_max, &mut outbox.effects.apply);
         }
         log.free_discarded(FREED_ENTRIES_MAX);
-        &mut out.effects
+        &mut outbox.effects
     }
 
-    /// The effects that [`Raft::complete_effects`] has left in the core.
-    pub(crate) fn effects(&mut self) -> &mut Effects {
-        &mut self.common.out.effects
+    /// The effects that [`Raft::prepare_effects`] has left in the core.
+    pub(crate) fn effects_mut(&mut self) -> &mut Effects {
+        &mut self.common.outbox.effects
     }
 
-    /// When [`Event::Wake`] is next useful.
+    /// The time at which the caller should pass in the next [`Event::Wake`].
     pub fn deadline(&self) -> Time {
-        let Common { log, snapshots, now, transfer_deadline, .. } = &self.common;
-        if !snapshots.restoring() && log.applied() < log.committed() {
+        let CommonState { log, snapshots, now, transfer_deadline, .. } = &self.common;
+        if !snapshots.is_restoring() && log.applied() < log.committed() {
             return *now;
         }
-        let role = match &self.role {
+        let role_deadline = match &self.role {
             Role::Follower(follower) => follower.deadline(&self.common),
             Role::PreCandidate(campaign) | Role::Candidate(campaign) => campaign.deadline,
             Role::Leader(leader) => leader.deadline(),
         };
-        transfer_deadline.map_or(role, |deadline| role.min(deadline))
+        transfer_deadline.map_or(role_deadline, |deadline| role_deadline.min(deadline))
     }
 
-    /// Sets whether [`Effects::notes`] contains every decision, or only role changes.
-    pub fn trace(&mut self, on: bool) {
-        self.common.tracing = on;
+    /// Sets whether [`Effects::decision_notes`] contains every decision, or only role changes.
+    pub fn set_tracing(&mut self, is_enabled: bool) {
+        self.common.is_tracing = is_enabled;
     }
 
     /// The current state, for display and metrics.
     pub fn status(&self) -> Status {
-        let Common { config, hard_state, log, dropped, .. } = &self.common;
-        let (ready, peers) = match &self.role {
+        let CommonState { config, hard_state, log, dropped_message_count, .. } = &self.common;
+        let (is_ready_leader, peers) = match &self.role {
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => (false, Vec::new()),
             Role::Leader(leader) => (
-                leader.ready(log),
+                leader.has_committed_in_term(log),
                 leader
                     .progress
                     .iter()
@@ -212,8 +217,8 @@ impl Raft {
                         applied: progress.applied,
                         next: progress.next,
                         inflight_bytes: progress.inflight_bytes(),
-                        state: progress.state_name(),
-                        contact: Some(progress.contact),
+                        replication_state: progress.state_name(),
+                        last_contact: Some(progress.last_contact),
                     })
                     .collect(),
             ),
@@ -223,9 +228,9 @@ impl Raft {
             role: self.role_name(),
             term: hard_state.term,
             leader: self.leader(),
-            contact: self.contact(),
+            last_contact: self.last_contact(),
             snapshot: log.snapshot().position,
-            last: log.last(),
+            last_entry: log.last(),
             durable: log.durable(),
             committed: log.committed(),
             committed_term: log.committed_position().term,
@@ -234,21 +239,23 @@ impl Raft {
                 _ => log.committed(),
             },
             applied: log.applied(),
-            ready,
+            is_ready_leader,
             membership: log.membership().clone(),
             committed_membership: log.committed_membership().clone(),
-            // A new member receives old entries first, and their memberships can make it look
+            // A new member first receives old memberships that do not list it, so it can look
             // removed. But unlike a removed node, a new member keeps hearing from a leader.
-            removed: self.common.is_removed() && !self.has_recent_leader(),
+            is_removed: self.common.is_removed() && !self.has_recent_leader(),
             peers,
-            dropped: *dropped,
+            dropped_messages: *dropped_message_count,
         }
     }
 
-    /// The term in which this node leads, if it does and has committed an entry of that term.
-    pub fn leader_term(&self) -> Option<Term> {
+    /// This node's term, if this node is the leader and has committed an entry of that term.
+    pub fn term_if_ready_leader(&self) -> Option<Term> {
         match &self.role {
-            Role::Leader(leader) if leader.ready(&self.common.log) => Some(self.term()),
+            Role::Leader(leader) if leader.has_committed_in_term(&self.common.log) => {
+                Some(self.term())
+            }
             _ => None,
         }
     }
@@ -273,7 +280,7 @@ impl Raft {
         self.common.hard_state.vote
     }
 
-    /// The log and its cursors.
+    /// The log, with its durable, committed and applied indexes.
     pub fn log(&self) -> &Log {
         &self.common.log
     }
@@ -287,12 +294,12 @@ impl Raft {
         }
     }
 
-    /// When this node last heard from the leader (on the leader itself: from a quorum).
-    pub fn contact(&self) -> Option<Time> {
-        let Common { config, log, leader_contact, now, .. } = &self.common;
+    /// The time at which this node last heard from the leader or, if it leads, from a quorum.
+    pub fn last_contact(&self) -> Option<Time> {
+        let CommonState { config, log, last_leader_contact, now, .. } = &self.common;
         match &self.role {
-            Role::Leader(leader) => leader.quorum_contact(config.id, log.membership(), *now),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => *leader_contact,
+            Role::Leader(leader) => leader.last_quorum_contact(config.id, log.membership(), *now),
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => *last_leader_contact,
         }
     }
 
@@ -302,17 +309,17 @@ impl Raft {
             && deadline <= now
         {
             self.common.transfer_deadline = None;
-            self.common.out.effects.transfers.push(Err(TransferFailure::TimedOut));
+            self.common.outbox.effects.transfers.push(Err(TransferFailure::TimedOut));
         }
         match &self.role {
             Role::Follower(follower) if follower.election_deadline <= now => self.start_pre_vote(),
             Role::Follower(_) => self.retry_read_index(),
             Role::PreCandidate(campaign) | Role::Candidate(campaign) => {
                 if campaign.deadline <= now {
-                    self.campaign_timed_out();
+                    self.handle_campaign_timeout();
                 }
             }
-            Role::Leader(_) => self.wake_leader(),
+            Role::Leader(_) => self.handle_leader_timers(),
         }
     }
 
@@ -321,42 +328,45 @@ impl Raft {
     /// change a term.
     fn receive(&mut self, message: Message) {
         let common = &mut self.common;
-        let (ours, theirs) = (common.hard_state.term, message.term);
+        let (our_term, their_term) = (common.hard_state.term, message.term);
         if message.to != common.config.id || message.from == common.config.id {
             return common.drop_message(&message, "it is not for us");
         }
-        if ours.0.saturating_add(TERM_JUMP_MAX) < theirs.0 {
+        if our_term.0.saturating_add(TERM_JUMP_MAX) < their_term.0 {
             // If we adopted such a term, there might be no higher term left for the next election.
             return common.drop_message(&message, "no cluster reaches such a term");
         }
-        if let Body::PreVoteReply { removed: Some(at), .. } = &message.body {
-            self.learn_removal(message.from, *at);
+        if let Body::PreVoteReply { removal_position: Some(at), .. } = &message.body {
+            self.handle_removal_report(message.from, *at);
         }
         match &message.body {
             Body::PreVote { last } => return self.handle_pre_vote(&message, *last),
             Body::PreVoteReply { granted: true, request_term, .. }
-                if *request_term == ours && theirs <= ours =>
+                if *request_term == our_term && their_term <= our_term =>
             {
                 return self.handle_pre_vote_grant(message.from, message.id);
             }
-            Body::RequestVote { transfer: false, .. }
-                if ours < theirs && self.has_recent_leader() =>
+            Body::RequestVote { is_transfer: false, .. }
+                if our_term < their_term && self.has_recent_leader() =>
             {
                 // A node that was cut off must not replace a leader that others still hear from
-                // (thesis 4.2.3), so its term is ignored. We still answer, but only so that a
-                // removed node learns of its removal. The sender ignores the rest of the answer,
-                // because our term is lower.
+                // (thesis 4.2.3). So we neither vote nor adopt the sender's term.
+                //
+                // The sender may have been removed from the cluster without knowing it. Only a
+                // `PreVoteReply` has a field to report a removal, so we answer with that message,
+                // although the request is for a real vote. The sender reads only that field: it
+                // drops the rest because our term is lower than its own.
                 self.common.drop_message(&message, "we heard from a leader");
                 return self.common.answer_pre_vote(&message, false);
             }
             _ => {}
         }
-        if theirs < ours {
+        if their_term < our_term {
             return self.reject_old_term(&message);
         }
-        if ours < theirs {
+        if our_term < their_term {
             let leader = message.body.is_from_leader().then_some(message.from);
-            self.become_follower(theirs, leader, "a higher term");
+            self.become_follower(their_term, leader, "a higher term");
         }
         self.dispatch(message);
     }
@@ -375,8 +385,8 @@ impl Raft {
                 self.handle_append(from, id, prev, entries, commit);
             }
             Body::AppendReply { result } => self.handle_append_reply(from, id, result),
-            Body::Heartbeat { round, commit, leader_commit } => {
-                self.handle_heartbeat(from, id, round, commit, leader_commit);
+            Body::Heartbeat { round, capped_commit, leader_commit } => {
+                self.handle_heartbeat(from, id, round, capped_commit, leader_commit);
             }
             Body::HeartbeatReply { round, matched, received, applied } => {
                 self.handle_heartbeat_reply(from, round, matched, received, applied);
@@ -396,14 +406,17 @@ impl Raft {
         }
     }
 
-    /// Replies to a request from an older term. The reply carries our term, so the sender steps
-    /// down. Answers from an older term are ignored: they say nothing about the current one.
+    /// Handles a message from an older term. A request gets a reply with our term, which makes the
+    /// sender step down. Any other message is dropped: it says nothing about the current term.
     fn reject_old_term(&mut self, message: &Message) {
         let body = match &message.body {
             Body::RequestVote { .. } => Body::VoteReply { granted: false },
             // Only the term of this answer matters.
             Body::Append { .. } => Body::AppendReply {
-                result: AppendResult::Conflict { prev: Index::ZERO, hint: LogPosition::ORIGIN },
+                result: AppendResult::Conflict {
+                    prev_index: Index::ZERO,
+                    hint: LogPosition::ORIGIN,
+                },
             },
             Body::Heartbeat { .. } => Body::HeartbeatReply {
                 round: 0,
@@ -417,19 +430,19 @@ impl Raft {
             Body::ReadIndex => Body::ReadIndexReply { index: None },
             _ => return self.common.drop_message(message, "its term is old"),
         };
-        self.common.dropped += 1;
-        self.common.note(|_| {
+        self.common.dropped_message_count += 1;
+        self.common.note_decision(|_| {
             let Message { from, term, body, .. } = message;
             format!("{} from {from}@{term} has an old term -> answer with ours", body.kind())
         });
         self.common.reply(message.from, message.id, body);
     }
 
-    /// Follows the sender of a message that only a leader of our term sends. If the message must be
-    /// dropped instead, the error is the reason.
+    /// Accepts `from` as the leader of our term, because it has sent a message (with this `id`)
+    /// that only leaders send. An error means that the message must be dropped, and says why.
     fn accept_leader(&mut self, from: NodeId, id: u64) -> Result<(), &'static str> {
         const OTHER_LEADER: &str = "another node leads this term";
-        let is_new = self.common.newest_from_leader < id;
+        let is_new = self.common.newest_leader_message_id < id;
         match &self.role {
             Role::Leader(_) => return Err(OTHER_LEADER),
             Role::Follower(Follower { leader: Some(leader), .. }) if *leader != from => {
@@ -444,8 +457,8 @@ impl Raft {
             }
         }
         if is_new {
-            self.common.newest_from_leader = id;
-            self.common.leader_contact = Some(self.common.now);
+            self.common.newest_leader_message_id = id;
+            self.common.last_leader_contact = Some(self.common.now);
             let deadline = self.common.new_election_deadline();
             if let Role::Follower(follower) = &mut self.role {
                 follower.election_deadline = deadline;
@@ -454,100 +467,108 @@ impl Raft {
         Ok(())
     }
 
-    /// Whether this node heard from a leader so recently that it must not help to replace it.
+    /// Whether this node heard from a leader so recently that it must not help to elect another.
     /// Always true on a leader, which steps down by itself when it loses its quorum.
     pub(crate) fn has_recent_leader(&self) -> bool {
-        let Common { leader_contact, config, now, .. } = &self.common;
-        let heard = leader_contact.is_some_and(|at| *now < at + config.election_timeout_min);
-        matches!(self.role, Role::Leader(_)) || heard
+        let CommonState { last_leader_contact, config, now, .. } = &self.common;
+        let has_heard_recently =
+            last_leader_contact.is_some_and(|at| *now < at + config.election_timeout_min);
+        matches!(self.role, Role::Leader(_)) || has_heard_recently
     }
 
     /// Becomes a follower of `leader` (or of nobody yet) in `term`, which is our term or a higher
     /// one.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, why: &str) {
-        let was = self.role_name();
+        let old_role_name = self.role_name();
         let common = &mut self.common;
         assert!(common.hard_state.term <= term, "the term must not decrease");
         if common.hard_state.term < term {
             common.set_hard_state(HardState { term, vote: None });
-            common.leader_contact = None;
+            common.last_leader_contact = None;
         }
         let follower = Follower::new(common, leader);
-        let before = mem::replace(&mut self.role, Role::Follower(follower));
-        let heading = match leader {
+        let old_role = mem::replace(&mut self.role, Role::Follower(follower));
+        let new_role_text = match leader {
             Some(leader) => format!("follower of {leader}"),
             None => String::from("follower"),
         };
-        let is_important = was != RoleName::Follower || leader.is_some();
-        self.common
-            .note_if_important(is_important, |_| format!("{} -> {heading}: {why}", was.as_str()));
-        self.end_role(before);
+        let is_important = old_role_name != RoleName::Follower || leader.is_some();
+        self.common.note_decision_with_importance(is_important, |_| {
+            format!("{} -> {new_role_text}: {why}", old_role_name.as_str())
+        });
+        self.end_role(old_role);
         if let (Some(leader), Some(_)) = (leader, self.common.transfer_deadline) {
             self.common.transfer_deadline = None;
-            self.common.out.effects.transfers.push(Ok(leader));
+            self.common.outbox.effects.transfers.push(Ok(leader));
         }
     }
 
     /// Ends a role: refuses its waiting reads, and remembers the deadline of a leadership transfer
     /// that has no result yet.
-    pub(crate) fn end_role(&mut self, before: Role) {
+    pub(crate) fn end_role(&mut self, old_role: Role) {
         let refusal = ReadRefusal::NotLeader { leader: self.leader() };
         let common = &mut self.common;
-        match before {
+        match old_role {
             Role::Leader(leader) => {
-                if let Some(transfer) = leader.transfer.filter(|transfer| transfer.requested) {
-                    common.transfer_deadline = Some(transfer.until);
+                if let Some(transfer) = leader.transfer.filter(|transfer| transfer.is_requested) {
+                    common.transfer_deadline = Some(transfer.deadline);
                 }
                 leader.reads.refuse_all(common, refusal);
             }
             Role::Follower(follower) => {
-                for id in follower.reads.into_all() {
-                    common.out.effects.reads.push((id, Err(refusal)));
+                for id in follower.reads.into_unanswered() {
+                    common.outbox.effects.reads.push((id, Err(refusal)));
                 }
             }
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
     }
 
-    /// Handles the sync of write `id` and all earlier writes: does everything that was waiting for
-    /// them.
+    /// Called when the write `id` and all earlier writes are synced. Does everything that was
+    /// waiting for these writes.
     fn handle_persisted(&mut self, id: WriteId) {
-        let durable = self.common.out.mark_persisted(id);
-        // Entries that were truncated since then are already excluded; see Outbox::invalidate_from.
-        self.common.log.set_durable(durable);
+        let durable_index = self.common.outbox.mark_persisted(id);
+        // `durable_index` does not count entries that were truncated after the write was requested;
+        // see `Outbox::invalidate_from`.
+        self.common.log.set_durable(durable_index);
         self.handle_snapshot_persisted();
         match &self.role {
-            Role::Follower(_) => self.acknowledge(),
+            Role::Follower(_) => self.acknowledge_appends(),
             Role::PreCandidate(_) => {}
             Role::Candidate(_) => self.count_votes(),
             Role::Leader(_) => self.advance_commit(),
         }
     }
 
-    fn peer_down(&mut self, peer: NodeId) {
-        let wait = self.common.random.between(Duration::ZERO, PEER_DOWN_WAIT_MAX);
+    fn handle_peer_down(&mut self, peer: NodeId) {
+        let election_delay =
+            self.common.random.duration_between(Duration::ZERO, PEER_DOWN_WAIT_MAX);
         match &mut self.role {
             Role::Follower(follower) if follower.leader == Some(peer) => {
                 // The leader no longer counts as recently heard from, until its next message.
-                self.common.leader_contact = None;
-                let soon = self.common.now + wait;
-                follower.election_deadline = follower.election_deadline.min(soon);
-                self.common.note_important(|_| format!("the process of leader {peer} has ended"));
+                self.common.last_leader_contact = None;
+                let early_deadline = self.common.now + election_delay;
+                follower.election_deadline = follower.election_deadline.min(early_deadline);
+                self.common
+                    .note_important_decision(|_| format!("the process of leader {peer} has ended"));
             }
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
             // The messages in flight to the peer are lost.
-            Role::Leader(leader) => leader.peer_down(peer),
+            Role::Leader(leader) => leader.handle_peer_down(peer),
         }
     }
 }
 
-/// The longest time that followers of a crashed leader wait before they ask for votes: long enough
-/// that they rarely ask at the same time, short enough to go unnoticed.
+/// Each follower of a crashed leader waits a random time up to this limit before it asks for votes.
+/// The limit is long enough that followers rarely ask at the same time, and short enough that
+/// clients hardly notice the wait.
 const PEER_DOWN_WAIT_MAX: Duration = Duration::from_millis(50);
 
-impl Common {
-    /// Sets term and vote. If the term changes, a vote reply of the old term that still waits for
-    /// its sync is dropped, because a newer election has begun.
+impl CommonState {
+    /// Sets term and vote, and requests a disk write if they changed.
+    ///
+    /// The outbox withholds a reply that grants a vote until the vote is synced. If the term rises,
+    /// this method drops all withheld replies, because they belong to an older election.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let before = self.hard_state;
         assert!(before.term <= hard_state.term, "the term must not decrease");
@@ -556,87 +577,89 @@ impl Common {
             "voted twice in a term"
         );
         if before.term < hard_state.term {
-            self.newest_from_leader = 0;
-            self.out.drop_withheld();
+            self.newest_leader_message_id = 0;
+            self.outbox.drop_withheld_messages();
         }
         if before != hard_state {
             self.hard_state = hard_state;
-            self.out.write_hard_state(hard_state);
+            self.outbox.write_hard_state(hard_state);
         }
     }
 
-    /// A random time at which to start an election if no leader is heard from before.
+    /// A random time at which this node starts an election, unless it hears from a leader first.
     pub(crate) fn new_election_deadline(&mut self) -> Time {
-        let shortest = self.config.election_timeout_min;
-        self.now + self.random.between(shortest, shortest * 2)
+        let timeout_min = self.config.election_timeout_min;
+        self.now + self.random.duration_between(timeout_min, timeout_min * 2)
     }
 
-    /// Whether this node is the only voter of its newest membership, committed or not. After a
-    /// restart, a node does not know what was committed. If it relied on an older membership in
-    /// which it was alone, it could become a second leader of a cluster that has grown since.
-    pub(crate) fn is_alone(&self) -> bool {
+    /// Whether this node is the only voter of its newest membership, committed or not.
+    ///
+    /// The committed membership would be the wrong one to check: after a restart, a node does not
+    /// know what was committed. If the node relied on an older membership in which it was alone, it
+    /// could become a second leader of a cluster that has grown since.
+    pub(crate) fn is_only_voter(&self) -> bool {
         let membership = self.log.membership();
         !membership.is_joint() && membership.voters().iter().eq([&self.config.id])
     }
 
     /// Sends a request with a new id, and returns the id.
-    pub(crate) fn request(&mut self, to: NodeId, body: Body) -> u64 {
-        self.message_id += 1;
-        let message = self.message(to, self.message_id, body);
-        self.out.send(message);
-        self.message_id
+    pub(crate) fn send_request(&mut self, to: NodeId, body: Body) -> u64 {
+        self.last_request_id += 1;
+        let message = self.new_message(to, self.last_request_id, body);
+        self.outbox.send(message);
+        self.last_request_id
     }
 
     /// Sends an answer now.
     pub(crate) fn reply(&mut self, to: NodeId, id: u64, body: Body) {
-        let message = self.message(to, id, body);
-        self.out.send(message);
+        let message = self.new_message(to, id, body);
+        self.outbox.send(message);
     }
 
-    /// Sends an answer once the write `after` is synced, if the term is still the same then.
-    pub(crate) fn reply_after(&mut self, after: WriteId, to: NodeId, id: u64, body: Body) {
-        let message = self.message(to, id, body);
-        self.out.send_after(after, message);
+    /// Sends an answer once the write `write_id` is synced, if the term is still the same then.
+    pub(crate) fn reply_after(&mut self, write_id: WriteId, to: NodeId, id: u64, body: Body) {
+        let message = self.new_message(to, id, body);
+        self.outbox.send_after(write_id, message);
     }
 
-    fn message(&self, to: NodeId, id: u64, body: Body) -> Message {
+    fn new_message(&self, to: NodeId, id: u64, body: Body) -> Message {
         Message { from: self.config.id, to, term: self.hard_state.term, id, body }
     }
 
     /// Counts and logs a message that is ignored.
     #[cold]
     pub(crate) fn drop_message(&mut self, message: &Message, why: &str) {
-        self.dropped += 1;
-        self.note(|_| {
+        self.dropped_message_count += 1;
+        self.note_decision(|_| {
             format!("{} from {}@{} dropped: {why}", message.body.kind(), message.from, message.term)
         });
     }
 
     /// Logs a decision, if tracing is on.
-    pub(crate) fn note(&mut self, text: impl FnOnce(&Common) -> String) {
-        self.note_if_important(false, text);
+    pub(crate) fn note_decision(&mut self, text: impl FnOnce(&CommonState) -> String) {
+        self.note_decision_with_importance(false, text);
     }
 
     /// Logs a decision that operators should see, even if tracing is off.
-    pub(crate) fn note_important(&mut self, text: impl FnOnce(&Common) -> String) {
-        self.note_if_important(true, text);
+    pub(crate) fn note_important_decision(&mut self, text: impl FnOnce(&CommonState) -> String) {
+        self.note_decision_with_importance(true, text);
     }
 
     /// Logs a decision, if it is important or tracing is on.
-    pub(crate) fn note_if_important(
+    pub(crate) fn note_decision_with_importance(
         &mut self,
-        important: bool,
-        text: impl FnOnce(&Common) -> String,
+        is_important: bool,
+        text: impl FnOnce(&CommonState) -> String,
     ) {
-        if important || self.tracing {
-            self.add_note(important, text);
+        if is_important || self.is_tracing {
+            self.add_note(is_important, text);
         }
     }
 
     #[cold]
-    fn add_note(&mut self, important: bool, text: impl FnOnce(&Common) -> String) {
+    fn add_note(&mut self, is_important: bool, text: impl FnOnce(&CommonState) -> String) {
         let text = format!("{}@{} {}", self.config.id, self.hard_state.term, text(self));
-        self.out.effects.notes.push(Note { important, text });
+        self.outbox.effects.decision_notes.push(Note { is_important, text });
     }
 
     /// The membership in force.
@@ -645,7 +668,7 @@ impl Common {
     }
 
     /// The position of our last entry.
-    pub(crate) fn last(&self) -> LogPosition {
+    pub(crate) fn last_position(&self) -> LogPosition {
         self.log.last()
     }
 }

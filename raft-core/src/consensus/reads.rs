@@ -1,10 +1,10 @@
-//! Linearizable reads without log entries (thesis 6.4): the leader notes its commit index, proves
-//! by a round of heartbeats that it still leads, and then answers the read once that index is
-//! applied.
+//! Linearizable reads without log entries (Raft thesis 6.4). The leader notes its commit index as
+//! the *read index*, and proves by a round of heartbeats that it still leads. The read is answered
+//! once the log is applied up to the read index.
 //!
-//! Reads are batched: a round serves the reads that were waiting when it was *sent*, never those
-//! that arrive later. A follower asks the leader for a read index in the same way, and answers
-//! reads from its own state.
+//! Reads are batched: a round confirms the reads that were waiting when its heartbeats were *sent*,
+//! never reads that arrive later. A follower batches its reads too: it asks the leader for one read
+//! index for all waiting reads, and then answers them from its own state.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use super::event::ReadRefusal;
 use super::leader::Leader;
 use super::quorum;
-use super::raft::{Common, Raft, Role};
+use super::raft::{CommonState, Raft, Role};
 use crate::config::Config;
 use crate::message::Body;
 use crate::types::{Index, NodeId, ReadId, Time};
@@ -21,7 +21,7 @@ use crate::types::{Index, NodeId, ReadId, Time};
 #[derive(Debug)]
 enum PendingRead {
     Local(ReadId),
-    Follower { id: NodeId, request: u64 },
+    Follower { follower_id: NodeId, request_id: u64 },
 }
 
 /// The reads on a leader.
@@ -39,8 +39,8 @@ pub(crate) struct LeaderReads {
 struct ReadRound {
     /// The number of the heartbeat round that confirms these reads; any later round does so too.
     number: u64,
-    /// The commit index when the round was sent.
-    index: Index,
+    /// The leader's commit index at the time it sent the round.
+    read_index: Index,
     reads: Vec<PendingRead>,
 }
 
@@ -49,7 +49,7 @@ struct ReadRound {
 pub(crate) struct FollowerReads {
     /// Reads that wait for the next request to the leader.
     waiting: Vec<ReadId>,
-    /// The request that is not answered yet.
+    /// The request for a read index that the leader has not answered yet.
     in_flight: Option<ReadIndexRequest>,
 }
 
@@ -57,20 +57,20 @@ pub(crate) struct FollowerReads {
 struct ReadIndexRequest {
     /// The message ids from the first attempt to the latest retry. An answer to any of these
     /// attempts is valid, because the reads were already waiting when the first attempt was sent.
-    ids: RangeInclusive<u64>,
+    attempt_ids: RangeInclusive<u64>,
     sent_at: Time,
     reads: Vec<ReadId>,
 }
 
 impl LeaderReads {
     /// Refuses all waiting reads, because this node no longer leads.
-    pub(crate) fn refuse_all(self, common: &mut Common, refusal: ReadRefusal) {
-        let under_way = self.rounds.into_iter().flat_map(|round| round.reads);
-        for read in under_way.chain(self.waiting) {
+    pub(crate) fn refuse_all(self, common: &mut CommonState, refusal: ReadRefusal) {
+        let reads_in_rounds = self.rounds.into_iter().flat_map(|round| round.reads);
+        for read in reads_in_rounds.chain(self.waiting) {
             match read {
-                PendingRead::Local(id) => common.out.effects.reads.push((id, Err(refusal))),
-                PendingRead::Follower { id, request } => {
-                    common.reply(id, request, Body::ReadIndexReply { index: None });
+                PendingRead::Local(id) => common.outbox.effects.reads.push((id, Err(refusal))),
+                PendingRead::Follower { follower_id, request_id } => {
+                    common.reply(follower_id, request_id, Body::ReadIndexReply { index: None });
                 }
             }
         }
@@ -79,58 +79,68 @@ impl LeaderReads {
 
 impl Leader {
     /// Starts a round for the waiting reads, if none is in progress.
-    pub(crate) fn start_read_round(&mut self, common: &mut Common) {
+    pub(crate) fn start_read_round(&mut self, common: &mut CommonState) {
         if self.reads.waiting.is_empty()
             || !self.reads.rounds.is_empty()
-            || !self.ready(&common.log)
+            || !self.has_committed_in_term(&common.log)
         {
             return;
         }
         self.add_reads_to_next_round(common);
         self.send_heartbeats(common);
+        // If this node is the only voter, the round is confirmed already.
         self.confirm_reads(common);
     }
 
     /// Assigns the waiting reads to the heartbeat round that is sent next.
-    pub(crate) fn add_reads_to_next_round(&mut self, common: &Common) {
-        // Our commit index may be too low until it reaches an entry of our own term (pitfall 53 in
-        // `docs/raft.md`).
-        if !self.reads.waiting.is_empty() && self.ready(&common.log) {
+    pub(crate) fn add_reads_to_next_round(&mut self, common: &CommonState) {
+        // Until an entry of our own term is committed, our commit index may be too low to serve as
+        // a read index (pitfall 53 in `docs/raft.md`).
+        if !self.reads.waiting.is_empty() && self.has_committed_in_term(&common.log) {
             self.reads.rounds.push_back(ReadRound {
-                number: self.round + 1,
-                index: common.log.committed(),
+                number: self.heartbeat_round + 1,
+                read_index: common.log.committed(),
                 reads: std::mem::take(&mut self.reads.waiting),
             });
         }
     }
 
     /// Answers the reads of every round that a quorum has confirmed.
-    pub(crate) fn confirm_reads(&mut self, common: &mut Common) {
+    pub(crate) fn confirm_reads(&mut self, common: &mut CommonState) {
         if self.reads.rounds.is_empty() {
             return;
         }
         let me = common.config.id;
-        let confirmed = quorum::reached(common.membership(), |id| {
+        let confirmed_round = quorum::highest_reached(common.membership(), |id| {
             if id == me {
-                return self.round;
+                return self.heartbeat_round;
             }
-            self.progress.get(&id).map_or(0, |progress| progress.round)
+            self.progress.get(&id).map_or(0, |progress| progress.answered_round)
         });
-        let Some(confirmed) = confirmed else { return };
+        let Some(confirmed_round) = confirmed_round else { return };
         while let Some(round) = self.reads.rounds.front()
-            && round.number <= confirmed
+            && round.number <= confirmed_round
             && let Some(round) = self.reads.rounds.pop_front()
         {
             self.reads.count -= round.reads.len();
-            let ReadRound { number, index, reads } = round;
-            common.note(|_| {
-                format!("round {number} confirms leadership -> {} reads at {index}", reads.len())
+            let ReadRound { number, read_index, reads } = round;
+            common.note_decision(|_| {
+                format!(
+                    "round {number} confirms leadership -> {} reads at {read_index}",
+                    reads.len()
+                )
             });
             for read in reads {
                 match read {
-                    PendingRead::Local(id) => common.out.effects.reads.push((id, Ok(index))),
-                    PendingRead::Follower { id, request } => {
-                        common.reply(id, request, Body::ReadIndexReply { index: Some(index) });
+                    PendingRead::Local(id) => {
+                        common.outbox.effects.reads.push((id, Ok(read_index)))
+                    }
+                    PendingRead::Follower { follower_id, request_id } => {
+                        common.reply(
+                            follower_id,
+                            request_id,
+                            Body::ReadIndexReply { index: Some(read_index) },
+                        );
                     }
                 }
             }
@@ -139,15 +149,15 @@ impl Leader {
 }
 
 impl FollowerReads {
-    /// When to repeat a request that was not answered.
-    pub(crate) fn deadline(&self, config: &Config) -> Time {
+    /// The time at which the follower repeats an unanswered request for a read index.
+    pub(crate) fn retry_deadline(&self, config: &Config) -> Time {
         self.in_flight
             .as_ref()
-            .map_or(Time::NEVER, |in_flight| in_flight.sent_at + config.heartbeat * 2)
+            .map_or(Time::NEVER, |in_flight| in_flight.sent_at + config.heartbeat_interval * 2)
     }
 
     /// All reads that are not answered yet.
-    pub(crate) fn into_all(self) -> impl Iterator<Item = ReadId> {
+    pub(crate) fn into_unanswered(self) -> impl Iterator<Item = ReadId> {
         self.in_flight.into_iter().flat_map(|in_flight| in_flight.reads).chain(self.waiting)
     }
 
@@ -158,16 +168,16 @@ impl FollowerReads {
 
 impl super::follower::Follower {
     /// Asks the leader for a read index for all waiting reads, if no other request is in progress.
-    pub(crate) fn request_read_index(&mut self, common: &mut Common) {
+    pub(crate) fn request_read_index(&mut self, common: &mut CommonState) {
         let Some(leader) = self.leader else { return };
         if self.reads.waiting.is_empty() || self.reads.in_flight.is_some() {
             return;
         }
         let reads = std::mem::take(&mut self.reads.waiting);
-        let request = common.request(leader, Body::ReadIndex);
-        common.note(|_| format!("-> {leader} read index? for {} reads", reads.len()));
-        let ids = request..=request;
-        self.reads.in_flight = Some(ReadIndexRequest { ids, sent_at: common.now, reads });
+        let request_id = common.send_request(leader, Body::ReadIndex);
+        common.note_decision(|_| format!("-> {leader} read index? for {} reads", reads.len()));
+        let attempt_ids = request_id..=request_id;
+        self.reads.in_flight = Some(ReadIndexRequest { attempt_ids, sent_at: common.now, reads });
     }
 }
 
@@ -182,15 +192,15 @@ impl Raft {
     }
 
     /// Handles a client's read.
-    pub(crate) fn read(&mut self, id: ReadId) {
+    pub(crate) fn handle_read(&mut self, id: ReadId) {
         let refusal = match (&mut self.role, self.common.config.reads_max) {
-            (Role::Leader(leader), max) if leader.reads.count < max => {
+            (Role::Leader(leader), reads_max) if leader.reads.count < reads_max => {
                 leader.reads.waiting.push(PendingRead::Local(id));
                 leader.reads.count += 1;
                 return;
             }
-            (Role::Follower(follower), max) => match follower.leader {
-                Some(_) if follower.reads.count() < max => {
+            (Role::Follower(follower), reads_max) => match follower.leader {
+                Some(_) if follower.reads.count() < reads_max => {
                     return follower.reads.waiting.push(id);
                 }
                 Some(_) => ReadRefusal::Busy,
@@ -201,51 +211,53 @@ impl Raft {
                 ReadRefusal::NotLeader { leader: None }
             }
         };
-        self.common.out.effects.reads.push((id, Err(refusal)));
+        self.common.outbox.effects.reads.push((id, Err(refusal)));
     }
 
     /// Handles a follower's request for a read index.
-    pub(crate) fn handle_read_index(&mut self, from: NodeId, request: u64) {
-        // A node that was removed gets no more entries, so it could never apply the index.
+    pub(crate) fn handle_read_index(&mut self, from: NodeId, request_id: u64) {
+        // A node that was removed gets no more entries, so it could never apply the log up to the
+        // read index. Its request is therefore refused.
         let is_member = self.common.membership().contains(from);
         match &mut self.role {
             Role::Leader(leader)
                 if is_member && leader.reads.count < self.common.config.reads_max =>
             {
-                leader.reads.waiting.push(PendingRead::Follower { id: from, request });
+                leader.reads.waiting.push(PendingRead::Follower { follower_id: from, request_id });
                 leader.reads.count += 1;
             }
-            _ => self.common.reply(from, request, Body::ReadIndexReply { index: None }),
+            _ => self.common.reply(from, request_id, Body::ReadIndexReply { index: None }),
         }
     }
 
     /// Handles the leader's answer: our reads can be answered once `index` is applied.
-    pub(crate) fn handle_read_index_reply(&mut self, request: u64, index: Option<Index>) {
+    pub(crate) fn handle_read_index_reply(&mut self, request_id: u64, index: Option<Index>) {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
-        // Only an answer to the current request counts: an older one may be out of date (pitfall
-        // 54).
-        let is_answered = |in_flight: &mut ReadIndexRequest| in_flight.ids.contains(&request);
+        // Only an answer to the current request counts. The index in an answer to an older request
+        // may miss writes that finished before our reads began (pitfall 54 in `docs/raft.md`).
+        let is_answered =
+            |in_flight: &mut ReadIndexRequest| in_flight.attempt_ids.contains(&request_id);
         let Some(in_flight) = follower.reads.in_flight.take_if(is_answered) else { return };
         let result = index.ok_or(ReadRefusal::NotLeader { leader: follower.leader });
-        common.note(|_| match index {
+        common.note_decision(|_| match index {
             Some(index) => format!("{} reads wait for index {index}", in_flight.reads.len()),
             None => format!("{} reads refused by the leader", in_flight.reads.len()),
         });
         for id in in_flight.reads {
-            common.out.effects.reads.push((id, result));
+            common.outbox.effects.reads.push((id, result));
         }
     }
 
-    /// Repeats a request that was not answered in time. Reads that came in since then wait for the
-    /// next request.
+    /// Repeats a request that was not answered in time. Reads that arrived after the first attempt
+    /// are not added to the retry; they wait for the next request.
     pub(crate) fn retry_read_index(&mut self) {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
-        if common.now < follower.reads.deadline(&common.config) {
+        if common.now < follower.reads.retry_deadline(&common.config) {
             return;
         }
         if let (Some(leader), Some(in_flight)) = (follower.leader, &mut follower.reads.in_flight) {
-            let retry_id = common.request(leader, Body::ReadIndex);
-            in_flight.ids = *in_flight.ids.start()..=retry_id;
+            let retry_id = common.send_request(leader, Body::ReadIndex);
+            in_flight.attempt_ids = *in_flight.attempt_ids.start()..=retry_id;
             in_flight.sent_at = common.now;
         }
     }

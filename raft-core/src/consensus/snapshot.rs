@@ -1,6 +1,6 @@
-//! Snapshots in the core (thesis 5): when to take one of our own state, how to send one to a
-//! follower whose next entry is no longer in the log, and how to receive one from the leader, in
-//! chunks that can be resumed.
+//! Snapshots in the consensus core (chapter 5 of the Raft thesis): when to take one of our own
+//! state, how to send one to a follower whose next entry is no longer in the log, and how to
+//! receive one from the leader. Snapshots travel in chunks, so an interrupted transfer can resume.
 //!
 //! The core never stores the bytes of a snapshot: chunks go from disk to network and from network
 //! to disk. A snapshot is used only once the write-ahead log contains its *mark*, a record that
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::event::ChunkRequest;
 use super::log::Log;
 use super::progress::{ChunkStage, Progress, ProgressState, SnapshotTransfer};
-use super::raft::{Common, Raft, Role};
+use super::raft::{CommonState, Raft, Role};
 use crate::config::Config;
 use crate::membership::Membership;
 use crate::message::Body;
@@ -28,8 +28,8 @@ pub(crate) struct SnapshotState {
     /// Snapshots of our own state whose files are durable, and whose marks are being written to the
     /// log.
     unsynced_marks: Vec<(WriteId, SnapshotMeta)>,
-    /// The position of our newest snapshot, if reading it for a follower has failed.
-    unreadable: Option<LogPosition>,
+    /// The position of a snapshot that could not be read from disk for sending to a follower.
+    unreadable_position: Option<LogPosition>,
     /// The snapshot from which the state machine is currently being restored.
     restoring: Option<LogPosition>,
     /// After the disk had no room for a snapshot, incoming snapshots are ignored until this time.
@@ -43,20 +43,21 @@ struct IncomingSnapshot {
     next_offset: u64,
     /// The most recently received chunk, until it is synced. No other chunk is accepted meanwhile,
     /// so that nothing piles up behind a disk that hangs.
-    unsynced: Option<UnsyncedChunk>,
+    unsynced_chunk: Option<UnsyncedChunk>,
 }
 
 #[derive(Debug)]
 struct UnsyncedChunk {
     write_id: WriteId,
-    /// The leader that sent the chunk. That node gets an answer only if our term is still `term`.
+    /// The leader that sent the chunk.
     leader: NodeId,
+    /// Our term when the chunk arrived. We answer the leader only if our term is still the same.
     term: Term,
-    request: u64,
+    request_id: u64,
 }
 
 impl IncomingSnapshot {
-    /// Whether all bytes have arrived, and the installation was requested.
+    /// Whether all bytes have arrived. If so, the storage has been asked to install the snapshot.
     fn is_complete(&self) -> bool {
         self.next_offset == self.meta.body_bytes
     }
@@ -66,19 +67,19 @@ impl IncomingSnapshot {
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 
 impl SnapshotState {
-    pub(crate) fn new(restore: Option<&SnapshotMeta>) -> SnapshotState {
+    pub(crate) fn new(snapshot_to_restore: Option<&SnapshotMeta>) -> SnapshotState {
         SnapshotState {
             receiving: None,
             unsynced_marks: Vec::new(),
-            unreadable: None,
-            restoring: restore.map(|meta| meta.position),
+            unreadable_position: None,
+            restoring: snapshot_to_restore.map(|meta| meta.position),
             no_space_until: Time::default(),
         }
     }
 
     /// Whether a snapshot is about to replace the log. Until the log is replaced, nothing is
     /// appended and no election is started.
-    pub(crate) fn installing(&self) -> bool {
+    pub(crate) fn is_installing(&self) -> bool {
         self.receiving.as_ref().is_some_and(IncomingSnapshot::is_complete)
     }
 
@@ -89,63 +90,69 @@ impl SnapshotState {
 
     /// Whether a snapshot is replacing the contents of the state machine. Nothing is applied
     /// meanwhile.
-    pub(crate) fn restoring(&self) -> bool {
+    pub(crate) fn is_restoring(&self) -> bool {
         self.restoring.is_some()
     }
 }
 
 impl SnapshotTransfer {
-    /// Sends the chunk at `offset` next.
+    /// Makes the chunk at `offset` the next one to send.
     fn continue_at(&mut self, offset: u64) {
         self.offset = offset;
         self.restart_chunk();
     }
 
-    /// Marks the current chunk to be sent again, and resets its retry count.
+    /// Schedules the current chunk to be sent again, and resets its `send_count`.
     pub(crate) fn restart_chunk(&mut self) {
         self.stage = ChunkStage::Needed;
-        self.attempts = 0;
+        self.send_count = 0;
     }
 
-    fn record_sent(&mut self, id: u64, now: Time) {
+    fn record_sent(&mut self, request_id: u64, now: Time) {
         self.stage = ChunkStage::Sent { at: now };
-        if self.attempts == 0 {
-            self.first_send_id = id;
+        if self.send_count == 0 {
+            self.first_send_id = request_id;
         }
-        self.attempts += 1;
+        self.send_count += 1;
     }
 }
 
 impl Progress {
-    /// Sends a chunk again if it was not answered in time (pitfall 41 in `docs/raft.md`). The delay
-    /// between retries grows, because the follower's disk might be hanging. A silent follower gets
-    /// no retries until it answers a heartbeat; see [`Progress::record_heartbeat_reply`].
-    pub(crate) fn retry_snapshot(&mut self, now: Time, timeout_min: Duration) {
-        let answers = self.answered_within(now, timeout_min);
-        if let ProgressState::Snapshot(sending) = &mut self.state
-            && let ChunkStage::Sent { at } = sending.stage
-            && answers
-            && at + self.timer.timeout(timeout_min) * (1 << sending.attempts.min(3)) / 2 <= now
+    /// Schedules the current chunk to be sent again if the follower has not answered it in time
+    /// (pitfall 41 in `docs/raft.md`). The chunk may not be lost, but waiting for a hanging disk,
+    /// so the timeout doubles with each retry, up to four times its first value. A follower that
+    /// has not answered any message lately gets no retries until it answers a heartbeat; see
+    /// [`Progress::record_heartbeat_reply`].
+    pub(crate) fn retry_chunk_if_overdue(&mut self, now: Time, election_timeout_min: Duration) {
+        let is_responsive = self.answered_within(now, election_timeout_min);
+        if let ProgressState::Snapshot(transfer) = &mut self.state
+            && let ChunkStage::Sent { at } = transfer.stage
+            && is_responsive
+            && at
+                + self.loss_timer.timeout(election_timeout_min) * (1 << transfer.send_count.min(3))
+                    / 2
+                <= now
         {
-            sending.stage = ChunkStage::Needed;
+            transfer.stage = ChunkStage::Needed;
         }
     }
 }
 
-impl Common {
-    /// Asks the disk for the next chunk for a follower, if that has not been done yet.
-    pub(crate) fn read_chunk(&mut self, to: NodeId, progress: &mut Progress) {
-        let ProgressState::Snapshot(sending) = &mut progress.state else { return };
-        if sending.stage != ChunkStage::Needed {
+impl CommonState {
+    /// Asks the disk to read the next chunk for a follower, unless the chunk is already being read
+    /// or has been sent.
+    pub(crate) fn request_chunk_read(&mut self, to: NodeId, progress: &mut Progress) {
+        let ProgressState::Snapshot(transfer) = &mut progress.state else { return };
+        if transfer.stage != ChunkStage::Needed {
             return;
         }
-        sending.stage = ChunkStage::Reading;
-        let left = sending.meta.body_bytes - sending.offset;
-        self.out.effects.chunks.push(ChunkRequest {
+        transfer.stage = ChunkStage::Reading;
+        let remaining_bytes = transfer.meta.body_bytes - transfer.offset;
+        self.outbox.effects.follower_chunk_requests.push(ChunkRequest {
             to,
-            meta: sending.meta.clone(),
-            offset: sending.offset,
-            length: left.min(self.config.chunk_bytes),
+            meta: transfer.meta.clone(),
+            offset: transfer.offset,
+            length: remaining_bytes.min(self.config.chunk_bytes),
         });
     }
 }
@@ -155,21 +162,22 @@ impl Raft {
     /// when the log has grown enough (in bytes or entries) since the last one, or when the last one
     /// cannot be read. The caller must ensure that no snapshot is being written.
     pub fn snapshot_due(&self) -> Option<(LogPosition, Membership)> {
-        let Common { log, config, snapshots, .. } = &self.common;
-        let since = snapshots.newest(log);
-        let bytes = log.size_between(since.position.index, log.applied());
-        let entries = log.applied().0 - since.position.index.0;
+        let CommonState { log, config, snapshots, .. } = &self.common;
+        let newest = snapshots.newest(log);
+        let new_bytes = log.size_between(newest.position.index, log.applied());
+        let new_entries = log.applied().0 - newest.position.index.0;
         // Wait until the log has grown by at least the size of the last snapshot, so that writing
         // snapshots costs no more than writing the log.
-        let due = config.snapshot_bytes.max(since.body_bytes) < bytes
-            || config.snapshot_entries <= entries && !self.is_sending_snapshot()
-            || snapshots.unreadable == Some(since.position);
-        if due { self.snapshot_point() } else { None }
+        let is_due = config.snapshot_bytes.max(newest.body_bytes) < new_bytes
+            || config.snapshot_entries <= new_entries && !self.is_sending_snapshot()
+            || snapshots.unreadable_position == Some(newest.position);
+        if is_due { self.snapshot_point() } else { None }
     }
 
-    /// Whether we are sending a snapshot to a responsive member. If we kept taking snapshots
-    /// meanwhile, a large snapshot would be replaced before it has arrived, and the member would
-    /// never catch up.
+    /// Whether we are sending a snapshot to a member that has answered recently. During such a
+    /// transfer, the number of new entries (`Config::snapshot_entries`) does not make a snapshot
+    /// due. A new snapshot would replace the one being sent, and restart the transfer. If that
+    /// happened again and again, the member would never catch up.
     fn is_sending_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.progress.values().any(|progress| {
@@ -182,15 +190,17 @@ impl Raft {
     /// applied since the last snapshot. Also `None` while the applied entries are not durable here:
     /// a crash would then leave a gap between the log and the snapshot.
     pub fn snapshot_point(&self) -> Option<(LogPosition, Membership)> {
-        let Common { log, snapshots, .. } = &self.common;
-        let at = log.applied();
-        let fresh = snapshots.newest(log).position.index < at && at <= log.durable();
-        if !fresh || snapshots.restoring() || snapshots.installing() {
+        let CommonState { log, snapshots, .. } = &self.common;
+        let applied = log.applied();
+        let is_new_and_durable =
+            snapshots.newest(log).position.index < applied && applied <= log.durable();
+        if !is_new_and_durable || snapshots.is_restoring() || snapshots.is_installing() {
             return None;
         }
-        let term = log.term_at(at).expect("what is applied above the snapshot is in the log");
-        // The membership of that entry, not a newer one that may still be truncated (pitfall 5).
-        Some((LogPosition::new(at, term), log.membership_at(at).clone()))
+        let term = log.term_at(applied).expect("what is applied above the snapshot is in the log");
+        // Use the membership as of the last applied entry. A newer membership entry might still be
+        // truncated (pitfall 5 in `docs/raft.md`).
+        Some((LogPosition::new(applied, term), log.membership_at(applied).clone()))
     }
 
     /// The position of our newest snapshot, including one whose mark is still being written.
@@ -200,43 +210,53 @@ impl Raft {
 
     /// Called when the file of our own snapshot is durable. Writes the snapshot's mark to the log.
     pub(crate) fn handle_snapshot_written(&mut self, meta: SnapshotMeta) {
-        let Common { log, out, snapshots, .. } = &mut self.common;
-        let at = meta.position;
-        if at.index <= log.snapshot().position.index || !log.holds(at) || snapshots.installing() {
-            // A snapshot from the leader came in the meantime.
-            return self.common.note(|_| format!("own snapshot {at} is outdated -> ignored"));
+        let CommonState { log, outbox, snapshots, .. } = &mut self.common;
+        let position = meta.position;
+        if position.index <= log.snapshot().position.index
+            || !log.contains(position)
+            || snapshots.is_installing()
+        {
+            // A snapshot from the leader arrived while we were writing ours.
+            return self
+                .common
+                .note_decision(|_| format!("own snapshot {position} is outdated -> ignored"));
         }
-        let write = out.write_snapshot(SnapshotWrite::RecordInLog(meta.clone()));
-        snapshots.unsynced_marks.push((write, meta));
-        self.common.note(|_| format!("own snapshot {at} is durable -> write its mark"));
+        let write_id = outbox.write_snapshot(SnapshotWrite::RecordInLog(meta.clone()));
+        snapshots.unsynced_marks.push((write_id, meta));
+        self.common
+            .note_decision(|_| format!("own snapshot {position} is durable -> write its mark"));
     }
 
-    /// Handles what a sync has made durable: marks of snapshots, or an installed snapshot.
+    /// Called after a sync. Compacts the log for each mark that is now durable. If a received chunk
+    /// is now durable, answers the leader. If that chunk completes the snapshot, replaces the log
+    /// before answering.
     pub(crate) fn handle_snapshot_persisted(&mut self) {
         let common = &mut self.common;
-        let persisted = common.out.persisted();
-        while let Some((write, _)) = common.snapshots.unsynced_marks.first()
-            && *write <= persisted
+        let last_persisted_write = common.outbox.last_persisted_write();
+        while let Some((write_id, _)) = common.snapshots.unsynced_marks.first()
+            && *write_id <= last_persisted_write
         {
             let (_, meta) = common.snapshots.unsynced_marks.remove(0);
-            let at = meta.position;
-            if common.log.snapshot().position.index < at.index {
+            let position = meta.position;
+            if common.log.snapshot().position.index < position.index {
                 let Config { retained_bytes_min: min, retained_bytes_max: max, .. } = common.config;
                 let retained_bytes = match &self.role {
                     Role::Leader(leader) => {
-                        let log_needed_after = leader.log_needed_after(common, at.index);
-                        common.log.size_between(log_needed_after, at.index).min(max).max(min)
+                        let log_needed_after = leader.compaction_limit(common, position.index);
+                        common.log.size_between(log_needed_after, position.index).min(max).max(min)
                     }
                     _ => min,
                 };
                 common.log.compact(meta, retained_bytes);
-                common.note_important(|c| {
-                    format!("snapshot {at} -> the log begins after {}", c.log.start())
+                common.note_important_decision(|c| {
+                    format!("snapshot {position} -> the log begins after {}", c.log.start())
                 });
             }
         }
         let Some(receiving) = &mut common.snapshots.receiving else { return };
-        let Some(chunk) = receiving.unsynced.take_if(|chunk| chunk.write_id <= persisted) else {
+        let Some(chunk) =
+            receiving.unsynced_chunk.take_if(|chunk| chunk.write_id <= last_persisted_write)
+        else {
             return;
         };
         if receiving.is_complete() {
@@ -252,26 +272,26 @@ impl Raft {
     /// here.
     fn replace_log(&mut self, meta: SnapshotMeta, last_chunk: &UnsyncedChunk) {
         let common = &mut self.common;
-        let at = meta.position;
+        let position = meta.position;
         common.log.install(meta.clone());
-        common.out.replace_log(at.index);
+        common.outbox.replace_log(position.index);
         common.snapshots.unsynced_marks.clear();
-        common.snapshots.restoring = Some(at);
-        common.out.effects.restore = Some(meta);
-        common.note_important(|_| format!("installed snapshot {at}"));
+        common.snapshots.restoring = Some(position);
+        common.outbox.effects.restore = Some(meta);
+        common.note_important_decision(|_| format!("installed snapshot {position}"));
         if let Role::Follower(follower) = &mut self.role {
-            follower.matching_to = follower.matching_to.max(at.index);
+            follower.matching_index = follower.matching_index.max(position.index);
         }
-        self.common.answer_chunk(last_chunk, at, None);
+        self.common.answer_chunk(last_chunk, position, None);
     }
 
     /// Called when the received snapshot does not match the leader's metadata. Asks the leader to
     /// send the snapshot again.
     pub(crate) fn handle_install_failed(&mut self, position: LogPosition) {
-        if let Some(IncomingSnapshot { unsynced: Some(last_chunk), .. }) =
+        if let Some(IncomingSnapshot { unsynced_chunk: Some(last_chunk), .. }) =
             self.stop_receiving(position)
         {
-            self.common.note_important(|_| {
+            self.common.note_important_decision(|_| {
                 format!("received snapshot {position} is damaged -> ask again")
             });
             self.common.answer_chunk(&last_chunk, position, Some(0));
@@ -283,7 +303,7 @@ impl Raft {
     pub(crate) fn handle_no_space(&mut self, position: LogPosition) {
         if self.stop_receiving(position).is_some() {
             self.common.snapshots.no_space_until = self.common.now + NO_SPACE_PAUSE;
-            self.common.note_important(|_| {
+            self.common.note_important_decision(|_| {
                 format!("the disk has no room for snapshot {position} -> wait {NO_SPACE_PAUSE:?}")
             });
         }
@@ -299,7 +319,7 @@ impl Raft {
         let snapshots = &mut self.common.snapshots;
         if snapshots.restoring == Some(position) {
             snapshots.restoring = None;
-            self.common.note(|_| format!("state restored at {position}"));
+            self.common.note_decision(|_| format!("state restored at {position}"));
         }
     }
 
@@ -307,7 +327,7 @@ impl Raft {
     pub(crate) fn handle_install_snapshot(
         &mut self,
         from: NodeId,
-        request: u64,
+        request_id: u64,
         meta: SnapshotMeta,
         offset: u64,
         data: Bytes,
@@ -315,145 +335,166 @@ impl Raft {
         let Raft { common, role: Role::Follower(follower) } = self else {
             unreachable!("accept_leader has made this node a follower");
         };
-        let at = meta.position;
-        let end = offset.saturating_add(data.len() as u64);
+        let position = meta.position;
+        let end_offset = offset.saturating_add(data.len() as u64);
         let is_valid = !data.is_empty()
-            && end <= meta.body_bytes
+            && end_offset <= meta.body_bytes
             && !meta.membership.is_empty()
-            && !follower.contradicts(&common.log, at);
+            && !follower.contradicts(&common.log, position);
         if is_valid {
-            follower.leader_commit = follower.leader_commit.max(at.index);
+            follower.leader_commit = follower.leader_commit.max(position.index);
         }
         let snapshots = &common.snapshots;
         if !is_valid
-            || snapshots.installing()
-            || snapshots.restoring()
+            || snapshots.is_installing()
+            || snapshots.is_restoring()
             || common.now < snapshots.no_space_until
         {
-            common.dropped += u64::from(!is_valid);
-            return common.note(|_| format!("snapshot {at} from {from} -> ignored for now"));
+            common.dropped_message_count += u64::from(!is_valid);
+            return common
+                .note_decision(|_| format!("snapshot {position} from {from} -> ignored for now"));
         }
-        let answer = |next_offset| Body::SnapshotReply { position: at, next_offset };
-        if at.index <= common.log.committed() || common.log.holds(at) {
-            // Our log already covers the snapshot, and keeps the entries above it (pitfall 39).
+        let snapshot_reply = |next_offset| Body::SnapshotReply { position, next_offset };
+        if position.index <= common.log.committed() || common.log.contains(position) {
+            // We already have everything that the snapshot covers. Do not install it, because that
+            // would discard the later entries of our log (pitfall 39 in `docs/raft.md`).
             common.snapshots.receiving = None;
-            follower.matching_to = follower.matching_to.max(at.index);
-            common.log.commit(at.index);
-            common.note(|c| {
-                format!("snapshot {at} from {from}, last {} -> already in the log", c.last())
+            follower.matching_index = follower.matching_index.max(position.index);
+            common.log.commit(position.index);
+            common.note_decision(|c| {
+                format!(
+                    "snapshot {position} from {from}, last {} -> already in the log",
+                    c.last_position()
+                )
             });
-            if at.index <= common.log.durable() && common.out.hard_state_durable() {
-                common.reply(from, request, answer(None));
+            if position.index <= common.log.durable() && common.outbox.is_hard_state_durable() {
+                common.reply(from, request_id, snapshot_reply(None));
             }
-            // If we did not reply here, our answer to a later heartbeat reports the entries once
-            // they are durable.
+            // A reply promises that the entries are durable. If we could not reply yet, the leader
+            // learns about the entries later, from our answer to a heartbeat.
             return;
         }
         let receiving = match &mut common.snapshots.receiving {
             Some(receiving) if receiving.meta == meta => receiving,
-            // A different snapshot starts over at offset 0, so that chunks of two snapshots never
-            // mix.
-            slot => {
-                slot.insert(IncomingSnapshot { meta: meta.clone(), next_offset: 0, unsynced: None })
-            }
+            // If the chunk belongs to a different snapshot, start over at offset 0, so that chunks
+            // of two snapshots never mix.
+            slot => slot.insert(IncomingSnapshot {
+                meta: meta.clone(),
+                next_offset: 0,
+                unsynced_chunk: None,
+            }),
         };
-        if receiving.unsynced.is_some() {
+        if receiving.unsynced_chunk.is_some() {
             // The previous chunk is not synced yet. After that sync, we ask the leader for the next
             // chunk.
-            return common
-                .note(|_| format!("snapshot {at} from {from}: a chunk waits for the disk"));
+            return common.note_decision(|_| {
+                format!("snapshot {position} from {from}: a chunk waits for the disk")
+            });
         }
         if offset != receiving.next_offset {
-            let next = receiving.next_offset;
-            common
-                .note(|_| format!("snapshot {at} from {from}: chunk at {offset}, expected {next}"));
-            return common.reply(from, request, answer(Some(next)));
+            let expected_offset = receiving.next_offset;
+            common.note_decision(|_| {
+                format!(
+                    "snapshot {position} from {from}: chunk at {offset}, expected {expected_offset}"
+                )
+            });
+            return common.reply(from, request_id, snapshot_reply(Some(expected_offset)));
         }
-        receiving.next_offset = end;
+        receiving.next_offset = end_offset;
         let write_id =
-            common.out.write_snapshot(SnapshotWrite::Chunk { meta: meta.clone(), offset, data });
+            common.outbox.write_snapshot(SnapshotWrite::Chunk { meta: meta.clone(), offset, data });
         let term = common.hard_state.term;
-        receiving.unsynced = Some(UnsyncedChunk { write_id, leader: from, term, request });
+        receiving.unsynced_chunk = Some(UnsyncedChunk { write_id, leader: from, term, request_id });
         if receiving.is_complete() {
-            common.out.write_snapshot(SnapshotWrite::Install(meta));
-            return common.note(|_| format!("snapshot {at} from {from} is complete -> install"));
+            common.outbox.write_snapshot(SnapshotWrite::Install(meta));
+            return common.note_decision(|_| {
+                format!("snapshot {position} from {from} is complete -> install")
+            });
         }
-        common.note(|_| format!("snapshot {at} from {from}: {offset}..{end} stored"));
+        common.note_decision(|_| {
+            format!("snapshot {position} from {from}: {offset}..{end_offset} stored")
+        });
     }
 
-    /// Sends a chunk that was read for a follower.
+    /// Sends a chunk that was read for a follower. `data` is `None` if the read failed.
     pub(crate) fn send_chunk(&mut self, request: ChunkRequest, data: Option<Bytes>) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let ChunkRequest { to, meta, offset, .. } = request;
         let Some(progress) = leader.progress.get_mut(&to) else { return };
-        let ProgressState::Snapshot(sending) = &mut progress.state else { return };
-        if sending.stage != ChunkStage::Reading || sending.meta != meta || sending.offset != offset
+        let ProgressState::Snapshot(transfer) = &mut progress.state else { return };
+        if transfer.stage != ChunkStage::Reading
+            || transfer.meta != meta
+            || transfer.offset != offset
         {
             return;
         }
         match data {
             Some(data) => {
                 let bytes = data.len() as u64;
-                common.note(|_| {
+                common.note_decision(|_| {
                     format!("-> {to} snapshot {} at {offset}..{}", meta.position, offset + bytes)
                 });
-                let id = common.request(to, Body::InstallSnapshot { meta, offset, data });
-                sending.record_sent(id, common.now);
-                progress.timer.record_sent(id, bytes, common.now);
+                let request_id =
+                    common.send_request(to, Body::InstallSnapshot { meta, offset, data });
+                transfer.record_sent(request_id, common.now);
+                progress.loss_timer.record_sent(request_id, bytes, common.now);
             }
             None if common.log.snapshot().position == meta.position => {
-                // Our newest snapshot cannot be read, so a new snapshot is due. Wait as if the
-                // chunk had been lost, instead of reading it again and again.
-                common.snapshots.unreadable = Some(meta.position);
-                sending.record_sent(common.message_id, common.now);
-                common.note_important(|_| {
+                // Our newest snapshot cannot be read. Setting `unreadable_position` makes a new
+                // snapshot due. Also pretend that the chunk was sent, so that the next read waits
+                // for the retry timeout instead of failing again at once.
+                common.snapshots.unreadable_position = Some(meta.position);
+                transfer.record_sent(common.last_request_id, common.now);
+                common.note_important_decision(|_| {
                     format!("snapshot {} cannot be read -> {to} has to wait", meta.position)
                 });
             }
             None => {
                 // The snapshot was removed in the meantime: send the newest snapshot instead.
                 let newest = common.log.snapshot().clone();
-                common.note_important(|_| {
+                common.note_important_decision(|_| {
                     format!(
                         "snapshot {} was removed -> {to} gets {}",
                         meta.position, newest.position
                     )
                 });
-                progress.send_snapshot(newest);
+                progress.become_snapshot(newest);
             }
         }
     }
 
-    /// Handles the answer to a chunk.
+    /// Handles the answer to a chunk. `next_offset` is the offset that the follower wants next, or
+    /// `None` if the follower has everything that the snapshot covers.
     pub(crate) fn handle_snapshot_reply(
         &mut self,
         from: NodeId,
-        id: u64,
+        request_id: u64,
         position: LogPosition,
         next_offset: Option<u64>,
     ) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
-        progress.record_answer(id, common.now, common.config.election_timeout_min);
+        progress.record_answer(request_id, common.now, common.config.election_timeout_min);
         match next_offset {
             None => self.record_match(from, position.index),
-            Some(next) => {
-                // Ignore answers to earlier chunks: acting on a duplicate answer would send every
-                // remaining chunk twice.
-                if let ProgressState::Snapshot(sending) = &mut progress.state
-                    && sending.meta.position == position
-                    && next < sending.meta.body_bytes
-                    && matches!(sending.stage, ChunkStage::Sent { .. })
-                    && sending.first_send_id <= id
+            Some(next_offset) => {
+                // Act only on an answer to the current chunk, which was first sent in the request
+                // `first_send_id`. A duplicate answer to an earlier chunk would make us send the
+                // current chunk twice. We would get two answers again, and so on for every chunk.
+                if let ProgressState::Snapshot(transfer) = &mut progress.state
+                    && transfer.meta.position == position
+                    && next_offset < transfer.meta.body_bytes
+                    && matches!(transfer.stage, ChunkStage::Sent { .. })
+                    && transfer.first_send_id <= request_id
                 {
-                    sending.continue_at(next);
+                    transfer.continue_at(next_offset);
                 }
             }
         }
     }
 }
 
-impl Common {
+impl CommonState {
     fn answer_chunk(
         &mut self,
         chunk: &UnsyncedChunk,
@@ -462,7 +503,7 @@ impl Common {
     ) {
         if self.hard_state.term == chunk.term {
             let answer = Body::SnapshotReply { position, next_offset };
-            self.reply(chunk.leader, chunk.request, answer);
+            self.reply(chunk.leader, chunk.request_id, answer);
         }
     }
 }

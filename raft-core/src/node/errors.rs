@@ -15,7 +15,7 @@ use crate::types::ClusterId;
 const STOPPED: &str = "the node has stopped or failed; `status().failed` says why";
 const BUSY: &str = "too many requests are in progress; try again in a moment";
 const NOT_LEADER: &str = "this node is not the leader; ask the leader, which `status()` names";
-const NO_MAJORITY: &str =
+const CHECK_MAJORITY_ADVICE: &str =
     "check that a majority of the members is running, and that this node can reach them";
 
 /// Why a node did not start. `Debug` prints the same advice as `Display`, because Rust prints the
@@ -24,16 +24,16 @@ const NO_MAJORITY: &str =
 pub enum OpenError {
     /// The data directory cannot be opened; the text says what to do.
     Storage(StorageError),
-    /// The directory belongs to no cluster yet: [`form`](super::form) one, or join.
+    /// The directory belongs to no cluster yet: [`form`](super::form) a cluster, or join one.
     NotFormed,
     /// The directory already belongs to the cluster with this id, and can never join another.
     AlreadyFormed(ClusterId),
     /// The directory belongs to a cluster of several nodes, but was opened as a single node,
     /// without a transport.
-    NotAlone(Membership),
-    /// A new node has neither formed nor joined a cluster in time; the text says why. The node can
-    /// be started again with the same directory.
-    NoCluster(String),
+    NotSingleNode(Membership),
+    /// A new node tried to form or join a cluster, but did not succeed in time; the text says why.
+    /// The node can be started again with the same directory.
+    BootstrapIncomplete(String),
     /// The settings are invalid; the text says why.
     Config(String),
     /// The transport could not start to listen.
@@ -53,8 +53,9 @@ pub enum SubmitError {
     /// decoded again.
     Invalid(Malformed),
     /// The command might have been applied, or might be applied later; the text says why this node
-    /// cannot know. If the command is submitted again, it might be applied twice. To make that
-    /// harmless, give each command an id, and let the state remember the ids that it has applied.
+    /// cannot know. If the command is submitted again, it might be applied twice. To make a retry
+    /// safe, give each command an id, and let the state machine skip ids that it has already
+    /// applied.
     Unknown(String),
 }
 
@@ -84,21 +85,22 @@ impl fmt::Debug for OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // Reword these three storage errors: their own texts name the flags of kv-daemon.
+            // The next three storage errors are reworded here, because their usual texts name
+            // command-line flags of kv-daemon, which users of this library do not have.
             OpenError::Storage(error @ StorageError::Damage { .. }) => write!(
                 f,
                 "{}. Nothing was changed. If a majority of the members still has its data, move \
                  this directory away and restart the node: it will get the data from them",
-                error.without_advice()
+                error.message_without_advice()
             ),
             OpenError::Storage(StorageError::Locked { file, holder }) => write!(
                 f,
                 "the data directory is in use: {file} is held by {holder}. Each node needs its own \
                  directory"
             ),
-            OpenError::Storage(StorageError::WrongName { file, wanted, found }) => write!(
+            OpenError::Storage(StorageError::WrongName { file, expected, found }) => write!(
                 f,
-                "{file} belongs to the node {found:?}, not to {wanted:?}: use that name, or another \
+                "{file} belongs to the node {found:?}, not to {expected:?}: use that name, or another \
                  data directory"
             ),
             OpenError::Storage(error) => write!(f, "{error}"),
@@ -109,13 +111,13 @@ impl fmt::Display for OpenError {
                 f,
                 "the data directory belongs to cluster {cluster} already: open it, or use an empty one"
             ),
-            OpenError::NotAlone(membership) => write!(
+            OpenError::NotSingleNode(membership) => write!(
                 f,
                 "the data directory belongs to a cluster of several nodes ({membership}): open it \
                  with Node::open_member"
             ),
-            OpenError::NoCluster(why) => write!(f, "this node has no cluster yet: {why}"),
-            OpenError::Config(fault) => write!(f, "the settings are invalid: {fault}"),
+            OpenError::BootstrapIncomplete(why) => write!(f, "this node has no cluster yet: {why}"),
+            OpenError::Config(why) => write!(f, "the settings are invalid: {why}"),
             OpenError::Transport(error) => write!(f, "the transport cannot listen: {error}"),
             OpenError::Thread(error) => write!(f, "a thread could not be started: {error}"),
             OpenError::Failed(failure) => write!(f, "the node failed during startup: {failure}"),
@@ -157,7 +159,7 @@ impl fmt::Display for RemoveError {
             RemoveError::Unknown(why) => {
                 write!(
                     f,
-                    "the member may or may not be removed: {why}; {NO_MAJORITY}, and try again"
+                    "the member may or may not be removed: {why}; {CHECK_MAJORITY_ADVICE}, and try again"
                 )
             }
         }
@@ -178,7 +180,9 @@ impl fmt::Display for ProposalRefusal {
             ),
             ProposalRefusal::Busy => f.write_str(BUSY),
             ProposalRefusal::NoSpace => f.write_str("the leader's disk is full; free some space"),
-            ProposalRefusal::Deadline => write!(f, "no leader accepted it in time; {NO_MAJORITY}"),
+            ProposalRefusal::Deadline => {
+                write!(f, "no leader accepted it in time; {CHECK_MAJORITY_ADVICE}")
+            }
             ProposalRefusal::Stopped => f.write_str(STOPPED),
         }
     }
@@ -191,7 +195,9 @@ impl fmt::Display for ReadRefusal {
                 f.write_str("no leader could confirm the read; try again in a moment")
             }
             ReadRefusal::Busy => f.write_str(BUSY),
-            ReadRefusal::Deadline => write!(f, "the read was not confirmed in time; {NO_MAJORITY}"),
+            ReadRefusal::Deadline => {
+                write!(f, "the read was not confirmed in time; {CHECK_MAJORITY_ADVICE}")
+            }
             ReadRefusal::Stopped => f.write_str(STOPPED),
         }
     }
@@ -215,8 +221,8 @@ impl fmt::Display for MembershipRefusal {
             MembershipRefusal::NotReady => {
                 f.write_str("the leader is new or is transferring leadership; try again shortly")
             }
-            MembershipRefusal::InProgress { since } => {
-                write!(f, "another change (entry {since}) is in progress; wait for it to finish")
+            MembershipRefusal::InProgress { position } => {
+                write!(f, "another change (entry {position}) is in progress; wait for it to finish")
             }
             MembershipRefusal::NoSuchMember { id } => write!(f, "{id} is not a member"),
             MembershipRefusal::InUse { by } => {
@@ -228,9 +234,9 @@ impl fmt::Display for MembershipRefusal {
             MembershipRefusal::LastVoter => {
                 f.write_str("it is the only voter; let another node join and catch up first")
             }
-            MembershipRefusal::NoQuorum { voters, needed, reached } => write!(
+            MembershipRefusal::NoQuorum { voters, needed, reachable } => write!(
                 f,
-                "{reached} of {voters} voters answer, but {needed} are needed; start more of them"
+                "{reachable} of {voters} voters answer, but {needed} are needed; start more of them"
             ),
             MembershipRefusal::Stopped => f.write_str(STOPPED),
         }

@@ -1,5 +1,5 @@
-//! The events of a node, for anybody who listens. Each listener has a bounded queue of its own, so
-//! a slow listener delays nobody.
+//! Delivers the events of a node to any number of listeners. Each listener has a bounded queue of
+//! its own, so a slow listener delays neither the node nor other listeners.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,15 +14,15 @@ use crate::membership::Membership;
 use crate::storage::error::StorageError;
 use crate::types::{LogPosition, NodeId, Term};
 
-/// How many events may wait for a listener. Beyond this the oldest are dropped and counted.
-const QUEUED_MAX: usize = 1024;
+/// How many events may wait for a listener. If more arrive, the oldest are dropped and counted.
+const QUEUED_EVENTS_MAX: usize = 1024;
 
 /// An event of a node.
 #[derive(Clone, Debug)]
 pub enum NodeEvent {
-    /// The leader, the term or the role has changed, or this node leads and has become ready to
-    /// serve reads.
-    Leadership {
+    /// The leader, the term or the role has changed. Also sent when this node, as the leader,
+    /// becomes ready to serve reads.
+    LeadershipChanged {
         /// This node's term.
         term: Term,
         /// The role of this node.
@@ -33,8 +33,9 @@ pub enum NodeEvent {
         ready: bool,
     },
     /// The membership in force has changed to this one.
-    Membership(Membership),
-    /// The state machine is being replaced by a snapshot; nothing can be read meanwhile.
+    MembershipChanged(Membership),
+    /// The state machine is being restored from the snapshot at this position. Nothing can be read
+    /// meanwhile.
     Restoring(LogPosition),
     /// The state machine has been restored from the snapshot at this position.
     Restored(LogPosition),
@@ -42,7 +43,8 @@ pub enum NodeEvent {
     SnapshotTaken(LogPosition),
     /// A snapshot of this node's state could not be written; the node tries again later.
     SnapshotFailed(String),
-    /// Whether the disk has room. When it is full (`false`), proposals are refused.
+    /// The disk has become full (`false`) or has room again (`true`). While the disk is full,
+    /// proposals are refused.
     DiskHasRoom(bool),
     /// A sync took longer than
     /// [`NodeOptions::slow_sync_threshold`](super::NodeOptions::slow_sync_threshold).
@@ -63,7 +65,7 @@ pub enum NodeFailure {
     Restore(String),
     /// The state machine cannot continue; see
     /// [`StateMachine::failure`](crate::state_machine::StateMachine::failure).
-    State(String),
+    StateMachine(String),
     /// One of the node's threads panicked.
     Panicked {
         /// The thread's name.
@@ -78,7 +80,7 @@ impl fmt::Display for NodeFailure {
             NodeFailure::Restore(why) => {
                 write!(f, "the state could not be restored from its snapshot: {why}")
             }
-            NodeFailure::State(why) => write!(f, "the state machine cannot continue: {why}"),
+            NodeFailure::StateMachine(why) => write!(f, "the state machine cannot continue: {why}"),
             NodeFailure::Panicked { thread } => {
                 write!(f, "the {thread} thread panicked; the log above says why")
             }
@@ -90,7 +92,9 @@ impl std::error::Error for NodeFailure {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             NodeFailure::Storage(error) => Some(error),
-            NodeFailure::Restore(_) | NodeFailure::State(_) | NodeFailure::Panicked { .. } => None,
+            NodeFailure::Restore(_)
+            | NodeFailure::StateMachine(_)
+            | NodeFailure::Panicked { .. } => None,
         }
     }
 }
@@ -98,7 +102,7 @@ impl std::error::Error for NodeFailure {
 /// Receives the events of a node that occur after this receiver was created. Drop the receiver to
 /// stop listening.
 pub struct EventReceiver<E> {
-    queue: Arc<ListenerQueue<E>>,
+    queue: Arc<SharedQueue<E>>,
 }
 
 /// The sending side: all listeners of one node.
@@ -107,48 +111,48 @@ pub(crate) struct Listeners<E> {
 }
 
 struct ListenerList<E> {
-    queues: Vec<Weak<ListenerQueue<E>>>,
-    closed: bool,
+    queues: Vec<Weak<SharedQueue<E>>>,
+    is_closed: bool,
 }
 
-struct ListenerQueue<E> {
-    events: Mutex<EventQueue<E>>,
-    arrived: Condvar,
+struct SharedQueue<E> {
+    state: Mutex<QueueState<E>>,
+    changed: Condvar,
 }
 
-struct EventQueue<E> {
-    waiting: VecDeque<E>,
-    missed: u64,
-    closed: bool,
+struct QueueState<E> {
+    events: VecDeque<E>,
+    missed_count: u64,
+    is_closed: bool,
     waker: Option<Waker>,
 }
 
 impl<E> EventReceiver<E> {
-    /// The next event; blocks until there is one. `None`: there will be no more.
+    /// Blocks until the next event arrives. Returns `None` if no more events will come.
     pub fn recv(&self) -> Option<E> {
         self.recv_timeout(Duration::MAX)
     }
 
     /// The next event, if one comes within this time.
-    pub fn recv_timeout(&self, at_most: Duration) -> Option<E> {
-        let ListenerQueue { events, arrived } = &*self.queue;
-        let is_waiting = |events: &mut EventQueue<E>| events.waiting.is_empty() && !events.closed;
-        let waited = arrived.wait_timeout_while(lock(events), at_most, is_waiting);
-        waited.unwrap_or_else(PoisonError::into_inner).0.waiting.pop_front()
+    pub fn recv_timeout(&self, timeout: Duration) -> Option<E> {
+        let SharedQueue { state, changed } = &*self.queue;
+        let must_wait = |state: &mut QueueState<E>| state.events.is_empty() && !state.is_closed;
+        let wait_result = changed.wait_timeout_while(lock(state), timeout, must_wait);
+        wait_result.unwrap_or_else(PoisonError::into_inner).0.events.pop_front()
     }
 
     /// The next event, if there is one.
     pub fn try_recv(&self) -> Option<E> {
-        lock(&self.queue.events).waiting.pop_front()
+        lock(&self.queue.state).events.pop_front()
     }
 
-    /// Waits asynchronously for the next event. `None`: there will be no more.
+    /// Waits asynchronously for the next event. Returns `None` if no more events will come.
     pub async fn next(&mut self) -> Option<E> {
         poll_fn(|context| {
-            let mut events = lock(&self.queue.events);
-            match events.waiting.pop_front() {
-                None if !events.closed => {
-                    events.waker = Some(context.waker().clone());
+            let mut state = lock(&self.queue.state);
+            match state.events.pop_front() {
+                None if !state.is_closed => {
+                    state.waker = Some(context.waker().clone());
                     Poll::Pending
                 }
                 event => Poll::Ready(event),
@@ -157,54 +161,58 @@ impl<E> EventReceiver<E> {
         .await
     }
 
-    /// How many events were dropped because they were not taken in time.
-    pub fn missed(&self) -> u64 {
-        lock(&self.queue.events).missed
+    /// How many events were dropped because this listener's queue was full.
+    pub fn missed_count(&self) -> u64 {
+        lock(&self.queue.state).missed_count
     }
 }
 
 impl<E: Clone> Listeners<E> {
     pub(crate) fn new() -> Listeners<E> {
-        Listeners { list: Mutex::new(ListenerList { queues: Vec::new(), closed: false }) }
+        Listeners { list: Mutex::new(ListenerList { queues: Vec::new(), is_closed: false }) }
     }
 
     pub(crate) fn listen(&self) -> EventReceiver<E> {
-        let mut all = lock(&self.list);
-        let events =
-            EventQueue { waiting: VecDeque::new(), missed: 0, closed: all.closed, waker: None };
-        let queue = Arc::new(ListenerQueue { events: Mutex::new(events), arrived: Condvar::new() });
-        all.queues.push(Arc::downgrade(&queue));
+        let mut list = lock(&self.list);
+        let state = QueueState {
+            events: VecDeque::new(),
+            missed_count: 0,
+            is_closed: list.is_closed,
+            waker: None,
+        };
+        let queue = Arc::new(SharedQueue { state: Mutex::new(state), changed: Condvar::new() });
+        list.queues.push(Arc::downgrade(&queue));
         EventReceiver { queue }
     }
 
     pub(crate) fn notify(&self, event: &E) {
-        lock(&self.list).update_queues(|events| {
-            if events.waiting.len() == QUEUED_MAX {
-                events.waiting.pop_front();
-                events.missed += 1;
+        lock(&self.list).update_queues(|state| {
+            if state.events.len() == QUEUED_EVENTS_MAX {
+                state.events.pop_front();
+                state.missed_count += 1;
             }
-            events.waiting.push_back(event.clone());
+            state.events.push_back(event.clone());
         });
     }
 
     /// Tells all listeners that there will be no more events.
     pub(crate) fn close(&self) {
-        let mut all = lock(&self.list);
-        all.closed = true;
-        all.update_queues(|events| events.closed = true);
+        let mut list = lock(&self.list);
+        list.is_closed = true;
+        list.update_queues(|state| state.is_closed = true);
     }
 }
 
 impl<E> ListenerList<E> {
-    /// Changes the queue of every listener and wakes those that wait. Removes dropped listeners.
-    fn update_queues(&mut self, change: impl Fn(&mut EventQueue<E>)) {
+    /// Applies `change` to every queue and wakes the waiting listeners. Removes dropped listeners.
+    fn update_queues(&mut self, change: impl Fn(&mut QueueState<E>)) {
         self.queues.retain(|queue| {
             let Some(queue) = queue.upgrade() else { return false };
-            let mut events = lock(&queue.events);
-            change(&mut events);
-            let waker = events.waker.take();
-            drop(events);
-            queue.arrived.notify_all();
+            let mut state = lock(&queue.state);
+            change(&mut state);
+            let waker = state.waker.take();
+            drop(state);
+            queue.changed.notify_all();
             if let Some(waker) = waker {
                 waker.wake();
             }
@@ -220,24 +228,24 @@ mod tests {
     #[test]
     fn a_slow_listener_loses_the_oldest_events_and_can_count_them() {
         let listeners = Listeners::new();
-        let slow = listeners.listen();
-        for event in 0..QUEUED_MAX + 3 {
+        let slow_listener = listeners.listen();
+        for event in 0..QUEUED_EVENTS_MAX + 3 {
             listeners.notify(&event);
         }
         listeners.close();
-        assert_eq!(slow.missed(), 3);
-        assert_eq!(slow.recv(), Some(3));
-        assert_eq!(std::iter::from_fn(|| slow.recv()).count(), QUEUED_MAX - 1);
+        assert_eq!(slow_listener.missed_count(), 3);
+        assert_eq!(slow_listener.recv(), Some(3));
+        assert_eq!(std::iter::from_fn(|| slow_listener.recv()).count(), QUEUED_EVENTS_MAX - 1);
     }
 
     #[test]
     fn a_dropped_listener_is_removed() {
         let listeners = Listeners::new();
-        let stays = listeners.listen();
+        let kept_listener = listeners.listen();
         drop(listeners.listen());
         listeners.notify(&1);
         assert_eq!(lock(&listeners.list).queues.len(), 1);
-        assert_eq!(stays.try_recv(), Some(1));
-        assert_eq!(stays.try_recv(), None);
+        assert_eq!(kept_listener.try_recv(), Some(1));
+        assert_eq!(kept_listener.try_recv(), None);
     }
 }

@@ -12,25 +12,28 @@ use crate::storage::{Storage, StorageOptions};
 use crate::types::{ClusterId, Entry, HardState, Index, LogPosition, Payload, Term};
 
 /// Writes the final decision of a [`Bootstrap`](crate::bootstrap::Bootstrap) to a fresh data
-/// directory, by [`form`] or [`join`].
-pub fn store_decision(
+/// directory, by calling [`form`] or [`join`].
+pub fn persist_decision(
     dir: &mut DataDir,
     decision: &BootstrapDecision,
     options: &StorageOptions,
 ) -> Result<ClusterId, OpenError> {
     match decision {
-        BootstrapDecision::Form(formation) | BootstrapDecision::Adopt(formation) => {
+        BootstrapDecision::Form(formation) | BootstrapDecision::AlreadyFormed(formation) => {
             form(dir, &formation.membership, options)
         }
         BootstrapDecision::Join(cluster) => join(dir, *cluster, options).map(|()| *cluster),
-        BootstrapDecision::Wait(why) => Err(OpenError::NoCluster(why.clone())),
+        BootstrapDecision::Wait(why) => Err(OpenError::BootstrapIncomplete(why.clone())),
     }
 }
 
-/// Makes a fresh data directory part of the new cluster with this `membership`: writes the
-/// membership into a new log, as entry 1 of term 1, and syncs it; then writes the cluster id into
-/// the directory's `META` file and syncs that file. Every member does the same with the same
-/// membership. If the process dies between the two writes, the directory is still fresh.
+/// Makes a fresh data directory part of a new cluster. Every member must call this function with
+/// the same `membership`.
+///
+/// The function first writes the membership into a new log, as entry 1 of term 1, and syncs the
+/// log. Then it writes the cluster id into the directory's `META` file and syncs that file. If the
+/// process dies between the two writes, the directory still counts as fresh, because only the
+/// cluster id in `META` makes it part of a cluster.
 ///
 /// The node ids in `membership` must be the random ids stored in the members' data directories.
 /// With fixed ids, a node that has lost its disk would vote again under its old id, and
@@ -38,7 +41,7 @@ pub fn store_decision(
 /// right ids by itself.
 ///
 /// # Errors
-/// When the node of this directory is not in the membership, or belongs to a cluster already.
+/// Fails if the node of this directory is not in the membership, or belongs to a cluster already.
 pub fn form(
     dir: &mut DataDir,
     membership: &Membership,
@@ -47,17 +50,17 @@ pub fn form(
     check_can_form(dir, membership, options)?;
     let cluster = cluster_id_of(membership);
     let position = LogPosition::new(Index(1), Term(1));
-    let first = Entry { position, payload: Payload::Membership(membership.clone()) };
-    create_log(dir, cluster, options, HardState { term: Term(1), vote: None }, vec![first])?;
+    let first_entry = Entry { position, payload: Payload::Membership(membership.clone()) };
+    create_log(dir, cluster, options, HardState { term: Term(1), vote: None }, vec![first_entry])?;
     Ok(cluster)
 }
 
 /// Makes a fresh data directory part of an existing cluster, with an empty log: writes the cluster
 /// id into a new log, and then into the directory's `META` file. The node gets everything else from
-/// the leader. Until the node has received the membership, it can vote but cannot campaign.
+/// the leader. Until the node has received the membership, it can vote but cannot start elections.
 ///
 /// # Errors
-/// When the directory belongs to a cluster already.
+/// Fails if the directory belongs to a cluster already.
 pub fn join(
     dir: &mut DataDir,
     cluster: ClusterId,
@@ -77,7 +80,7 @@ fn create_log(
     let mut meta = dir.meta().clone();
     meta.cluster = Some(cluster);
     Storage::create(Arc::clone(dir.disk()), &meta, options, (hard_state, entries))?;
-    Ok(dir.form(cluster)?)
+    Ok(dir.set_cluster(cluster)?)
 }
 
 /// Returns an error unless the node of this directory can form a cluster with this membership.

@@ -1,6 +1,7 @@
 //! The counters of a node: plain numbers, for the embedding program to export. Counting costs one
-//! relaxed atomic addition. Counters do not affect behavior, with one exception: the pauses of the
-//! snapshot writer depend on `written_bytes` (`throttle.rs`).
+//! relaxed atomic addition. Counters do not affect behavior, with one exception: the snapshot
+//! writer pauses to leave disk time for the log, and shortens these pauses as `written_bytes` grows
+//! (`throttle.rs`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -36,8 +37,8 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// The current numbers. Each is exact, but they may be read at slightly different
-            /// times.
+            /// The current values. Each is exact, but the counters are read one after another, not
+            /// all at the same instant.
             pub(crate) fn read(&self) -> NodeMetrics {
                 NodeMetrics {
                     $($name: self.$name.get(),)*
@@ -53,7 +54,7 @@ counters! {
     proposals,
     /// Proposals that were applied.
     proposals_applied,
-    /// Proposals refused because this node did not lead, or was transferring leadership.
+    /// Proposals refused because this node was not the leader, or was transferring leadership.
     proposals_not_leader,
     /// Proposals refused because too many requests were in progress.
     proposals_busy,
@@ -73,13 +74,13 @@ counters! {
     messages_received,
     /// Messages handed to the transport.
     messages_sent,
-    /// Messages dropped because too many were waiting for a pass, or because the node was stopping.
+    /// Incoming messages dropped because too many were queued, or because the node was stopping.
     messages_dropped,
     /// Times this node asked for votes.
     elections,
     /// Times this node saw a new leader (itself included).
     leader_changes,
-    /// Passes (runs) of the step loop. Each pass handles the events that were waiting.
+    /// Passes (iterations) of the loop that runs Raft. Each handles the events that were waiting.
     passes,
     /// Batches written to the log, each with one sync.
     syncs,
@@ -92,13 +93,13 @@ counters! {
     writes,
     /// Bytes written to the log.
     written_bytes,
-    /// Log files in use, after the last batch.
+    /// The number of log files that were in use after the last batch was written.
     wal_segments,
-    /// The size of the log files, including the one created in advance.
+    /// The size of the log files, including the next file, which is created in advance.
     wal_bytes,
-    /// Snapshots of our own state that were written.
+    /// Snapshots that this node has written of its own state (not those received from a leader).
     snapshots_taken,
-    /// Snapshots of our own state that could not be written.
+    /// Failed attempts of this node to write a snapshot of its own state.
     snapshots_failed,
 }
 
@@ -106,11 +107,11 @@ impl Counters {
     /// Counts one synced batch; `writes` is the number of write requests in it. If `bytes` is 0,
     /// nothing is counted: the batch contained only snapshot chunks, so the log was neither written
     /// nor synced.
-    pub(crate) fn count_sync(&self, took: Duration, writes: u64, bytes: u64) {
+    pub(crate) fn count_sync(&self, duration: Duration, writes: u64, bytes: u64) {
         if bytes == 0 {
             return;
         }
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.syncs.add(1);
         self.sync_micros.add(micros);
         self.sync_buckets[SYNC_BUCKETS_MICROS.partition_point(|&bound| bound < micros)].add(1);
@@ -156,16 +157,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sync_falls_into_the_first_bucket_that_holds_it() {
+    fn a_sync_is_counted_in_the_lowest_bucket_that_fits() {
         let counters = Counters::default();
         for micros in [1, 250, 251, 6_000_000] {
             counters.count_sync(Duration::from_micros(micros), 2, 10);
         }
         // Only a chunk of a snapshot was written.
         counters.count_sync(Duration::ZERO, 1, 0);
-        let read = counters.read();
-        assert_eq!((read.syncs, read.writes, read.written_bytes), (4, 8, 40));
-        assert_eq!(read.sync_buckets[..2], [2, 1]);
-        assert_eq!(read.sync_buckets[SYNC_BUCKETS_MICROS.len()], 1);
+        let metrics = counters.read();
+        assert_eq!((metrics.syncs, metrics.writes, metrics.written_bytes), (4, 8, 40));
+        assert_eq!(metrics.sync_buckets[..2], [2, 1]);
+        assert_eq!(metrics.sync_buckets[SYNC_BUCKETS_MICROS.len()], 1);
     }
 }

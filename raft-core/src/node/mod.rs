@@ -3,30 +3,33 @@
 //! | thread | what it does | when it ends |
 //! |---|---|---|
 //! | `raft` | wakes at deadlines, and runs the step loop (see below) when no other thread does | when the node stops or fails |
-//! | `wal` | writes and syncs the log: all waiting writes in one batch | after the raft thread |
+//! | `wal` | writes and syncs the write-ahead log (WAL), with all waiting writes in one batch | after the raft thread |
 //! | `files` | creates the next log file in advance, removes old ones | after the WAL thread |
-//! | `snapshot-writer` | writes snapshots of our own state | after the raft thread |
-//! | `snapshot-reader` | reads snapshots, to send them or to restore our own state | after the raft thread |
-//! | `submit` | takes submitted commands to the leader | after the raft thread |
-//! | `member` | contacts members that it has not heard from, records new addresses; started only by [`Node::open_member`] | after the raft thread |
+//! | `snapshot-writer` | writes snapshots of this node's state | after the raft thread |
+//! | `snapshot-reader` | reads snapshots, to send them or to restore this node's state | after the raft thread |
+//! | `submit` | sends submitted commands to the leader | after the raft thread |
+//! | `member` | contacts members that this node has not heard from, records new addresses; started only by [`Node::open_member`] | after the raft thread |
 //!
 //! **Which thread does the work.** On an idle machine, the latency of a request depends on how many
 //! threads are woken one after the other. So the node wakes as few threads as the protocol allows.
-//! The thread that delivers an event (a message, the end of a sync) runs the step loop
-//! (`step_loop.rs`) itself if no other thread is running it. One run, called a *pass*, feeds the
-//! waiting events to the replica and dispatches the resulting work. A pass never blocks. If another
-//! thread is in a pass, the raft thread handles the event afterwards. A pass sends entries to the
-//! followers before the local log is written, because replication takes longer than the local
-//! write. The same thread then *writes and syncs* the log if it is allowed to block on the disk
-//! ([`Handle::receive_and_sync`]). Otherwise that thread's last action is to *wake* the WAL thread.
-//! A thread never wakes another while it holds a lock that the other needs.
+//!
+//! One run of the step loop (`step_loop.rs`) is called a *pass*. It feeds the waiting events to the
+//! replica and dispatches the resulting work, and it never blocks. The thread that delivers an
+//! event (such as a message, or the end of a sync) runs a pass itself. If another thread is already
+//! in a pass, the event waits, and the raft thread handles it afterwards.
+//!
+//! A pass sends entries to the followers before the local log is written, because replication takes
+//! longer than the local write. A thread that called [`Handle::receive_and_sync`] is allowed to
+//! wait for the disk, so after its pass it writes and syncs the log itself. Any other thread wakes
+//! the WAL thread as its last action. A thread never wakes another thread while holding a lock that
+//! the woken thread needs.
 //!
 //! This module makes no Raft decisions, and every queue is bounded. If a thread fails or a pass
 //! panics, the node ends: every waiting caller gets an answer, listeners get [`NodeEvent::Failed`],
 //! and nothing is acknowledged any more.
 //!
 //! [`Node`] starts and stops the threads, [`Handle`] is what the rest of the program uses, and a
-//! [`Ticket`] delivers an answer.
+//! [`Ticket`] lets a caller wait for the answer to its request.
 
 mod batching;
 mod clock;
@@ -57,16 +60,16 @@ use std::time::Duration;
 
 pub use errors::{OpenError, RemoveError, SubmitError};
 pub use events::{EventReceiver, NodeEvent, NodeFailure};
-pub use forming::{form, join, store_decision};
+pub use forming::{form, join, persist_decision};
 pub use handle::Handle;
 pub use inbox::InboxLimits;
 pub use member::{Discovery, MemberOptions};
 pub use metrics::{NodeMetrics, SYNC_BUCKETS_MICROS};
 pub use open::{Node, OpenedNode, random_bits};
 pub use options::NodeOptions;
-pub use recover::{LogSummary, RecoverError, StoppedNode, create_recovered, form_with_state};
+pub use recover::{LogSummary, RecoverError, StoppedNode, create_recovered_node, form_with_state};
 pub use status::NodeStatus;
-pub use submission::{Stage, Submission};
+pub use submission::{Submission, SubmissionStage};
 pub use ticket::Ticket;
 
 /// Takes a lock, even if a thread panicked while holding the lock. This is safe because no lock is
@@ -75,11 +78,11 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits on a condition variable, for at most this long. May also wake up spuriously.
+/// Waits on a condition variable, for at most the given time. May also wake up spuriously.
 pub(crate) fn wait_timeout<'a, T>(
-    condition: &Condvar,
+    condvar: &Condvar,
     guard: MutexGuard<'a, T>,
-    at_most: Duration,
+    timeout: Duration,
 ) -> MutexGuard<'a, T> {
-    condition.wait_timeout(guard, at_most).unwrap_or_else(PoisonError::into_inner).0
+    condvar.wait_timeout(guard, timeout).unwrap_or_else(PoisonError::into_inner).0
 }

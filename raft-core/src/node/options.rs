@@ -28,14 +28,16 @@ pub struct NodeOptions {
     /// separately to reads. Default 131,072. A lower limit refuses requests sooner. A higher limit
     /// uses more memory while no majority answers.
     pub waiting_max: usize,
-    /// A sync slower than this is logged and counted. Default 100 ms.
+    /// A disk sync slower than this is logged and counted. Default 100 ms.
     pub slow_sync_threshold: Duration,
     /// Lets a thread that proposes or reads run the node's event loop itself, instead of waking
-    /// another thread. The thread does so only if no other request is waiting. Default `false`.
-    /// Enabling it makes a single client faster. But the state machine, and other clients'
-    /// callbacks and wakers, then run within [`propose`](super::Handle::propose) and
-    /// [`read`](super::Handle::read): the caller deadlocks if it holds a lock that any of them
-    /// needs.
+    /// another thread. The calling thread runs the loop only if no other request is waiting.
+    /// Default `false`.
+    ///
+    /// This option makes a single client faster, but can cause a deadlock. A thread that calls
+    /// [`propose`](super::Handle::propose) or [`read`](super::Handle::read) may then run the state
+    /// machine, and the callbacks and wakers of other clients. So the thread must not hold a lock
+    /// that any of this code needs.
     pub step_on_caller: bool,
 }
 
@@ -62,8 +64,8 @@ impl NodeOptions {
                 "leave `config.id` at 0: a node uses the random id stored in its data directory",
             );
         }
-        if let Some(fault) = self.config.first_error() {
-            return refuse(fault);
+        if let Some(error) = self.config.first_error() {
+            return refuse(error);
         }
         let InboxLimits { messages_max, proposals_max, reads_max, .. } = self.inbox;
         if [messages_max, proposals_max, reads_max, self.waiting_max].contains(&0) {
@@ -80,12 +82,16 @@ impl NodeOptions {
 
 /// Rejects invalid log segment sizes.
 pub(super) fn check_storage(options: &StorageOptions) -> Result<(), OpenError> {
-    let (first, max) = (options.segment_bytes_first, options.segment_bytes_max);
-    if 16 << 10 <= first && first <= max && first % 4096 == 0 && max % 4096 == 0 {
+    let (first_bytes, bytes_max) = (options.segment_bytes_first, options.segment_bytes_max);
+    if 16 << 10 <= first_bytes
+        && first_bytes <= bytes_max
+        && first_bytes % 4096 == 0
+        && bytes_max % 4096 == 0
+    {
         return Ok(());
     }
     Err(OpenError::Config(format!(
-        "invalid segment sizes (first {first}, maximum {max} bytes): both must be multiples of \
+        "invalid segment sizes (first {first_bytes}, maximum {bytes_max} bytes): both must be multiples of \
          4096 and at least 16 KiB, and the first must not exceed the maximum"
     )))
 }

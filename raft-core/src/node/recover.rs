@@ -2,11 +2,11 @@
 //! that has permanently lost its majority, and therefore can no longer decide which entries are
 //! committed.
 //!
-//! The new node has everything that the old one had, even entries that were never committed. It
-//! gets another node id and another cluster id, so nodes of the old cluster cannot take part in the
-//! new one. The old directory is never changed.
+//! The new node has all data of the old node, even entries that were never committed. It gets a new
+//! node id and a new cluster id, so nodes of the old cluster cannot take part in the new cluster.
+//! The old directory is never changed.
 //!
-//! A cluster is restored from a backup in the same way ([`form_with_state`]).
+//! A cluster can be restored from a backup in the same way ([`form_with_state`]).
 //!
 //! The caller must determine whether the old cluster is really lost, and which directory is the
 //! best one to recover from.
@@ -21,14 +21,14 @@ use super::forming::check_can_form;
 use super::{NodeFailure, random_bits};
 use crate::bootstrap::cluster_id_of;
 use crate::membership::{Member, Membership};
-use crate::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
 use crate::storage::snapshot::{FileOwner, SnapshotStore};
 use crate::storage::{Storage, StorageOptions};
 use crate::types::{ClusterId, LogPosition, Payload, Term};
-use crate::write::Recovered;
+use crate::write::RecoveredState;
 
 /// The data directory of a stopped node. The directory stays locked while this value exists, and is
 /// never changed.
@@ -44,7 +44,7 @@ pub struct StoppedNode {
 pub struct LogSummary {
     /// The last entry. A node with a higher position (by term first, then by index) is more up to
     /// date.
-    pub last: LogPosition,
+    pub last_entry: LogPosition,
     /// The last entry that the node's newest snapshot covers.
     pub snapshot: Option<LogPosition>,
     /// The membership in force.
@@ -61,8 +61,8 @@ pub struct LogSummary {
 pub enum RecoverError {
     /// The directory cannot be read. The error message says what to do.
     Storage(StorageError),
-    /// The directory has no data to recover: it contains no node, or its node never belonged to a
-    /// cluster, or never received anything from its cluster.
+    /// The directory has no data to recover. No node has used it, or its node never belonged to a
+    /// cluster, or its node never received anything from its cluster.
     NoData,
     /// The state machine does not accept the snapshot or a command, or cannot save its state.
     Restore(Malformed),
@@ -88,7 +88,7 @@ impl StoppedNode {
     }
 
     /// Reads the term, the vote, the snapshot metadata and the log, without applying anything.
-    pub fn recovered(&self) -> Result<Recovered, RecoverError> {
+    pub fn read_log(&self) -> Result<RecoveredState, RecoverError> {
         Ok(Storage::read(Arc::clone(&self.disk), &self.meta)?.1)
     }
 
@@ -100,11 +100,11 @@ impl StoppedNode {
         let snapshot = recovered.snapshot.as_ref().map(|meta| meta.position);
         if let Some(position) = snapshot {
             let mut reader = snapshots.reader(position)?;
-            state.restore(Restore::Begin)?;
+            state.restore(RestoreStep::Begin)?;
             while let Some(piece) = reader.next_piece()? {
-                state.restore(Restore::Piece(piece))?;
+                state.restore(RestoreStep::Piece(piece))?;
             }
-            state.restore(Restore::End)?;
+            state.restore(RestoreStep::End)?;
         }
         let snapshot_index = snapshot.unwrap_or(LogPosition::ORIGIN).index;
         for entry in recovered.entries.iter().filter(|entry| snapshot_index < entry.index()) {
@@ -112,10 +112,10 @@ impl StoppedNode {
                 state.apply(entry.position, command);
             }
         }
-        check_state(state)?;
+        check_not_failed(state)?;
         let members = recovered.memberships().flat_map(Membership::members);
         Ok(LogSummary {
-            last: recovered.last(),
+            last_entry: recovered.last_position(),
             snapshot,
             membership,
             known_members: members.map(|(_, member)| member.clone()).collect(),
@@ -125,8 +125,8 @@ impl StoppedNode {
 }
 
 /// Durably creates a node with this state in an empty directory. The node is the only member of a
-/// new cluster, and has the name and the address of the `old` node. The state becomes a snapshot,
-/// at the position of the last entry in the old `log`. The ids of the node and of the cluster are
+/// new cluster, and has the name and the address of `old_node`. The state becomes a snapshot,
+/// at the position of the last entry in `old_log`. The ids of the node and of the cluster are
 /// random.
 ///
 /// The `META` file (the node's identity) is written last, so no node can start on a half-written
@@ -134,40 +134,49 @@ impl StoppedNode {
 ///
 /// # Panics
 ///
-/// When the directory belongs to a node already.
-pub fn create_recovered<S: StateMachine>(
+/// Panics if the directory belongs to a node already.
+pub fn create_recovered_node<S: StateMachine>(
     disk: &Arc<dyn Disk>,
-    old: &StoppedNode,
-    log: &LogSummary,
+    old_node: &StoppedNode,
+    old_log: &LogSummary,
     state: &S,
     options: &StorageOptions,
 ) -> Result<Meta, RecoverError> {
-    assert!(Meta::load(&**disk)?.is_none(), "{} belongs to a node already", disk.describe(""));
+    assert!(Meta::load(&**disk)?.is_none(), "{} belongs to a node already", disk.display_path(""));
     let cluster = ClusterId(random_bits());
-    let new = Meta { cluster: Some(cluster), ..Meta::create(&old.meta.name, random_bits()) };
-    let name = new.name.clone();
+    let new_meta =
+        Meta { cluster: Some(cluster), ..Meta::create(&old_node.meta.name, random_bits()) };
+    let name = new_meta.name.clone();
     // A node that was removed from its cluster has no address in the membership. The placeholder
     // `localhost` is harmless: the only member of a cluster records its real address when it
     // starts.
-    let old_member = log.membership.member(old.meta.node_id);
+    let old_member = old_log.membership.member(old_node.meta.node_id);
     let address =
         old_member.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
-    let sole_membership = Membership::of_voters([(new.node_id, Member { name, address })]);
+    let sole_membership = Membership::of_voters([(new_meta.node_id, Member { name, address })]);
 
     let pieces = state.snapshot();
-    check_state(state)?;
-    write_snapshot_and_log(disk, &new, (log.last, log.term), &sole_membership, pieces, options)?;
-    new.store(&**disk)?;
-    Ok(new)
+    check_not_failed(state)?;
+    write_snapshot_and_log(
+        disk,
+        &new_meta,
+        (old_log.last_entry, old_log.term),
+        &sole_membership,
+        pieces,
+        options,
+    )?;
+    new_meta.store(&**disk)?;
+    Ok(new_meta)
 }
 
-/// Creates a new cluster that begins with this state. The node of the fresh (never used) directory
-/// `dir` must be the only member in `sole_membership`. The log begins after the entry `last`. If
-/// the process dies before this function has finished, the directory is still fresh.
+/// Creates a new cluster that begins with this state. The directory `dir` must be fresh (it has
+/// never belonged to a cluster), and its node must be the only member in `sole_membership`. The log
+/// begins after the entry `last`. If the process dies before this function has finished, the
+/// directory is still fresh.
 ///
 /// # Errors
 ///
-/// When the node of this directory is not the only member, or belongs to a cluster already.
+/// Fails if the node of this directory is not the only member, or belongs to a cluster already.
 pub fn form_with_state<S: StateMachine>(
     dir: &mut DataDir,
     sole_membership: &Membership,
@@ -185,15 +194,16 @@ pub fn form_with_state<S: StateMachine>(
     let cluster = cluster_id_of(sole_membership);
     let meta = Meta { cluster: Some(cluster), ..meta };
     let pieces = state.snapshot();
-    check_state(state).map_err(|why| OpenError::Failed(NodeFailure::State(why.to_string())))?;
+    check_not_failed(state)
+        .map_err(|why| OpenError::Failed(NodeFailure::StateMachine(why.to_string())))?;
     write_snapshot_and_log(dir.disk(), &meta, (last, last.term), sole_membership, pieces, options)?;
-    dir.form(cluster)?;
+    dir.set_cluster(cluster)?;
     Ok(cluster)
 }
 
-/// Refuses a state machine that has failed: it may have skipped commands, and its snapshot may be
-/// incomplete.
-fn check_state(state: &impl StateMachine) -> Result<(), Malformed> {
+/// Returns an error if the state machine has failed: it may have skipped commands, and its snapshot
+/// may be incomplete.
+fn check_not_failed(state: &impl StateMachine) -> Result<(), Malformed> {
     state.failure().map_or(Ok(()), |why| Err(why.clone()))
 }
 
@@ -210,7 +220,7 @@ fn write_snapshot_and_log(
 ) -> Result<(), StorageError> {
     let cluster = meta.cluster.expect("the caller must set the cluster id");
     let owner = FileOwner { cluster, node: meta.node_id };
-    let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.writer(last, membership)?;
+    let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.new_writer(last, membership)?;
     while let Some(piece) = pieces.next_piece() {
         writer.write_piece(&piece)?;
     }

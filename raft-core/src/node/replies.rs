@@ -1,18 +1,18 @@
 //! Keeps the replies of the state machine until the end of a pass (one round of processing the
-//! node's waiting events). Without this wrapper, `Replica` would return replies only for commands
-//! proposed on this node. But a command submitted at a follower is proposed on the leader, and must
-//! still be answered with the reply of the follower's own state machine.
+//! node's waiting events). On its own, `Replica` returns replies only for commands that were
+//! proposed on this node. That is not enough for a command submitted at a follower: the leader
+//! proposes the command, but the follower must answer with the reply of its own state machine.
 
 use std::cell::RefCell;
 
 use bytes::Bytes;
 
 use crate::proposals::{Outcome, UnknownCause};
-use crate::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use crate::types::LogPosition;
 
 /// Wraps the user's state machine: stores each reply, and returns `()` to the replica.
-pub(crate) struct KeepReplies<S: StateMachine> {
+pub(crate) struct ReplyRecorder<S: StateMachine> {
     inner: S,
     replies: RefCell<Vec<(LogPosition, Option<S::Reply>)>>,
 }
@@ -20,9 +20,9 @@ pub(crate) struct KeepReplies<S: StateMachine> {
 /// The replies of one pass, in the order of the log; a reply becomes `None` once it is taken.
 pub(crate) struct Replies<R>(Vec<(LogPosition, Option<R>)>);
 
-impl<S: StateMachine> KeepReplies<S> {
-    pub(crate) fn new(inner: S) -> KeepReplies<S> {
-        KeepReplies { inner, replies: RefCell::default() }
+impl<S: StateMachine> ReplyRecorder<S> {
+    pub(crate) fn new(inner: S) -> ReplyRecorder<S> {
+        ReplyRecorder { inner, replies: RefCell::default() }
     }
 
     pub(crate) fn inner(&self) -> &S {
@@ -35,7 +35,7 @@ impl<S: StateMachine> KeepReplies<S> {
     }
 }
 
-impl<S: StateMachine> StateMachine for KeepReplies<S> {
+impl<S: StateMachine> StateMachine for ReplyRecorder<S> {
     type Reply = ();
 
     fn apply(&mut self, at: LogPosition, command: &Bytes) {
@@ -49,7 +49,7 @@ impl<S: StateMachine> StateMachine for KeepReplies<S> {
         self.inner.snapshot()
     }
 
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         self.inner.restore(step)
     }
 
@@ -59,12 +59,13 @@ impl<S: StateMachine> StateMachine for KeepReplies<S> {
 }
 
 impl<R> Replies<R> {
-    /// Adds the stored reply to the outcome of a proposal.
+    /// Adds the stored reply to the outcome of a proposal. If the state machine failed and so no
+    /// reply was stored, the outcome becomes `Unknown`.
     pub(crate) fn attach_reply(&mut self, outcome: Outcome<()>) -> Outcome<R> {
         match outcome {
             Outcome::Applied { at, reply: () } => {
-                let slot = self.0.binary_search_by_key(&at, |(at, _)| *at).ok();
-                match slot.and_then(|slot| self.0[slot].1.take()) {
+                let reply_index = self.0.binary_search_by_key(&at, |(at, _)| *at).ok();
+                match reply_index.and_then(|reply_index| self.0[reply_index].1.take()) {
                     Some(reply) => Outcome::Applied { at, reply },
                     None => Outcome::Unknown(UnknownCause::Failed),
                 }

@@ -1,13 +1,13 @@
-//! The two threads that read and write snapshot files, so that neither the step loop nor the log
-//! writer has to wait for that IO. One thread writes snapshots of our own state. The other reads
-//! snapshots, for followers and for our own state machine.
+//! The two threads that read and write snapshot files, so that neither the step loop (which runs
+//! Raft) nor the log writer has to wait for that IO. One thread writes snapshots of this node's
+//! state. The other reads snapshots, to send them to followers or to restore the state machine.
 
 use std::sync::atomic::AtomicBool;
 
 use super::handle::NodeShared;
 use super::throttle::Throttle;
 use crate::consensus::event::ChunkRequest;
-use crate::log_writer::PieceReader;
+use crate::log_writer::SnapshotFileReader;
 use crate::replica::{Input, PieceRequest, SnapshotJob};
 use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
@@ -23,16 +23,16 @@ pub(crate) enum SnapshotReadJob {
     Piece(PieceRequest),
 }
 
-/// Writes a snapshot, with pauses in which other threads can use the disk. Gives up once `stopping`
-/// is set.
+/// Writes a snapshot, with pauses in which other threads can use the disk. Gives up once
+/// `is_stopping` is set.
 pub(crate) fn write<S: StateMachine>(
     shared: &NodeShared<S>,
     snapshots: &SnapshotStore,
-    stopping: &AtomicBool,
+    is_stopping: &AtomicBool,
     job: SnapshotJob,
 ) {
     let position = job.position;
-    let throttle = Throttle::begin(stopping, &shared.counters.written_bytes);
+    let throttle = Throttle::begin(is_stopping, &shared.counters.written_bytes);
     match write_file(snapshots, throttle, job) {
         Ok(Some(meta)) => {
             shared.counters.snapshots_taken.add(1);
@@ -40,10 +40,10 @@ pub(crate) fn write<S: StateMachine>(
         }
         Ok(None) => {}
         Err(error) => {
-            let why = error.without_advice();
-            log::warn!("snapshot {position} could not be written: {why}");
+            let reason = error.message_without_advice();
+            log::warn!("snapshot {position} could not be written: {reason}");
             shared.counters.snapshots_failed.add(1);
-            shared.report_results([Input::SnapshotFailed(why)]);
+            shared.report_results([Input::SnapshotFailed(reason)]);
         }
     }
 }
@@ -56,18 +56,18 @@ fn write_file(
     mut throttle: Throttle<'_>,
     mut job: SnapshotJob,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
-    let mut writer = snapshots.writer(job.position, &job.membership)?;
+    let mut writer = snapshots.new_writer(job.position, &job.membership)?;
     while let Some(piece) = job.source.next_piece() {
         writer.write_piece(&piece)?;
         if !throttle.rest_unless_stopping() {
             return Ok(None);
         }
     }
-    // Drop the job early: it shares data with the live state, and as long as it does, the state
-    // machine might have to copy whatever it changes.
+    // Drop the job early. It shares data with the live state, and the state machine might have to
+    // copy shared data before changing it (copy-on-write).
     drop(job);
     let mut sealed_file = writer.seal()?;
-    while sealed_file.check_piece()? {
+    while sealed_file.check_next_piece()? {
         if !throttle.rest_unless_stopping() {
             return Ok(None);
         }
@@ -78,11 +78,11 @@ fn write_file(
 /// Reads from a snapshot file.
 pub(crate) fn read<S: StateMachine>(
     shared: &NodeShared<S>,
-    pieces: &mut PieceReader,
+    reader: &mut SnapshotFileReader,
     job: SnapshotReadJob,
 ) {
     shared.report_results([match job {
-        SnapshotReadJob::Chunk(request) => pieces.read_chunk(request),
-        SnapshotReadJob::Piece(request) => pieces.read_piece(&request),
+        SnapshotReadJob::Chunk(request) => reader.read_chunk(request),
+        SnapshotReadJob::Piece(request) => reader.read_piece(&request),
     }]);
 }

@@ -6,24 +6,25 @@ use crate::replica::Replica;
 use crate::state_machine::StateMachine;
 use crate::types::{NodeId, Time};
 
-/// The state of a node after a pass (one run of the step loop). The status is published before the
-/// answers of that pass, so a client that has its answer sees a status that reflects its request.
+/// The state of a node after a pass (one run of the loop that processes the node's events). The
+/// node publishes the status before it answers the requests that the pass has completed. So once a
+/// client has its answer, the status already shows the effect of its request.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
     /// The status of the consensus core: role, term, leader, positions in the log, membership,
     /// peers.
     pub core: Status,
-    /// Whether the state machine is being restored from a snapshot, so that there is no state to
-    /// read.
-    pub restoring: bool,
+    /// Whether the state machine is being restored from a snapshot. During that time, there is no
+    /// state to read.
+    pub is_restoring: bool,
     /// Whether the disk has room. If not, proposals are refused, and reads still work.
     pub disk_has_room: bool,
     /// The number of proposals that have no outcome yet.
     pub proposals_pending: usize,
     /// Why the node has failed, if it has.
-    pub failed: Option<NodeFailure>,
+    pub failure: Option<NodeFailure>,
     /// Whether the node was told to stop.
-    pub stopped: bool,
+    pub is_stop_requested: bool,
 }
 
 impl NodeStatus {
@@ -31,11 +32,11 @@ impl NodeStatus {
     pub(super) fn of<S: StateMachine>(replica: &Replica<S>) -> NodeStatus {
         NodeStatus {
             core: replica.raft().status(),
-            restoring: replica.is_restoring(),
-            disk_has_room: replica.has_room(),
+            is_restoring: replica.is_restoring(),
+            disk_has_room: replica.disk_has_room(),
             proposals_pending: replica.pending_counts().0,
-            failed: None,
-            stopped: false,
+            failure: None,
+            is_stop_requested: false,
         }
     }
 
@@ -53,6 +54,9 @@ impl NodeStatus {
     /// id.
     pub fn has_answered_since(&self, id: NodeId, time: Time) -> bool {
         let peer = self.core.peers.iter().find(|peer| peer.id == id);
-        id == self.core.id || peer.and_then(|peer| peer.contact).is_some_and(|at| time <= at)
+        id == self.core.id
+            || peer
+                .and_then(|peer| peer.last_contact)
+                .is_some_and(|last_contact| time <= last_contact)
     }
 }

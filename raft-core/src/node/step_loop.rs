@@ -1,20 +1,24 @@
-//! The step loop. One run of it is called a *pass*: it takes the waiting events, steps the replica,
-//! and hands out the resulting work. Only the thread that holds the `StepPermit` may run a pass.
-//! The thread that delivers an event runs the pass itself if the permit is free. Otherwise the
-//! node's own *raft thread* runs a pass afterwards.
+//! The step loop. One iteration is called a *pass*. A pass takes the waiting events, feeds them to
+//! the replica (the node's Raft logic), and hands the resulting work to other threads. The
+//! *stepper* is the object that owns the replica and does all this.
+//!
+//! Only the thread that holds the `StepPermit` may run a pass. The thread that delivers an event
+//! runs the pass itself if the permit is free. Otherwise the node's own *raft thread* runs a pass
+//! afterwards.
 //!
 //! Waking a thread takes longer than most passes. So a thread that has read a message from its
 //! socket, or has synced the log, does not wake another thread to handle that event, but runs the
-//! pass itself. The raft thread wakes at deadlines, and handles what arrived during the pass of
-//! another thread. A pass never waits, so the thread that runs it soon continues with its own work.
+//! pass itself. The raft thread wakes at deadlines, and handles events that arrived while another
+//! thread ran a pass. A pass never blocks, so its thread can soon return to its own work.
 //!
-//! Snapshot threads leave their passes to the raft thread ([`Inbox::hand_off`]), so that no other
-//! thread ever has to wait for a snapshot thread. Callers of the library also leave their passes to
-//! the raft thread, because they might hold locks that a pass takes. With
-//! [`NodeOptions::step_on_caller`] the program promises that its callers hold no such locks: then a
-//! caller whose request is the only one waiting runs the pass itself. If several requests are
-//! waiting, the pass is still left to the raft thread, so that the caller can submit more requests
-//! in the meantime.
+//! Two kinds of threads only queue their events, and let the raft thread run the pass:
+//!
+//! - Snapshot threads ([`Inbox::hand_off`]), so that no other thread ever has to wait for a
+//!   snapshot thread to release the permit.
+//! - Application threads that call the library, because they might hold a lock that a pass needs.
+//!   With [`NodeOptions::step_on_caller`] the application promises that they hold no such locks.
+//!   A caller then runs the pass itself if no other request is waiting. Otherwise the raft thread
+//!   still runs the pass, so that the caller can submit more requests in the meantime.
 //!
 //! [`Inbox::hand_off`]: super::inbox::Inbox::hand_off
 //! [`NodeOptions::step_on_caller`]: super::NodeOptions::step_on_caller
@@ -29,70 +33,70 @@ use super::{lock, worker};
 use crate::state_machine::StateMachine;
 use crate::types::Time;
 
-/// The raft thread: runs passes, starting with the one for `permit`, until the node has stopped or
-/// failed.
+/// The raft thread: runs passes until the node has stopped or failed. The first pass uses `permit`.
 pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>, mut permit: StepPermit) {
-    while !shared.step(permit).is_last {
+    while !shared.step(permit).is_last_pass {
         permit = shared.inbox.wait_for_permit();
     }
     // No other thread gets a permit any more. If a pass has panicked, the stepper was dropped
-    // already, so there is nothing left to end.
+    // already, so there is nothing left to shut down.
     let stepper = lock(&shared.stepper).take();
     if let Some(stepper) = stepper {
-        stepper.end();
+        stepper.shut_down();
     }
 }
 
 impl<S: StateMachine> NodeShared<S> {
-    /// Runs a pass, and leaves its writes to the WAL thread.
+    /// Runs a pass. If the pass produced writes, wakes the WAL (write-ahead log) thread for them.
     pub(crate) fn step(&self, permit: StepPermit) -> PassResult {
-        let result = self.pass(permit);
+        let result = self.run_pass(permit);
         if result.has_writes {
-            self.wal.wake();
+            self.wal_queue.wake();
         }
         result
     }
 
     /// Runs a pass, writes and syncs the log, and reports the sync to the replica in another pass.
-    /// Repeats until there is nothing to write or another thread has the permit. The calling thread
-    /// waits for the disk only if the last sync was fast; otherwise the WAL thread writes, and the
-    /// calling thread can receive more messages in the meantime.
+    /// Repeats until there is nothing to write or another thread has the permit.
+    ///
+    /// If the last sync was slow, this method leaves the writing to the WAL thread and returns. The
+    /// calling thread can then receive more messages instead of waiting for a slow disk.
     pub(crate) fn step_and_sync(&self, permit: StepPermit) {
-        let mut next = Some(permit);
-        while let Some(permit) = next {
-            if !self.pass(permit).has_writes {
+        let mut next_permit = Some(permit);
+        while let Some(permit) = next_permit {
+            if !self.run_pass(permit).has_writes {
                 return;
             }
-            // If another thread holds the writer, its batch might not include our writes, so wake
-            // the WAL thread to write them next.
+            // If another thread holds the writer, that thread's batch might not include the writes
+            // of this pass. So wake the WAL thread to write them next.
             let writer = self.wal_writer.try_lock().ok();
             let Some(mut writer) =
                 writer.filter(|it| it.as_ref().is_none_or(WalWriter::syncs_quickly))
             else {
-                return self.wal.wake();
+                return self.wal_queue.wake();
             };
-            let inputs = self.write_log(&mut writer);
+            let write_results = self.write_log(&mut writer);
             // Queue the results while still holding the writer, so that the replica learns of
             // synced writes in order.
-            next = self.inbox.add_results(inputs);
+            next_permit = self.inbox.add_io_results(write_results);
         }
     }
 
-    fn pass(&self, permit: StepPermit) -> PassResult {
+    fn run_pass(&self, permit: StepPermit) -> PassResult {
         // This never blocks: only the thread with the permit locks the stepper.
         let mut stepper = lock(&self.stepper);
         let result_or_panic =
-            stepper.as_mut().map(|it| catch_unwind(AssertUnwindSafe(|| it.pass())));
+            stepper.as_mut().map(|it| catch_unwind(AssertUnwindSafe(|| it.run_pass())));
         let result = match result_or_panic {
             Some(Ok(result)) => result,
             // The node has failed. Dropping the stepper ends the node's other threads. The panic is
             // not propagated, because the calling thread might have nothing to do with the failure.
             Some(Err(_)) => {
                 drop(stepper.take());
-                self.abandon(NodeFailure::Panicked { thread: worker::RAFT });
-                LAST_PASS
+                self.abandon(NodeFailure::Panicked { thread: worker::RAFT_THREAD });
+                LAST_PASS_RESULT
             }
-            None => LAST_PASS,
+            None => LAST_PASS_RESULT,
         };
         drop(stepper);
         self.inbox.release(permit, result);
@@ -102,10 +106,10 @@ impl<S: StateMachine> NodeShared<S> {
 
 /// The result of a pass on a failed or stopped node. Afterwards only the raft thread gets the
 /// permit, and that thread then exits.
-const LAST_PASS: PassResult = PassResult {
+const LAST_PASS_RESULT: PassResult = PassResult {
     has_writes: false,
-    threshold: BatchThreshold::NONE,
-    due: Time(0),
+    batch_threshold: BatchThreshold::NONE,
+    next_pass_at: Time(0),
     is_stopping: true,
-    is_last: true,
+    is_last_pass: true,
 };

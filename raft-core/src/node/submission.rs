@@ -31,7 +31,7 @@ pub struct Submission<R> {
 
 /// The progress of a submitted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub enum SubmissionStage {
     /// The command waits at this node for a leader, and is in no log.
     Queued,
     /// The command is on its way to the leader.
@@ -46,33 +46,36 @@ pub enum Stage {
 }
 
 struct SharedStage {
-    current: Mutex<Stage>,
+    current: Mutex<SubmissionStage>,
     changed: Condvar,
 }
 
-/// The node's side of a [`Submission`].
-pub(super) struct Submitter<R> {
+/// The node keeps this for each submitted command, to report the command's progress and result to
+/// the caller's [`Submission`].
+pub(super) struct SubmissionReporter<R> {
     stage: Arc<SharedStage>,
-    answer: Box<dyn FnOnce(Result<R, SubmitError>) + Send>,
+    send_result: Box<dyn FnOnce(Result<R, SubmitError>) + Send>,
 }
 
 impl<T: TypedState> Handle<Typed<T>> {
-    /// Submits a command to the cluster, without blocking. Works on every member.
+    /// Submits a command to the cluster, without blocking. You can call this on any member.
     ///
-    /// The node takes the command to the leader, waiting for an election if necessary. It tries
-    /// again whenever it knows that the command was not applied, so the command is applied *at most
+    /// The node takes the command to the leader, waiting for an election if necessary. It retries
+    /// only when it knows that the command was not applied, so the command is applied *at most
     /// once*. The reply means that the command is synced on a majority, and applied on this node.
     /// After about [`NodeOptions::request_timeout`](super::NodeOptions::request_timeout) the node
     /// gives up; the [`SubmitError`] says whether the command might still be applied.
     ///
-    /// Submit many commands before you wait, or from many threads: they share messages and syncs.
+    /// For high throughput, submit many commands before you wait, or submit from many threads.
+    /// The commands then share network messages and disk syncs.
+    ///
     /// Commands that are in flight at the same time can be applied in any order.
     pub fn submit(&self, command: T::Command) -> Submission<T::Reply> {
-        let (submitter, submission) =
-            submission(|reply: Result<T::Reply, _>| reply.map_err(SubmitError::Invalid));
+        let (reporter, submission) =
+            new_submission(|reply: Result<T::Reply, _>| reply.map_err(SubmitError::Invalid));
         match Typed::<T>::encode(&command) {
-            Ok(command) => self.enqueue(command, submitter),
-            Err(why) => submitter.end(Err(SubmitError::Invalid(why))),
+            Ok(command) => self.enqueue(command, reporter),
+            Err(reason) => reporter.finish(Err(SubmitError::Invalid(reason))),
         }
         submission
     }
@@ -82,45 +85,52 @@ impl<S: StateMachine> Handle<S> {
     /// Like [`submit`](Handle::submit), but for a [`StateMachine`] that decodes its commands
     /// itself.
     pub fn submit_bytes(&self, command: impl Into<Bytes>) -> Submission<S::Reply> {
-        let (submitter, submission) = submission(Ok);
-        self.enqueue(command.into(), submitter);
+        let (reporter, submission) = new_submission(Ok);
+        self.enqueue(command.into(), reporter);
         submission
     }
 
-    fn enqueue(&self, command: Bytes, submitter: Submitter<S::Reply>) {
-        // No leader could accept such a command, and no transport could carry it there.
+    fn enqueue(&self, command: Bytes, reporter: SubmissionReporter<S::Reply>) {
+        // Refuse an oversized command here: no transport could carry it, and no leader accepts it.
         let (bytes, bytes_max) = (command.len() as u64, ENTRY_BYTES_LIMIT);
         if bytes_max < bytes {
             let refusal = ProposalRefusal::TooLarge { bytes, bytes_max };
-            return submitter.end(Err(SubmitError::NotApplied(refusal)));
+            return reporter.finish(Err(SubmitError::NotApplied(refusal)));
         }
         let deadline = self.now() + self.shared.request_timeout;
-        self.shared.submissions.add(command, deadline, submitter);
+        self.shared.submissions.add(command, deadline, reporter);
     }
 }
 
-/// Creates the node's side and the caller's side of a submission. `convert` turns the reply of the
-/// state machine into the result.
-pub(super) fn submission<R: 'static, T: Send + 'static>(
+/// Creates a connected pair: the node reports through the `SubmissionReporter`, and the caller waits on the
+/// `Submission`. `convert` turns the reply of the state machine into the caller's result.
+pub(super) fn new_submission<R: 'static, T: Send + 'static>(
     convert: fn(R) -> Result<T, SubmitError>,
-) -> (Submitter<R>, Submission<T>) {
+) -> (SubmissionReporter<R>, Submission<T>) {
     let (responder, result) =
         ticket(|| Err(SubmitError::Unknown(UnknownCause::Failed.to_string())));
-    let stage =
-        Arc::new(SharedStage { current: Mutex::new(Stage::Queued), changed: Condvar::new() });
-    let answer = Box::new(move |reply: Result<R, _>| responder.answer(reply.and_then(convert)));
-    (Submitter { stage: Arc::clone(&stage), answer }, Submission { stage, result })
+    let stage = Arc::new(SharedStage {
+        current: Mutex::new(SubmissionStage::Queued),
+        changed: Condvar::new(),
+    });
+    let send_result =
+        Box::new(move |reply: Result<R, _>| responder.answer(reply.and_then(convert)));
+    (SubmissionReporter { stage: Arc::clone(&stage), send_result }, Submission { stage, result })
 }
 
-impl<R> Submitter<R> {
-    pub(super) fn set_stage(&self, stage: Stage) {
+impl<R> SubmissionReporter<R> {
+    pub(super) fn set_stage(&self, stage: SubmissionStage) {
         *lock(&self.stage.current) = stage;
         self.stage.changed.notify_all();
     }
 
-    pub(super) fn end(self, result: Result<(LogPosition, R), SubmitError>) {
-        self.set_stage(result.as_ref().map_or(Stage::Failed, |(at, _)| Stage::Applied(*at)));
-        (self.answer)(result.map(|(_, reply)| reply));
+    pub(super) fn finish(self, result: Result<(LogPosition, R), SubmitError>) {
+        self.set_stage(
+            result.as_ref().map_or(SubmissionStage::Failed, |(position, _)| {
+                SubmissionStage::Applied(*position)
+            }),
+        );
+        (self.send_result)(result.map(|(_, reply)| reply));
     }
 }
 
@@ -129,32 +139,33 @@ impl<R> Submission<R> {
     /// state machine.
     ///
     /// # Panics
-    /// When the result was taken before, by [`wait_timeout`](Submission::wait_timeout) or `await`.
+    /// If the result was already taken by [`wait_timeout`](Submission::wait_timeout) or `await`.
     pub fn wait(self) -> Result<R, SubmitError> {
         self.result.wait()
     }
 
-    /// Like [`wait`](Submission::wait), but for at most this time. Returns `None` if there is no
-    /// result yet; you can then wait again.
-    pub fn wait_timeout(&mut self, at_most: Duration) -> Option<Result<R, SubmitError>> {
-        self.result.wait_timeout(at_most)
+    /// Like [`wait`](Submission::wait), but blocks no longer than `timeout`. Returns `None` if
+    /// there is no result yet; you can then wait again.
+    pub fn wait_timeout(&mut self, timeout: Duration) -> Option<Result<R, SubmitError>> {
+        self.result.wait_timeout(timeout)
     }
 
     /// The current stage of the command.
-    pub fn stage(&self) -> Stage {
+    pub fn stage(&self) -> SubmissionStage {
         *lock(&self.stage.current)
     }
 
     /// Blocks until the command has a position in the leader's log, and returns that position. The
-    /// command might not be on any disk yet; see [`Stage::Appended`]. Returns `None` if the
+    /// command might not be on any disk yet; see [`SubmissionStage::Appended`]. Returns `None` if the
     /// submission has failed.
     pub fn wait_until_appended(&self) -> Option<LogPosition> {
         let SharedStage { current, changed } = &*self.stage;
-        let stage_guard =
-            changed.wait_while(lock(current), |it| matches!(it, Stage::Queued | Stage::Sent));
+        let stage_guard = changed.wait_while(lock(current), |it| {
+            matches!(it, SubmissionStage::Queued | SubmissionStage::Sent)
+        });
         match *stage_guard.unwrap_or_else(PoisonError::into_inner) {
-            Stage::Appended(at) | Stage::Applied(at) => Some(at),
-            Stage::Queued | Stage::Sent | Stage::Failed => None,
+            SubmissionStage::Appended(at) | SubmissionStage::Applied(at) => Some(at),
+            SubmissionStage::Queued | SubmissionStage::Sent | SubmissionStage::Failed => None,
         }
     }
 }

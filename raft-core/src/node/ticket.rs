@@ -36,8 +36,8 @@ struct TicketState<T> {
     /// Whether an answer was given; stays set when the answer has been taken.
     is_answered: bool,
     waker: Option<Waker>,
-    /// Whether a thread waits on the condition variable. If none does, an answer costs no system
-    /// call.
+    /// Whether a thread waits on the condition variable. If none does, the responder skips the
+    /// notification, which saves a system call.
     has_blocked_thread: bool,
 }
 
@@ -82,34 +82,35 @@ impl<T> Drop for Responder<T> {
 }
 
 impl<T> Ticket<T> {
-    /// Blocks until the answer is there.
+    /// Blocks until the answer arrives.
     ///
     /// # Panics
-    /// When the answer was taken before, by [`wait_timeout`](Ticket::wait_timeout) or `await`.
+    /// If the answer was already taken, by [`wait_timeout`](Ticket::wait_timeout) or `await`.
     pub fn wait(mut self) -> T {
         self.wait_timeout(Duration::MAX).expect("a wait without a timeout returns an answer")
     }
 
-    /// Blocks until the answer is there, at most this long. Returns `None` if there is no answer
+    /// Blocks until the answer arrives or the timeout expires. Returns `None` if there is no answer
     /// yet; you can then wait again.
     ///
     /// # Panics
-    /// When the answer was taken before.
-    pub fn wait_timeout(&mut self, at_most: Duration) -> Option<T> {
+    /// If the answer was already taken.
+    pub fn wait_timeout(&mut self, timeout: Duration) -> Option<T> {
         let TicketSlot { state, answered } = &*self.slot;
         let mut state = lock(state);
         if !state.is_answered {
             state.has_blocked_thread = true;
-            let waited = answered.wait_timeout_while(state, at_most, |state| !state.is_answered);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let wait_result =
+                answered.wait_timeout_while(state, timeout, |state| !state.is_answered);
+            state = wait_result.unwrap_or_else(PoisonError::into_inner).0;
             state.has_blocked_thread = false;
         }
-        state.take()
+        state.take_answer()
     }
 }
 
 impl<T> TicketState<T> {
-    fn take(&mut self) -> Option<T> {
+    fn take_answer(&mut self) -> Option<T> {
         let answer = self.answer.take();
         assert!(
             answer.is_some() || !self.is_answered,
@@ -124,12 +125,12 @@ impl<T> Future for Ticket<T> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
         let mut state = lock(&self.slot.state);
-        if let Some(answer) = state.take() {
+        if let Some(answer) = state.take_answer() {
             return Poll::Ready(answer);
         }
         match &mut state.waker {
             Some(waker) => waker.clone_from(context.waker()),
-            none => *none = Some(context.waker().clone()),
+            no_waker => *no_waker = Some(context.waker().clone()),
         }
         Poll::Pending
     }

@@ -1,11 +1,12 @@
-//! Writes the log of a running node: a queue of writes and one [`WalWriter`].
+//! Writes the write-ahead log (WAL) of a running node, with a queue and one [`WalWriter`].
 //!
-//! The thread that has the writer takes *all* waiting writes into one batch with one sync. While
+//! The thread that locks the writer takes *all* waiting writes into one batch with one sync. While
 //! that sync runs, the next batch collects in the queue, so no timer is needed to fill batches.
 //!
-//! Writing means waiting for the disk. This is done by the WAL thread, or by another thread that is
-//! allowed to block (`step_loop.rs`). For example, the thread that reads a leader's appends has
-//! nothing else to do until those appends are written.
+//! The thread that writes the log has to wait for the disk. That thread is either the WAL thread or
+//! another thread that can afford to wait (see `step_loop.rs`). For example, on a follower the
+//! thread that receives the leader's entries can wait, because it has nothing else to do until
+//! those entries are written.
 //!
 //! All decisions are made by the [`LogWriter`]. This file only adds the queue and the clock.
 
@@ -22,11 +23,11 @@ use crate::log_writer::{LogWriter, WriteResult};
 use crate::replica::Input;
 use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
-use crate::storage::{FileRemover, NewSegment, Removal, SegmentJob, Storage, Written};
+use crate::storage::{FileRemover, NewSegment, RemovalJob, SegmentJob, Storage, WriteReport};
 use crate::types::Time;
 use crate::write::Write;
 
-/// The writes that wait for the log. The consensus core keeps this queue from growing without
+/// The queue of pending log writes. The consensus core keeps this queue from growing without
 /// limit: a leader limits both its own uncommitted bytes and the bytes in flight to each follower.
 pub(crate) struct WalQueue {
     state: Mutex<QueueState>,
@@ -35,19 +36,19 @@ pub(crate) struct WalQueue {
 
 struct QueueState {
     writes: Vec<Write>,
-    /// The next segment (log file) once the `files` thread has created it, or the error.
+    /// The result of creating the next segment (log file), once the `files` thread has finished.
     new_segment: Option<Result<NewSegment, StorageError>>,
     is_closed: bool,
-    /// When the log writer must run next, even if no write arrives.
-    due: Time,
-    /// When the WAL thread wakes up by itself; `None` if it is awake, or is being woken.
+    /// The time at which the log writer must run next, even if no write arrives.
+    deadline: Time,
+    /// The time at which the WAL thread wakes up by itself; `None` if it is awake, or being woken.
     sleeps_until: Option<Time>,
 }
 
 /// A background job for the `files` thread: create the next log file, or remove old files.
 pub(crate) enum FileJob {
     Create(SegmentJob),
-    Remove(Removal),
+    Remove(RemovalJob),
 }
 
 /// Writes the log; used by one thread at a time.
@@ -73,8 +74,8 @@ pub(crate) fn run_file_job<S: StateMachine>(
 ) {
     match job {
         FileJob::Create(job) => {
-            let created = job.run();
-            shared.wal.change(|state| state.new_segment = Some(created));
+            let new_segment = job.run();
+            shared.wal_queue.update_and_wake(|state| state.new_segment = Some(new_segment));
         }
         FileJob::Remove(job) => {
             if let Err(error) = remover.run(job) {
@@ -91,29 +92,28 @@ impl WalQueue {
             writes: Vec::new(),
             new_segment: None,
             is_closed: false,
-            due: Time(0),
+            deadline: Time(0),
             sleeps_until: None,
         };
         WalQueue { state: Mutex::new(state), wakeup: Condvar::new() }
     }
 
-    /// Queues a write, whose id must follow that of the previous write. This wakes no thread: after
-    /// the current run of the step loop, the calling thread either writes the log itself or calls
-    /// `wake`.
+    /// Queues a write, whose id must follow the id of the previous write. Wakes no thread. The
+    /// caller is running the replica; afterwards, it must write the log itself or call `wake`.
     pub(crate) fn push(&self, write: Write) {
         lock(&self.state).writes.push(write);
     }
 
     /// Wakes the WAL thread to write the queued writes.
     pub(crate) fn wake(&self) {
-        self.change(|_| {});
+        self.update_and_wake(|_| {});
     }
 
     pub(crate) fn close(&self) {
-        self.change(|state| state.is_closed = true);
+        self.update_and_wake(|state| state.is_closed = true);
     }
 
-    fn change(&self, change: impl FnOnce(&mut QueueState)) {
+    fn update_and_wake(&self, change: impl FnOnce(&mut QueueState)) {
         let mut state = lock(&self.state);
         change(&mut state);
         let is_asleep = state.sleeps_until.take().is_some();
@@ -125,10 +125,10 @@ impl WalQueue {
     }
 
     /// Sets when the log writer must run next, even if no write arrives.
-    fn set_due(&self, due: Time) {
+    fn set_deadline(&self, deadline: Time) {
         let mut state = lock(&self.state);
-        state.due = due;
-        let would_wake_too_late = state.sleeps_until.is_some_and(|until| due < until);
+        state.deadline = deadline;
+        let would_wake_too_late = state.sleeps_until.is_some_and(|until| deadline < until);
         drop(state);
         if would_wake_too_late {
             self.wake();
@@ -140,12 +140,12 @@ impl WalQueue {
         let mut state = lock(&self.state);
         while state.writes.is_empty() && state.new_segment.is_none() && !state.is_closed {
             let now = clock.now();
-            if state.due <= now {
+            if state.deadline <= now {
                 return;
             }
-            let at_most = state.due.since(now);
-            state.sleeps_until = Some(state.due);
-            state = super::wait_timeout(&self.wakeup, state, at_most);
+            let timeout = state.deadline.since(now);
+            state.sleeps_until = Some(state.deadline);
+            state = super::wait_timeout(&self.wakeup, state, timeout);
             state.sleeps_until = None;
         }
     }
@@ -154,16 +154,20 @@ impl WalQueue {
 /// The WAL thread: runs until the queue is closed and empty, or the disk fails.
 pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>) {
     loop {
-        shared.wal.wait(shared.clock);
+        shared.wal_queue.wait(shared.clock);
         let mut writer = lock(&shared.wal_writer);
         let inputs = shared.write_log(&mut writer);
         let is_writer_gone = writer.is_none();
-        // Queue the results while still holding the writer, so that the replica learns of synced
-        // writes in order.
-        let permit = if inputs.is_empty() { None } else { shared.inbox.add_results(inputs) };
+        // Put the results into the replica's inbox before unlocking the writer. Otherwise another
+        // thread could report a later batch first.
+        //
+        // Only one thread at a time may run the replica. If the inbox returns a permit, it is this
+        // thread's turn, and `step` lets the replica process the inbox.
+        let step_permit =
+            if inputs.is_empty() { None } else { shared.inbox.add_io_results(inputs) };
         drop(writer);
-        if let Some(permit) = permit {
-            shared.step(permit);
+        if let Some(step_permit) = step_permit {
+            shared.step(step_permit);
         }
         if is_writer_gone {
             return;
@@ -172,13 +176,13 @@ pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>) {
 }
 
 impl<S: StateMachine> NodeShared<S> {
-    /// Writes and syncs all queued writes, and returns the results for the replica. After the last
-    /// write, or a failure, `writer` is `None`.
+    /// Writes and syncs all queued writes, and returns the results for the replica. Sets `writer`
+    /// to `None` after a failure, or after the final batch of a closed queue.
     pub(crate) fn write_log(&self, writer: &mut Option<WalWriter>) -> Vec<Input> {
-        let Some(it) = writer else { return Vec::new() };
-        let failure = match catch_unwind(AssertUnwindSafe(|| it.write(self))) {
-            Ok(Ok((inputs, is_last))) => {
-                if is_last {
+        let Some(wal_writer) = writer else { return Vec::new() };
+        let failure = match catch_unwind(AssertUnwindSafe(|| wal_writer.write_batch(self))) {
+            Ok(Ok((inputs, is_last_batch))) => {
+                if is_last_batch {
                     *writer = None;
                 }
                 return inputs;
@@ -187,8 +191,9 @@ impl<S: StateMachine> NodeShared<S> {
                 log::error!("the log cannot be written any more, the node stops: {error}");
                 NodeFailure::Storage(error)
             }
-            // Do not propagate the panic: the calling thread might have nothing to do with it.
-            Err(_) => NodeFailure::Panicked { thread: worker::WAL },
+            // Report the panic as a failure of the WAL thread, instead of propagating it: the
+            // caller might be another thread, such as one of the transport.
+            Err(_) => NodeFailure::Panicked { thread: worker::WAL_THREAD },
         };
         *writer = None;
         self.fail(failure);
@@ -216,44 +221,50 @@ impl WalWriter {
 
     /// Writes one batch. Returns the results for the replica, and whether this was the final batch
     /// because the queue is closed.
-    fn write<S: StateMachine>(
+    fn write_batch<S: StateMachine>(
         &mut self,
         shared: &NodeShared<S>,
     ) -> Result<(Vec<Input>, bool), StorageError> {
-        let mut queue = lock(&shared.wal.state);
+        let mut queue = lock(&shared.wal_queue.state);
         let (writes, new_segment) = (std::mem::take(&mut queue.writes), queue.new_segment.take());
-        let is_last = queue.is_closed;
+        let is_last_batch = queue.is_closed;
         drop(queue);
         let clock = shared.clock;
         if let Some(new_segment) = new_segment {
-            self.log_writer.adopt(clock.now(), new_segment);
+            self.log_writer.adopt_segment(clock.now(), new_segment);
         }
-        let WriteResult { written, inputs } = self.log_writer.work(clock.now(), writes, is_last)?;
-        if let Some((written, writes)) = written {
-            self.last_sync_duration = written.sync_took;
-            self.count_batch(shared, &written, writes.len() as u64);
+        let WriteResult { written, inputs } =
+            self.log_writer.run_due_writes(clock.now(), writes, is_last_batch)?;
+        if let Some((report, writes)) = written {
+            self.last_sync_duration = report.sync_duration;
+            self.record_batch_metrics(shared, &report, writes.len() as u64);
         }
         // Sending fails only when the `files` thread has panicked, and then the node is ending
         // anyway.
         if let Some(job) = self.log_writer.segment_job(clock.now()) {
             let _ = self.file_jobs.send(FileJob::Create(job));
         }
-        if let Some(job) = self.log_writer.removal() {
+        if let Some(job) = self.log_writer.take_removal_job() {
             let _ = self.file_jobs.send(FileJob::Remove(job));
         }
-        shared.wal.set_due(self.log_writer.deadline());
-        Ok((inputs, is_last))
+        shared.wal_queue.set_deadline(self.log_writer.deadline());
+        Ok((inputs, is_last_batch))
     }
 
-    fn count_batch<S: StateMachine>(&self, shared: &NodeShared<S>, written: &Written, writes: u64) {
+    fn record_batch_metrics<S: StateMachine>(
+        &self,
+        shared: &NodeShared<S>,
+        report: &WriteReport,
+        write_count: u64,
+    ) {
         let counters = &shared.counters;
         let stats = self.log_writer.storage().stats();
-        counters.count_sync(written.sync_took, writes, written.bytes);
+        counters.count_sync(report.sync_duration, write_count, report.bytes);
         counters.wal_segments.set(stats.segments as u64);
         counters.wal_bytes.set(stats.wal_bytes);
-        if self.slow_sync_threshold < written.sync_took {
+        if self.slow_sync_threshold < report.sync_duration {
             counters.slow_syncs.add(1);
-            shared.listeners.notify(&NodeEvent::SlowSync(written.sync_took));
+            shared.listeners.notify(&NodeEvent::SlowSync(report.sync_duration));
         }
     }
 }

@@ -10,10 +10,10 @@ use super::events::NodeFailure;
 use super::handle::NodeShared;
 use crate::state_machine::StateMachine;
 
-/// The names of the raft thread and the WAL thread. Other threads sometimes do the work of these
-/// two; a panic in that work is still reported under these names.
-pub(crate) const RAFT: &str = "raft";
-pub(crate) const WAL: &str = "wal";
+/// The names of the raft thread and the WAL (write-ahead log) thread. Other threads sometimes do
+/// the work of these two; a panic in that work is still reported under these names.
+pub(crate) const RAFT_THREAD: &str = "raft";
+pub(crate) const WAL_THREAD: &str = "wal";
 
 /// Starts a thread of a node. If the thread panics, the node fails.
 pub(crate) fn spawn<S: StateMachine>(
@@ -32,13 +32,13 @@ pub(crate) fn spawn<S: StateMachine>(
 
 /// Starts a thread that runs the jobs it is sent, in order, until the sender is dropped. The job
 /// queue is unbounded, so the caller must limit how many jobs are in progress.
-pub(crate) fn spawn_for_jobs<S: StateMachine, J: Send + 'static>(
+pub(crate) fn spawn_job_worker<S: StateMachine, J: Send + 'static>(
     shared: &Arc<NodeShared<S>>,
     name: &'static str,
-    mut work: impl FnMut(J) + Send + 'static,
+    mut run_job: impl FnMut(J) + Send + 'static,
 ) -> io::Result<(Sender<J>, JoinHandle<()>)> {
     let (sender, receiver) = channel();
-    let thread = spawn(shared, name, move || receiver.into_iter().for_each(&mut work))?;
+    let thread = spawn(shared, name, move || receiver.into_iter().for_each(&mut run_job))?;
     Ok((sender, thread))
 }
 
@@ -56,7 +56,7 @@ impl<S: StateMachine> Drop for PanicGuard<S> {
         let failure = NodeFailure::Panicked { thread: self.thread };
         // `fail` only queues an event, and relies on the raft thread to handle it and end the node.
         // If the raft thread itself has panicked, `abandon` ends the node directly.
-        if self.thread == RAFT {
+        if self.thread == RAFT_THREAD {
             self.shared.abandon(failure);
         } else {
             self.shared.fail(failure);

@@ -4,9 +4,9 @@
 //!
 //! The replica adds the following to the core:
 //! - committed entries are applied, and the proposals that wait for them are answered;
-//! - a read is answered once the core has confirmed it *and* its index is applied;
-//! - when a proposal's deadline passes, it is refused if it is not in the log yet; otherwise its
-//!   outcome is unknown;
+//! - a read is answered once the core has confirmed its read index *and* that index is applied;
+//! - a proposal that arrives after its deadline is refused; if the deadline passes when the
+//!   proposal is already in the log, its outcome is unknown;
 //! - a snapshot from the leader is passed to the state machine piece by piece, and snapshots of our
 //!   own state are requested when due, one at a time;
 //! - proposals are refused while the disk is full, and every waiting client gets an answer when the
@@ -33,9 +33,9 @@ use crate::consensus::event::{
     Effects, Event, MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
 };
 use crate::proposals::{Outcome, UnknownCause, WaitingProposals, WaitingReads};
-use crate::state_machine::{Restore, StateMachine};
+use crate::state_machine::{RestoreStep, StateMachine};
 use crate::types::{AdminRequestId, Entry, Index, LogPosition, Payload, ProposalId, ReadId, Time};
-use crate::write::{Recovered, SnapshotMeta};
+use crate::write::{RecoveredState, SnapshotMeta};
 
 /// How long to wait after a failed snapshot before the next one.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -51,33 +51,33 @@ pub struct Replica<S: StateMachine> {
     applied: Index,
     /// The maximum number of waiting proposals. The same limit applies separately to reads.
     waiting_max: usize,
-    /// Proposals that were passed to the core and have no position in the log yet, with their
-    /// deadlines.
-    not_appended: BTreeMap<ProposalId, Time>,
-    proposals: WaitingProposals,
+    /// The deadline of each proposal that was passed to the core and has no position in the log
+    /// yet.
+    unappended_proposals: BTreeMap<ProposalId, Time>,
+    appended_proposals: WaitingProposals,
     reads: WaitingReads,
-    restoring: Option<Restoring>,
+    restore_progress: Option<RestoreProgress>,
     /// Whether a snapshot of our own state is being written.
     is_writing_snapshot: bool,
     /// No automatic snapshot starts before this time. It is set after a snapshot has failed.
-    snapshot_not_before: Time,
+    snapshot_retry_at: Time,
     /// An operator's snapshot request, until the snapshot file has been written.
     snapshot_request: Option<AdminRequestId>,
     /// An operator's snapshot request after the file has been written. The request waits until the
-    /// log contains the snapshot's mark (the record that names the snapshot).
-    snapshot_awaiting_mark: Option<(AdminRequestId, SnapshotMeta)>,
+    /// log contains a record that says that this snapshot exists.
+    snapshot_awaiting_log_record: Option<(AdminRequestId, SnapshotMeta)>,
     /// An operator's request for a leadership transfer. The core handles one at a time.
-    transfer: Option<AdminRequestId>,
+    transfer_request: Option<AdminRequestId>,
     membership_changes: MembershipChanges,
     disk_has_room: bool,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
-    ended: Option<UnknownCause>,
+    end_cause: Option<UnknownCause>,
     /// The work collected since the last `take_work`.
     work: Box<Work<S::Reply>>,
 }
 
 /// The state machine is being replaced by a snapshot.
-struct Restoring {
+struct RestoreProgress {
     meta: SnapshotMeta,
     /// The number of the snapshot piece (block of data) that was last requested from disk.
     requested_piece: u64,
@@ -91,7 +91,7 @@ impl<S: StateMachine> Replica<S> {
     /// When the settings are invalid ([`Config::first_error`]).
     pub fn new(
         config: Config,
-        recovered: Recovered,
+        recovered: RecoveredState,
         state: S,
         waiting_max: usize,
         now: Time,
@@ -108,29 +108,29 @@ impl<S: StateMachine> Replica<S> {
             now,
             applied: Index::ZERO,
             waiting_max,
-            not_appended: BTreeMap::new(),
-            proposals: WaitingProposals::default(),
+            unappended_proposals: BTreeMap::new(),
+            appended_proposals: WaitingProposals::default(),
             reads: WaitingReads::default(),
-            restoring: None,
+            restore_progress: None,
             is_writing_snapshot: false,
-            snapshot_not_before: Time(0),
+            snapshot_retry_at: Time(0),
             snapshot_request: None,
-            snapshot_awaiting_mark: None,
-            transfer: None,
+            snapshot_awaiting_log_record: None,
+            transfer_request: None,
             membership_changes: MembershipChanges::default(),
             disk_has_room: true,
-            ended: None,
+            end_cause: None,
             work: Box::default(),
         }
     }
 
-    /// Handles an event. A `now` that is earlier than in a previous call is ignored. The results
-    /// are in the next [`take_work`](Replica::take_work); all steps between two such calls share
-    /// one write (group commit).
+    /// Handles an input. If `now` is earlier than in a previous call, the later time is used. The
+    /// next [`take_work`](Replica::take_work) returns the results. All steps between two calls of
+    /// `take_work` share one write (group commit).
     pub fn step(&mut self, now: Time, input: Input) {
         self.now = self.now.max(now);
         let now = self.now;
-        if self.ended.is_some() {
+        if self.end_cause.is_some() {
             return self.refuse_after_end(input);
         }
         match input {
@@ -143,19 +143,23 @@ impl<S: StateMachine> Replica<S> {
             Input::NoSpaceForSnapshot(position) => {
                 self.raft.step(now, Event::NoSpaceForSnapshot(position));
             }
-            Input::DiskHasRoom(room) => self.disk_has_room = room,
+            Input::DiskHasRoom(has_room) => self.disk_has_room = has_room,
             Input::Failed => self.end(UnknownCause::Failed),
-            Input::Chunk { request, data } => self.raft.step(now, Event::Chunk { request, data }),
-            Input::Piece { snapshot, number, piece } => self.restore_piece(snapshot, number, piece),
-            Input::SnapshotWritten(meta) => self.snapshot_written(meta),
-            Input::SnapshotFailed(why) => self.snapshot_failed(why),
-            Input::SnapshotNow { id } => self.snapshot_now(id),
+            Input::FollowerChunk { request, data } => {
+                self.raft.step(now, Event::FollowerChunk { request, data })
+            }
+            Input::RestorePiece { snapshot, number, piece } => {
+                self.restore_piece(snapshot, number, piece)
+            }
+            Input::SnapshotWritten(meta) => self.handle_snapshot_written(meta),
+            Input::SnapshotFailed(why) => self.handle_snapshot_failed(why),
+            Input::SnapshotNow { id } => self.handle_snapshot_request(id),
             Input::Transfer { id, to } => {
-                if self.transfer.is_some() {
-                    self.work.transfers.push((id, Err(TransferFailure::InProgress)));
+                if self.transfer_request.is_some() {
+                    self.work.transfer_results.push((id, Err(TransferFailure::InProgress)));
                     return;
                 }
-                self.transfer = Some(id);
+                self.transfer_request = Some(id);
                 self.raft.step(now, Event::Transfer { to });
             }
             Input::ChangeMembership { id, change, deadline } => {
@@ -175,16 +179,17 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Like [`take_work`](Replica::take_work), but faster: the replica discards the contents of
-    /// `used`, and collects its next work in that memory.
-    pub fn exchange_work(&mut self, mut used: Box<Work<S::Reply>>) -> Box<Work<S::Reply>> {
+    /// `used_work`, and collects its next work in that memory.
+    pub fn exchange_work(&mut self, mut used_work: Box<Work<S::Reply>>) -> Box<Work<S::Reply>> {
         self.collect_work();
-        used.clear();
-        mem::replace(&mut self.work, used)
+        used_work.clear();
+        mem::replace(&mut self.work, used_work)
     }
 
-    /// Handles all effects of the core, or moves them to `self.work`.
+    /// Takes the effects of the core. Handles some of them here, and moves the others to
+    /// `self.work` for the caller.
     fn collect_work(&mut self) {
-        if self.ended.is_some() {
+        if self.end_cause.is_some() {
             return;
         }
         let Effects {
@@ -192,38 +197,42 @@ impl<S: StateMachine> Replica<S> {
             send,
             restore,
             apply,
-            chunks,
+            follower_chunk_requests,
             proposals,
             reads,
             transfers,
             membership_changes,
-            notes,
-        } = self.raft.complete_effects();
+            decision_notes,
+        } = self.raft.prepare_effects();
         let work = &mut self.work;
         if write.is_some() {
             work.write = write.take();
         }
         // Only the core adds to `work.send`, so it is still empty, and a swap loses nothing.
         mem::swap(&mut work.send, send);
-        // These three lists are nearly always empty. Skipping them only saves time.
-        if !chunks.is_empty() || !notes.is_empty() || !transfers.is_empty() {
-            work.chunks.append(chunks);
-            work.notes.append(notes);
+        // The `if` only saves time: these three lists are nearly always empty.
+        if !follower_chunk_requests.is_empty()
+            || !decision_notes.is_empty()
+            || !transfers.is_empty()
+        {
+            work.follower_chunk_requests.append(follower_chunk_requests);
+            work.decision_notes.append(decision_notes);
             for result in transfers.drain(..) {
-                work.transfers.extend(self.transfer.take().map(|id| (id, result)));
+                work.transfer_results.extend(self.transfer_request.take().map(|id| (id, result)));
             }
         }
         for (id, result) in proposals.drain(..) {
-            let deadline = self.not_appended.remove(&id).expect("a proposal was answered twice");
+            let deadline =
+                self.unappended_proposals.remove(&id).expect("a proposal was answered twice");
             match result {
-                Ok(at) => self.proposals.insert(id, at, deadline),
-                Err(refusal) => work.answers.push((id, Outcome::Refused(refusal))),
+                Ok(at) => self.appended_proposals.insert(id, at, deadline),
+                Err(refusal) => work.proposal_outcomes.push((id, Outcome::Refused(refusal))),
             }
         }
         for (id, result) in reads.drain(..) {
             match result {
                 Ok(index) => self.reads.confirm(id, index),
-                Err(refusal) if self.reads.refuse(id) => work.reads.push((id, Err(refusal))),
+                Err(refusal) if self.reads.refuse(id) => work.read_results.push((id, Err(refusal))),
                 // The read was already answered when its deadline passed.
                 Err(_) => {}
             }
@@ -231,41 +240,44 @@ impl<S: StateMachine> Replica<S> {
         if !apply.is_empty() || !membership_changes.is_empty() || restore.is_some() {
             self.apply_and_restore();
         }
-        if self.ended.is_none() {
+        if self.end_cause.is_none() {
             self.answer_reads();
-            self.expire();
-            self.request_snapshot();
-            self.answer_snapshot();
+            self.expire_requests();
+            self.maybe_start_snapshot();
+            self.maybe_answer_snapshot_request();
         }
-        self.membership_changes.move_answers(&mut self.work.membership_changes);
+        self.membership_changes.drain_answers_into(&mut self.work.membership_results);
     }
 
-    /// Applies the committed entries, or begins to restore a snapshot. Also passes on the answers
-    /// to membership changes, which wait for their entries to be applied.
+    /// Applies the committed entries, and begins to restore a snapshot if the core asks for that.
+    /// Also hands the core's answers about membership changes to `self.membership_changes`, which
+    /// holds back the answer to an accepted change until the change's log entry is applied.
     fn apply_and_restore(&mut self) {
-        // Use the core's applied index, not `self.applied`: a membership entry may be covered by a
-        // snapshot that is still being restored.
-        let applied = self.raft.log().applied();
-        let effects = self.raft.effects();
+        // An answer whose entry is applied already must go out now, because no later call of
+        // `apply` would release it. Entries that a snapshot covers count as applied. The core's
+        // index includes them from the start of a restore, but `self.applied` only from its end.
+        let core_applied = self.raft.log().applied();
+        let effects = self.raft.effects_mut();
         for (id, result) in effects.membership_changes.drain(..) {
-            self.membership_changes.record_core_answer(id, result, applied);
+            self.membership_changes.record_core_answer(id, result, core_applied);
         }
         let (mut entries, restore) = (mem::take(&mut effects.apply), effects.restore.take());
         entries.drain(..).for_each(|entry| self.apply(&entry));
-        self.raft.effects().apply = entries;
+        self.raft.effects_mut().apply = entries;
         if let Some(meta) = restore {
             self.begin_restore(meta);
         }
     }
 
-    /// When [`Input::Wake`] is next needed. This can be now, if more entries are ready to be
-    /// applied, or [`Time::NEVER`].
+    /// The time at which the caller must next pass in [`Input::Wake`]. That time is now if more
+    /// entries are ready to be applied, and [`Time::NEVER`] if no wake-up is needed.
     pub fn deadline(&self) -> Time {
-        if self.ended.is_some() {
+        if self.end_cause.is_some() {
             return Time::NEVER;
         }
-        let client_deadline = self.proposals.deadline().min(self.reads.deadline());
-        self.raft.deadline().min(client_deadline).min(self.membership_changes.deadline())
+        let client_deadline =
+            self.appended_proposals.next_deadline().min(self.reads.next_deadline());
+        self.raft.deadline().min(client_deadline).min(self.membership_changes.next_deadline())
     }
 
     /// The state. It must not be read while [`is_restoring`](Replica::is_restoring).
@@ -278,9 +290,10 @@ impl<S: StateMachine> Replica<S> {
         &self.raft
     }
 
-    /// Sets whether [`Work::notes`] contains every decision, or only role changes.
-    pub fn trace(&mut self, on: bool) {
-        self.raft.trace(on);
+    /// Sets whether [`Work::decision_notes`] reports every decision of the core, or only important
+    /// ones such as role changes.
+    pub fn set_tracing(&mut self, is_enabled: bool) {
+        self.raft.set_tracing(is_enabled);
     }
 
     /// The last applied index.
@@ -290,23 +303,23 @@ impl<S: StateMachine> Replica<S> {
 
     /// Whether the state machine is being replaced by a snapshot.
     pub fn is_restoring(&self) -> bool {
-        self.restoring.is_some()
+        self.restore_progress.is_some()
     }
 
     /// Whether the disk has room for new proposals.
-    pub fn has_room(&self) -> bool {
+    pub fn disk_has_room(&self) -> bool {
         self.disk_has_room
     }
 
     /// Whether the replica has ended: its disk failed, its state could not be restored, or it was
     /// stopped. It then asks for no writes and sends nothing.
     pub fn has_ended(&self) -> bool {
-        self.ended.is_some()
+        self.end_cause.is_some()
     }
 
     /// The number of unanswered proposals, and the number of unanswered reads.
     pub fn pending_counts(&self) -> (usize, usize) {
-        (self.not_appended.len() + self.proposals.len(), self.reads.len())
+        (self.unappended_proposals.len() + self.appended_proposals.len(), self.reads.len())
     }
 
     // Proposals.
@@ -319,35 +332,38 @@ impl<S: StateMachine> Replica<S> {
         } else if self.waiting_max <= self.pending_counts().0 {
             ProposalRefusal::Busy
         } else {
-            self.not_appended.insert(id, deadline);
+            self.unappended_proposals.insert(id, deadline);
             return self.raft.step(self.now, Event::Propose { id, command });
         };
-        self.work.answers.push((id, Outcome::Refused(refusal)));
+        self.work.proposal_outcomes.push((id, Outcome::Refused(refusal)));
     }
 
     fn apply(&mut self, entry: &Entry) {
-        let at = entry.position;
-        assert!(self.restoring.is_none(), "cannot apply {at} while restoring a snapshot");
+        let position = entry.position;
         assert!(
-            at.index == self.applied.next(),
-            "cannot apply {at} directly after {}",
+            self.restore_progress.is_none(),
+            "cannot apply {position} while restoring a snapshot"
+        );
+        assert!(
+            position.index == self.applied.next(),
+            "cannot apply {position} directly after {}",
             self.applied
         );
         let mut reply = match &entry.payload {
-            Payload::Command(command) => Some(self.state.apply(at, command)),
+            Payload::Command(command) => Some(self.state.apply(position, command)),
             Payload::Noop | Payload::Membership(_) => None,
         };
-        self.applied = at.index;
-        while let Some((id, is_own_entry)) = self.proposals.settle(at) {
+        self.applied = position.index;
+        while let Some((id, is_own_entry)) = self.appended_proposals.take_decided(position) {
             let outcome = if is_own_entry {
-                let reply = reply.take().expect("an entry has one proposal and is a command");
-                Outcome::Applied { at, reply }
+                let reply = reply.take().expect("only one proposal waits for a command's reply");
+                Outcome::Applied { at: position, reply }
             } else {
                 Outcome::NotApplied
             };
-            self.work.answers.push((id, outcome));
+            self.work.proposal_outcomes.push((id, outcome));
         }
-        self.membership_changes.record_applied(at);
+        self.membership_changes.record_applied(position);
     }
 
     // Reads.
@@ -361,89 +377,94 @@ impl<S: StateMachine> Replica<S> {
             self.reads.insert(id, deadline);
             return self.raft.step(self.now, Event::Read { id });
         };
-        self.work.reads.push((id, Err(refusal)));
+        self.work.read_results.push((id, Err(refusal)));
     }
 
     fn answer_reads(&mut self) {
-        if self.restoring.is_some() {
+        if self.restore_progress.is_some() {
             return;
         }
         while let Some((id, index)) = self.reads.take_ready(self.applied) {
             assert!(index <= self.applied, "a read of {index} is answered at {}", self.applied);
-            self.work.reads.push((id, Ok(self.applied)));
+            self.work.read_results.push((id, Ok(self.applied)));
         }
     }
 
-    fn expire(&mut self) {
+    fn expire_requests(&mut self) {
         // Expired proposals are in the log, so their outcome is unknown: the next leader might
         // still commit them.
-        while let Some(id) = self.proposals.take_expired(self.now) {
-            self.work.answers.push((id, Outcome::Unknown(UnknownCause::Deadline)));
+        while let Some(id) = self.appended_proposals.take_expired(self.now) {
+            self.work.proposal_outcomes.push((id, Outcome::Unknown(UnknownCause::Deadline)));
         }
         while let Some(id) = self.reads.take_expired(self.now) {
-            self.work.reads.push((id, Err(ReadRefusal::Deadline)));
+            self.work.read_results.push((id, Err(ReadRefusal::Deadline)));
         }
         self.membership_changes.expire(self.now);
     }
 
-    // The leader's snapshots.
+    // Restoring the state from a snapshot.
 
-    /// Starts to replace the state by a snapshot. The entries that the snapshot covers are never
-    /// applied one by one, so it stays unknown which of the proposals at these indexes were
-    /// committed.
+    /// Starts to replace the state by a snapshot. The replica will not apply the entries that the
+    /// snapshot covers, so it cannot tell whether a proposal that waits at one of their indexes was
+    /// committed. Such a proposal gets the outcome "unknown".
     #[cold]
     fn begin_restore(&mut self, meta: SnapshotMeta) {
         let position = meta.position;
         assert!(self.applied < position.index, "{position} is older than {}", self.applied);
-        while let Some(id) = self.proposals.take_covered(position.index) {
-            self.work.answers.push((id, Outcome::Unknown(UnknownCause::CoveredBySnapshot)));
+        while let Some(id) = self.appended_proposals.take_covered(position.index) {
+            self.work
+                .proposal_outcomes
+                .push((id, Outcome::Unknown(UnknownCause::CoveredBySnapshot)));
         }
         self.membership_changes.record_snapshot(position);
-        // No entry of an earlier term can follow the snapshot.
-        while let Some((id, _)) = self.proposals.settle(position) {
-            self.work.answers.push((id, Outcome::NotApplied));
+        // Some proposals beyond the snapshot have failed for certain, because terms never decrease
+        // along the log. For example, after a snapshot that ends at index 10 in term 3, a proposal
+        // at index 12 in term 2 can never be committed.
+        while let Some((id, _)) = self.appended_proposals.take_decided(position) {
+            self.work.proposal_outcomes.push((id, Outcome::NotApplied));
         }
-        if let Err(error) = self.state.restore(Restore::Begin) {
-            return self.restore_failed(position, &error.to_string());
+        if let Err(error) = self.state.restore(RestoreStep::Begin) {
+            return self.fail_restore(position, &error.to_string());
         }
-        self.work.restore = Some(PieceRequest { meta: meta.clone(), number: 0 });
-        self.restoring = Some(Restoring { meta, requested_piece: 0 });
+        self.work.restore_piece_request = Some(PieceRequest { meta: meta.clone(), number: 0 });
+        self.restore_progress = Some(RestoreProgress { meta, requested_piece: 0 });
     }
 
     fn restore_piece(
         &mut self,
-        snapshot: LogPosition,
-        number: u64,
+        snapshot_position: LogPosition,
+        piece_number: u64,
         piece: Result<Option<Bytes>, String>,
     ) {
-        let Some(restoring) = &mut self.restoring else { return };
-        if restoring.meta.position != snapshot || restoring.requested_piece != number {
+        let Some(progress) = &mut self.restore_progress else { return };
+        if progress.meta.position != snapshot_position || progress.requested_piece != piece_number {
             return;
         }
         let step = match piece {
-            Ok(Some(piece)) => Restore::Piece(piece),
-            Ok(None) => Restore::End,
-            Err(why) => return self.restore_failed(snapshot, &why),
+            Ok(Some(piece)) => RestoreStep::Piece(piece),
+            Ok(None) => RestoreStep::End,
+            Err(why) => return self.fail_restore(snapshot_position, &why),
         };
-        let is_last = step == Restore::End;
+        let is_last = step == RestoreStep::End;
         if let Err(error) = self.state.restore(step) {
-            return self.restore_failed(snapshot, &error.to_string());
+            return self.fail_restore(snapshot_position, &error.to_string());
         }
         if is_last {
-            self.applied = snapshot.index;
-            self.restoring = None;
-            self.raft.step(self.now, Event::Restored(snapshot));
+            self.applied = snapshot_position.index;
+            self.restore_progress = None;
+            self.raft.step(self.now, Event::Restored(snapshot_position));
         } else {
-            restoring.requested_piece += 1;
+            progress.requested_piece += 1;
             let request =
-                PieceRequest { meta: restoring.meta.clone(), number: restoring.requested_piece };
-            self.work.restore = Some(request);
+                PieceRequest { meta: progress.meta.clone(), number: progress.requested_piece };
+            self.work.restore_piece_request = Some(request);
         }
     }
 
-    /// Ends the replica: without its state it can do nothing, and another attempt would fail too.
+    /// Ends the replica after a failed restore. The replica can do nothing without its state, and a
+    /// second attempt to restore the same snapshot would fail too.
     #[cold]
-    fn restore_failed(&mut self, snapshot: LogPosition, why: &str) {
+    fn fail_restore(&mut self, snapshot: LogPosition, why: &str) {
         self.end(UnknownCause::Failed);
         self.work.restore_error = Some(format!("snapshot {snapshot}: {why}"));
     }
@@ -451,75 +472,76 @@ impl<S: StateMachine> Replica<S> {
     // Our own snapshots.
 
     /// Requests a snapshot if one is due or an operator wants one, and none is being written.
-    fn request_snapshot(&mut self) {
-        if self.is_writing_snapshot || self.restoring.is_some() {
+    fn maybe_start_snapshot(&mut self) {
+        if self.is_writing_snapshot || self.restore_progress.is_some() {
             return;
         }
         let is_requested = self.snapshot_request.is_some();
-        let point = if is_requested {
+        let next_snapshot = if is_requested {
             self.raft.snapshot_point()
-        } else if self.snapshot_not_before <= self.now {
+        } else if self.snapshot_retry_at <= self.now {
             self.raft.snapshot_due()
         } else {
             None
         };
-        if let Some((position, membership)) = point {
+        if let Some((position, membership)) = next_snapshot {
             assert!(position.index == self.applied, "the state machine is not at {position}");
             let source = self.state.snapshot();
             self.is_writing_snapshot = true;
-            self.work.snapshot = Some(SnapshotJob { position, membership, source });
+            self.work.snapshot_job = Some(SnapshotJob { position, membership, source });
         } else if is_requested && self.raft.newest_snapshot().index == self.applied {
             self.end_snapshot_request(Err(SnapshotFailure::NothingNew));
         }
-        // If a requested snapshot was not started, the applied entries are not durable on this node
-        // yet. A later call starts the snapshot.
+        // If neither branch ran, an operator's request keeps waiting: the core allows no snapshot
+        // until the applied entries are durable on this node. A later call starts the snapshot.
     }
 
-    fn snapshot_now(&mut self, id: AdminRequestId) {
-        let refusal = if self.restoring.is_some() {
+    fn handle_snapshot_request(&mut self, id: AdminRequestId) {
+        let refusal = if self.restore_progress.is_some() {
             SnapshotFailure::Restoring
         } else if self.is_writing_snapshot
             || self.snapshot_request.is_some()
-            || self.snapshot_awaiting_mark.is_some()
+            || self.snapshot_awaiting_log_record.is_some()
         {
             SnapshotFailure::InProgress
         } else {
             self.snapshot_request = Some(id);
             return;
         };
-        self.work.snapshots_taken.push((id, Err(refusal)));
+        self.work.snapshot_results.push((id, Err(refusal)));
     }
 
-    fn snapshot_written(&mut self, meta: SnapshotMeta) {
+    fn handle_snapshot_written(&mut self, meta: SnapshotMeta) {
         self.is_writing_snapshot = false;
         self.raft.step(self.now, Event::SnapshotWritten(meta.clone()));
-        // The operator is answered only once the log contains the snapshot's mark, because only
-        // then can old entries be removed.
+        // The operator is answered only once the snapshot is recorded in the log, because old
+        // entries cannot be removed before then.
         if let Some(id) = self.snapshot_request.take() {
-            self.snapshot_awaiting_mark = Some((id, meta));
+            self.snapshot_awaiting_log_record = Some((id, meta));
         }
     }
 
-    /// Answers the operator once the snapshot, or a newer one from the leader, is marked in the
-    /// log.
-    fn answer_snapshot(&mut self) {
-        let marked_index = self.raft.log().snapshot().position.index;
-        let is_marked =
-            |(_, meta): &mut (AdminRequestId, SnapshotMeta)| meta.position.index <= marked_index;
-        if let Some((id, meta)) = self.snapshot_awaiting_mark.take_if(is_marked) {
-            self.work.snapshots_taken.push((id, Ok(meta)));
+    /// Answers the operator once the requested snapshot, or a newer snapshot from the leader, is
+    /// recorded in the log.
+    fn maybe_answer_snapshot_request(&mut self) {
+        let recorded_snapshot_index = self.raft.log().snapshot().position.index;
+        let is_recorded = |(_, meta): &mut (AdminRequestId, SnapshotMeta)| {
+            meta.position.index <= recorded_snapshot_index
+        };
+        if let Some((id, meta)) = self.snapshot_awaiting_log_record.take_if(is_recorded) {
+            self.work.snapshot_results.push((id, Ok(meta)));
         }
     }
 
-    fn snapshot_failed(&mut self, why: String) {
+    fn handle_snapshot_failed(&mut self, why: String) {
         self.is_writing_snapshot = false;
-        self.snapshot_not_before = self.now + SNAPSHOT_RETRY_DELAY;
+        self.snapshot_retry_at = self.now + SNAPSHOT_RETRY_DELAY;
         self.end_snapshot_request(Err(SnapshotFailure::Failed(why)));
     }
 
     fn end_snapshot_request(&mut self, result: Result<SnapshotMeta, SnapshotFailure>) {
         if let Some(id) = self.snapshot_request.take() {
-            self.work.snapshots_taken.push((id, result));
+            self.work.snapshot_results.push((id, result));
         }
     }
 
@@ -528,24 +550,25 @@ impl<S: StateMachine> Replica<S> {
     /// Ends the replica: cancels all other work, and answers everybody who waits.
     #[cold]
     fn end(&mut self, cause: UnknownCause) {
-        self.ended = Some(cause);
+        self.end_cause = Some(cause);
         let work = &mut self.work;
-        (work.write, work.restore, work.snapshot) = (None, None, None);
+        (work.write, work.restore_piece_request, work.snapshot_job) = (None, None, None);
         work.send.clear();
-        work.chunks.clear();
-        let not_appended = mem::take(&mut self.not_appended).into_keys();
-        let appended = std::iter::from_fn(|| self.proposals.take_any());
-        work.answers.extend(not_appended.chain(appended).map(|id| (id, Outcome::Unknown(cause))));
+        work.follower_chunk_requests.clear();
+        let not_appended = mem::take(&mut self.unappended_proposals).into_keys();
+        let appended = std::iter::from_fn(|| self.appended_proposals.take_any());
+        work.proposal_outcomes
+            .extend(not_appended.chain(appended).map(|id| (id, Outcome::Unknown(cause))));
         let reads = std::iter::from_fn(|| self.reads.take_any());
-        work.reads.extend(reads.map(|id| (id, Err(ReadRefusal::Stopped))));
-        if let Some(id) = self.transfer.take() {
-            work.transfers.push((id, Err(TransferFailure::Stopped)));
+        work.read_results.extend(reads.map(|id| (id, Err(ReadRefusal::Stopped))));
+        if let Some(id) = self.transfer_request.take() {
+            work.transfer_results.push((id, Err(TransferFailure::Stopped)));
         }
-        self.membership_changes.end(cause);
-        self.membership_changes.move_answers(&mut self.work.membership_changes);
+        self.membership_changes.fail_all(cause);
+        self.membership_changes.drain_answers_into(&mut self.work.membership_results);
         self.end_snapshot_request(Err(SnapshotFailure::Stopped));
-        if let Some((id, _)) = self.snapshot_awaiting_mark.take() {
-            self.work.snapshots_taken.push((id, Err(SnapshotFailure::Stopped)));
+        if let Some((id, _)) = self.snapshot_awaiting_log_record.take() {
+            self.work.snapshot_results.push((id, Err(SnapshotFailure::Stopped)));
         }
     }
 
@@ -555,18 +578,18 @@ impl<S: StateMachine> Replica<S> {
         let work = &mut self.work;
         match input {
             Input::Propose { id, .. } => {
-                work.answers.push((id, Outcome::Refused(ProposalRefusal::Stopped)));
+                work.proposal_outcomes.push((id, Outcome::Refused(ProposalRefusal::Stopped)));
             }
-            Input::Read { id, .. } => work.reads.push((id, Err(ReadRefusal::Stopped))),
+            Input::Read { id, .. } => work.read_results.push((id, Err(ReadRefusal::Stopped))),
             Input::SnapshotNow { id } => {
-                work.snapshots_taken.push((id, Err(SnapshotFailure::Stopped)));
+                work.snapshot_results.push((id, Err(SnapshotFailure::Stopped)));
             }
             Input::Transfer { id, .. } => {
-                work.transfers.push((id, Err(TransferFailure::Stopped)));
+                work.transfer_results.push((id, Err(TransferFailure::Stopped)));
             }
             Input::ChangeMembership { id, .. } => {
                 let refusal = MembershipFailure::Refused(MembershipRefusal::Stopped);
-                work.membership_changes.push((id, Err(refusal)));
+                work.membership_results.push((id, Err(refusal)));
             }
             _ => {}
         }

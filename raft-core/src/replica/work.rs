@@ -1,7 +1,7 @@
 //! The inputs and outputs of a replica: what can happen to it ([`Input`]), and what it asks for
 //! ([`Work`]). They extend the events and effects of the consensus core (`consensus/event.rs`) with
-//! client deadlines, operator requests, and snapshots of our own state. The replica applies entries
-//! itself.
+//! client deadlines, operator requests, and snapshots of this node's state machine. There is no
+//! work item for applying committed entries, because the replica applies them itself.
 
 use bytes::Bytes;
 
@@ -18,32 +18,34 @@ use crate::write::{SnapshotMeta, Write};
 /// Something that happened to a replica.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time has passed. Must be sent at the replica's deadline; sending it earlier is harmless.
+    /// Time has passed. Send this input at the time that `Replica::deadline` returns; sending it
+    /// earlier is harmless.
     Wake,
-    /// A message arrived. No message that the codec accepts makes the replica panic.
+    /// A message arrived. No message that the codec can decode makes the replica panic.
     Receive(Message),
-    /// A client proposes a command. The outcome is in [`Work::answers`].
+    /// A client proposes a command. The outcome is in [`Work::proposal_outcomes`].
     Propose {
         /// Chosen by the proposer.
         id: ProposalId,
         /// Passed to the state machine unchanged.
         command: Bytes,
-        /// When the proposer stops waiting; may be [`Time::NEVER`].
+        /// The time at which the proposer stops waiting; may be [`Time::NEVER`].
         deadline: Time,
     },
-    /// A client wants to read. The answer is in [`Work::reads`].
+    /// A client wants to read. The answer is in [`Work::read_results`].
     Read {
         /// Chosen by the reader.
         id: ReadId,
-        /// When the reader stops waiting; may be [`Time::NEVER`].
+        /// The time at which the reader stops waiting; may be [`Time::NEVER`].
         deadline: Time,
     },
-    /// This write and all before it are synced.
+    /// The write with this id ([`Work::write`]) and all earlier writes are synced to disk.
     Persisted(WriteId),
-    /// A received snapshot did not match its metadata. This input must come before the `Persisted`
-    /// of the write that asked to install the snapshot.
+    /// A received snapshot did not match its metadata. Send this input before the `Persisted` of
+    /// the write that was to install the snapshot. Otherwise the replica assumes it was installed.
     InstallFailed(LogPosition),
-    /// See [`Event::NoSpaceForSnapshot`](crate::consensus::Event::NoSpaceForSnapshot).
+    /// The disk has no room for a received snapshot. See
+    /// [`Event::NoSpaceForSnapshot`](crate::consensus::Event::NoSpaceForSnapshot).
     NoSpaceForSnapshot(LogPosition),
     /// Whether the disk has room for new proposals: `false` when it is full, `true` when it has
     /// room again.
@@ -51,86 +53,87 @@ pub enum Input {
     /// The disk failed, or a thread of the node panicked, so it is unknown what is durable. Ends
     /// the replica; see [`Replica::has_ended`](super::Replica::has_ended).
     Failed,
-    /// The answer to a [`ChunkRequest`].
-    Chunk {
+    /// The answer to a [`ChunkRequest`]: bytes of a snapshot, to be sent to a follower.
+    FollowerChunk {
         /// The request this answers.
         request: ChunkRequest,
         /// Exactly the bytes asked for; `None` if the snapshot cannot be read (any more).
         data: Option<Bytes>,
     },
-    /// The answer to a [`PieceRequest`]: one block of data from a snapshot on disk.
-    Piece {
+    /// The answer to a [`PieceRequest`]: one block of data from a snapshot on disk, to restore this
+    /// node's state machine.
+    RestorePiece {
         /// The snapshot that was requested.
         snapshot: LogPosition,
-        /// The number that was requested.
+        /// The number of the piece that was requested.
         number: u64,
         /// The piece; `Ok(None)` after the last one; `Err` with the reason if the piece cannot be
         /// read.
         piece: Result<Option<Bytes>, String>,
     },
-    /// The snapshot that [`Work::snapshot`] asked for is durable under its final file name.
+    /// The snapshot that [`Work::snapshot_job`] asked for is durable under its final file name.
     SnapshotWritten(SnapshotMeta),
-    /// The snapshot that [`Work::snapshot`] asked for could not be written. The string is the
+    /// The snapshot that [`Work::snapshot_job`] asked for could not be written. The string is the
     /// reason.
     SnapshotFailed(String),
-    /// An operator requests a snapshot. The answer is in [`Work::snapshots_taken`].
+    /// An operator requests a snapshot. The answer is in [`Work::snapshot_results`].
     SnapshotNow {
         /// Chosen by the sender.
         id: AdminRequestId,
     },
     /// Transfer leadership to the node `to`, or to the most up-to-date follower if `to` is `None`.
-    /// The answer is in [`Work::transfers`].
+    /// The answer is in [`Work::transfer_results`].
     Transfer {
         /// Chosen by the sender.
         id: AdminRequestId,
         /// The node that should become the leader.
         to: Option<NodeId>,
     },
-    /// Change the membership. The answer is in [`Work::membership_changes`].
+    /// Change the membership. The answer is in [`Work::membership_results`].
     ChangeMembership {
         /// Chosen by the sender.
         id: AdminRequestId,
         /// What changes.
         change: MembershipChange,
-        /// When the sender stops waiting; may be [`Time::NEVER`].
+        /// The time at which the sender stops waiting; may be [`Time::NEVER`].
         deadline: Time,
     },
     /// The process of this peer has ended. This is only a hint, which lets a dead leader be
     /// replaced sooner.
     PeerDown(NodeId),
-    /// The node stops: everybody who waits is answered now. Ends the replica.
+    /// The node stops. The replica answers all open requests now, and then ends.
     Stop,
 }
 
-/// The work that results from the steps since the last `Replica::take_work`. As with the effects of
-/// the core, all of it may be carried out immediately, and in any order, except that writes keep
-/// the order of their ids.
+/// The work that results from the steps since the last `Replica::take_work`. The caller may carry
+/// out all of it immediately and in any order. The only exception is that writes must happen in the
+/// order of their ids.
 pub struct Work<R> {
     /// A write to make durable; answer with [`Input::Persisted`].
     pub write: Option<Write>,
     /// Messages that may be sent now.
     pub send: Vec<Message>,
-    /// Chunks of a snapshot to read for a follower; answer each with [`Input::Chunk`].
-    pub chunks: Vec<ChunkRequest>,
-    /// A piece of a snapshot to read for our own state machine; answer with [`Input::Piece`]. At
+    /// Chunks of a snapshot to read for a follower; answer each with [`Input::FollowerChunk`].
+    pub follower_chunk_requests: Vec<ChunkRequest>,
+    /// A piece of a snapshot to read for our own state machine; answer with [`Input::RestorePiece`]. At
     /// most one is requested at a time.
-    pub restore: Option<PieceRequest>,
+    pub restore_piece_request: Option<PieceRequest>,
     /// The outcomes of proposals. Each proposal appears exactly once.
-    pub answers: Vec<(ProposalId, Outcome<R>)>,
+    pub proposal_outcomes: Vec<(ProposalId, Outcome<R>)>,
     /// The results of reads. `Ok` holds the applied index, and means that the read may be answered
     /// from the current state. `Err` says why the read was refused. Each read appears exactly once.
-    pub reads: Vec<(ReadId, Result<Index, ReadRefusal>)>,
+    pub read_results: Vec<(ReadId, Result<Index, ReadRefusal>)>,
     /// A snapshot to write; answer with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. At
     /// most one is requested at a time.
-    pub snapshot: Option<SnapshotJob>,
+    pub snapshot_job: Option<SnapshotJob>,
     /// The results of operators' requests for a snapshot.
-    pub snapshots_taken: Vec<(AdminRequestId, Result<SnapshotMeta, SnapshotFailure>)>,
+    pub snapshot_results: Vec<(AdminRequestId, Result<SnapshotMeta, SnapshotFailure>)>,
     /// The results of operators' requests for a leadership transfer.
-    pub transfers: Vec<(AdminRequestId, Result<NodeId, TransferFailure>)>,
-    /// The results of changes of the membership: the position of the committed entry.
-    pub membership_changes: Vec<(AdminRequestId, Result<LogPosition, MembershipFailure>)>,
+    pub transfer_results: Vec<(AdminRequestId, Result<NodeId, TransferFailure>)>,
+    /// The results of membership changes. `Ok` holds the position of the committed entry.
+    pub membership_results: Vec<(AdminRequestId, Result<LogPosition, MembershipFailure>)>,
     /// Messages for the program's diagnostic log (not for the Raft log).
-    pub notes: Vec<Note>,
+    pub decision_notes: Vec<Note>,
     /// Why the state machine could not be restored from a snapshot on disk. The node has no state
     /// to serve and must stop. Reported once.
     pub restore_error: Option<String>,
@@ -140,10 +143,9 @@ pub struct Work<R> {
 /// data, exactly as the state machine produced it when the snapshot was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PieceRequest {
-    /// Which snapshot.
+    /// The snapshot to read from.
     pub meta: SnapshotMeta,
-    /// The number of the piece; 0 is the first one, and makes the reader open the file from the
-    /// start.
+    /// The number of the piece, counted from 0. A request for piece 0 opens the snapshot file anew.
     pub number: u64,
 }
 
@@ -189,26 +191,26 @@ impl<R> Work<R> {
         let Work {
             write,
             send,
-            chunks,
-            restore,
-            answers,
-            reads,
-            snapshot,
-            snapshots_taken,
-            transfers,
-            membership_changes,
-            notes,
+            follower_chunk_requests,
+            restore_piece_request,
+            proposal_outcomes,
+            read_results,
+            snapshot_job,
+            snapshot_results,
+            transfer_results,
+            membership_results,
+            decision_notes,
             restore_error,
         } = self;
-        (*write, *restore, *snapshot, *restore_error) = (None, None, None, None);
+        (*write, *restore_piece_request, *snapshot_job, *restore_error) = (None, None, None, None);
         send.clear();
-        chunks.clear();
-        answers.clear();
-        reads.clear();
-        snapshots_taken.clear();
-        transfers.clear();
-        membership_changes.clear();
-        notes.clear();
+        follower_chunk_requests.clear();
+        proposal_outcomes.clear();
+        read_results.clear();
+        snapshot_results.clear();
+        transfer_results.clear();
+        membership_results.clear();
+        decision_notes.clear();
     }
 }
 
@@ -217,15 +219,15 @@ impl<R> Default for Work<R> {
         Work {
             write: None,
             send: Vec::new(),
-            chunks: Vec::new(),
-            restore: None,
-            answers: Vec::new(),
-            reads: Vec::new(),
-            snapshot: None,
-            snapshots_taken: Vec::new(),
-            transfers: Vec::new(),
-            membership_changes: Vec::new(),
-            notes: Vec::new(),
+            follower_chunk_requests: Vec::new(),
+            restore_piece_request: None,
+            proposal_outcomes: Vec::new(),
+            read_results: Vec::new(),
+            snapshot_job: None,
+            snapshot_results: Vec::new(),
+            transfer_results: Vec::new(),
+            membership_results: Vec::new(),
+            decision_notes: Vec::new(),
             restore_error: None,
         }
     }

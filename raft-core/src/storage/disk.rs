@@ -1,8 +1,8 @@
 //! Access to files: a small trait, and [`FileDisk`], the only code that uses `std::fs`.
 //!
 //! Paths are relative to the data directory, with `/` between folder and file. File contents are
-//! durable only after `sync` has returned, and file names only after `sync_dir`. In a crash, the
-//! simulated disk may lose anything that was not synced in this way.
+//! durable only after `sync` has returned, and file names only after `sync_dir`. Tests use a
+//! simulated disk, which in a crash may lose anything that was not synced in this way.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 
 use super::error::StorageError;
 
-/// How many bytes of a large file are written, or truncated, between two syncs. A sync of the log
-/// might have to wait until all these bytes are on disk, so this value limits that wait: 2 MiB take
-/// about a millisecond at 2 GB/s. A smaller value means more syncs, each of which may take
-/// milliseconds on a spinning disk.
+/// A large file is written, or truncated, in steps of this size, with a sync after each step.
+///
+/// The steps keep syncs of the log fast. Such a sync may have to wait for the unsynced bytes of
+/// other files, and 2 MiB delay it by only about a millisecond at 2 GB/s. Smaller steps would need
+/// more syncs, each of which may take milliseconds on a spinning disk.
 pub(crate) const BYTES_PER_SYNC: u64 = 2 << 20;
 
-/// The source for filling files with zeroes.
+/// The buffer from which `write_zeroes` writes.
 static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
 
 /// A data directory.
@@ -37,12 +38,12 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir(&self, dir: &str) -> io::Result<()>;
     /// Makes the names in a folder durable (`""` is the data directory itself).
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
-    /// Takes the exclusive lock `path` for this process until the guard is dropped, and writes
-    /// `note` into its file. When another process has the lock, the error has the kind
-    /// `WouldBlock`, and the error's text is the note of that process.
+    /// Locks the file `path` exclusively until the returned guard is dropped, and writes `note`
+    /// (such as the process id) into the file. If another process has the lock, the call fails with
+    /// `WouldBlock`, and the error's text is the note that the other process wrote.
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>>;
     /// The location of a file, for messages.
-    fn describe(&self, path: &str) -> String;
+    fn display_path(&self, path: &str) -> String;
 }
 
 impl dyn Disk + '_ {
@@ -56,15 +57,19 @@ impl dyn Disk + '_ {
 
     /// Replaces a small file of the data directory durably and atomically: a crash leaves either
     /// the old contents or the new contents.
-    pub(super) fn replace(&self, path: &str, contents: &[u8]) -> Result<(), StorageError> {
+    pub(super) fn replace_atomically(
+        &self,
+        path: &str,
+        contents: &[u8],
+    ) -> Result<(), StorageError> {
         let temporary = format!("{path}.tmp");
         // A crash may have left the temporary file behind.
-        self.remove_if_exists(&temporary).map_err(self.failed("create", path))?;
-        let mut file = self.create(&temporary).map_err(self.failed("create", path))?;
-        file.write_at(0, contents).map_err(self.failed("write", path))?;
-        file.sync().map_err(self.failed("sync", path))?;
-        self.rename(&temporary, path).map_err(self.failed("rename", path))?;
-        self.sync_dir("").map_err(self.failed("sync", path))
+        self.remove_if_exists(&temporary).map_err(self.error_mapper("create", path))?;
+        let mut file = self.create(&temporary).map_err(self.error_mapper("create", path))?;
+        file.write_at(0, contents).map_err(self.error_mapper("write", path))?;
+        file.sync().map_err(self.error_mapper("sync", path))?;
+        self.rename(&temporary, path).map_err(self.error_mapper("rename", path))?;
+        self.sync_dir("").map_err(self.error_mapper("sync", path))
     }
 
     /// Reads a small file; `None` if it does not exist. Returns at most `bytes_max + 1` bytes, so
@@ -76,21 +81,22 @@ impl dyn Disk + '_ {
     ) -> Result<Option<Vec<u8>>, StorageError> {
         let file = match self.open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(self.failed("open", path))?,
+            opened => opened.map_err(self.error_mapper("open", path))?,
         };
-        let length = file.len().map_err(self.failed("read", path))?.min(bytes_max as u64 + 1);
+        let length = file.len().map_err(self.error_mapper("read", path))?.min(bytes_max as u64 + 1);
         let mut contents = vec![0; length as usize];
-        file.read_at(0, &mut contents).map_err(self.failed("read", path))?;
+        file.read_at(0, &mut contents).map_err(self.error_mapper("read", path))?;
         Ok(Some(contents))
     }
 
-    /// For `map_err`: adds the operation that failed (`open`, `write` ...) and the file or folder.
-    pub(super) fn failed(
+    /// Returns a function for `map_err` that turns an I/O error into a [`StorageError`], which also
+    /// names the failed operation (such as `open` or `write`) and the file or folder.
+    pub(super) fn error_mapper(
         &self,
         op: &'static str,
         path: &str,
     ) -> impl FnOnce(io::Error) -> StorageError {
-        move |error| StorageError::io(self.describe(path), op, error)
+        move |error| StorageError::io(self.display_path(path), op, error)
     }
 }
 
@@ -101,8 +107,9 @@ pub trait DiskFile: Send {
     /// Writes all of `data` at `offset`, growing the file if need be.
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()>;
     /// Writes `bytes` zeroes at `offset`, growing the file if need be. The zeroes are really
-    /// written (no sparse file), so that a later sync does not have to allocate space. A long range
-    /// is synced at intervals, which also makes the caller's earlier writes to this file durable.
+    /// written (no sparse file), so that a later sync does not have to allocate space. While it
+    /// writes a long range, this method syncs the file at intervals. These syncs also make the
+    /// caller's earlier writes to the file durable.
     fn write_zeroes(&mut self, offset: u64, bytes: u64) -> io::Result<()> {
         let end = offset.saturating_add(bytes);
         let (mut offset, mut unsynced_bytes) = (offset, 0);
@@ -130,12 +137,12 @@ pub trait DiskFile: Send {
 
 /// A data directory on a real file system.
 ///
-/// `sync` is `fdatasync` on Linux. That call does not have to write the file's timestamps, but it
-/// writes a changed length, which is needed to read the data. On macOS the standard library uses
-/// `F_FULLFSYNC`, because `fsync` does not wait until the drive has written its cache.
+/// `sync` is `fdatasync` on Linux. That is sufficient: the call may skip the file's timestamps, but
+/// it makes the contents and the length durable. On macOS the standard library uses `F_FULLFSYNC`,
+/// because `fsync` does not wait until the drive has written its cache.
 ///
-/// All files share one disk, and a sync of the log must not wait behind a large file. So large
-/// files are filled and removed in steps of 2 MiB, with a sync after each step.
+/// All files share one disk, and a sync of the log must not have to wait until a large file is
+/// written. So large files are filled and removed in steps of 2 MiB, with a sync after each step.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     root: PathBuf,
@@ -146,7 +153,7 @@ impl FileDisk {
     /// Opens the directory `root`. If it does not exist it is created durably, with its parents.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<FileDisk> {
         let root = root.into();
-        make_durable_dir(&root)?;
+        create_dir_durably(&root)?;
         Ok(FileDisk { root, read_only: false })
     }
 
@@ -156,7 +163,7 @@ impl FileDisk {
         FileDisk { root: root.into(), read_only: true }
     }
 
-    fn path(&self, path: &str) -> PathBuf {
+    fn full_path(&self, path: &str) -> PathBuf {
         self.root.join(path)
     }
 
@@ -173,9 +180,9 @@ impl FileDisk {
         if !self.read_only {
             let mut options = OpenOptions::new();
             options.read(true).write(true).create(true).truncate(false);
-            return options.open(self.path(path)).map(Some);
+            return options.open(self.full_path(path)).map(Some);
         }
-        match File::open(self.path(path)) {
+        match File::open(self.full_path(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
@@ -186,33 +193,34 @@ impl Disk for FileDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         self.check_writable()?;
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create_new(true).open(self.path(path))?;
+        let file = options.read(true).write(true).create_new(true).open(self.full_path(path))?;
         Ok(Box::new(OpenFile(file)))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(!self.read_only).open(self.path(path))?;
+        let file =
+            OpenOptions::new().read(true).write(!self.read_only).open(self.full_path(path))?;
         Ok(Box::new(OpenFile(file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.check_writable()?;
-        fs::rename(self.path(from), self.path(to))
+        fs::rename(self.full_path(from), self.full_path(to))
     }
 
     /// A large file is truncated step by step before it is removed: freeing hundreds of megabytes
-    /// at once blocks a file system, and every sync on it, for tens of milliseconds. The file first
-    /// gets a temporary name, durably, so that after a crash a partly truncated file is not
-    /// mistaken for a complete file.
+    /// at once blocks a file system, and every sync on it, for tens of milliseconds. First the file
+    /// is renamed to a temporary name, and the rename is synced. So after a crash, a partly
+    /// truncated file is not mistaken for a complete file.
     fn remove(&self, path: &str) -> io::Result<()> {
         self.check_writable()?;
-        let file = self.path(path);
-        let mut bytes_left = fs::metadata(&file)?.len();
+        let full_path = self.full_path(path);
+        let mut bytes_left = fs::metadata(&full_path)?.len();
         if bytes_left <= BYTES_PER_SYNC {
-            return fs::remove_file(file);
+            return fs::remove_file(full_path);
         }
-        let temporary = self.path(&format!("{path}.tmp"));
-        fs::rename(file, &temporary)?;
+        let temporary = self.full_path(&format!("{path}.tmp"));
+        fs::rename(full_path, &temporary)?;
         self.sync_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
         let file = OpenOptions::new().write(true).open(&temporary)?;
         while BYTES_PER_SYNC < bytes_left {
@@ -224,7 +232,7 @@ impl Disk for FileDisk {
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.path(dir)) {
+        let entries = match fs::read_dir(self.full_path(dir)) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -240,14 +248,14 @@ impl Disk for FileDisk {
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
         self.check_writable()?;
-        match fs::create_dir(self.path(dir)) {
+        match fs::create_dir(self.full_path(dir)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             result => result,
         }
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        File::open(self.path(dir))?.sync_all()
+        File::open(self.full_path(dir))?.sync_all()
     }
 
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
@@ -255,9 +263,9 @@ impl Disk for FileDisk {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let mut note = Vec::new();
-                file.by_ref().take(NOTE_BYTES_MAX).read_to_end(&mut note)?;
-                let holder = String::from_utf8_lossy(&note).trim().to_owned();
+                let mut holder_note = Vec::new();
+                file.by_ref().take(NOTE_BYTES_MAX).read_to_end(&mut holder_note)?;
+                let holder = String::from_utf8_lossy(&holder_note).trim().to_owned();
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, holder));
             }
             Err(TryLockError::Error(error)) => return Err(error),
@@ -271,8 +279,8 @@ impl Disk for FileDisk {
         Ok(Box::new(file))
     }
 
-    fn describe(&self, path: &str) -> String {
-        self.path(path).display().to_string()
+    fn display_path(&self, path: &str) -> String {
+        self.full_path(path).display().to_string()
     }
 }
 
@@ -300,7 +308,7 @@ impl DiskFile for OpenFile {
 const NOTE_BYTES_MAX: u64 = 256;
 
 /// Creates a directory and its missing parents, so that their names survive a crash.
-fn make_durable_dir(dir: &Path) -> io::Result<()> {
+fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -308,7 +316,7 @@ fn make_durable_dir(dir: &Path) -> io::Result<()> {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    make_durable_dir(parent)?;
+    create_dir_durably(parent)?;
     match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -322,7 +330,7 @@ mod tests {
 
     /// Files larger than `BYTES_PER_SYNC` can be filled and removed, and no temporary file is left.
     #[test]
-    fn large_files_are_filled_and_removed_whole() {
+    fn large_files_are_filled_and_removed_completely() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FileDisk::open(dir.path()).unwrap();
         disk.create_dir("snap").unwrap();
@@ -331,11 +339,11 @@ mod tests {
         file.write_at(0, &[7; 9]).unwrap();
         file.write_zeroes(3, bytes - 3).unwrap();
         assert_eq!(file.len().unwrap(), bytes);
-        let mut start = [9; 5];
-        file.read_at(0, &mut start).unwrap();
-        assert_eq!(start, [7, 7, 7, 0, 0]);
-        file.read_at(bytes - 5, &mut start).unwrap();
-        assert_eq!(start, [0; 5]);
+        let mut buffer = [9; 5];
+        file.read_at(0, &mut buffer).unwrap();
+        assert_eq!(buffer, [7, 7, 7, 0, 0]);
+        file.read_at(bytes - 5, &mut buffer).unwrap();
+        assert_eq!(buffer, [0; 5]);
 
         disk.remove("snap/large").unwrap();
         assert!(disk.list("snap").unwrap().is_empty());
@@ -347,17 +355,17 @@ mod tests {
     }
 
     #[test]
-    fn a_second_holder_is_refused_and_reads_the_note_of_the_first() {
+    fn a_held_lock_is_refused_with_the_note_of_its_holder() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FileDisk::open(dir.path()).unwrap();
         let first = disk.lock("LOCK", "pid 123\n").unwrap();
-        let refused = disk.lock("LOCK", "pid 45\n").err().unwrap();
-        assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
-        assert_eq!(refused.to_string(), "pid 123");
+        let error = disk.lock("LOCK", "pid 45\n").err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(error.to_string(), "pid 123");
         drop(first);
         let _second = disk.lock("LOCK", "pid 45\n").unwrap();
-        let refused = disk.lock("LOCK", "").err().unwrap();
-        assert_eq!(refused.to_string(), "pid 45");
+        let error = disk.lock("LOCK", "").err().unwrap();
+        assert_eq!(error.to_string(), "pid 45");
     }
 
     #[test]

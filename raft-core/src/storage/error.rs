@@ -10,11 +10,11 @@ use crate::types::{ClusterId, NodeId};
 
 /// Why a data directory cannot be opened, read or written.
 ///
-/// File names come from [`Disk::describe`](super::disk::Disk::describe), so that an operator can
-/// find the files.
+/// File names come from [`Disk::display_path`](super::disk::Disk::display_path), so that an
+/// operator can locate the files.
 #[derive(Clone, Debug)]
 pub enum StorageError {
-    /// Bytes differ from what was written, and a crash does not explain it.
+    /// The bytes in a file differ from what was written, in a way that a crash cannot have caused.
     Damage {
         /// The file.
         file: String,
@@ -34,10 +34,10 @@ pub enum StorageError {
     },
     /// The data directory belongs to a node with another name.
     WrongName {
-        /// The META file.
+        /// The META file, which records the node's name.
         file: String,
         /// The name the node was started with.
-        wanted: String,
+        expected: String,
         /// The name in the directory.
         found: String,
     },
@@ -64,7 +64,7 @@ pub enum StorageError {
         /// The KEY file, which marks the directory as encrypted.
         file: String,
     },
-    /// The data directory was encrypted with another secret.
+    /// The data directory was opened with a different secret than the one that encrypted it.
     WrongSecret {
         /// The KEY file, against which the secret was checked.
         file: String,
@@ -72,26 +72,26 @@ pub enum StorageError {
     /// The data directory was opened with a secret, but its files are not encrypted.
     NotEncrypted {
         /// The missing KEY file, which an encrypted directory would have.
-        key: String,
+        key_file: String,
         /// An unencrypted file that was found in the directory.
-        found: String,
+        plaintext_file: String,
     },
     /// The secret for a data directory is too short.
     ShortSecret {
-        /// Its length.
+        /// The length of the secret.
         bytes: usize,
         /// The shortest length that is accepted.
         bytes_min: usize,
     },
-    /// The file was written by a later version of this program. If `found` is not above `known`,
-    /// the format is supported but the file uses an unknown feature.
+    /// The file was written by a later version of this program. Either its format version is too
+    /// high, or the version is supported but the file uses an unknown feature.
     NewerFormat {
         /// The file.
         file: String,
-        /// Its format.
+        /// The format version of the file.
         found: u32,
-        /// The newest format that this program knows.
-        known: u32,
+        /// The newest format version that this program supports.
+        supported_max: u32,
     },
     /// The disk is full. Nothing acknowledged is lost; the operation can be retried later.
     NoSpace {
@@ -113,8 +113,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// An error of the operating system in the operation `op` on `file`; a full disk becomes
-    /// [`StorageError::NoSpace`].
+    /// Wraps the error that the operating system reported for the operation `op` on `file`. A full
+    /// disk becomes [`StorageError::NoSpace`].
     pub fn io(file: impl Into<String>, op: &'static str, source: io::Error) -> StorageError {
         let file = file.into();
         match source.kind() {
@@ -147,7 +147,7 @@ impl StorageError {
 
     /// The error text without the advice to the operator. Used for damage that does not stop the
     /// node.
-    pub(crate) fn without_advice(&self) -> String {
+    pub(crate) fn message_without_advice(&self) -> String {
         match self {
             StorageError::Damage { file, offset, expected, found } => {
                 format!("{file} is damaged at byte {offset}: expected {expected}, found {found}")
@@ -166,14 +166,14 @@ impl fmt::Display for StorageError {
                  a new node can take the place of this one. If this is the only node, restore a \
                  copy of the whole directory that was made while it was stopped, or start empty \
                  with another --data-dir",
-                self.without_advice()
+                self.message_without_advice()
             ),
             StorageError::Locked { file, holder } => write!(
                 f,
                 "the data directory is in use: {file} is held by {holder}. Stop that process, or \
                  start with another --data-dir"
             ),
-            StorageError::WrongName { file, wanted, found } => write!(
+            StorageError::WrongName { file, expected: wanted, found } => write!(
                 f,
                 "{file} says that this data directory belongs to {found:?}, but the node was \
                  started as {wanted:?}. Start with --id {found}, or with another --data-dir"
@@ -200,10 +200,10 @@ impl fmt::Display for StorageError {
                 "{file} says that the data directory is encrypted with another secret: start with \
                  that one, or with another --data-dir. Nothing was changed"
             ),
-            StorageError::NotEncrypted { key, found } => write!(
+            StorageError::NotEncrypted { key_file, plaintext_file } => write!(
                 f,
-                "there is {found} but no {key}, so the data directory is not encrypted: start \
-                 without a secret, or with another --data-dir. If {key} was lost, copy it from any \
+                "there is {plaintext_file} but no {key_file}, so the data directory is not encrypted: start \
+                 without a secret, or with another --data-dir. If {key_file} was lost, copy it from any \
                  directory with the same secret. Nothing was changed"
             ),
             StorageError::ShortSecret { bytes, bytes_min } => write!(
@@ -211,14 +211,16 @@ impl fmt::Display for StorageError {
                 "the secret has {bytes} bytes, but at least {bytes_min} random ones are needed, \
                  for example from `head -c {bytes_min} /dev/urandom`"
             ),
-            StorageError::NewerFormat { file, found, known } if found <= known => write!(
-                f,
-                "{file} uses a feature that this program does not know. Start the newer program \
+            StorageError::NewerFormat { file, found, supported_max } if found <= supported_max => {
+                write!(
+                    f,
+                    "{file} uses a feature that this program does not know. Start the newer program \
                  that wrote it; nothing was changed"
-            ),
-            StorageError::NewerFormat { file, found, known } => write!(
+                )
+            }
+            StorageError::NewerFormat { file, found, supported_max } => write!(
                 f,
-                "{file} has format {found}, and this program knows formats up to {known}. Start \
+                "{file} has format {found}, and this program knows formats up to {supported_max}. Start \
                  the newer program that wrote it; nothing was changed"
             ),
             StorageError::NoSpace { file } => {

@@ -1,39 +1,39 @@
-//! The bytes of the write-ahead log. The functions here turn values into bytes, and bytes into
-//! values or a description of the damage. They never access a file. Whether a crash explains the
-//! damage is for `recovery` to decide.
+//! The on-disk format of the write-ahead log. The functions here turn values into bytes, and bytes
+//! into values or a description of the damage. They never access a file. The module `recovery`
+//! decides whether a crash explains the damage.
 //!
-//! The log consists of files called *segments*. A segment contains *batches* of records, each
-//! written with one sync. `docs/disk-format.md` contains the table of all fields, and what the
-//! checksums cover.
+//! The log consists of files called *segments*. A segment contains *batches* of records. Each batch
+//! is written with one sync. `docs/disk-format.md` lists all fields, and says what the checksums
+//! cover.
 
 use crc32fast::Hasher;
 
 use super::snapshot::FileOwner;
 use crate::types::{ClusterId, NodeId};
 
-/// Batches start at multiples of this, so that a write never touches a disk block that holds an
-/// earlier, acknowledged batch.
+/// The size of a page in bytes. Batches start at page boundaries, so that a write never touches a
+/// disk block that holds an earlier, acknowledged batch.
 pub const PAGE: usize = 4096;
-/// The unit that a disk writes completely or not at all.
+/// The size of a sector in bytes. A disk writes a sector completely or not at all.
 pub const SECTOR: usize = 512;
-/// The format this program writes, and the newest it reads.
-pub const FORMAT: u32 = 1;
+/// The format version that this program writes. It cannot read newer versions.
+pub const FORMAT_VERSION: u32 = 1;
 /// Length of a batch header.
 pub const BATCH_HEADER_BYTES: usize = 40;
-/// Length of a record's head, the fixed-size part before its payload.
+/// Length of a record's header, the fixed-size part before its payload.
 pub const RECORD_HEADER_BYTES: usize = 32;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"raftkvWL";
 const BATCH_MAGIC: [u8; 4] = *b"BTCH";
 /// The offset of the checksum in a segment header.
-const SEGMENT_CRC_AT: usize = 60;
+const SEGMENT_CRC_OFFSET: usize = 60;
 
 /// The contents of a segment's first page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// The cluster and the node whose log this is.
     pub owner: FileOwner,
-    /// Its number in the log: 1, 2, 3 ...
+    /// The segment's number in the log: 1, 2, 3 ...
     pub sequence: u64,
     /// The length of the file in bytes, a multiple of [`PAGE`].
     pub length: u64,
@@ -49,12 +49,14 @@ pub struct BatchHeader {
     /// The length of header and records in bytes, without the zeroes up to the next page.
     pub length: u64,
     /// How many records follow.
-    pub records: u32,
-    /// How many of the batch's sectors contained only zeroes when it was written (the last sector
-    /// is padded with zeroes). If recovery finds more, sectors of the batch were lost.
-    pub zero_sectors: u32,
+    pub record_count: u32,
+    /// How many sectors contained only zeroes when the batch was written. Recovery uses this count
+    /// to detect an incomplete write. A sector that never reached the disk reads as zeroes, so more
+    /// zero sectors than this mean that part of the batch was lost. For the count, the batch is
+    /// padded with zeroes to whole sectors.
+    pub zero_sector_count: u32,
     /// The header checksum (`crc`) of the previous batch.
-    pub previous: u32,
+    pub previous_crc: u32,
     /// The checksum of this header.
     pub crc: u32,
 }
@@ -82,8 +84,9 @@ pub enum RecordKind {
     SnapshotMark = 4,
     /// This segment ends here; the next one exists.
     Close = 5,
-    /// The first record of each segment. It contains the current term, the vote and the newest
-    /// snapshots; index and term are those of the last entry before the segment.
+    /// The first record of each segment. It repeats the current term, the vote and the newest
+    /// snapshots, so that older segments can be deleted. The record's index and term are those of
+    /// the last entry before the segment.
     State = 6,
 }
 
@@ -104,7 +107,8 @@ pub struct Record<P> {
     pub payload: P,
 }
 
-/// Bytes that differ from what was expected. `recovery` decides whether a crash explains that.
+/// Bytes that differ from what was expected. The module `recovery` decides whether a crash explains
+/// the difference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mismatch {
     /// Where in the file.
@@ -118,19 +122,20 @@ pub struct Mismatch {
 /// Why the first page of a segment cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeaderError {
-    /// It is damaged.
+    /// The page is damaged.
     Damaged(Mismatch),
-    /// This program does not know its format, or one of its feature bits.
-    Newer {
-        /// The segment's format number. If it equals `FORMAT`, the cause is an unknown feature bit.
-        found: u32,
+    /// This program does not know the segment's format version, or one of its feature bits.
+    NewerFormat {
+        /// The segment's format version. If it equals `FORMAT_VERSION`, the cause is an unknown
+        /// feature bit.
+        format_version: u32,
     },
 }
 
 /// Computes the checksums of the batches and records in one segment.
 #[derive(Clone, Debug)]
 pub struct SegmentChecksum {
-    salted: Hasher,
+    salted_hasher: Hasher,
 }
 
 impl Mismatch {
@@ -141,17 +146,17 @@ impl Mismatch {
 }
 
 impl SegmentChecksum {
-    /// The checksums of a segment with this salt.
+    /// Prepares to compute the checksums of a segment with this salt.
     pub fn new(salt: u64) -> SegmentChecksum {
-        let mut salted = Hasher::new();
-        salted.update(&salt.to_le_bytes());
-        SegmentChecksum { salted }
+        let mut salted_hasher = Hasher::new();
+        salted_hasher.update(&salt.to_le_bytes());
+        SegmentChecksum { salted_hasher }
     }
 
     /// The checksum of `position` and `parts`. For a batch header, `position` is
     /// `[offset in the file, 0]`. For a record, it is `[batch number, offset in the batch]`.
     fn crc(&self, position: [u64; 2], parts: &[&[u8]]) -> u32 {
-        let mut hasher = self.salted.clone();
+        let mut hasher = self.salted_hasher.clone();
         hasher.update(position.map(u64::to_le_bytes).as_flattened());
         parts.iter().for_each(|part| hasher.update(part));
         hasher.finalize()
@@ -163,7 +168,7 @@ impl SegmentHeader {
     pub fn encode(&self) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE);
         page.extend_from_slice(&SEGMENT_MAGIC);
-        page.extend_from_slice(&FORMAT.to_le_bytes());
+        page.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         // The feature bits; none are defined yet.
         page.extend_from_slice(&0u32.to_le_bytes());
         let FileOwner { cluster, node } = self.owner;
@@ -171,8 +176,8 @@ impl SegmentHeader {
             page.extend_from_slice(&field.to_le_bytes());
         }
         page.resize(PAGE, 0);
-        let crc = crc_without_field(&page, SEGMENT_CRC_AT);
-        page[SEGMENT_CRC_AT..SEGMENT_CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc_without_field(&page, SEGMENT_CRC_OFFSET);
+        page[SEGMENT_CRC_OFFSET..SEGMENT_CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
         page
     }
 
@@ -187,15 +192,15 @@ impl SegmentHeader {
                 hex(&page[..8]),
             )));
         }
-        let stored = u32_at(page, SEGMENT_CRC_AT);
-        let computed = crc_without_field(page, SEGMENT_CRC_AT);
+        let stored = u32_at(page, SEGMENT_CRC_OFFSET);
+        let computed = crc_without_field(page, SEGMENT_CRC_OFFSET);
         if stored != computed {
-            let mismatch = crc_mismatch(SEGMENT_CRC_AT as u64, stored, computed);
+            let mismatch = crc_mismatch(SEGMENT_CRC_OFFSET as u64, stored, computed);
             return Err(HeaderError::Damaged(mismatch));
         }
-        let (format, features) = (u32_at(page, 8), u32_at(page, 12));
-        if format != FORMAT || features != 0 {
-            return Err(HeaderError::Newer { found: format });
+        let (format_version, features) = (u32_at(page, 8), u32_at(page, 12));
+        if format_version != FORMAT_VERSION || features != 0 {
+            return Err(HeaderError::NewerFormat { format_version });
         }
         Ok(SegmentHeader {
             owner: FileOwner {
@@ -233,14 +238,14 @@ impl RecordKind {
 
 impl<P: AsRef<[u8]>> Record<P> {
     /// A record without payload.
-    pub fn bare(kind: RecordKind, index: u64, term: u64) -> Record<P>
+    pub fn without_payload(kind: RecordKind, index: u64, term: u64) -> Record<P>
     where
         P: Default,
     {
         Record { kind, sub_kind: 0, index, term, payload: P::default() }
     }
 
-    /// Its length in a batch, in bytes.
+    /// The encoded length of the record in bytes, including its header.
     pub fn length(&self) -> u64 {
         (RECORD_HEADER_BYTES + self.payload.as_ref().len()) as u64
     }
@@ -258,7 +263,7 @@ pub fn encode_batch<P: AsRef<[u8]>>(
     checksum: &SegmentChecksum,
     offset: u64,
     sequence: u64,
-    previous: u32,
+    previous_crc: u32,
     records: &[Record<P>],
 ) -> BatchHeader {
     assert_eq!(offset % PAGE as u64, 0, "a batch must start at a page boundary");
@@ -272,39 +277,46 @@ pub fn encode_batch<P: AsRef<[u8]>>(
     assert_eq!(out.len() as u64, length, "the batch must have the computed length");
     out.resize(round_up_to_page(length) as usize, 0);
 
-    let count = u32::try_from(records.len()).expect("a batch of 2^32 records exceeds any memory");
+    let record_count =
+        u32::try_from(records.len()).expect("a batch of 2^32 records exceeds any memory");
     out[..4].copy_from_slice(&BATCH_MAGIC);
     out[8..16].copy_from_slice(&sequence.to_le_bytes());
     out[16..24].copy_from_slice(&length.to_le_bytes());
-    out[24..28].copy_from_slice(&count.to_le_bytes());
-    out[32..36].copy_from_slice(&previous.to_le_bytes());
+    out[24..28].copy_from_slice(&record_count.to_le_bytes());
+    out[32..36].copy_from_slice(&previous_crc.to_le_bytes());
     // The first sector contains the magic bytes and is never all zero. So the two header fields
     // that are filled in below cannot change the number of zero sectors.
-    let zero_sectors = zero_sectors(&out[..round_up_to_sector(length) as usize]);
-    out[28..32].copy_from_slice(&zero_sectors.to_le_bytes());
+    let zero_sector_count = count_zero_sectors(&out[..round_up_to_sector(length) as usize]);
+    out[28..32].copy_from_slice(&zero_sector_count.to_le_bytes());
     let crc = checksum.crc([offset, 0], &[&out[8..BATCH_HEADER_BYTES]]);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
-    BatchHeader { sequence, length, records: count, zero_sectors, previous, crc }
+    BatchHeader { sequence, length, record_count, zero_sector_count, previous_crc, crc }
 }
 
 fn encode_record<P: AsRef<[u8]>>(
     out: &mut Vec<u8>,
     checksum: &SegmentChecksum,
-    batch: u64,
+    batch_sequence: u64,
     record: &Record<P>,
 ) {
     let payload = record.payload.as_ref();
     let length = u32::try_from(payload.len()).expect("the core bounds entries far below 4 GiB");
-    let at = out.len();
-    let position = [batch, at as u64];
+    let record_offset = out.len();
+    let position = [batch_sequence, record_offset as u64];
     out.extend_from_slice(&[record.kind as u8, record.sub_kind, 0, 0]);
     out.extend_from_slice(&0u32.to_le_bytes());
     out.extend_from_slice(&record.index.to_le_bytes());
     out.extend_from_slice(&record.term.to_le_bytes());
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&checksum.crc(position, &[payload]).to_le_bytes());
-    let crc = checksum.crc(position, &[&out[at..at + 4], &out[at + 8..at + RECORD_HEADER_BYTES]]);
-    out[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
+    let crc = checksum.crc(
+        position,
+        &[
+            &out[record_offset..record_offset + 4],
+            &out[record_offset + 8..record_offset + RECORD_HEADER_BYTES],
+        ],
+    );
+    out[record_offset + 4..record_offset + 8].copy_from_slice(&crc.to_le_bytes());
     out.extend_from_slice(payload);
 }
 
@@ -330,17 +342,17 @@ pub fn read_batch_header(
         return Err(crc_mismatch(offset + 4, stored, computed));
     }
     let length = u64_at(sector, 16);
-    let room = file.len() as u64 - offset;
-    if length < BATCH_HEADER_BYTES as u64 || room < length {
-        let expected = format!("a batch of {BATCH_HEADER_BYTES} to {room} bytes");
+    let remaining_bytes = file.len() as u64 - offset;
+    if length < BATCH_HEADER_BYTES as u64 || remaining_bytes < length {
+        let expected = format!("a batch of {BATCH_HEADER_BYTES} to {remaining_bytes} bytes");
         return Err(Mismatch::new(offset + 16, expected, length.to_string()));
     }
     Ok(Some(BatchHeader {
         sequence: u64_at(sector, 8),
         length,
-        records: u32_at(sector, 24),
-        zero_sectors: u32_at(sector, 28),
-        previous: u32_at(sector, 32),
+        record_count: u32_at(sector, 24),
+        zero_sector_count: u32_at(sector, 28),
+        previous_crc: u32_at(sector, 32),
         crc: stored,
     }))
 }
@@ -354,72 +366,77 @@ pub fn read_records<'a>(
     header: &BatchHeader,
 ) -> Result<Vec<Record<&'a [u8]>>, Mismatch> {
     let batch = &file[offset as usize..(offset + header.padded_length()) as usize];
-    let (written, padding) = batch.split_at(header.length as usize);
+    let (unpadded_batch, padding) = batch.split_at(header.length as usize);
     let mut records = Vec::new();
-    let mut at = BATCH_HEADER_BYTES;
-    while at < written.len() {
-        let record = read_record(checksum, header.sequence, written, at)
-            .map_err(|damage| Mismatch { offset: offset + damage.offset, ..damage })?;
-        at += record.length() as usize;
+    let mut record_offset = BATCH_HEADER_BYTES;
+    while record_offset < unpadded_batch.len() {
+        let record = read_record(checksum, header.sequence, unpadded_batch, record_offset)
+            .map_err(|mismatch| Mismatch { offset: offset + mismatch.offset, ..mismatch })?;
+        record_offset += record.length() as usize;
         records.push(record);
     }
-    if records.len() as u64 != u64::from(header.records) {
-        let expected = format!("{} records", header.records);
+    if records.len() as u64 != u64::from(header.record_count) {
+        let expected = format!("{} records", header.record_count);
         return Err(Mismatch::new(offset + 24, expected, format!("{}", records.len())));
     }
     if !is_zero(padding)
-        && let Some(stray) = padding.iter().position(|byte| *byte != 0)
+        && let Some(nonzero_index) = padding.iter().position(|byte| *byte != 0)
     {
-        let stray = offset + header.length + stray as u64;
-        return Err(Mismatch::new(stray, "zeroes after a batch", "other bytes"));
+        let nonzero_offset = offset + header.length + nonzero_index as u64;
+        return Err(Mismatch::new(nonzero_offset, "zeroes after a batch", "other bytes"));
     }
     Ok(records)
 }
 
 fn read_record<'a>(
     checksum: &SegmentChecksum,
-    batch: u64,
-    written: &'a [u8],
-    at: usize,
+    batch_sequence: u64,
+    unpadded_batch: &'a [u8],
+    record_offset: usize,
 ) -> Result<Record<&'a [u8]>, Mismatch> {
-    let position = [batch, at as u64];
-    let Some(head) = written.get(at..at + RECORD_HEADER_BYTES) else {
-        let found = format!("{} bytes", written.len() - at);
-        return Err(Mismatch::new(at as u64, "a record header of 32 bytes", found));
+    let position = [batch_sequence, record_offset as u64];
+    let Some(header) = unpadded_batch.get(record_offset..record_offset + RECORD_HEADER_BYTES)
+    else {
+        let found = format!("{} bytes", unpadded_batch.len() - record_offset);
+        return Err(Mismatch::new(record_offset as u64, "a record header of 32 bytes", found));
     };
-    let (stored, computed) = (u32_at(head, 4), checksum.crc(position, &[&head[..4], &head[8..]]));
+    let (stored, computed) =
+        (u32_at(header, 4), checksum.crc(position, &[&header[..4], &header[8..]]));
     if stored != computed {
-        return Err(crc_mismatch(at as u64 + 4, stored, computed));
+        return Err(crc_mismatch(record_offset as u64 + 4, stored, computed));
     }
-    let (index, term) = (u64_at(head, 8), u64_at(head, 16));
-    let Some(kind) = RecordKind::from_byte(head[0]) else {
+    let (index, term) = (u64_at(header, 8), u64_at(header, 16));
+    let Some(kind) = RecordKind::from_byte(header[0]) else {
         let expected = "a record kind from 1 to 6";
-        return Err(Mismatch::new(at as u64, expected, head[0].to_string()));
+        return Err(Mismatch::new(record_offset as u64, expected, header[0].to_string()));
     };
-    let length = u32_at(head, 24) as usize;
-    let begin = at + RECORD_HEADER_BYTES;
-    let Some(payload) = begin.checked_add(length).and_then(|end| written.get(begin..end)) else {
-        let expected = format!("at most {} bytes of payload", written.len() - begin);
-        return Err(Mismatch::new(at as u64 + 24, expected, format!("{length}")));
+    let length = u32_at(header, 24) as usize;
+    let payload_offset = record_offset + RECORD_HEADER_BYTES;
+    let Some(payload) =
+        payload_offset.checked_add(length).and_then(|end| unpadded_batch.get(payload_offset..end))
+    else {
+        let expected =
+            format!("at most {} bytes of payload", unpadded_batch.len() - payload_offset);
+        return Err(Mismatch::new(record_offset as u64 + 24, expected, format!("{length}")));
     };
-    let (stored, computed) = (u32_at(head, 28), checksum.crc(position, &[payload]));
+    let (stored, computed) = (u32_at(header, 28), checksum.crc(position, &[payload]));
     if stored != computed {
-        // The head is valid, so the message can say which entry is lost.
-        let damage = crc_mismatch(begin as u64, stored, computed);
-        let expected = format!("{} of {:?} {index}@{term}", damage.expected, kind);
-        return Err(Mismatch { expected, ..damage });
+        // The record's header is valid, so the error can say which entry is lost.
+        let mismatch = crc_mismatch(payload_offset as u64, stored, computed);
+        let expected = format!("{} of {:?} {index}@{term}", mismatch.expected, kind);
+        return Err(Mismatch { expected, ..mismatch });
     }
-    Ok(Record { kind, sub_kind: head[1], index, term, payload })
+    Ok(Record { kind, sub_kind: header[1], index, term, payload })
 }
 
 /// How many of the 512-byte sectors contain only zeroes.
-pub fn zero_sectors(bytes: &[u8]) -> u32 {
+pub fn count_zero_sectors(bytes: &[u8]) -> u32 {
     bytes.chunks(SECTOR).filter(|sector| is_zero(sector)).count() as u32
 }
 
 /// Whether all bytes are zero.
 pub fn is_zero(bytes: &[u8]) -> bool {
-    // Comparing pages is faster than testing each byte, and most of a 64 MiB segment is zero.
+    // Comparing whole pages is faster than testing each byte, and most of a 64 MiB segment is zero.
     static ZEROES: [u8; PAGE] = [0; PAGE];
     bytes.first().is_none_or(|first| *first == 0)
         && bytes.chunks(PAGE).all(|part| *part == ZEROES[..part.len()])
@@ -435,11 +452,11 @@ pub fn round_up_to_sector(bytes: u64) -> u64 {
     bytes.next_multiple_of(SECTOR as u64)
 }
 
-/// The CRC-32 of `bytes`, skipping the four bytes at offset `field` that store the CRC itself.
-pub(super) fn crc_without_field(bytes: &[u8], field: usize) -> u32 {
+/// The CRC-32 of `bytes`, skipping the four bytes at offset `crc_offset` that store the CRC itself.
+pub(super) fn crc_without_field(bytes: &[u8], crc_offset: usize) -> u32 {
     let mut hasher = Hasher::new();
-    hasher.update(&bytes[..field]);
-    hasher.update(&bytes[field + 4..]);
+    hasher.update(&bytes[..crc_offset]);
+    hasher.update(&bytes[crc_offset + 4..]);
     hasher.finalize()
 }
 
@@ -451,12 +468,12 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let field = bytes[at..at + 4].try_into().expect("the slice has 4 bytes");
+pub(super) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    let field = bytes[offset..offset + 4].try_into().expect("the slice has 4 bytes");
     u32::from_le_bytes(field)
 }
 
-pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let field = bytes[at..at + 8].try_into().expect("the slice has 8 bytes");
+pub(super) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    let field = bytes[offset..offset + 8].try_into().expect("the slice has 8 bytes");
     u64::from_le_bytes(field)
 }

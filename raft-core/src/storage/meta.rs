@@ -1,9 +1,11 @@
 //! The lock of a data directory, and the file META, which stores the node's identity.
 //!
 //! META is created with the data directory, and changes once more when the node becomes part of a
-//! cluster. It is always written as a new file, synced and renamed, so a crash leaves the old one
-//! or the new one. A directory without META is fresh, unless it contains a log or a snapshot: then
-//! META was lost, and the node must not get a new identity.
+//! cluster. It is always written as a new file, synced and renamed, so a crash leaves either the
+//! old META or the new META. A directory without META is fresh (never used), unless it contains a
+//! log or a snapshot. In that case META was lost, and the node must not get a new identity.
+//!
+//! Each line below gives a field's offset, name, type and size in bytes:
 //!
 //! ```text
 //! META        0  magic         8  "RAFTMETA"
@@ -17,8 +19,8 @@
 //!             .  crc       u32 4  CRC-32 of everything before it
 //! ```
 //!
-//! In all future formats the first 16 bytes and the CRC at the end keep their meaning, so that a
-//! newer file is not mistaken for a damaged one.
+//! Future formats must keep the layout of the first 16 bytes and the CRC at the end. An older
+//! program can then tell a file of a newer format from a damaged file.
 
 use std::io;
 use std::process;
@@ -36,16 +38,16 @@ use crate::types::{ClusterId, NodeId};
 pub const FORMAT: u32 = 1;
 
 /// The name of the identity file.
-pub const META: &str = "META";
+pub const META_FILE: &str = "META";
 
 /// The name of the lock file.
-pub const LOCK: &str = "LOCK";
+pub const LOCK_FILE: &str = "LOCK";
 
 /// The name of the file that only an encrypted directory has.
-pub const KEY: &str = "KEY";
+pub const KEY_FILE: &str = "KEY";
 
 const MAGIC: &[u8; 8] = b"RAFTMETA";
-const HEAD_BYTES: usize = 40;
+const HEADER_BYTES: usize = 40;
 const CRC_BYTES: usize = 4;
 
 /// An open data directory, locked for this process until it is dropped.
@@ -62,7 +64,7 @@ pub struct Meta {
     pub node_id: NodeId,
     /// The name that people use for the node; 1 to [`NAME_BYTES_MAX`] bytes.
     pub name: String,
-    /// Its cluster; `None` if it has not formed or joined one yet.
+    /// The node's cluster; `None` if the node has not formed or joined one yet.
     pub cluster: Option<ClusterId>,
     /// The format version of all files in the directory.
     pub format: u32,
@@ -70,8 +72,8 @@ pub struct Meta {
 
 impl DataDir {
     /// Takes the lock, then reads META and makes sure that it is durable. In a fresh directory it
-    /// creates META, with `wanted_name` as the name (by default the printed node id) and with
-    /// `random` as the node id.
+    /// creates META, with `wanted_name` as the name (by default the node id as text) and with
+    /// `new_node_id` as the node id.
     ///
     /// Fails if the directory is in use ([`StorageError::Locked`]), or if the stored node name is
     /// not `wanted_name` ([`StorageError::WrongName`]). Also fails if META is damaged, has a newer
@@ -80,20 +82,22 @@ impl DataDir {
     pub fn open(
         disk: Arc<dyn Disk>,
         wanted_name: Option<&str>,
-        random: u64,
+        new_node_id: u64,
     ) -> Result<DataDir, StorageError> {
         let lock = lock(&*disk)?;
         let meta = match Meta::load(&*disk)? {
             Some(meta) => meta.check_name(&*disk, wanted_name)?,
             None => {
                 refuse_if_meta_is_lost(&*disk)?;
-                let name = wanted_name.map_or_else(|| NodeId(random).to_string(), str::to_owned);
-                refuse_bad_name(&*disk, &name)?;
-                Meta::create(&name, random)
+                let name =
+                    wanted_name.map_or_else(|| NodeId(new_node_id).to_string(), str::to_owned);
+                check_name_length(&*disk, &name)?;
+                Meta::create(&name, new_node_id)
             }
         };
-        // Write META even if it existed: if the previous process died between renaming the file and
-        // syncing the directory, the new name might be only in the page cache.
+        // Write META even if it exists, to be sure that it is durable. The previous process may
+        // have died after it renamed the file but before it synced the directory. A power loss
+        // could then still undo the rename.
         meta.store(&*disk)?;
         Ok(DataDir { disk, meta, _lock: lock })
     }
@@ -109,14 +113,17 @@ impl DataDir {
     }
 
     /// Records durably that this node belongs to `cluster`. The node's log must exist already,
-    /// because from now on each start expects a log.
+    /// because from now on a node that starts from this directory expects to find a log.
     ///
     /// # Panics
     ///
     /// When the node belongs to another cluster: a disk never changes its cluster.
-    pub fn form(&mut self, cluster: ClusterId) -> Result<(), StorageError> {
-        let before = self.meta.cluster;
-        assert!(before.is_none_or(|old| old == cluster), "the disk belongs to another cluster");
+    pub fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), StorageError> {
+        let old_cluster = self.meta.cluster;
+        assert!(
+            old_cluster.is_none_or(|old| old == cluster),
+            "the disk belongs to another cluster"
+        );
         let meta = Meta { cluster: Some(cluster), ..self.meta.clone() };
         meta.store(&*self.disk)?;
         self.meta = meta;
@@ -131,31 +138,31 @@ impl Meta {
     ///
     /// When the name is empty or longer than [`NAME_BYTES_MAX`]. [`DataDir::open`] returns an error
     /// for such a name instead.
-    pub fn create(name: &str, random: u64) -> Meta {
+    pub fn create(name: &str, node_id: u64) -> Meta {
         assert!(is_valid_name(name), "a node's name has 1 to {NAME_BYTES_MAX} bytes");
-        Meta { node_id: NodeId(random), name: name.to_owned(), cluster: None, format: FORMAT }
+        Meta { node_id: NodeId(node_id), name: name.to_owned(), cluster: None, format: FORMAT }
     }
 
     /// Reads the META of a directory; `None` when there is none. Refuses an encrypted directory,
     /// unless `disk` decrypts it ([`StorageError::Encrypted`]).
     pub fn load(disk: &dyn Disk) -> Result<Option<Meta>, StorageError> {
         if is_encrypted(disk)? {
-            return Err(StorageError::Encrypted { file: disk.describe(KEY) });
+            return Err(StorageError::Encrypted { file: disk.display_path(KEY_FILE) });
         }
-        let bytes = disk.read_small(META, HEAD_BYTES + NAME_BYTES_MAX + CRC_BYTES)?;
-        bytes.map(|bytes| Meta::decode(&bytes, &disk.describe(META))).transpose()
+        let bytes = disk.read_small(META_FILE, HEADER_BYTES + NAME_BYTES_MAX + CRC_BYTES)?;
+        bytes.map(|bytes| Meta::decode(&bytes, &disk.display_path(META_FILE))).transpose()
     }
 
     /// Durably stores this value as the file META of the directory.
     pub fn store(&self, disk: &dyn Disk) -> Result<(), StorageError> {
-        disk.replace(META, &self.encode())
+        disk.replace_atomically(META_FILE, &self.encode())
     }
 
     fn check_name(self, disk: &dyn Disk, wanted: Option<&str>) -> Result<Meta, StorageError> {
         match wanted {
             Some(wanted) if wanted != self.name => Err(StorageError::WrongName {
-                file: disk.describe(META),
-                wanted: wanted.to_owned(),
+                file: disk.display_path(META_FILE),
+                expected: wanted.to_owned(),
                 found: self.name,
             }),
             _ => Ok(self),
@@ -163,7 +170,7 @@ impl Meta {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let length = HEAD_BYTES + self.name.len() + CRC_BYTES;
+        let length = HEADER_BYTES + self.name.len() + CRC_BYTES;
         let mut bytes = Vec::with_capacity(length);
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&self.format.to_le_bytes());
@@ -193,11 +200,11 @@ impl Meta {
             let found = format!("{} bytes", bytes.len());
             return damage(12, format!("a file of {length} bytes"), found);
         }
-        let end = bytes.len() - CRC_BYTES;
-        let (computed, stored) = (crc32fast::hash(&bytes[..end]), u32_at(bytes, end));
+        let crc_offset = bytes.len() - CRC_BYTES;
+        let (computed, stored) = (crc32fast::hash(&bytes[..crc_offset]), u32_at(bytes, crc_offset));
         if computed != stored {
             return damage(
-                end,
+                crc_offset,
                 format!("CRC {computed:08x} of the bytes before"),
                 format!("{stored:08x}"),
             );
@@ -208,10 +215,10 @@ impl Meta {
             return Err(StorageError::NewerFormat {
                 file: file.into(),
                 found: format,
-                known: FORMAT,
+                supported_max: FORMAT,
             });
         }
-        if end < HEAD_BYTES || u32_at(bytes, 28) as usize != end - HEAD_BYTES {
+        if crc_offset < HEADER_BYTES || u32_at(bytes, 28) as usize != crc_offset - HEADER_BYTES {
             return damage(28, "a name that fills the file".into(), format!("{length} bytes"));
         }
         let cluster = match u32_at(bytes, 24) {
@@ -219,7 +226,7 @@ impl Meta {
             1 => Some(ClusterId(u64_at(bytes, 32))),
             formed => return damage(24, "0 or 1".into(), formed.to_string()),
         };
-        match std::str::from_utf8(&bytes[HEAD_BYTES..end]) {
+        match std::str::from_utf8(&bytes[HEADER_BYTES..crc_offset]) {
             Ok(name) if is_valid_name(name) => Ok(Meta {
                 node_id: NodeId(u64_at(bytes, 16)),
                 name: name.to_owned(),
@@ -228,29 +235,30 @@ impl Meta {
             }),
             _ => {
                 let expected = format!("a name of 1 to {NAME_BYTES_MAX} bytes in UTF-8");
-                damage(HEAD_BYTES, expected, "something else".into())
+                damage(HEADER_BYTES, expected, "something else".into())
             }
         }
     }
 }
 
-/// Whether the files of a directory are encrypted. Pass the underlying disk: an `EncryptedDisk`
-/// hides the file KEY that this looks for.
+/// Whether the files of a directory are encrypted. This function looks for the file KEY. An
+/// `EncryptedDisk` hides that file, so pass the underlying disk.
 pub fn is_encrypted(disk: &dyn Disk) -> Result<bool, StorageError> {
-    exists(disk, KEY)
+    exists(disk, KEY_FILE)
 }
 
 /// Locks a data directory. The lock is held until the result is dropped.
 pub fn lock(disk: &dyn Disk) -> Result<Box<dyn Send + Sync>, StorageError> {
-    let locked = disk.lock(LOCK, &format!("{}\n", process::id()));
-    locked.map_err(|error| lock_error(disk.describe(LOCK), error))
+    let result = disk.lock(LOCK_FILE, &format!("{}\n", process::id()));
+    result.map_err(|error| lock_error(disk.display_path(LOCK_FILE), error))
 }
 
 fn lock_error(file: String, error: io::Error) -> StorageError {
     if error.kind() != io::ErrorKind::WouldBlock {
         return StorageError::io(file, "lock", error);
     }
-    // The holder might not have written its process id yet.
+    // The error's text is the content of the lock file: the process id of the holder. The text is
+    // empty if the holder has not written its id yet.
     let holder = match error.to_string() {
         note if note.is_empty() => "another process".to_owned(),
         note => format!("process {note}"),
@@ -262,33 +270,37 @@ fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX
 }
 
-fn refuse_bad_name(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
+fn check_name_length(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
     if is_valid_name(name) {
         return Ok(());
     }
     let text = format!("a node's name must have 1 to {NAME_BYTES_MAX} bytes, not {}", name.len());
     let error = io::Error::new(io::ErrorKind::InvalidInput, text);
-    Err(StorageError::io(disk.describe(META), "write", error))
+    Err(StorageError::io(disk.display_path(META_FILE), "write", error))
 }
 
 /// Fails if a directory without META contains a log or a snapshot. META is created before those
-/// files, so it must have been lost. With a new identity the node could vote a second time in a
-/// term.
+/// files, so META must have been lost. The node must not create a new META: with a new node id, it
+/// could vote a second time in a term.
 fn refuse_if_meta_is_lost(disk: &dyn Disk) -> Result<(), StorageError> {
     let Some(path) = find_log_or_snapshot(disk)? else { return Ok(()) };
-    let found = format!("no META, although {} exists", disk.describe(&path));
-    Err(StorageError::damage(disk.describe(META), 0, "the file META", found))
+    let found = format!("no META, although {} exists", disk.display_path(&path));
+    Err(StorageError::damage(disk.display_path(META_FILE), 0, "the file META", found))
 }
 
-/// The path of a file with data in this directory; `None` if it is fresh.
+/// The path of META, of a log file or of a snapshot; `None` if the directory has none of them.
 #[cfg(feature = "encryption")]
-pub(super) fn find_data(disk: &dyn Disk) -> Result<Option<String>, StorageError> {
-    if exists(disk, META)? { Ok(Some(META.to_owned())) } else { find_log_or_snapshot(disk) }
+pub(super) fn find_data_file(disk: &dyn Disk) -> Result<Option<String>, StorageError> {
+    if exists(disk, META_FILE)? {
+        Ok(Some(META_FILE.to_owned()))
+    } else {
+        find_log_or_snapshot(disk)
+    }
 }
 
 fn find_log_or_snapshot(disk: &dyn Disk) -> Result<Option<String>, StorageError> {
     for dir in [WAL_DIR, SNAPSHOT_DIR] {
-        if let Some(name) = disk.list(dir).map_err(disk.failed("list", dir))?.first() {
+        if let Some(name) = disk.list(dir).map_err(disk.error_mapper("list", dir))?.first() {
             return Ok(Some(format!("{dir}/{name}")));
         }
     }
@@ -298,6 +310,6 @@ fn find_log_or_snapshot(disk: &dyn Disk) -> Result<Option<String>, StorageError>
 fn exists(disk: &dyn Disk, path: &str) -> Result<bool, StorageError> {
     match disk.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        opened => opened.map(|_| true).map_err(disk.failed("open", path)),
+        opened => opened.map(|_| true).map_err(disk.error_mapper("open", path)),
     }
 }

@@ -1,20 +1,20 @@
 //! The write-ahead log and the snapshots of one node (layer 2b in `docs/architecture.md`).
 //!
-//! [`Storage`] is the entry point. It carries out the core's [`Write`]s: all waiting writes go into
-//! one batch, with one sync. At startup it returns the state that it finds on disk
-//! ([`Recovered`]). It makes no Raft decisions, runs no threads, and never retries a failed write
-//! or sync: after a failure it is unknown what is durable, so all further writes are refused.
+//! [`Storage`] is the entry point. It carries out the [`Write`]s of the Raft core: all waiting
+//! writes go into one batch, with one sync. At startup it returns the state that it finds on disk
+//! ([`RecoveredState`]). It makes no Raft decisions and runs no threads. It never retries a failed
+//! write or sync: after a failure nobody knows what is durable, so all further writes are refused.
 //!
-//! A snapshot is used only if the log contains its *mark*, a record that names it.
+//! A snapshot is used only if the log contains its *mark*: a record that names the snapshot.
 //!
 //! ```text
-//! disk      access to files                  segment   log files: created ahead, full of zeroes
+//! disk      access to files                  segment   log files, preallocated with zeroes
 //! error     why storage fails                wal       writes batch after batch, one sync each
-//! meta      the disk's identity and lock     recovery  classifies every byte found at start
+//! meta      the disk's identity and lock     recovery  reads and checks the log at startup
 //! format    the bytes of the log             snapshot  snapshot files, written whole or not at all
 //! records   the meaning of these bytes       removal   deletes files that are not needed again
 //!
-//! encrypted        a disk that encrypts the files on another one (feature `encryption`)
+//! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
 //! ```
 
@@ -42,13 +42,13 @@ use self::error::StorageError;
 use self::format::{BATCH_HEADER_BYTES, Mismatch, RECORD_HEADER_BYTES, Record, RecordKind};
 use self::meta::Meta;
 use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT};
-use self::recovery::{ExaminedLog, choose_snapshot, examine};
-pub use self::removal::{FileRemover, Removal};
+use self::recovery::{ExaminedLog, choose_snapshot, examine_log};
+pub use self::removal::{FileRemover, RemovalJob};
 pub use self::segment::{NewSegment, SegmentJob, WAL_DIR};
 use self::snapshot::{FileOwner, ReceiveError, SnapshotStore};
 use self::wal::{SegmentFactory, Wal};
 use crate::types::{Entry, HardState, LogPosition, Payload, Term, WriteId};
-use crate::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
+use crate::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
 
 /// The settings for log files.
 #[derive(Clone, Debug)]
@@ -72,25 +72,25 @@ pub struct Storage {
     wal: Wal,
     snapshots: SnapshotStore,
     state: LogState,
-    /// The job to remove obsolete files; kept here until the method `removal` returns it.
-    pending_removal: Option<Removal>,
+    /// The job to remove obsolete files; kept here until `take_removal_job` returns it.
+    pending_removal: Option<RemovalJob>,
     /// Whether an error has made the disk's state unknown, so that all further writes are refused.
     is_poisoned: bool,
 }
 
 /// The result of successful writes: they are durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteReport {
     /// The id of the last of these writes.
-    pub last: WriteId,
-    /// Received snapshots that did not match their `SnapshotMeta`. The core must learn this before
-    /// it learns that `last` is synced.
-    pub install_failed: Vec<LogPosition>,
-    /// Received snapshots for which the disk has no room. The core must also learn this before it
-    /// learns that `last` is synced.
-    pub no_space: Vec<LogPosition>,
+    pub last_id: WriteId,
+    /// Received snapshots that did not match their `SnapshotMeta`. Report them to the Raft core
+    /// before reporting that `last_id` is synced. Otherwise the core assumes they were installed.
+    pub mismatched_snapshots: Vec<LogPosition>,
+    /// Received snapshots for which the disk has no room. Report these too before reporting that
+    /// `last_id` is synced.
+    pub snapshots_without_space: Vec<LogPosition>,
     /// How long the disk took to sync; zero when there was nothing to sync.
-    pub sync_took: Duration,
+    pub sync_duration: Duration,
     /// Bytes written to the log.
     pub bytes: u64,
 }
@@ -118,19 +118,19 @@ impl StorageOptions {
             disk,
             owner,
             first_segment_bytes: first,
-            bytes_max: max,
+            segment_bytes_max: max,
             salt_rng_state: self.seed,
         }
     }
 }
 
 impl Storage {
-    /// Creates the log of a node that is about to belong to a cluster, and syncs it. `initial` is
-    /// its first term and vote, and its first entries (none for a node that joins). Replaces
-    /// everything that an earlier attempt has left.
+    /// Creates the log of a node that is about to belong to a cluster, and syncs it. `initial`
+    /// holds the node's first term and vote, and its first entries (none for a node that joins).
+    /// The new log replaces everything that an earlier attempt has left.
     ///
-    /// `meta` already contains the cluster id. Store `meta` only after this call, because once it
-    /// is stored each start expects a log.
+    /// `meta` already contains the cluster id. Store `meta` only after this call, because a node
+    /// that finds a stored cluster id at startup expects to find a log too.
     ///
     /// # Panics
     ///
@@ -169,7 +169,7 @@ impl Storage {
         let hard_state = HardState { term, vote: None };
         apply_and_encode(&mut state, &mut records, LogRecord::HardState(hard_state));
         let position = snapshot.position;
-        let mark = LogRecord::SnapshotMark { meta: snapshot, restarts_log: true };
+        let mark = LogRecord::SnapshotMark { meta: snapshot, discards_log: true };
         apply_and_encode(&mut state, &mut records, mark);
         create_log(disk, meta, options, &records, &[position])
     }
@@ -182,9 +182,9 @@ impl Storage {
     pub fn read(
         disk: Arc<dyn Disk>,
         meta: &Meta,
-    ) -> Result<(SnapshotStore, Recovered), StorageError> {
-        let snapshots = SnapshotStore::open_read_only(disk.clone(), owner(meta));
-        let (_, recovered) = read_log_and_snapshot(&*disk, &snapshots, owner(meta))?;
+    ) -> Result<(SnapshotStore, RecoveredState), StorageError> {
+        let snapshots = SnapshotStore::open_read_only(disk.clone(), file_owner(meta));
+        let (_, recovered) = read_log_and_snapshot(&*disk, &snapshots, file_owner(meta))?;
         Ok((snapshots, recovered))
     }
 
@@ -199,27 +199,29 @@ impl Storage {
         disk: Arc<dyn Disk>,
         meta: &Meta,
         options: StorageOptions,
-    ) -> Result<(Storage, Recovered), StorageError> {
-        let owner = owner(meta);
+    ) -> Result<(Storage, RecoveredState), StorageError> {
+        let owner = file_owner(meta);
         let factory = options.segment_factory(disk.clone(), owner);
         let snapshots = SnapshotStore::open_read_only(disk.clone(), owner);
-        let (examined, recovered) = read_log_and_snapshot(&*disk, &snapshots, owner)?;
+        let (examined_log, recovered) = read_log_and_snapshot(&*disk, &snapshots, owner)?;
 
         let snapshots = SnapshotStore::open(disk, owner)?;
-        let mut state = examined.state.clone();
-        let wal = Wal::open(factory, examined)?;
-        let marked: Vec<LogPosition> =
+        let mut state = examined_log.state.clone();
+        let wal = Wal::open(factory, examined_log)?;
+        let marked_positions: Vec<LogPosition> =
             state.marked_snapshots.iter().map(|mark| mark.position).collect();
-        snapshots.remove_unmarked(&marked)?;
+        snapshots.remove_unmarked(&marked_positions)?;
 
         let snapshot = recovered.snapshot.as_ref();
-        let newest = snapshot.map_or(LogPosition::ORIGIN, |meta| meta.position);
-        // The log may still contain the mark of a snapshot that was damaged and then removed. That
-        // snapshot must not count as one of the two that are kept.
-        let files = snapshots.list()?;
-        state
-            .marked_snapshots
-            .retain(|mark| mark.position.index <= newest.index && files.contains(&mark.position));
+        let recovered_position = snapshot.map_or(LogPosition::ORIGIN, |meta| meta.position);
+        // The log may still have the mark of a snapshot that was damaged and then removed. Forget
+        // such marks. `plan_removal` keeps the snapshots of the two newest marks, so a mark without
+        // a usable file would make it delete a good snapshot.
+        let snapshots_on_disk = snapshots.list()?;
+        state.marked_snapshots.retain(|mark| {
+            mark.position.index <= recovered_position.index
+                && snapshots_on_disk.contains(&mark.position)
+        });
         let mut storage =
             Storage { wal, snapshots, state, pending_removal: None, is_poisoned: false };
         storage.plan_removal();
@@ -229,45 +231,51 @@ impl Storage {
     /// Makes these writes durable, all in one batch with one sync. They must come in the order of
     /// their ids, each once.
     ///
-    /// After [`StorageError::NoSpace`], nothing was written to the log, and the same writes (and
-    /// more) may be passed in again later. After any other error nothing is accepted any more.
+    /// After [`StorageError::NoSpace`], nothing was written to the log, and the caller may pass the
+    /// same writes again later, followed by new ones. After any other error, all further writes are
+    /// refused.
     ///
     /// # Panics
     ///
     /// When a write contradicts those before it: a gap in the log, a term that decreases, a second
     /// vote in a term.
-    pub fn write(&mut self, writes: &[Write]) -> Result<Written, StorageError> {
+    pub fn write(&mut self, writes: &[Write]) -> Result<WriteReport, StorageError> {
         self.unless_poisoned(|storage| storage.write_all(writes))
     }
 
-    /// Call this when no write has come for a while. It writes an empty batch, which proves to
-    /// recovery that the previous batch was synced (a batch is written only after that sync).
-    /// Without this proof the next start has to rewrite the last segment.
-    pub fn seal_last_batch(&mut self) -> Result<(), StorageError> {
-        self.unless_poisoned(|storage| storage.wal.prove_last_batch(storage.state.positions.last()))
+    /// Writes an empty batch, to make the next startup faster. Call this when no write has come for
+    /// a while.
+    ///
+    /// At startup, the storage cannot tell whether the last batch was synced, so it normally
+    /// rewrites the last segment to be sure. But a batch is written only after the previous batch
+    /// was synced. So an empty batch at the end proves that all data is durable.
+    pub fn append_empty_batch(&mut self) -> Result<(), StorageError> {
+        self.unless_poisoned(|storage| {
+            storage.wal.append_empty_batch(storage.state.positions.last())
+        })
     }
 
     /// The job to create the next segment, unless that segment or a job for it exists already. Run
-    /// the job on another thread, then pass the result to [`Storage::adopt`]. If a job fails or is
-    /// dropped, a later call returns a new job.
+    /// the job on another thread, then pass the result to [`Storage::adopt_segment`]. If a job
+    /// fails or is dropped, a later call returns a new job.
     pub fn segment_job(&mut self) -> Option<SegmentJob> {
         if self.is_poisoned { None } else { self.wal.segment_job() }
     }
 
     /// Accepts the segment that a job has created, for use when the current segment is full.
-    pub fn adopt(&mut self, segment: NewSegment) {
-        self.wal.adopt(segment);
+    pub fn adopt_segment(&mut self, segment: NewSegment) {
+        self.wal.adopt_segment(segment);
     }
 
     /// The job to remove files that are no longer needed, if there are any. Pass it to a
     /// [`FileRemover`] on another thread.
-    pub fn removal(&mut self) -> Option<Removal> {
+    pub fn take_removal_job(&mut self) -> Option<RemovalJob> {
         self.pending_removal.take()
     }
 
     /// Whether the log has room to grow: the next segment exists, or half of the current one is
-    /// free. If not, new proposals should be refused; writes that are already on their way still
-    /// find room.
+    /// free. If not, the node should refuse new proposals, so that the remaining space is left for
+    /// the writes that are already queued.
     pub fn has_room(&self) -> bool {
         self.wal.has_room()
     }
@@ -297,13 +305,13 @@ impl Storage {
         })
     }
 
-    fn write_all(&mut self, writes: &[Write]) -> Result<Written, StorageError> {
+    fn write_all(&mut self, writes: &[Write]) -> Result<WriteReport, StorageError> {
         // Make room first: if that fails, nothing has been written and the state is unchanged.
-        self.wal.make_room(&self.state, batch_length_max(writes))?;
+        self.wal.make_room(&self.state, batch_bytes_max(writes))?;
         let mut not_installed = Vec::new();
-        let mut no_space = Vec::new();
+        let mut snapshots_without_space = Vec::new();
         for write in writes {
-            self.write_snapshot_files(write, &mut not_installed, &mut no_space)?;
+            self.write_snapshot_files(write, &mut not_installed, &mut snapshots_without_space)?;
         }
 
         let mut records =
@@ -315,7 +323,7 @@ impl Storage {
         for write in writes {
             self.add_records(write, &not_installed, &mut records);
         }
-        let (bytes, sync_took) = if record_count_before < records.len() {
+        let (bytes, sync_duration) = if record_count_before < records.len() {
             self.wal.append(&records)?
         } else {
             (0, Duration::ZERO)
@@ -323,36 +331,37 @@ impl Storage {
         if records.iter().any(|record| record.kind == RecordKind::SnapshotMark) {
             self.plan_removal();
         }
-        Ok(Written {
-            last: writes.last().map_or(WriteId::default(), |write| write.id),
-            install_failed: not_installed
+        Ok(WriteReport {
+            last_id: writes.last().map_or(WriteId::default(), |write| write.id),
+            mismatched_snapshots: not_installed
                 .into_iter()
                 .map(|(_, position)| position)
-                .filter(|position| !no_space.contains(position))
+                .filter(|position| !snapshots_without_space.contains(position))
                 .collect(),
-            no_space,
-            sync_took,
+            snapshots_without_space,
+            sync_duration,
             bytes,
         })
     }
 
     /// Stores the snapshot chunks of a write and completes the snapshot files that it installs.
-    /// This must happen before their marks are written. Adds snapshots that cannot be installed to
-    /// `not_installed`. A snapshot that does not fit on the disk is added to `no_space` and is not
-    /// an error: the records of the log, such as votes, are small and must not be held up by a
-    /// large snapshot.
+    /// The files must be complete before their marks are written to the log.
+    ///
+    /// Adds snapshots that cannot be installed to `not_installed`. A snapshot that does not fit on
+    /// the disk is added to `snapshots_without_space`, and the call still succeeds. An error would
+    /// fail the whole batch, including small records such as votes, for which there is room.
     fn write_snapshot_files(
         &self,
         write: &Write,
         not_installed: &mut Vec<(WriteId, LogPosition)>,
-        no_space: &mut Vec<LogPosition>,
+        snapshots_without_space: &mut Vec<LogPosition>,
     ) -> Result<(), StorageError> {
         for operation in &write.snapshots {
             match operation {
                 SnapshotWrite::Chunk { meta, offset, data } => {
                     match self.snapshots.receive_chunk(meta, *offset, data) {
                         Err(ReceiveError::Storage(StorageError::NoSpace { .. })) => {
-                            no_space.push(meta.position);
+                            snapshots_without_space.push(meta.position);
                         }
                         Err(ReceiveError::Storage(error)) => return Err(error),
                         // The missing bytes are noticed when the whole snapshot is verified.
@@ -365,7 +374,7 @@ impl Storage {
                 SnapshotWrite::Install(meta) => match self.snapshots.finish_receive(meta) {
                     Err(ReceiveError::Storage(StorageError::NoSpace { .. })) => {
                         not_installed.push((write.id, meta.position));
-                        no_space.push(meta.position);
+                        snapshots_without_space.push(meta.position);
                     }
                     Err(ReceiveError::Storage(error)) => return Err(error),
                     Err(error) => {
@@ -400,44 +409,52 @@ impl Storage {
             {
                 continue;
             }
-            let restarts_log = is_from_leader && state.positions.contradicts(meta.position);
+            let discards_log = is_from_leader && state.positions.contradicts(meta.position);
             apply_and_encode(
                 state,
                 records,
-                LogRecord::SnapshotMark { meta: meta.clone(), restarts_log },
+                LogRecord::SnapshotMark { meta: meta.clone(), discards_log },
             );
         }
         if let Some(hard_state) = write.hard_state {
             apply_and_encode(state, records, LogRecord::HardState(hard_state));
         }
-        // An installed snapshot covers everything at or below the start of the log, so truncations
-        // and entries in that range are skipped.
-        let start = state.positions.start().index;
-        if let Some(first) = write.truncate_from
-            && start < first
-            && first <= state.positions.last().index
+        // Installing a snapshot may have moved the start of the log forward. The snapshot replaces
+        // all entries up to the new start, so skip truncations and entries at those indexes.
+        let log_start = state.positions.start().index;
+        if let Some(truncate_from) = write.truncate_from
+            && log_start < truncate_from
+            && truncate_from <= state.positions.last().index
         {
-            let last = state.positions.at(first.prev()).expect("the log knows its own positions");
-            apply_and_encode(state, records, LogRecord::Truncate(last));
+            let last_kept = state
+                .positions
+                .position_at(truncate_from.prev())
+                .expect("the log knows its own positions");
+            apply_and_encode(state, records, LogRecord::Truncate(last_kept));
         }
-        for entry in write.entries.iter().filter(|entry| start < entry.index()) {
+        for entry in write.entries.iter().filter(|entry| log_start < entry.index()) {
             apply_and_encode(state, records, LogRecord::Entry(entry.clone()));
         }
     }
 
-    /// Finds the files that recovery no longer needs. The two newest snapshots are kept, as is the
-    /// log after the older of the two.
+    /// Adds the files that recovery no longer needs to `pending_removal`. Recovery needs the two
+    /// newest snapshots, and the log after the older of the two.
     fn plan_removal(&mut self) {
-        let marked = &mut self.state.marked_snapshots;
-        if marked.len() < SNAPSHOTS_KEPT {
+        let marks = &mut self.state.marked_snapshots;
+        if marks.len() < SNAPSHOTS_KEPT {
             return;
         }
-        marked.drain(..marked.len() - SNAPSHOTS_KEPT);
-        let kept: Vec<LogPosition> = marked.iter().map(|mark| mark.position).collect();
-        let segments = self.wal.forget_segments_through(kept[0]);
-        self.state.positions.forget_through(self.wal.start());
+        marks.drain(..marks.len() - SNAPSHOTS_KEPT);
+        let kept_snapshots: Vec<LogPosition> = marks.iter().map(|mark| mark.position).collect();
+        let obsolete_segments = self.wal.forget_segments_through(kept_snapshots[0]);
+        self.state.positions.forget_through(self.wal.log_start());
         let snapshots = self.snapshots.clone();
-        let removal = Removal { disk: self.wal.disk(), segments, snapshots, kept_snapshots: kept };
+        let removal = RemovalJob {
+            disk: self.wal.disk(),
+            segment_paths: obsolete_segments,
+            snapshots,
+            kept_snapshots,
+        };
         self.pending_removal = Some(match self.pending_removal.take() {
             Some(earlier) => earlier.merge(removal),
             None => removal,
@@ -446,36 +463,37 @@ impl Storage {
 }
 
 /// Creates the log of a new node, which begins with these records. Removes the snapshots that are
-/// not in `kept`: an earlier attempt may have left another cluster's snapshot, which would make
-/// `Storage::open` fail.
+/// not in `kept_snapshots`: an earlier attempt may have left another cluster's snapshot, which
+/// would make `Storage::open` fail.
 fn create_log(
     disk: Arc<dyn Disk>,
     meta: &Meta,
     options: &StorageOptions,
     records: &[Record<Bytes>],
-    kept: &[LogPosition],
+    kept_snapshots: &[LogPosition],
 ) -> Result<(), StorageError> {
-    SnapshotStore::open_read_only(disk.clone(), owner(meta)).remove_unmarked(kept)?;
-    Wal::create(&mut options.segment_factory(disk, owner(meta)), records)
+    SnapshotStore::open_read_only(disk.clone(), file_owner(meta))
+        .remove_unmarked(kept_snapshots)?;
+    Wal::create(&mut options.segment_factory(disk, file_owner(meta)), records)
 }
 
 /// Reads the whole log, and finds the snapshot to start from. Changes nothing. The entries are
-/// moved into `Recovered`, so `ExaminedLog::entries` is empty.
+/// moved into `RecoveredState`, so `ExaminedLog::entries` is empty.
 fn read_log_and_snapshot(
     disk: &dyn Disk,
     snapshots: &SnapshotStore,
     owner: FileOwner,
-) -> Result<(ExaminedLog, Recovered), StorageError> {
-    let mut examined = examine(disk, owner)?;
-    snapshots.refuse_foreign_files()?;
+) -> Result<(ExaminedLog, RecoveredState), StorageError> {
+    let mut examined_log = examine_log(disk, owner)?;
+    snapshots.check_owners_and_formats()?;
     let verify = |mark: &SnapshotMeta| snapshots.verify_marked(mark);
-    let recovered = Recovered {
-        hard_state: examined.state.hard_state,
-        snapshot: choose_snapshot(&disk.describe(WAL_DIR), &examined.state, verify)?,
-        log_start: examined.state.positions.start(),
-        entries: std::mem::take(&mut examined.entries),
+    let recovered = RecoveredState {
+        hard_state: examined_log.state.hard_state,
+        snapshot: choose_snapshot(&disk.display_path(WAL_DIR), &examined_log.state, verify)?,
+        log_start: examined_log.state.positions.start(),
+        entries: std::mem::take(&mut examined_log.entries),
     };
-    Ok((examined, recovered))
+    Ok((examined_log, recovered))
 }
 
 /// Whether the log already has a mark for this snapshot or for a newer one.
@@ -484,21 +502,21 @@ fn is_marked_or_superseded(state: &LogState, meta: &SnapshotMeta) -> bool {
 }
 
 fn apply_and_encode(state: &mut LogState, records: &mut Vec<Record<Bytes>>, record: LogRecord) {
-    if let Err(Mismatch { expected, found, .. }) = state.add(&record) {
+    if let Err(Mismatch { expected, found, .. }) = state.apply(&record) {
         panic!("a write contradicts those before it: expected {expected}, found {found}");
     }
     records.push(record.encode());
 }
 
 /// An upper bound for the length of the batch that these writes produce, in bytes.
-fn batch_length_max(writes: &[Write]) -> u64 {
+fn batch_bytes_max(writes: &[Write]) -> u64 {
     let mut length = BATCH_HEADER_BYTES as u64;
     let length_of = |record: LogRecord| record.encode().length();
     for write in writes {
         for operation in &write.snapshots {
             if let SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta) = operation {
                 let meta = meta.clone();
-                length += length_of(LogRecord::SnapshotMark { meta, restarts_log: true });
+                length += length_of(LogRecord::SnapshotMark { meta, discards_log: true });
             }
         }
         length += write.hard_state.map(LogRecord::HardState).map_or(0, length_of);
@@ -514,7 +532,7 @@ fn batch_length_max(writes: &[Write]) -> u64 {
     length
 }
 
-fn owner(meta: &Meta) -> FileOwner {
+fn file_owner(meta: &Meta) -> FileOwner {
     let cluster = meta.cluster.expect("a node has a log only once it knows its cluster");
     FileOwner { cluster, node: meta.node_id }
 }

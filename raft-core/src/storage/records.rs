@@ -1,6 +1,7 @@
-//! The meaning of the records in the write-ahead log: each record as a value, and the state after
-//! replaying a sequence of records ([`LogState`]). The writer and recovery both maintain such a
-//! state, so that they interpret the records in the same way. This module never accesses a file.
+//! Interprets the records of the write-ahead log, which is stored in files called *segments*.
+//! [`LogRecord`] is one decoded record, and [`LogState`] is the state after replaying a sequence of
+//! records. The code that writes the log and the code that recovers it both maintain a `LogState`,
+//! so that they interpret the records in the same way. This module never accesses a file.
 
 use bytes::Bytes;
 
@@ -20,17 +21,17 @@ pub(super) enum LogRecord {
     Entry(Entry),
     /// The log was truncated, and now ends with this entry.
     Truncate(LogPosition),
-    /// A snapshot *mark*: it records that this snapshot's file is durable and has its final name.
+    /// A snapshot *mark* records that the snapshot's file is durable and has its final name.
     SnapshotMark {
         meta: SnapshotMeta,
         /// Whether the existing log is dropped, so that a new log begins after the snapshot.
-        restarts_log: bool,
+        discards_log: bool,
     },
     /// This segment ends here.
     Close,
     /// The state at the beginning of this segment.
     State {
-        last: LogPosition,
+        last_entry: LogPosition,
         hard_state: HardState,
         /// Oldest first.
         marked_snapshots: Vec<SnapshotMeta>,
@@ -51,18 +52,18 @@ pub(super) struct LogState {
 pub(super) struct LogPositions {
     /// The position before the first entry.
     start: LogPosition,
-    /// The position of the first entry of each term, in order. The positions of all other entries
-    /// follow from these.
+    /// The position of the first entry of each term, in order. For example, `[1@1, 3@4]` means that
+    /// entries 1 and 2 have term 1, and that all later entries have term 4.
     term_starts: Vec<LogPosition>,
-    /// The index of the last entry, or of `start`.
-    last: Index,
+    /// The index of the last entry, or the index of `start` if the log is empty.
+    last_index: Index,
 }
 
 impl LogRecord {
     /// Encodes the record. The bytes of a command are shared, not copied.
     pub fn encode(&self) -> Record<Bytes> {
-        let at = |kind, position: LogPosition| {
-            Record::<Bytes>::bare(kind, position.index.0, position.term.0)
+        let record_at = |kind, position: LogPosition| {
+            Record::<Bytes>::without_payload(kind, position.index.0, position.term.0)
         };
         match self {
             LogRecord::HardState(hard_state) => {
@@ -70,22 +71,25 @@ impl LogRecord {
                     Some(vote) => Bytes::copy_from_slice(&vote.0.to_le_bytes()),
                     None => Bytes::new(),
                 };
-                Record { payload, ..Record::bare(RecordKind::HardState, 0, hard_state.term.0) }
+                Record {
+                    payload,
+                    ..Record::without_payload(RecordKind::HardState, 0, hard_state.term.0)
+                }
             }
             LogRecord::Entry(entry) => {
                 let (sub_kind, payload) = encode_payload(&entry.payload);
-                Record { sub_kind, payload, ..at(RecordKind::Entry, entry.position) }
+                Record { sub_kind, payload, ..record_at(RecordKind::Entry, entry.position) }
             }
-            LogRecord::Truncate(last) => at(RecordKind::Truncate, *last),
-            LogRecord::SnapshotMark { meta, restarts_log } => Record {
-                sub_kind: u8::from(*restarts_log),
+            LogRecord::Truncate(last) => record_at(RecordKind::Truncate, *last),
+            LogRecord::SnapshotMark { meta, discards_log } => Record {
+                sub_kind: u8::from(*discards_log),
                 payload: encode_snapshot_meta(meta),
-                ..at(RecordKind::SnapshotMark, meta.position)
+                ..record_at(RecordKind::SnapshotMark, meta.position)
             },
-            LogRecord::Close => at(RecordKind::Close, LogPosition::default()),
-            LogRecord::State { last, hard_state, marked_snapshots } => Record {
+            LogRecord::Close => record_at(RecordKind::Close, LogPosition::default()),
+            LogRecord::State { last_entry, hard_state, marked_snapshots } => Record {
                 payload: encode_state(hard_state, marked_snapshots).into(),
-                ..at(RecordKind::State, *last)
+                ..record_at(RecordKind::State, *last_entry)
             },
         }
     }
@@ -118,8 +122,8 @@ impl LogRecord {
                     return Err(Malformed::new(text));
                 }
                 match record.sub_kind {
-                    0 => Ok(LogRecord::SnapshotMark { meta, restarts_log: false }),
-                    1 => Ok(LogRecord::SnapshotMark { meta, restarts_log: true }),
+                    0 => Ok(LogRecord::SnapshotMark { meta, discards_log: false }),
+                    1 => Ok(LogRecord::SnapshotMark { meta, discards_log: true }),
                     other => Err(Malformed::new(format!("a snapshot mark of sub-kind {other}"))),
                 }
             }
@@ -134,15 +138,15 @@ fn encode_state(hard_state: &HardState, marked_snapshots: &[SnapshotMeta]) -> Ve
     bytes.extend_from_slice(&hard_state.term.0.to_le_bytes());
     bytes.push(u8::from(hard_state.vote.is_some()));
     bytes.extend_from_slice(&hard_state.vote.map_or(0, |vote| vote.0).to_le_bytes());
-    for mark in marked_snapshots {
-        let meta = encode_snapshot_meta(mark);
+    for snapshot in marked_snapshots {
+        let meta = encode_snapshot_meta(snapshot);
         bytes.extend_from_slice(&(meta.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&meta);
     }
     bytes
 }
 
-fn decode_state(last: LogPosition, payload: &[u8]) -> Result<LogRecord, Malformed> {
+fn decode_state(last_entry: LogPosition, payload: &[u8]) -> Result<LogRecord, Malformed> {
     let too_short = || Malformed::new("a state record that ends early");
     let (term, rest) = payload.split_first_chunk::<8>().ok_or_else(too_short)?;
     let ([has_vote], rest) = rest.split_first_chunk::<1>().ok_or_else(too_short)?;
@@ -157,7 +161,7 @@ fn decode_state(last: LogPosition, payload: &[u8]) -> Result<LogRecord, Malforme
         rest = tail;
     }
     match rest {
-        [] => Ok(LogRecord::State { last, hard_state, marked_snapshots }),
+        [] => Ok(LogRecord::State { last_entry, hard_state, marked_snapshots }),
         _ => Err(too_short()),
     }
 }
@@ -167,16 +171,16 @@ impl LogState {
     pub fn state_record(&self) -> LogRecord {
         let oldest_kept = self.marked_snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
         LogRecord::State {
-            last: self.positions.last(),
+            last_entry: self.positions.last(),
             hard_state: self.hard_state,
             marked_snapshots: self.marked_snapshots[oldest_kept..].to_vec(),
         }
     }
 
-    /// Applies a record to the state. If it contradicts earlier records, this fails and the state
-    /// is unchanged. The offset of the error is 0, because only the caller knows where the record
-    /// is.
-    pub fn add(&mut self, record: &LogRecord) -> Result<(), Mismatch> {
+    /// Applies a record to the state. If the record contradicts earlier records, returns an error
+    /// and leaves the state unchanged. The file offset in the error is always 0, because only the
+    /// caller knows where the record is stored.
+    pub fn apply(&mut self, record: &LogRecord) -> Result<(), Mismatch> {
         match record {
             LogRecord::HardState(new) => {
                 let old = self.hard_state;
@@ -193,35 +197,38 @@ impl LogState {
             }
             LogRecord::Entry(entry) => self.positions.append(entry.position)?,
             LogRecord::Truncate(last) => self.positions.truncate(*last)?,
-            LogRecord::SnapshotMark { meta, restarts_log } => {
-                if *restarts_log {
+            LogRecord::SnapshotMark { meta, discards_log } => {
+                if *discards_log {
                     self.positions = LogPositions::starting_after(meta.position);
                 } else if self.positions.contradicts(meta.position) {
                     let last = self.positions.last();
                     let expected = format!("a snapshot mark inside the log, which ends at {last}");
                     return Err(Mismatch::new(0, expected, meta.position.to_string()));
                 }
-                self.mark(meta);
+                self.mark_snapshot(meta);
             }
             LogRecord::Close => {}
-            LogRecord::State { last, hard_state, marked_snapshots } => {
+            LogRecord::State { last_entry, hard_state, marked_snapshots } => {
                 let expected = (self.positions.last(), self.hard_state);
-                let found = (*last, *hard_state);
+                let found = (*last_entry, *hard_state);
                 if expected != found {
-                    let print =
+                    let describe =
                         |(last, hard_state)| format!("a state record of {last} and {hard_state:?}");
-                    return Err(Mismatch::new(0, print(expected), print(found)));
+                    return Err(Mismatch::new(0, describe(expected), describe(found)));
                 }
-                marked_snapshots.iter().for_each(|meta| self.mark_if_new(meta));
+                marked_snapshots.iter().for_each(|meta| self.mark_snapshot_if_new(meta));
             }
         }
         Ok(())
     }
 
-    /// The state at the beginning of the oldest segment. `None` if `record` is not a state record.
+    /// Builds the state from which a replay starts, given the first record of the oldest segment.
+    /// Returns `None` if `record` is not a state record.
     pub fn from_state_record(record: &LogRecord) -> Option<LogState> {
-        let LogRecord::State { last, hard_state, marked_snapshots } = record else { return None };
-        let positions = LogPositions::starting_after(*last);
+        let LogRecord::State { last_entry, hard_state, marked_snapshots } = record else {
+            return None;
+        };
+        let positions = LogPositions::starting_after(*last_entry);
         Some(LogState {
             hard_state: *hard_state,
             marked_snapshots: marked_snapshots.clone(),
@@ -229,12 +236,12 @@ impl LogState {
         })
     }
 
-    fn mark(&mut self, meta: &SnapshotMeta) {
+    fn mark_snapshot(&mut self, meta: &SnapshotMeta) {
         self.marked_snapshots.retain(|known| known.position != meta.position);
         self.marked_snapshots.push(meta.clone());
     }
 
-    fn mark_if_new(&mut self, meta: &SnapshotMeta) {
+    fn mark_snapshot_if_new(&mut self, meta: &SnapshotMeta) {
         if self.marked_snapshots.iter().all(|known| known.position != meta.position) {
             self.marked_snapshots.push(meta.clone());
         }
@@ -244,7 +251,7 @@ impl LogState {
 impl LogPositions {
     /// An empty log whose next entry follows `start`.
     pub fn starting_after(start: LogPosition) -> LogPositions {
-        LogPositions { start, term_starts: Vec::new(), last: start.index }
+        LogPositions { start, term_starts: Vec::new(), last_index: start.index }
     }
 
     /// The position before the first entry.
@@ -255,28 +262,28 @@ impl LogPositions {
     /// The last entry, or `start` when there is none.
     pub fn last(&self) -> LogPosition {
         match self.term_starts.last() {
-            Some(first) => LogPosition::new(self.last, first.term),
+            Some(term_start) => LogPosition::new(self.last_index, term_start.term),
             None => self.start,
         }
     }
 
     /// The position (index and term) of the entry with this index, if it is known.
-    pub fn at(&self, index: Index) -> Option<LogPosition> {
+    pub fn position_at(&self, index: Index) -> Option<LogPosition> {
         if index == self.start.index {
             return Some(self.start);
         }
-        if self.last < index {
+        if self.last_index < index {
             return None;
         }
-        let after = self.term_starts.partition_point(|first| first.index <= index);
-        let first = self.term_starts.get(after.checked_sub(1)?)?;
-        Some(LogPosition::new(index, first.term))
+        let started_term_count = self.term_starts.partition_point(|first| first.index <= index);
+        let term_start = self.term_starts.get(started_term_count.checked_sub(1)?)?;
+        Some(LogPosition::new(index, term_start.term))
     }
 
-    /// Whether the log is known to have a different entry, or none, at this index. Returns `false`
-    /// for an index before the start of the log, where nothing is known.
+    /// Whether the log has a different term at `position.index`, or ends before that index. Returns
+    /// `false` for an index before the start of the log, where nothing is known.
     pub fn contradicts(&self, position: LogPosition) -> bool {
-        self.start.index <= position.index && self.at(position.index) != Some(position)
+        self.start.index <= position.index && self.position_at(position.index) != Some(position)
     }
 
     fn append(&mut self, position: LogPosition) -> Result<(), Mismatch> {
@@ -288,37 +295,38 @@ impl LogPositions {
         if self.term_starts.is_empty() || last.term < position.term {
             self.term_starts.push(position);
         }
-        self.last = position.index;
+        self.last_index = position.index;
         Ok(())
     }
 
-    fn truncate(&mut self, last: LogPosition) -> Result<(), Mismatch> {
-        if last.index < self.start.index {
+    fn truncate(&mut self, new_last: LogPosition) -> Result<(), Mismatch> {
+        if new_last.index < self.start.index {
             // The truncation point lies in a segment that was removed because a snapshot covers it.
-            *self = LogPositions::starting_after(last);
+            *self = LogPositions::starting_after(new_last);
             return Ok(());
         }
-        if self.contradicts(last) {
+        if self.contradicts(new_last) {
             let expected = format!("a truncation inside the log, which ends at {}", self.last());
-            return Err(Mismatch::new(0, expected, format!("a truncation to {last}")));
+            return Err(Mismatch::new(0, expected, format!("a truncation to {new_last}")));
         }
-        self.term_starts.retain(|first| first.index <= last.index);
-        self.last = last.index;
+        self.term_starts.retain(|first| first.index <= new_last.index);
+        self.last_index = new_last.index;
         Ok(())
     }
 
-    /// Removes the positions up to and including `start`; later ones stay.
-    pub fn forget_through(&mut self, start: LogPosition) {
-        if start.index <= self.start.index || self.contradicts(start) {
+    /// Removes the positions up to and including `new_start`; later ones stay.
+    pub fn forget_through(&mut self, new_start: LogPosition) {
+        if new_start.index <= self.start.index || self.contradicts(new_start) {
             return;
         }
-        let after = self.term_starts.partition_point(|first| first.index <= start.index.next());
-        self.term_starts.drain(..after.saturating_sub(1));
-        if let Some(first) = self.term_starts.first_mut() {
-            first.index = first.index.max(start.index.next());
+        let started_term_count =
+            self.term_starts.partition_point(|first| first.index <= new_start.index.next());
+        self.term_starts.drain(..started_term_count.saturating_sub(1));
+        if let Some(term_start) = self.term_starts.first_mut() {
+            term_start.index = term_start.index.max(new_start.index.next());
         }
-        self.start = start;
-        if self.last == start.index {
+        self.start = new_start;
+        if self.last_index == new_start.index {
             self.term_starts.clear();
         }
     }
@@ -343,7 +351,7 @@ mod tests {
     #[test]
     fn the_position_of_every_entry_is_known() {
         let positions = log_of(&[(1, 1), (2, 1), (3, 4), (4, 4), (5, 7)]);
-        let known: Vec<_> = (0..7).map(|index| positions.at(Index(index))).collect();
+        let known: Vec<_> = (0..7).map(|index| positions.position_at(Index(index))).collect();
         let expected =
             [(0, 0), (1, 1), (2, 1), (3, 4), (4, 4), (5, 7)].map(|(i, t)| Some(at(i, t)));
         assert_eq!(known[..6], expected);
@@ -360,8 +368,8 @@ mod tests {
         assert_eq!(positions.last(), at(2, 3));
     }
 
-    /// A record with a valid checksum can still contain any index. No entry can follow the highest
-    /// one.
+    /// A record with a valid checksum can still contain any index. An append after index `u64::MAX`
+    /// must fail instead of overflowing.
     #[test]
     fn nothing_follows_the_highest_index() {
         let mut positions = LogPositions::starting_after(at(u64::MAX, 1));
@@ -373,9 +381,13 @@ mod tests {
         for start in 0..=5 {
             let whole = log_of(&[(1, 1), (2, 1), (3, 4), (4, 4), (5, 7)]);
             let mut trimmed = whole.clone();
-            trimmed.forget_through(whole.at(Index(start)).expect("a known index"));
+            trimmed.forget_through(whole.position_at(Index(start)).expect("a known index"));
             for index in start..7 {
-                assert_eq!(trimmed.at(Index(index)), whole.at(Index(index)), "start {start}");
+                assert_eq!(
+                    trimmed.position_at(Index(index)),
+                    whole.position_at(Index(index)),
+                    "start {start}"
+                );
             }
             assert_eq!(trimmed.last(), whole.last());
             trimmed.append(at(6, 7)).expect("entry 6 follows the last entry");

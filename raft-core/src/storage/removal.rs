@@ -1,6 +1,7 @@
-//! Removes files that recovery no longer needs. A file system needs tens of milliseconds to remove
-//! a large file, so the thread that writes the log does not do this. Files that are not yet removed
-//! when the process ends are found again at the next start.
+//! Removes log files (segments) and snapshots that recovery no longer needs. Removing a large file
+//! takes tens of milliseconds, which would delay writes, so the thread that writes the log leaves
+//! the removal to another thread. Files that are not yet removed when the process ends are found
+//! again at the next start.
 
 use std::sync::Arc;
 
@@ -12,50 +13,50 @@ use crate::types::LogPosition;
 
 /// A job that removes files. A [`FileRemover`] runs it. Jobs must run in the order in which they
 /// were handed out.
-pub struct Removal {
+pub struct RemovalJob {
     pub(super) disk: Arc<dyn Disk>,
     /// Paths of log files, oldest first.
-    pub(super) segments: Vec<String>,
+    pub(super) segment_paths: Vec<String>,
     pub(super) snapshots: SnapshotStore,
-    /// The snapshots that are needed, oldest first; never empty. Newer snapshots are kept too: a
-    /// file may be complete while the log record that names it is not written yet.
+    /// The snapshots to keep, oldest first; never empty. A snapshot that is newer than all of these
+    /// is kept too, because the log may be about to record it.
     pub(super) kept_snapshots: Vec<LogPosition>,
 }
 
-/// Carries out removals. A file that cannot be removed only takes up space, so the node goes on and
-/// tries to remove it again together with the next job.
+/// Carries out removals. A file that cannot be removed only takes up space, so the node keeps
+/// running, and the remover retries the failed job together with the next job.
 #[derive(Default)]
 pub struct FileRemover {
-    failed_job: Option<Removal>,
+    failed_job: Option<RemovalJob>,
 }
 
 impl FileRemover {
     /// Removes the files, durably. May take a long time.
-    pub fn run(&mut self, job: Removal) -> Result<(), StorageError> {
+    pub fn run(&mut self, job: RemovalJob) -> Result<(), StorageError> {
         let mut job = match self.failed_job.take() {
             Some(earlier) => earlier.merge(job),
             None => job,
         };
-        let removed = job.remove();
-        if removed.is_err() {
+        let result = job.remove_files();
+        if result.is_err() {
             self.failed_job = Some(job);
         }
-        removed
+        result
     }
 }
 
-impl Removal {
-    fn remove(&mut self) -> Result<(), StorageError> {
-        while let Some(path) = self.segments.first() {
+impl RemovalJob {
+    fn remove_files(&mut self) -> Result<(), StorageError> {
+        while let Some(path) = self.segment_paths.first() {
             // Remove one segment at a time and sync the folder after each, so that a crash leaves
             // no gap in the log.
-            self.disk.remove_if_exists(path).map_err(self.disk.failed("remove", path))?;
-            self.disk.sync_dir(WAL_DIR).map_err(self.disk.failed("sync", WAL_DIR))?;
-            self.segments.remove(0);
+            self.disk.remove_if_exists(path).map_err(self.disk.error_mapper("remove", path))?;
+            self.disk.sync_dir(WAL_DIR).map_err(self.disk.error_mapper("sync", WAL_DIR))?;
+            self.segment_paths.remove(0);
         }
-        let newest = self.kept_snapshots.last().expect("one snapshot is always kept");
+        let newest_kept = self.kept_snapshots.last().expect("one snapshot is always kept");
         for position in self.snapshots.list()? {
-            if position.index < newest.index && !self.kept_snapshots.contains(&position) {
+            if position.index < newest_kept.index && !self.kept_snapshots.contains(&position) {
                 self.snapshots.remove(position)?;
             }
         }
@@ -63,8 +64,8 @@ impl Removal {
     }
 
     /// Merges this job and a `later` job into one.
-    pub(super) fn merge(mut self, later: Removal) -> Removal {
-        self.segments.extend(later.segments);
-        Removal { segments: self.segments, ..later }
+    pub(super) fn merge(mut self, later: RemovalJob) -> RemovalJob {
+        self.segment_paths.extend(later.segment_paths);
+        RemovalJob { segment_paths: self.segment_paths, ..later }
     }
 }

@@ -1,17 +1,17 @@
 //! Segments, the files of the write-ahead log: their names, how they are created, and how they are
 //! read.
 //!
-//! A segment is filled with zeroes and synced under a temporary name before it is used. This lets
-//! recovery recognize a sector that was never written. It also means that the file never grows, so
-//! later syncs do not have to update its length. This module does not interpret the batches in a
-//! segment.
+//! A segment is filled with zeroes and synced under a temporary name before it is used. The zeroes
+//! let recovery recognize a sector that was never written. Also, the file never grows, so later
+//! syncs do not have to update its length. After its header, a segment holds batches (groups of log
+//! records that were written together). This module does not interpret the batches.
 
 use std::io;
 use std::sync::Arc;
 
 use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
-use super::format::{FORMAT, HeaderError, PAGE, SegmentHeader};
+use super::format::{FORMAT_VERSION, HeaderError, PAGE, SegmentHeader};
 use super::snapshot::FileOwner;
 
 /// The folder of the segments.
@@ -23,9 +23,10 @@ pub struct SegmentJob {
     /// A temporary name that no other file uses.
     pub(super) path: String,
     pub(super) header: SegmentHeader,
-    /// While this guard is alive, the log hands out no other job. The guard moves from the job into
-    /// the `NewSegment` that the job creates.
-    pub(super) pending_guard: Arc<()>,
+    /// Ensures that only one segment is prepared at a time: `Wal::segment_job` returns no other job
+    /// until this guard is dropped. The job passes the guard on to the `NewSegment` that it
+    /// creates.
+    pub(super) job_guard: Arc<()>,
 }
 
 /// A segment that is ready for use. If a `SegmentJob` created the file in advance, the file still
@@ -34,16 +35,16 @@ pub struct NewSegment {
     pub(super) file: Box<dyn DiskFile>,
     pub(super) path: String,
     pub(super) header: SegmentHeader,
-    _pending_guard: Arc<()>,
+    _job_guard: Arc<()>,
 }
 
 impl SegmentJob {
     /// Creates the file, full of zeroes, and syncs it. If that fails, the file is removed, and the
-    /// log hands out another job.
+    /// next call of `Wal::segment_job` returns a new job.
     pub fn run(self) -> Result<NewSegment, StorageError> {
-        let SegmentJob { disk, path, header, pending_guard } = self;
+        let SegmentJob { disk, path, header, job_guard } = self;
         let file = write_segment(&*disk, &path, &header, &[])?;
-        Ok(NewSegment { file, path, header, _pending_guard: pending_guard })
+        Ok(NewSegment { file, path, header, _job_guard: job_guard })
     }
 }
 
@@ -51,7 +52,7 @@ impl NewSegment {
     /// Wraps a segment file that already has its final name, not a temporary one.
     pub(super) fn with_final_name(file: Box<dyn DiskFile>, header: SegmentHeader) -> NewSegment {
         let path = segment_path(header.sequence);
-        NewSegment { file, path, header, _pending_guard: Arc::default() }
+        NewSegment { file, path, header, _job_guard: Arc::default() }
     }
 
     pub(super) fn is_temporary(&self) -> bool {
@@ -60,72 +61,76 @@ impl NewSegment {
 }
 
 /// Creates and syncs a segment file that contains the header, then `batches`, then zeroes. `path`
-/// is a temporary name; any file with this name is replaced. If this fails, the file is removed.
+/// is a temporary name; any file with that name is replaced. On failure, removes the new file.
 pub(super) fn write_segment(
     disk: &dyn Disk,
     path: &str,
     header: &SegmentHeader,
     batches: &[u8],
 ) -> Result<Box<dyn DiskFile>, StorageError> {
-    let used = (PAGE + batches.len()) as u64;
-    assert!(used <= header.length, "the batches must fit into the segment");
-    disk.remove_if_exists(path).map_err(disk.failed("create", path))?;
-    let fill = || -> io::Result<Box<dyn DiskFile>> {
+    let used_bytes = (PAGE + batches.len()) as u64;
+    assert!(used_bytes <= header.length, "the batches must fit into the segment");
+    disk.remove_if_exists(path).map_err(disk.error_mapper("create", path))?;
+    let create_and_fill = || -> io::Result<Box<dyn DiskFile>> {
         let mut file = disk.create(path)?;
         file.write_at(0, &header.encode())?;
         file.write_at(PAGE as u64, batches)?;
-        file.write_zeroes(used, header.length - used)?;
+        file.write_zeroes(used_bytes, header.length - used_bytes)?;
         file.sync()?;
         Ok(file)
     };
-    fill().map_err(|error| {
+    create_and_fill().map_err(|error| {
         // If the file cannot be removed either, the next start removes it.
         let _ = disk.remove(path);
-        disk.failed("create", path)(error)
+        disk.error_mapper("create", path)(error)
     })
 }
 
-/// Reads a whole segment, and checks its header against its owner and its name.
+/// Reads a whole segment. Checks that its header names `owner` (the expected cluster and node) and
+/// `sequence` (the number in the file's name).
 pub(super) fn read_segment(
     disk: &dyn Disk,
     owner: FileOwner,
     sequence: u64,
 ) -> Result<(SegmentHeader, Vec<u8>), StorageError> {
     let path = segment_path(sequence);
-    let name = disk.describe(&path);
-    let file = disk.open(&path).map_err(disk.failed("open", &path))?;
-    let length = file.len().map_err(disk.failed("read", &path))?;
+    let display_path = disk.display_path(&path);
+    let file = disk.open(&path).map_err(disk.error_mapper("open", &path))?;
+    let length = file.len().map_err(disk.error_mapper("read", &path))?;
     if length < PAGE as u64 {
         let found = format!("{length} bytes");
-        return Err(StorageError::damage(name, 0, "a segment header of 4096 bytes", found));
+        return Err(StorageError::damage(display_path, 0, "a segment header of 4096 bytes", found));
     }
     let mut bytes = vec![0; PAGE];
-    file.read_at(0, &mut bytes).map_err(disk.failed("read", &path))?;
+    file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", &path))?;
 
-    let header = SegmentHeader::decode(&bytes).map_err(|damage| match damage {
+    let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
         HeaderError::Damaged(damage) => {
-            StorageError::damage(name.clone(), damage.offset, damage.expected, damage.found)
+            StorageError::damage(display_path.clone(), damage.offset, damage.expected, damage.found)
         }
-        HeaderError::Newer { found } => {
-            StorageError::NewerFormat { file: name.clone(), found, known: FORMAT }
-        }
+        HeaderError::NewerFormat { format_version: found } => StorageError::NewerFormat {
+            file: display_path.clone(),
+            found,
+            supported_max: FORMAT_VERSION,
+        },
     })?;
-    owner.check(header.owner, &name)?;
+    owner.check(header.owner, &display_path)?;
     if header.sequence != sequence {
         let (expected, found) = (format!("segment {sequence}"), header.sequence.to_string());
-        return Err(StorageError::damage(name, 32, expected, found));
+        return Err(StorageError::damage(display_path, 32, expected, found));
     }
     if header.length != length || length % PAGE as u64 != 0 {
         let (expected, found) = (format!("{} bytes", header.length), format!("{length} bytes"));
-        return Err(StorageError::damage(name, length.min(header.length), expected, found));
+        return Err(StorageError::damage(display_path, length.min(header.length), expected, found));
     }
     // Allocate only now, when it is certain that the file is a segment and has the right size.
     bytes.resize(length as usize, 0);
-    file.read_at(PAGE as u64, &mut bytes[PAGE..]).map_err(disk.failed("read", &path))?;
+    file.read_at(PAGE as u64, &mut bytes[PAGE..]).map_err(disk.error_mapper("read", &path))?;
     Ok((header, bytes))
 }
 
-/// For example `wal/0000000007.log`. The zero padding makes names sort by sequence number.
+/// The path of a segment, for example `wal/0000000007.log`. The zero padding makes names sort by
+/// sequence number.
 pub(super) fn segment_path(sequence: u64) -> String {
     format!("{WAL_DIR}/{sequence:010}.log")
 }
@@ -137,7 +142,8 @@ pub(super) fn sequence_of(name: &str) -> Option<u64> {
     (format!("{sequence:010}") == digits).then_some(sequence)
 }
 
-/// Whether this is a temporary name. At start, such files are leftovers of a crash.
+/// Whether this is a temporary name. A temporary file that a node finds at its start is a leftover
+/// of the previous process.
 pub(super) fn is_temporary(name: &str) -> bool {
     name.ends_with(".tmp")
 }

@@ -1,10 +1,14 @@
-//! Writes the write-ahead log: batch after batch, with one sync each, into a sequence of files
-//! called *segments*.
+//! Writes the write-ahead log into a sequence of files called *segments*. Records are written in
+//! *batches*, with one sync for each batch. A segment starts with a header page. Its first record
+//! is a *state record* (the state of the log so far). A *close record* ends the segment.
 //!
 //! Recovery relies on two rules, which are enforced here: a batch is written only after the sync of
-//! the previous one has returned, and acknowledged bytes are never overwritten. So each batch
-//! *proves* that the previous batch was synced. This file does not interpret records. After any
-//! failure other than a full disk a `Wal` must not be used again; `Storage` makes sure of that.
+//! the previous one has returned, and acknowledged bytes are never overwritten. Because of the
+//! first rule, a batch that recovery finds on the disk *proves* that the previous batch was synced.
+//! With that proof, recovery can tell damage to synced data from a write that a crash interrupted.
+//!
+//! This file does not interpret records. After any failure other than a full disk, a `Wal` must not
+//! be used again; `Storage` makes sure of that.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -20,7 +24,7 @@ use super::format::{
     encode_batch, read_records, round_up_to_page,
 };
 use super::records::{LogRecord, LogState};
-use super::recovery::{ExaminedLog, SegmentInfo, TailSegment, UnprovenBatch};
+use super::recovery::{ExaminedLog, LoadedSegment, SegmentInfo, UnprovenBatch};
 use super::segment::{NewSegment, SegmentJob, WAL_DIR, segment_path, sequence_of, write_segment};
 use super::snapshot::FileOwner;
 use crate::types::{Index, LogPosition, split_mix};
@@ -31,7 +35,7 @@ pub(super) struct SegmentFactory {
     /// The size of the first segment in bytes.
     pub first_segment_bytes: u64,
     /// The largest size of a segment, unless a single batch needs more.
-    pub bytes_max: u64,
+    pub segment_bytes_max: u64,
     /// The state of the random generator for the salts of the segments' checksums.
     pub salt_rng_state: u64,
 }
@@ -43,25 +47,26 @@ pub(super) struct Wal {
     segments: Vec<SegmentInfo>,
     file: Box<dyn DiskFile>,
     checksum: SegmentChecksum,
-    offset: u64,
+    write_offset: u64,
     last_batch: BatchHeader,
-    /// `false` while the last batch needs another batch after it to prove that it was synced. No
-    /// proof is needed if the last batch contains no data, or if the log was just opened.
+    /// `false` if the last batch contains data, and no later batch proves yet that it was synced.
+    /// A batch without data needs no proof, and neither does the last batch of a newly opened log.
     is_last_batch_proven: bool,
     next_segment: Option<NewSegment>,
-    /// Tells whether the next segment is already being prepared. The matching `Arc` is held by the
-    /// `SegmentJob`, and afterwards by the `NewSegment` that the job has created.
+    /// Prevents two jobs from preparing the next segment at once. A `SegmentJob` holds the matching
+    /// `Arc`, and passes it on to the `NewSegment` that it creates. So `upgrade` succeeds as long
+    /// as the job or its result exists.
     job_guard: Weak<()>,
-    /// How many jobs were handed out. Makes the names of their files unique.
+    /// How many `SegmentJob`s were created. The count gives the file of each job a unique name.
     job_count: u64,
     buffer: Vec<u8>,
 }
 
 /// How much memory the buffer keeps between batches.
-const BUFFER_BYTES_KEPT: usize = 8 << 20;
+const IDLE_BUFFER_BYTES_MAX: usize = 8 << 20;
 
 impl SegmentFactory {
-    fn header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
+    fn new_header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
         SegmentHeader {
             owner: self.owner,
             sequence,
@@ -72,38 +77,38 @@ impl SegmentFactory {
 
     /// Durably creates a segment that contains these batches. The file is written under a temporary
     /// name and then renamed, so it appears completely or not at all. An existing segment with the
-    /// same number is replaced.
+    /// same sequence number is replaced.
     fn create_segment(
         &self,
         header: &SegmentHeader,
         batches: &[u8],
     ) -> Result<Box<dyn DiskFile>, StorageError> {
-        let temporary = format!("{WAL_DIR}/{:010}.tmp", header.sequence);
-        let file = write_segment(&*self.disk, &temporary, header, batches)?;
-        self.rename_segment(&temporary, header.sequence)?;
+        let temporary_path = format!("{WAL_DIR}/{:010}.tmp", header.sequence);
+        let file = write_segment(&*self.disk, &temporary_path, header, batches)?;
+        self.rename_segment(&temporary_path, header.sequence)?;
         Ok(file)
     }
 
-    fn rename_segment(&self, temporary: &str, sequence: u64) -> Result<(), StorageError> {
+    fn rename_segment(&self, temporary_path: &str, sequence: u64) -> Result<(), StorageError> {
         let path = segment_path(sequence);
-        self.disk.rename(temporary, &path).map_err(self.disk.failed("rename", &path))?;
+        self.disk.rename(temporary_path, &path).map_err(self.disk.error_mapper("rename", &path))?;
         self.sync_dir()
     }
 
     fn sync_dir(&self) -> Result<(), StorageError> {
-        let synced = self.disk.sync_dir(WAL_DIR);
-        synced.map_err(|error| self.failure(WAL_DIR, "sync", error))
+        let sync_result = self.disk.sync_dir(WAL_DIR);
+        sync_result.map_err(|error| self.fatal_error(WAL_DIR, "sync", error))
     }
 
-    fn open(&self, sequence: u64) -> Result<Box<dyn DiskFile>, StorageError> {
+    fn open_segment(&self, sequence: u64) -> Result<Box<dyn DiskFile>, StorageError> {
         let path = segment_path(sequence);
-        self.disk.open(&path).map_err(self.disk.failed("open", &path))
+        self.disk.open(&path).map_err(self.disk.error_mapper("open", &path))
     }
 
     /// Builds the error for a failure after which it is unknown what is durable. Even a full disk
-    /// is reported as `Io`, because `NoSpace` would allow a retry.
-    fn failure(&self, path: &str, op: &'static str, error: io::Error) -> StorageError {
-        StorageError::Io { file: self.disk.describe(path), op, source: Arc::new(error) }
+    /// is reported as `Io`: after `NoSpace` the caller would retry, which is not safe here.
+    fn fatal_error(&self, path: &str, op: &'static str, error: io::Error) -> StorageError {
+        StorageError::Io { file: self.disk.display_path(path), op, source: Arc::new(error) }
     }
 }
 
@@ -115,59 +120,74 @@ impl Wal {
         records: &[Record<Bytes>],
     ) -> Result<(), StorageError> {
         let disk = factory.disk.clone();
-        let made = disk.create_dir(WAL_DIR).and_then(|()| disk.sync_dir(""));
-        made.map_err(disk.failed("create", WAL_DIR))?;
-        let names = disk.list(WAL_DIR).map_err(disk.failed("list", WAL_DIR))?;
+        let create_result = disk.create_dir(WAL_DIR).and_then(|()| disk.sync_dir(""));
+        create_result.map_err(disk.error_mapper("create", WAL_DIR))?;
+        let names = disk.list(WAL_DIR).map_err(disk.error_mapper("list", WAL_DIR))?;
         for name in names.iter().filter(|name| sequence_of(name).is_some_and(|it| it != 1)) {
             let path = format!("{WAL_DIR}/{name}");
-            disk.remove(&path).map_err(disk.failed("remove", &path))?;
+            disk.remove(&path).map_err(disk.error_mapper("remove", &path))?;
         }
-        // An empty second batch proves that the first one was synced. They can be written together,
-        // because the file gets its final name only after the sync.
+        // An empty second batch proves that the first one was synced. Normally that needs a sync
+        // between the two batches. Here one sync is enough, because recovery does not see the file
+        // until it has its final name, and the file is renamed only after the sync.
         let length = factory
             .first_segment_bytes
             .max(segment_length_for(batch_length(records)) + PAGE as u64);
-        let header = factory.header(1, length);
+        let header = factory.new_header(1, length);
         let mut encoder = BatchEncoder::new(&header);
         encoder.add_batch(1, 0, records);
-        encoder.add_proof();
+        encoder.add_proof_batch();
         factory.create_segment(&header, &encoder.batches)?;
         Ok(())
     }
 
-    /// Opens a log that was examined and is not damaged: makes sure that its end is durable, and
-    /// removes unfinished files.
+    /// Opens a log that recovery has examined and found undamaged. Makes sure that the end of the
+    /// log is durable, and removes unfinished files.
     pub fn open(mut factory: SegmentFactory, examined: ExaminedLog) -> Result<Wal, StorageError> {
-        let ExaminedLog { mut segments, preallocated_next, tail, unproven, leftover_files, .. } =
-            examined;
+        let ExaminedLog {
+            mut segments,
+            preallocated_next,
+            tail,
+            unproven_batch,
+            leftover_files,
+            ..
+        } = examined;
         for name in leftover_files {
             let path = format!("{WAL_DIR}/{name}");
-            factory.disk.remove_if_exists(&path).map_err(factory.disk.failed("remove", &path))?;
+            factory
+                .disk
+                .remove_if_exists(&path)
+                .map_err(factory.disk.error_mapper("remove", &path))?;
         }
-        let has_unproven_data = matches!(unproven, UnprovenBatch::WithData);
-        if let UnprovenBatch::WithoutData { sequence, offset, bytes } = unproven {
-            let mut file = factory.open(sequence)?;
-            let rewritten = file.write_at(offset, &bytes).and_then(|()| file.sync());
-            rewritten.map_err(|error| factory.failure(&segment_path(sequence), "sync", error))?;
+        let has_unproven_data = matches!(unproven_batch, UnprovenBatch::WithData);
+        // The last batch might not be durable. If it has no data, it can be rewritten in place.
+        if let UnprovenBatch::WithoutData { sequence, offset, bytes } = unproven_batch {
+            let mut file = factory.open_segment(sequence)?;
+            let rewrite_result = file.write_at(offset, &bytes).and_then(|()| file.sync());
+            rewrite_result
+                .map_err(|error| factory.fatal_error(&segment_path(sequence), "sync", error))?;
         }
         // Sync the folder: the names of the segments are visible, but might not be durable yet.
         factory.sync_dir()?;
 
-        let mut end = tail.end;
+        let mut end_offset = tail.end_offset;
         let mut last_batch = examined.last_batch;
+        // The tail is the last used segment. It is replaced by a synced copy in two cases: its last
+        // batch has data that might not be durable, or it ends in a partly written (torn) batch.
+        // Rewriting the data in place could damage data that was already acknowledged.
         let file = if has_unproven_data || tail.has_torn_batch {
-            let (header, batches, last) = reencode_tail(&mut factory, &tail);
-            end = PAGE as u64 + batches.len() as u64;
-            last_batch = last.unwrap_or(last_batch);
+            let (header, batches, last_reencoded_batch) = reencode_tail(&mut factory, &tail);
+            end_offset = PAGE as u64 + batches.len() as u64;
+            last_batch = last_reencoded_batch.unwrap_or(last_batch);
             let info = segments.last_mut().expect("the tail is one of the segments");
             info.header = header;
             factory.create_segment(&header, &batches)?
         } else {
-            factory.open(tail.header.sequence)?
+            factory.open_segment(tail.header.sequence)?
         };
         let next_segment = match preallocated_next {
             Some(header) => {
-                Some(NewSegment::with_final_name(factory.open(header.sequence)?, header))
+                Some(NewSegment::with_final_name(factory.open_segment(header.sequence)?, header))
             }
             None => None,
         };
@@ -177,7 +197,7 @@ impl Wal {
             segments,
             file,
             checksum: SegmentChecksum::new(header.salt),
-            offset: end,
+            write_offset: end_offset,
             last_batch,
             is_last_batch_proven: true,
             next_segment,
@@ -187,21 +207,22 @@ impl Wal {
         })
     }
 
-    /// Makes sure that a batch of this length fits into the current segment, if need be by
-    /// switching to the next one. If it fails with `NoSpace`, the log is unchanged.
-    pub fn make_room(&mut self, state: &LogState, length: u64) -> Result<(), StorageError> {
-        let end = self.offset + round_up_to_page(length) + PAGE as u64;
-        if !self.is_segment_empty() && end <= self.current().length {
+    /// Makes sure that a batch of `batch_bytes` fits into the current segment. Switches to the next
+    /// segment if necessary. After a `NoSpace` error, the log is unchanged.
+    pub fn make_room(&mut self, state: &LogState, batch_bytes: u64) -> Result<(), StorageError> {
+        // One more page must stay free for the close record.
+        let required_end = self.write_offset + round_up_to_page(batch_bytes) + PAGE as u64;
+        if !self.is_segment_empty() && required_end <= self.current_header().length {
             return Ok(());
         }
-        let needed_bytes = segment_length_for(length + state.state_record().encode().length());
+        let needed_bytes = segment_length_for(batch_bytes + state.state_record().encode().length());
         if !self.is_segment_empty() {
             self.ensure_next_segment(needed_bytes)?;
             return self.switch_segment(state.positions.last());
         }
-        if self.current().length < needed_bytes {
+        if self.current_header().length < needed_bytes {
             // The current segment is still empty, so a larger one can replace it.
-            let header = self.factory.header(self.current().sequence, needed_bytes);
+            let header = self.factory.new_header(self.current_header().sequence, needed_bytes);
             self.file = self.factory.create_segment(&header, &[])?;
             self.checksum = SegmentChecksum::new(header.salt);
             self.segments.last_mut().expect("there is always a segment").header = header;
@@ -213,37 +234,39 @@ impl Wal {
     /// record must be the state record. Returns the size of the batch in the file, and how long the
     /// sync took.
     pub fn append(&mut self, records: &[Record<Bytes>]) -> Result<(u64, Duration), StorageError> {
-        let sync_took = self.write_batch(records)?;
+        let sync_duration = self.write_batch(records)?;
         let entries = records.iter().filter(|record| record.kind == RecordKind::Entry);
-        let highest = entries.map(|record| Index(record.index)).max();
+        let highest_index = entries.map(|record| Index(record.index)).max();
         let info = self.segments.last_mut().expect("there is always a segment");
-        info.highest_index = info.highest_index.max(highest.unwrap_or_default());
+        info.highest_index = info.highest_index.max(highest_index.unwrap_or_default());
         self.is_last_batch_proven = records.is_empty();
-        Ok((self.last_batch.padded_length(), sync_took))
+        Ok((self.last_batch.padded_length(), sync_duration))
     }
 
-    /// Writes an empty batch, unless the last batch is already known to be synced. `last` is the
-    /// last entry of the log.
-    pub fn prove_last_batch(&mut self, last: LogPosition) -> Result<(), StorageError> {
+    /// Writes an empty batch to prove that the last batch was synced, unless no proof is needed.
+    /// `last_entry` is the last entry of the log.
+    pub fn append_empty_batch(&mut self, last_entry: LogPosition) -> Result<(), StorageError> {
         if self.is_last_batch_proven {
             return Ok(());
         }
-        if self.offset + 2 * PAGE as u64 <= self.current().length {
+        if self.write_offset + 2 * PAGE as u64 <= self.current_header().length {
             return self.append(&[]).map(drop);
         }
         // There is only room for the close record, which ends the segment. That record also proves
-        // that the last batch was synced.
-        if self.next_segment.is_some() { self.switch_segment(last) } else { Ok(()) }
+        // that the last batch was synced. Without a next segment, the batch stays unproven.
+        if self.next_segment.is_some() { self.switch_segment(last_entry) } else { Ok(()) }
     }
 
-    /// Forgets the oldest segments, up to the first one that contains an entry above `position`.
-    /// Returns their paths, oldest first: they must be removed in this order.
+    /// Forgets the oldest segments, as long as they contain no entry after `position`. Returns the
+    /// paths of the forgotten segments, oldest first. The caller must remove the files in this
+    /// order, because recovery treats a gap between segments as damage.
     pub fn forget_segments_through(&mut self, position: LogPosition) -> Vec<String> {
         // The last segment is still being written.
-        let older = &self.segments[..self.segments.len() - 1];
-        let unneeded = older.iter().take_while(|info| info.highest_index <= position.index).count();
-        let unneeded = self.segments.drain(..unneeded);
-        unneeded.map(|info| segment_path(info.header.sequence)).collect()
+        let closed_segments = &self.segments[..self.segments.len() - 1];
+        let unneeded_count =
+            closed_segments.iter().take_while(|info| info.highest_index <= position.index).count();
+        let unneeded_segments = self.segments.drain(..unneeded_count);
+        unneeded_segments.map(|info| segment_path(info.header.sequence)).collect()
     }
 
     /// Returns a job that creates the next segment, unless that segment or a job for it exists
@@ -252,44 +275,48 @@ impl Wal {
         if self.next_segment.is_some() || self.job_guard.upgrade().is_some() {
             return None;
         }
-        let pending_guard = Arc::new(());
-        self.job_guard = Arc::downgrade(&pending_guard);
+        let job_guard = Arc::new(());
+        self.job_guard = Arc::downgrade(&job_guard);
         self.job_count += 1;
         let header = self.next_header(0);
         let path = format!("{WAL_DIR}/ahead-{}.tmp", self.job_count);
-        Some(SegmentJob { disk: self.factory.disk.clone(), path, header, pending_guard })
+        Some(SegmentJob { disk: self.factory.disk.clone(), path, header, job_guard })
     }
 
     /// Takes the segment that a job has created. If the log could not wait for the job and has
     /// created the segment itself, the job's file is removed.
-    pub fn adopt(&mut self, made: NewSegment) {
-        let next = self.current().sequence + 1;
-        if self.next_segment.is_none() && made.header.sequence == next {
-            self.next_segment = Some(made);
-        } else if let Err(error) = self.factory.disk.remove(&made.path) {
-            log::warn!("could not remove {}: {error}", self.factory.disk.describe(&made.path));
+    pub fn adopt_segment(&mut self, segment: NewSegment) {
+        let next_sequence = self.current_header().sequence + 1;
+        if self.next_segment.is_none() && segment.header.sequence == next_sequence {
+            self.next_segment = Some(segment);
+        } else if let Err(error) = self.factory.disk.remove(&segment.path) {
+            log::warn!(
+                "could not remove {}: {error}",
+                self.factory.disk.display_path(&segment.path)
+            );
         }
     }
 
-    /// Whether there is room for more: the next segment exists, or half of this one is free.
+    /// Whether the log has room for more batches: either the next segment exists, or at least half
+    /// of the current segment is free.
     pub fn has_room(&self) -> bool {
-        self.next_segment.is_some() || self.offset <= self.current().length / 2
+        self.next_segment.is_some() || self.write_offset <= self.current_header().length / 2
     }
 
     /// Whether nothing was written to the current segment yet.
     pub fn is_segment_empty(&self) -> bool {
-        self.offset == PAGE as u64
+        self.write_offset == PAGE as u64
     }
 
     /// The last entry before the oldest segment.
-    pub fn start(&self) -> LogPosition {
+    pub fn log_start(&self) -> LogPosition {
         self.segments[0].previous_entry
     }
 
     pub fn stats(&self) -> StorageStats {
         let next = self.next_segment.as_ref().map(|next| next.header.length);
-        let used = self.segments.iter().map(|info| info.header.length);
-        StorageStats { segments: self.segments.len(), wal_bytes: used.chain(next).sum() }
+        let segment_lengths = self.segments.iter().map(|info| info.header.length);
+        StorageStats { segments: self.segments.len(), wal_bytes: segment_lengths.chain(next).sum() }
     }
 
     pub fn disk(&self) -> Arc<dyn Disk> {
@@ -300,8 +327,8 @@ impl Wal {
     fn switch_segment(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
         let next = self.next_segment.take();
         let next = next.expect("the next segment is created before switching to it");
-        // The next segment needs its final name, durably, before the close record says that it
-        // exists.
+        // The next segment needs its final name, durably, before the close record is written,
+        // because that record tells recovery to expect a next segment.
         if next.is_temporary()
             && let Err(error) = self.factory.rename_segment(&next.path, next.header.sequence)
         {
@@ -312,7 +339,7 @@ impl Wal {
         self.write_batch(&[LogRecord::Close.encode()])?;
         self.file = next.file;
         self.checksum = SegmentChecksum::new(next.header.salt);
-        self.offset = PAGE as u64;
+        self.write_offset = PAGE as u64;
         // The close record needs no proof: it contains no data that could be lost.
         self.is_last_batch_proven = true;
         self.segments.push(SegmentInfo {
@@ -324,16 +351,16 @@ impl Wal {
     }
 
     /// Creates the next segment now, unless it exists already and has at least this size.
-    fn ensure_next_segment(&mut self, bytes: u64) -> Result<(), StorageError> {
-        if let Some(too_small) = self.next_segment.take_if(|next| next.header.length < bytes)
+    fn ensure_next_segment(&mut self, bytes_min: u64) -> Result<(), StorageError> {
+        if let Some(too_small) = self.next_segment.take_if(|next| next.header.length < bytes_min)
             && too_small.is_temporary()
         {
             let disk = &self.factory.disk;
             disk.remove_if_exists(&too_small.path)
-                .map_err(disk.failed("remove", &too_small.path))?;
+                .map_err(disk.error_mapper("remove", &too_small.path))?;
         }
         if self.next_segment.is_none() {
-            let header = self.next_header(bytes);
+            let header = self.next_header(bytes_min);
             // This also replaces a segment that is too small, if it already has the final name.
             let file = self.factory.create_segment(&header, &[])?;
             self.next_segment = Some(NewSegment::with_final_name(file, header));
@@ -342,103 +369,109 @@ impl Wal {
     }
 
     /// The header of the next segment. That segment is twice as large as the current one, up to
-    /// `bytes_max`, but has at least `bytes_min` bytes.
+    /// `segment_bytes_max`, but has at least `bytes_min` bytes.
     fn next_header(&mut self, bytes_min: u64) -> SegmentHeader {
-        let SegmentHeader { sequence, length, .. } = *self.current();
-        let SegmentFactory { first_segment_bytes, bytes_max, .. } = self.factory;
-        let doubled = (2 * length).min(bytes_max).max(first_segment_bytes).max(bytes_min);
-        self.factory.header(sequence + 1, round_up_to_page(doubled))
+        let SegmentHeader { sequence, length, .. } = *self.current_header();
+        let SegmentFactory { first_segment_bytes, segment_bytes_max, .. } = self.factory;
+        let next_length =
+            (2 * length).min(segment_bytes_max).max(first_segment_bytes).max(bytes_min);
+        self.factory.new_header(sequence + 1, round_up_to_page(next_length))
     }
 
     /// Writes and syncs one batch. Returns how long the sync took.
     fn write_batch(&mut self, records: &[Record<Bytes>]) -> Result<Duration, StorageError> {
         let sequence = self.last_batch.next_sequence();
-        let previous = self.last_batch.crc;
-        let (buffer, offset) = (&mut self.buffer, self.offset);
-        let header = encode_batch(buffer, &self.checksum, offset, sequence, previous, records);
-        let end = self.offset + header.padded_length();
-        assert!(end <= self.current().length, "a batch must fit into its segment");
+        let previous_crc = self.last_batch.crc;
+        let (buffer, offset) = (&mut self.buffer, self.write_offset);
+        let header = encode_batch(buffer, &self.checksum, offset, sequence, previous_crc, records);
+        let end = self.write_offset + header.padded_length();
+        assert!(end <= self.current_header().length, "a batch must fit into its segment");
 
-        let written = self.file.write_at(self.offset, &self.buffer);
-        written.map_err(|error| self.failure("write", error))?;
+        let write_result = self.file.write_at(self.write_offset, &self.buffer);
+        write_result.map_err(|error| self.fatal_error("write", error))?;
         let sync_started_at = Instant::now();
-        let synced = self.file.sync();
-        synced.map_err(|error| self.failure("sync", error))?;
-        let sync_took = sync_started_at.elapsed();
+        let sync_result = self.file.sync();
+        sync_result.map_err(|error| self.fatal_error("sync", error))?;
+        let sync_duration = sync_started_at.elapsed();
 
-        self.offset = end;
+        self.write_offset = end;
         self.last_batch = header;
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_BYTES_KEPT);
-        Ok(sync_took)
+        self.buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
+        Ok(sync_duration)
     }
 
-    fn failure(&self, op: &'static str, error: io::Error) -> StorageError {
-        self.factory.failure(&segment_path(self.current().sequence), op, error)
+    fn fatal_error(&self, op: &'static str, error: io::Error) -> StorageError {
+        self.factory.fatal_error(&segment_path(self.current_header().sequence), op, error)
     }
 
-    fn current(&self) -> &SegmentHeader {
+    fn current_header(&self) -> &SegmentHeader {
         &self.segments.last().expect("there is always a segment").header
     }
 }
 
-/// The length of a segment that has room for a batch of this length and for the close record.
+/// The length of a segment with room for its header, a batch of this length, and the close record.
 fn segment_length_for(batch_length: u64) -> u64 {
     PAGE as u64 + round_up_to_page(batch_length) + PAGE as u64
 }
 
-/// Encodes the valid batches of the tail (the last used segment) again with a new salt, for a file
-/// that replaces the tail. Adds an empty batch as proof that they were synced. Returns the new
-/// segment header, the encoded batches, and the header of the last one.
+/// Builds the content of a file that replaces the tail (the last used segment): the tail's valid
+/// batches with a new checksum salt, then an empty batch as proof that they were synced. Returns
+/// the new segment header, the encoded batches, and the header of the last batch.
 fn reencode_tail(
     factory: &mut SegmentFactory,
-    tail: &TailSegment,
+    tail: &LoadedSegment,
 ) -> (SegmentHeader, Vec<u8>, Option<BatchHeader>) {
     // Leave room for the empty batch and for the close record. If the segment was full, it grows by
     // a page.
-    let length = tail.header.length.max(tail.end + 2 * PAGE as u64);
-    let header = factory.header(tail.header.sequence, length);
+    let length = tail.header.length.max(tail.end_offset + 2 * PAGE as u64);
+    let header = factory.new_header(tail.header.sequence, length);
     let checksum = SegmentChecksum::new(tail.header.salt);
     let mut encoder = BatchEncoder::new(&header);
     for (offset, batch) in &tail.batches {
         let records = read_records(&checksum, &tail.bytes, *offset, batch)
             .expect("the same bytes were read a moment ago");
-        // Each batch stores the checksum of the previous batch. The first keeps its old value,
-        // which refers to the previous segment; the others get the new checksums.
-        let previous = encoder.last.map_or(batch.previous, |last| last.crc);
-        encoder.add_batch(batch.sequence, previous, &records);
+        // Each batch stores the checksum of the previous batch. In the first batch that value
+        // stays the same, because it refers to the previous segment, which is not rewritten.
+        let previous_crc = encoder.last_batch.map_or(batch.previous_crc, |last| last.crc);
+        encoder.add_batch(batch.sequence, previous_crc, &records);
     }
-    if encoder.last.is_some() {
-        encoder.add_proof();
+    if encoder.last_batch.is_some() {
+        encoder.add_proof_batch();
     }
-    (header, encoder.batches, encoder.last)
+    (header, encoder.batches, encoder.last_batch)
 }
 
 /// Encodes the batches of a new segment.
 struct BatchEncoder {
     checksum: SegmentChecksum,
     batches: Vec<u8>,
-    last: Option<BatchHeader>,
+    last_batch: Option<BatchHeader>,
     buffer: Vec<u8>,
 }
 
 impl BatchEncoder {
     fn new(header: &SegmentHeader) -> BatchEncoder {
         let checksum = SegmentChecksum::new(header.salt);
-        BatchEncoder { checksum, batches: Vec::new(), last: None, buffer: Vec::new() }
+        BatchEncoder { checksum, batches: Vec::new(), last_batch: None, buffer: Vec::new() }
     }
 
-    fn add_batch<P: AsRef<[u8]>>(&mut self, sequence: u64, previous: u32, records: &[Record<P>]) {
+    fn add_batch<P: AsRef<[u8]>>(
+        &mut self,
+        sequence: u64,
+        previous_crc: u32,
+        records: &[Record<P>],
+    ) {
         let offset = (PAGE + self.batches.len()) as u64;
         let buffer = &mut self.buffer;
-        let header = encode_batch(buffer, &self.checksum, offset, sequence, previous, records);
+        let header = encode_batch(buffer, &self.checksum, offset, sequence, previous_crc, records);
         self.batches.extend_from_slice(&self.buffer);
-        self.last = Some(header);
+        self.last_batch = Some(header);
     }
 
     /// Adds an empty batch, which proves that the previous batch was synced.
-    fn add_proof(&mut self) {
-        let last = self.last.expect("there is a batch to prove");
+    fn add_proof_batch(&mut self) {
+        let last = self.last_batch.expect("there is a batch to prove");
         self.add_batch::<&[u8]>(last.next_sequence(), last.crc, &[]);
     }
 }

@@ -28,20 +28,20 @@ struct NetworkState {
     /// The nodes that have called `listen`, by address.
     listeners: BTreeMap<String, Arc<dyn Endpoint>>,
     /// The links that lose every message, as (sender, receiver).
-    cut: BTreeSet<(NodeId, NodeId)>,
+    cut_links: BTreeSet<(NodeId, NodeId)>,
     /// Nodes whose links lose every message, in both directions.
-    isolated: BTreeSet<NodeId>,
+    isolated_nodes: BTreeSet<NodeId>,
 }
 
 impl NetworkState {
     fn can_deliver(&self, from: NodeId, to: NodeId) -> bool {
-        !(self.cut.contains(&(from, to))
-            || self.isolated.contains(&from)
-            || self.isolated.contains(&to))
+        !(self.cut_links.contains(&(from, to))
+            || self.isolated_nodes.contains(&from)
+            || self.isolated_nodes.contains(&to))
     }
 }
 
-/// A node as the network sees it, whatever its state machine.
+/// What the network needs from a node. The trait hides the type of the node's state machine.
 trait NetworkNode: Send + Sync {
     fn receive(&self, messages: Vec<Message>);
     fn peer_down(&self, peer: NodeId);
@@ -73,8 +73,8 @@ impl InMemoryNetwork {
         InMemoryNetwork::default()
     }
 
-    /// The transport for [`Node::open_member`](crate::node::Node::open_member) at this address,
-    /// which is any `host:port`, such as `a:1`.
+    /// The transport for [`Node::open_member`](crate::node::Node::open_member) at this address. The
+    /// address can be any text of the form `host:port`, such as `a:1`.
     pub fn bind(&self, address: &str) -> InMemoryTransport {
         InMemoryTransport { network: self.clone(), address: address.to_owned() }
     }
@@ -91,7 +91,7 @@ impl InMemoryNetwork {
     }
 
     /// Disconnects a node as if its process had ended: messages to it are lost, and the other nodes
-    /// are told at once, as they would be by a refused connection.
+    /// are told at once, just as a refused connection would tell them on a real network.
     pub fn disconnect(&self, id: NodeId) {
         let mut state = lock(&self.shared);
         state.nodes.remove(&id);
@@ -105,19 +105,19 @@ impl InMemoryNetwork {
     /// Drops every message from `from` to `to`; the other direction is not affected. No node is
     /// told.
     pub fn cut(&self, from: NodeId, to: NodeId) {
-        lock(&self.shared).cut.insert((from, to));
+        lock(&self.shared).cut_links.insert((from, to));
     }
 
     /// Drops every message from and to this node. No node is told.
     pub fn isolate(&self, id: NodeId) {
-        lock(&self.shared).isolated.insert(id);
+        lock(&self.shared).isolated_nodes.insert(id);
     }
 
     /// Restores all links, including the links of isolated nodes.
     pub fn heal(&self) {
         let mut state = lock(&self.shared);
-        state.cut.clear();
-        state.isolated.clear();
+        state.cut_links.clear();
+        state.isolated_nodes.clear();
     }
 }
 
@@ -130,8 +130,8 @@ pub struct InMemoryTransport {
 
 impl Transport for InMemoryTransport {
     fn send(&mut self, messages: Vec<Message>) {
-        // Grouped by receiver first, so that each inbox is locked only once, and no lock is held
-        // while another node receives.
+        // Group the messages by receiver, so that each inbox is locked only once. The network's
+        // lock is released before a node receives its messages.
         let mut outgoing: BTreeMap<NodeId, Vec<Message>> = BTreeMap::new();
         for message in messages {
             outgoing.entry(message.to).or_default().push(message);
@@ -176,22 +176,23 @@ impl MemberTransport for InMemoryTransport {
         let state = lock(&self.network.shared);
         let endpoints = state.listeners.get(&self.address).zip(state.listeners.get(address));
         let endpoints = endpoints.filter(|(from, to)| state.can_deliver(from.id(), to.id()));
-        let Some((from, node)) = endpoints.map(|(from, to)| (from.id(), Arc::clone(to))) else {
+        let Some((from, receiver)) = endpoints.map(|(from, to)| (from.id(), Arc::clone(to))) else {
             return Err(RequestError::NotSent(format!("no node can be reached at {address}")));
         };
         drop(state);
-        let (to, (sender, answer)) = (node.id(), mpsc::channel());
+        let (to, (answer_sender, answer_receiver)) = (receiver.id(), mpsc::channel());
         // Answer on a separate thread, so that we can time out. A late answer is discarded.
-        let answer_thread = thread::Builder::new().spawn(move || sender.send(node.answer(request)));
+        let answer_thread =
+            thread::Builder::new().spawn(move || answer_sender.send(receiver.answer(request)));
         answer_thread.map_err(|error| RequestError::NotSent(error.to_string()))?;
-        let answer = answer.recv_timeout(timeout).ok();
+        let answer = answer_receiver.recv_timeout(timeout).ok();
         let answer = answer.filter(|_| lock(&self.network.shared).can_deliver(to, from));
         answer.ok_or_else(|| RequestError::NoAnswer(format!("no answer within {timeout:?}")))
     }
 
     fn close(&self) {
-        let closed = lock(&self.network.shared).listeners.remove(&self.address);
-        if let Some(node) = closed {
+        let listener = lock(&self.network.shared).listeners.remove(&self.address);
+        if let Some(node) = listener {
             self.network.disconnect(node.id());
         }
     }

@@ -1,7 +1,7 @@
 //! How nodes reach each other. Use [`TcpTransport`] between processes, and [`InMemoryNetwork`]
-//! within one.
+//! within one process.
 //!
-//! # Writing your own
+//! # Writing your own transport
 //!
 //! For TLS, QUIC or the RPC system that your program has already, implement [`MemberTransport`],
 //! and run [`conformance::check_member_transport`] in a test. A transport carries two things:
@@ -18,8 +18,8 @@
 //! | deliver a message unchanged or not at all, and only within its cluster | Raft trusts what it receives |
 //! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | otherwise a follower would be stuck at an entry that is too large to send |
 //! | not let heartbeats and votes wait behind appends and snapshots ([`StreamKind::of`](stream::StreamKind::of)) | otherwise followers would time out and replace a busy leader |
-//! | hold no lock that `send` takes while it calls `receive` | `receive` may call `send` on the same thread |
-//! | connect again by itself, at the address that [`Endpoint::address_of`] returns now | members restart, and may change their address |
+//! | release every lock that `send` needs before it calls `receive` | `receive` may call `send` on the same thread, which would deadlock |
+//! | connect again by itself, at the address that [`Endpoint::address_of`] currently returns | members restart, and may change their address |
 //!
 //! A transport *may* lose, duplicate, delay and reorder messages: Raft resends as needed.
 //! Replication is much faster, though, if appends to one peer usually keep their order. A transport
@@ -32,8 +32,8 @@
 //! | a transport must | why |
 //! |---|---|
 //! | deliver a request unchanged and *at most once*: no retries | a retry could apply a command twice |
-//! | say [`RequestError::NotSent`] only if the request can never arrive | the node sends the request again after this error |
-//! | return from `request` at about its timeout, at the latest | submitted commands wait until it returns |
+//! | return [`RequestError::NotSent`] only if the request can never arrive | the node sends the request again after this error |
+//! | return from `request` by the timeout, or shortly after it | a forwarded command waits until `request` returns |
 //! | answer requests concurrently, and deliver messages meanwhile | an answer may take seconds |
 //!
 //! Whoever can send messages or requests to a node controls the cluster. It is the transport's task
@@ -52,18 +52,18 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 pub use in_memory::{InMemoryNetwork, InMemoryTransport};
-pub use tcp::{Access, TcpOptions, TcpTransport};
+pub use tcp::{AllowedPeers, TcpOptions, TcpTransport};
 
 use crate::message::Message;
 use crate::types::{ClusterId, NodeId};
 
 /// Sends messages to other nodes.
 pub trait Transport: Send + 'static {
-    /// Sends each message to the node `message.to`, in this order if possible. It must return at
+    /// Sends each message to the node `message.to`, in order if possible. This call must return at
     /// once: it queues the messages that fit, and drops the rest.
     ///
-    /// Pass messages from peers to [`Endpoint::receive`], or, if the node was started with
-    /// [`Node::start`](crate::node::Node::start), to
+    /// In the other direction, deliver incoming messages to [`Endpoint::receive`]. If the node was
+    /// started with [`Node::start`](crate::node::Node::start), deliver them instead to
     /// [`Handle::receive`](crate::node::Handle::receive). `receive` might in turn call `send`, so
     /// do not hold a lock that `send` takes while you call `receive`.
     fn send(&mut self, messages: Vec<Message>);

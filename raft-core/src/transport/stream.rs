@@ -2,9 +2,10 @@
 //! to send, and the detection of a lost connection. The transport supplies the clock and the
 //! connection, which may be any byte stream.
 //!
-//! Two streams connect a node to a peer ([`StreamKind`]), so that urgent messages never wait behind
-//! large ones or behind a disk write. The node that opens the streams sends its requests on them;
-//! the answers come back on the same stream. Each end has an [`Outgoing`] and an [`Incoming`] half:
+//! A node opens two streams to each peer ([`StreamKind`]), so that urgent messages never wait
+//! behind large ones or behind a disk write. The node sends its requests on these streams, and each
+//! answer comes back on the stream of its request. Each end of a stream has an [`Outgoing`] and an
+//! [`Incoming`] half:
 //!
 //! ```text
 //! node that opened it                                    peer
@@ -38,12 +39,12 @@ pub enum StreamKind {
     Log,
 }
 
-/// What a stream carries in one direction.
+/// One of the two directions of a stream, named after what it carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Traffic {
+pub enum Direction {
     /// Requests, from the node that opened the stream.
     Requests,
-    /// The answers to them, from its peer.
+    /// Answers, from the peer that accepted the stream.
     Answers,
 }
 
@@ -67,7 +68,8 @@ pub struct Outgoing {
     queue_bytes_max: u64,
     encoded: FrameBuffer,
     answer_timeout: Duration,
-    /// When we began waiting for an answer to a heartbeat, pre-vote or read index request.
+    /// The time at which this node began to wait for an answer to a heartbeat, pre-vote or read
+    /// index request. `None` if the node is not waiting.
     unanswered_since: Option<Time>,
     /// The heartbeat whose answer will measure the round trip: its id, and when it was queued.
     timed_heartbeat: Option<(u64, Time)>,
@@ -79,25 +81,25 @@ pub struct Outgoing {
 pub struct Incoming {
     link: PeerLink,
     kind: StreamKind,
-    traffic: Traffic,
+    direction: Direction,
     decoder: FrameDecoder,
     buffer: BytesMut,
     /// Whether the buffer was enlarged for a large frame. Such a buffer is freed once empty.
     is_buffer_large: bool,
 }
 
-/// About how many bytes are encoded at a time. This is enough for one write. The rest of the queue
-/// is not encoded yet, so that a newer heartbeat can still replace a queued one.
+/// About how many bytes are encoded at a time: enough for one write to the connection. The other
+/// messages stay in the queue, where a newer heartbeat can still replace an older one.
 const ENCODE_AHEAD_BYTES: usize = 256 << 10;
 
-/// The minimum room for the next read.
-const READ_BYTES: usize = 64 << 10;
+/// The minimum free space in the receive buffer before each read.
+const READ_BYTES_MIN: usize = 64 << 10;
 
 /// The most bytes reserved at once for a large frame. The limit is needed because a peer may
 /// announce a frame length and never send that many bytes.
 const RESERVED_BYTES_MAX: usize = 64 << 20;
 
-/// A buffer that has grown beyond this is released once it is empty.
+/// A receive buffer that has grown beyond this size is released once it is empty.
 const KEPT_BUFFER_BYTES_MAX: usize = 1 << 20;
 
 impl StreamKind {
@@ -156,7 +158,7 @@ impl Outgoing {
     pub fn push(&mut self, now: Time, message: Message) -> bool {
         let is_heartbeat = |it: &Message| matches!(it.body, Body::Heartbeat { .. });
         if is_heartbeat(&message) {
-            self.remove(is_heartbeat);
+            self.remove_queued(is_heartbeat);
         }
         let bytes = message_size(&message);
         if !self.queue.is_empty() && self.queue_bytes_max < self.queue_bytes + bytes {
@@ -213,15 +215,15 @@ impl Outgoing {
     pub fn on_message(&mut self, now: Time, message: &Message) {
         self.unanswered_since = None;
         if matches!(message.body, Body::HeartbeatReply { .. })
-            && let Some((_, sent)) = self.timed_heartbeat.take_if(|(id, _)| *id <= message.id)
+            && let Some((_, queued_at)) = self.timed_heartbeat.take_if(|(id, _)| *id <= message.id)
         {
-            let took = now.since(sent);
+            let sample = now.since(queued_at);
             // An exponential moving average: the new value has a weight of 1/8.
-            self.round_trip = Some(self.round_trip.map_or(took, |it| it - it / 8 + took / 8));
+            self.round_trip = Some(self.round_trip.map_or(sample, |it| it - it / 8 + sample / 8));
         }
     }
 
-    /// When the connection will be considered lost, unless the peer sends something first.
+    /// The time at which the connection counts as lost, unless the peer sends something first.
     /// `Time::NEVER` if no answer is outstanding.
     pub fn answer_deadline(&self) -> Time {
         self.unanswered_since.map_or(Time::NEVER, |since| since + self.answer_timeout)
@@ -244,7 +246,7 @@ impl Outgoing {
         dropped
     }
 
-    fn remove(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
+    fn remove_queued(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
         if self.queue.iter().any(&is_obsolete) {
             self.queue.retain(|message| !is_obsolete(message));
             self.queue_bytes = self.queue.iter().map(message_size).sum();
@@ -258,11 +260,11 @@ impl Incoming {
     pub fn new(
         link: PeerLink,
         kind: StreamKind,
-        traffic: Traffic,
+        direction: Direction,
         frame_bytes_max: usize,
     ) -> Incoming {
         let decoder = FrameDecoder::new(frame_bytes_max);
-        Incoming { link, kind, traffic, decoder, buffer: BytesMut::new(), is_buffer_large: false }
+        Incoming { link, kind, direction, decoder, buffer: BytesMut::new(), is_buffer_large: false }
     }
 
     /// The sender and the receiver.
@@ -270,19 +272,19 @@ impl Incoming {
         self.link
     }
 
-    /// The buffer to which received bytes have to be appended. It has room for at least 64 KiB.
+    /// The buffer to which the transport appends received bytes. It has room for at least 64 KiB.
     pub fn buffer(&mut self) -> &mut BytesMut {
-        let missing = self.decoder.missing(&self.buffer);
-        self.is_buffer_large |= KEPT_BUFFER_BYTES_MAX < missing;
-        self.buffer.reserve(missing.clamp(READ_BYTES, RESERVED_BYTES_MAX));
+        let missing_bytes = self.decoder.missing_bytes(&self.buffer);
+        self.is_buffer_large |= KEPT_BUFFER_BYTES_MAX < missing_bytes;
+        self.buffer.reserve(missing_bytes.clamp(READ_BYTES_MIN, RESERVED_BYTES_MAX));
         &mut self.buffer
     }
 
     /// The next complete message.
     ///
     /// # Errors
-    /// When the bytes are not a valid message, or the message does not belong on this stream. The
-    /// rest of the stream is then unusable.
+    /// Fails if the bytes are not a valid message, or the message does not belong on this stream.
+    /// The rest of the stream is then unusable.
     pub fn take_message(&mut self) -> Result<Option<Message>, Malformed> {
         let Some((cluster, message)) = self.decoder.decode(&mut self.buffer)? else {
             if self.buffer.is_empty() && std::mem::take(&mut self.is_buffer_large) {
@@ -295,10 +297,13 @@ impl Incoming {
             return Err(Malformed::new(format!("a frame on {link}, expected {}", self.link)));
         }
         let kind = StreamKind::of(&message.body);
-        let traffic = if message.body.is_reply() { Traffic::Answers } else { Traffic::Requests };
-        if (kind, traffic) != (Some(self.kind), self.traffic) {
-            let (found, stream) = (message.body.kind(), self.kind.name());
-            return Err(Malformed::new(format!("a {found} on the {stream} stream of {link}")));
+        let direction =
+            if message.body.is_reply() { Direction::Answers } else { Direction::Requests };
+        if (kind, direction) != (Some(self.kind), self.direction) {
+            let (message_kind, stream) = (message.body.kind(), self.kind.name());
+            return Err(Malformed::new(format!(
+                "a {message_kind} on the {stream} stream of {link}"
+            )));
         }
         Ok(Some(message))
     }
@@ -319,11 +324,13 @@ impl std::fmt::Display for PeerLink {
 
 /// The approximate size of a message in the queue.
 pub(super) fn message_size(message: &Message) -> u64 {
-    const HEAD_BYTES: u64 = 96;
+    const OVERHEAD_BYTES: u64 = 96;
     match &message.body {
-        Body::Append { entries, .. } => HEAD_BYTES + entries.iter().map(Entry::size).sum::<u64>(),
-        Body::InstallSnapshot { data, .. } => HEAD_BYTES + data.len() as u64,
-        _ => HEAD_BYTES,
+        Body::Append { entries, .. } => {
+            OVERHEAD_BYTES + entries.iter().map(Entry::size).sum::<u64>()
+        }
+        Body::InstallSnapshot { data, .. } => OVERHEAD_BYTES + data.len() as u64,
+        _ => OVERHEAD_BYTES,
     }
 }
 
@@ -345,7 +352,7 @@ mod tests {
     }
 
     fn heartbeat(id: u64) -> Message {
-        message(id, Body::Heartbeat { round: id, commit: Index(0), leader_commit: Index(0) })
+        message(id, Body::Heartbeat { round: id, capped_commit: Index(0), leader_commit: Index(0) })
     }
 
     fn append(id: u64, bytes: usize) -> Message {
@@ -355,7 +362,7 @@ mod tests {
         message(id, Body::Append { prev, entries: vec![entry], commit: Index(0) })
     }
 
-    fn reply(id: u64) -> Message {
+    fn heartbeat_reply(id: u64) -> Message {
         let [matched, received, applied] = [Index(0); 3];
         let body = Body::HeartbeatReply { round: id, matched, received, applied };
         Message { from: LINK.to, to: LINK.from, term: Term(3), id, body }
@@ -374,7 +381,7 @@ mod tests {
         bytes
     }
 
-    fn ids(incoming: &mut Incoming) -> Vec<u64> {
+    fn take_message_ids(incoming: &mut Incoming) -> Vec<u64> {
         std::iter::from_fn(|| incoming.take_message().expect("the frame is valid"))
             .map(|it| it.id)
             .collect()
@@ -383,18 +390,18 @@ mod tests {
     #[test]
     fn messages_arrive_in_order_however_the_bytes_are_split() {
         let mut outgoing = outgoing();
-        let mut incoming = Incoming::new(LINK, StreamKind::Log, Traffic::Requests, 1 << 20);
-        let mut arrived = Vec::new();
+        let mut incoming = Incoming::new(LINK, StreamKind::Log, Direction::Requests, 1 << 20);
+        let mut arrived_ids = Vec::new();
         for id in 1..=50 {
             assert!(outgoing.push(at(0), append(id, 3000 * (id as usize % 25))));
             incoming.buffer().extend_from_slice(&write(&mut outgoing, 10_007));
-            arrived.extend(ids(&mut incoming));
+            arrived_ids.extend(take_message_ids(&mut incoming));
         }
         while !outgoing.is_empty() {
             incoming.buffer().extend_from_slice(&write(&mut outgoing, 10_007));
-            arrived.extend(ids(&mut incoming));
+            arrived_ids.extend(take_message_ids(&mut incoming));
         }
-        assert_eq!(arrived, (1..=50).collect::<Vec<_>>());
+        assert_eq!(arrived_ids, (1..=50).collect::<Vec<_>>());
         assert_eq!(outgoing.waiting_bytes(), 0);
     }
 
@@ -412,11 +419,11 @@ mod tests {
         let mut outgoing = outgoing();
         outgoing.push(at(0), message(1, Body::ReadIndex));
         (2..=40).for_each(|id| assert!(outgoing.push(at(0), heartbeat(id))));
-        let mut incoming = Incoming::new(LINK, StreamKind::Control, Traffic::Requests, 1 << 10);
+        let mut incoming = Incoming::new(LINK, StreamKind::Control, Direction::Requests, 1 << 10);
         incoming.buffer().extend_from_slice(&write(&mut outgoing, usize::MAX));
-        assert_eq!(ids(&mut incoming), [1, 40]);
+        assert_eq!(take_message_ids(&mut incoming), [1, 40]);
 
-        // Even if there is no room for both.
+        // The newer heartbeat is accepted even if the queue has no room for both heartbeats.
         let mut full = Outgoing::new(LINK.cluster, 150, TIMEOUT);
         assert!(full.push(at(0), heartbeat(1)) && full.push(at(0), heartbeat(2)));
     }
@@ -434,7 +441,7 @@ mod tests {
             at(600),
             "the timeout runs from the first heartbeat"
         );
-        outgoing.on_message(at(180), &reply(2));
+        outgoing.on_message(at(180), &heartbeat_reply(2));
         assert_eq!(outgoing.answer_deadline(), Time::NEVER);
         let last = LogPosition::new(Index(5), Term(2));
         outgoing.push(at(200), message(4, Body::PreVote { last }));
@@ -448,14 +455,14 @@ mod tests {
     }
 
     /// Regression: a connection that was slow to open used to be considered lost at once, which
-    /// dropped the vote queued for it.
+    /// dropped the vote request in its queue.
     #[test]
     fn the_answer_timeout_starts_when_the_connection_opens() {
         let mut outgoing = outgoing();
         outgoing.push(at(100), message(1, Body::ReadIndex));
         outgoing.on_connect(at(900));
         assert_eq!(outgoing.answer_deadline(), at(1400));
-        outgoing.on_message(at(950), &reply(1));
+        outgoing.on_message(at(950), &heartbeat_reply(1));
         outgoing.on_connect(at(2000));
         assert_eq!(outgoing.answer_deadline(), Time::NEVER);
     }
@@ -465,16 +472,16 @@ mod tests {
         let mut outgoing = outgoing();
         outgoing.push(at(0), heartbeat(1));
         outgoing.push(at(5), heartbeat(2));
-        outgoing.on_message(at(8), &reply(1));
+        outgoing.on_message(at(8), &heartbeat_reply(1));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)));
-        outgoing.on_message(at(20), &reply(2));
+        outgoing.on_message(at(20), &heartbeat_reply(2));
         assert_eq!(
             outgoing.round_trip(),
             Some(Duration::from_millis(8)),
             "heartbeat 2 was not timed"
         );
         outgoing.push(at(100), heartbeat(3));
-        outgoing.on_message(at(116), &reply(3));
+        outgoing.on_message(at(116), &heartbeat_reply(3));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(9)));
     }
 
@@ -485,20 +492,21 @@ mod tests {
             outgoing.push(at(0), message);
             write(&mut outgoing, usize::MAX)
         };
-        let stranger = Message { from: NodeId(9), ..heartbeat(1) };
+        let from_other_node = Message { from: NodeId(9), ..heartbeat(1) };
         let answer = Body::AppendReply { result: AppendResult::Matched(Index(1)) };
         for (message, expected) in [
-            (stranger, "n9 -> n2"),
+            (from_other_node, "n9 -> n2"),
             (append(1, 1), "append-entries"),
             (message(1, answer), "append-reply"),
-            (reply(1), "n2 -> n1"),
+            (heartbeat_reply(1), "n2 -> n1"),
         ] {
-            let mut incoming = Incoming::new(LINK, StreamKind::Control, Traffic::Requests, 1 << 10);
+            let mut incoming =
+                Incoming::new(LINK, StreamKind::Control, Direction::Requests, 1 << 10);
             incoming.buffer().extend_from_slice(&frame(heartbeat(7)));
             incoming.buffer().extend_from_slice(&frame(message));
             assert!(matches!(incoming.take_message(), Ok(Some(_))), "the valid frame is delivered");
-            let fault = incoming.take_message().expect_err(expected).to_string();
-            assert!(fault.contains(expected), "{expected} is not in {fault}");
+            let error = incoming.take_message().expect_err(expected).to_string();
+            assert!(error.contains(expected), "{expected} is not in {error}");
         }
     }
 
@@ -506,13 +514,13 @@ mod tests {
     fn a_large_frame_leaves_no_large_buffer_behind() {
         let mut outgoing = outgoing();
         outgoing.push(at(0), append(1, 3 << 20));
-        let mut incoming = Incoming::new(LINK, StreamKind::Log, Traffic::Requests, 8 << 20);
+        let mut incoming = Incoming::new(LINK, StreamKind::Log, Direction::Requests, 8 << 20);
         let frame = write(&mut outgoing, usize::MAX);
         incoming.buffer().extend_from_slice(&frame[..100]);
-        let room = incoming.buffer();
-        assert!(frame.len() <= room.capacity(), "the buffer has room for the whole frame");
-        room.extend_from_slice(&frame[100..]);
-        assert_eq!(ids(&mut incoming), [1]);
+        let buffer = incoming.buffer();
+        assert!(frame.len() <= buffer.capacity(), "the buffer has room for the whole frame");
+        buffer.extend_from_slice(&frame[100..]);
+        assert_eq!(take_message_ids(&mut incoming), [1]);
         assert!(incoming.buffer().capacity() <= KEPT_BUFFER_BYTES_MAX);
     }
 }

@@ -1,10 +1,11 @@
-//! A node that restarts with existing data checks `--peers` and its own address.
+//! Tests how a node that restarts with existing data compares `--peers`, `--join` and its own
+//! address with the membership on its disk.
 
-use raft_core::bootstrap::{Identity, PeerSpec, RestartCheck, Wording, check_restart};
+use raft_core::bootstrap::{Identity, OptionNames, PeerSpec, RestartCheck, check_restart};
 use raft_core::membership::{Member, Membership};
 use raft_core::types::NodeId;
 
-fn peers(list: &str) -> Vec<PeerSpec> {
+fn parse_peers(list: &str) -> Vec<PeerSpec> {
     list.split(',').filter(|one| !one.is_empty()).map(|one| one.parse().expect(one)).collect()
 }
 
@@ -12,14 +13,14 @@ fn own_identity() -> Identity {
     Identity { node_id: NodeId(1), name: "node1".into(), address: "localhost:8001".into() }
 }
 
-fn members(list: &[(u64, &str)]) -> Membership {
+fn voters_at(list: &[(u64, &str)]) -> Membership {
     Membership::of_voters(list.iter().map(|(id, address)| {
         (NodeId(*id), Member { name: format!("node{id}"), address: (*address).to_owned() })
     }))
 }
 
 #[test]
-fn peers_are_host_and_port() {
+fn a_peer_is_parsed_as_host_and_port_with_an_optional_name() {
     for (text, name, address) in [
         ("localhost:8002", None, "localhost:8002"),
         (" db2.example:80 ", None, "db2.example:80"),
@@ -50,23 +51,41 @@ fn peers_are_host_and_port() {
 
 #[test]
 fn a_restarted_node_uses_the_membership_on_its_disk() {
-    let three = members(&[(1, "localhost:8001"), (2, "localhost:8002"), (3, "localhost:8003")]);
-    for same in ["", "localhost:8002,localhost:8003", "127.0.0.1:8003,localhost:8002,[::1]:8001"] {
-        let restart = check_restart(&own_identity(), &peers(same), &[], &three, Wording::FLAGS);
-        assert_eq!(restart, RestartCheck::default(), "{same}");
+    let three_voters =
+        voters_at(&[(1, "localhost:8001"), (2, "localhost:8002"), (3, "localhost:8003")]);
+    for matching_peers in
+        ["", "localhost:8002,localhost:8003", "127.0.0.1:8003,localhost:8002,[::1]:8001"]
+    {
+        let check = check_restart(
+            &own_identity(),
+            &parse_peers(matching_peers),
+            &[],
+            &three_voters,
+            OptionNames::FLAGS,
+        );
+        assert_eq!(check, RestartCheck::default(), "{matching_peers}");
     }
-    for other in ["localhost:8002", "localhost:8002,localhost:8004"] {
-        let restart = check_restart(&own_identity(), &peers(other), &[], &three, Wording::FLAGS);
-        let warning = restart.warning.expect("the lists differ");
-        assert!(warning.contains(other) && warning.contains("node3 (localhost:8003)"), "{warning}");
+    for different_peers in ["localhost:8002", "localhost:8002,localhost:8004"] {
+        let check = check_restart(
+            &own_identity(),
+            &parse_peers(different_peers),
+            &[],
+            &three_voters,
+            OptionNames::FLAGS,
+        );
+        let warning = check.warning.expect("the lists differ");
+        assert!(
+            warning.contains(different_peers) && warning.contains("node3 (localhost:8003)"),
+            "{warning}"
+        );
     }
     assert_eq!(
         check_restart(
             &own_identity(),
-            &peers("localhost:9"),
+            &parse_peers("localhost:9"),
             &[],
             &Membership::default(),
-            Wording::FLAGS
+            OptionNames::FLAGS
         ),
         RestartCheck::default(),
         "any list is accepted if the log has no membership yet"
@@ -74,18 +93,18 @@ fn a_restarted_node_uses_the_membership_on_its_disk() {
 }
 
 #[test]
-fn a_node_with_another_address_is_reported() {
+fn a_changed_own_address_is_reported() {
     for members in
-        [members(&[(1, "localhost:7001")]), members(&[(1, "a:1"), (2, "localhost:8002")])]
+        [voters_at(&[(1, "localhost:7001")]), voters_at(&[(1, "a:1"), (2, "localhost:8002")])]
     {
-        let restart = check_restart(&own_identity(), &[], &[], &members, Wording::FLAGS);
-        assert_eq!(restart.new_address.as_deref(), Some("localhost:8001"));
+        let check = check_restart(&own_identity(), &[], &[], &members, OptionNames::FLAGS);
+        assert_eq!(check.new_address.as_deref(), Some("localhost:8001"));
     }
-    // A node that is not in its stored membership gets no warning. It might still be a member,
-    // because the entry that removed it might never have been committed.
-    let without_this_node = members(&[(2, "localhost:8002"), (3, "localhost:8003")]);
+    // The membership on disk does not list this node, but that causes no warning. The entry that
+    // removed the node might never be committed, so the node might still be a member.
+    let without_this_node = voters_at(&[(2, "localhost:8002"), (3, "localhost:8003")]);
     assert_eq!(
-        check_restart(&own_identity(), &[], &[], &without_this_node, Wording::FLAGS),
+        check_restart(&own_identity(), &[], &[], &without_this_node, OptionNames::FLAGS),
         RestartCheck::default()
     );
 }
@@ -94,9 +113,10 @@ fn a_node_with_another_address_is_reported() {
 /// it cannot join another cluster.
 #[test]
 fn a_node_with_data_says_that_it_cannot_join_another_cluster() {
-    let members = members(&[(1, "localhost:8001")]);
+    let members = voters_at(&[(1, "localhost:8001")]);
     let join_warning = |address| {
-        check_restart(&own_identity(), &[], &peers(address), &members, Wording::FLAGS).warning
+        check_restart(&own_identity(), &[], &parse_peers(address), &members, OptionNames::FLAGS)
+            .warning
     };
     assert_eq!(join_warning("localhost:8001"), None);
     assert!(join_warning("localhost:9").unwrap().contains("--join names localhost:9"));

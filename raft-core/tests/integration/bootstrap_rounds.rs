@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use raft_core::bootstrap::{
-    Bootstrap, BootstrapDecision, Formation, Hello, Identity, NodeState, PROTOCOL, PeerSpec,
-    formation_of,
+    Bootstrap, BootstrapDecision, Formation, Hello, Identity, NodeState, PROTOCOL_VERSION,
+    PeerSpec, cluster_formed_by,
 };
 use raft_core::membership::{Member, Membership};
 use raft_core::types::{ClusterId, NodeId, Time};
@@ -18,15 +18,15 @@ struct Machine {
     peers: Vec<PeerSpec>,
     bootstrap: Bootstrap,
     /// The cluster id and membership that are stored on its disk, if any.
-    formed: Option<Formation>,
+    formation: Option<Formation>,
 }
 
-/// A hello request (`GET /raft/hello`) or its answer, in transit. `ask` is the request id.
-/// `restarts` is how often the requester had restarted when it sent the request, because a
-/// restarted process gets no answers to earlier requests.
+/// A hello request (`GET /raft/hello`, which asks a node for its identity and state) or its answer,
+/// in transit. `restart_count` is how often the requester had restarted before it sent the request.
+/// The simulation uses the count to drop answers that are meant for a process that has ended.
 enum InFlight {
-    Request { requester: usize, restarts: u32, ask: u64, address: String },
-    Answer { requester: usize, restarts: u32, ask: u64, hello: Hello },
+    Request { requester: usize, restart_count: u32, request_id: u64, address: String },
+    Answer { requester: usize, restart_count: u32, request_id: u64, hello: Hello },
 }
 
 impl InFlight {
@@ -40,29 +40,33 @@ impl InFlight {
 struct World {
     now: Time,
     machines: Vec<Machine>,
-    restarts: Vec<u32>,
+    restart_counts: Vec<u32>,
     in_flight: Vec<InFlight>,
-    next_id: u64,
+    last_node_id: u64,
     /// All clusters that were ever formed.
-    clusters: BTreeSet<ClusterId>,
+    all_formed_clusters: BTreeSet<ClusterId>,
 }
 
-fn spec(address: &str) -> PeerSpec {
+fn peer_spec(address: &str) -> PeerSpec {
     address.parse().expect("the address is host:port")
 }
 
-fn identity(id: u64, at: usize) -> Identity {
-    Identity { node_id: NodeId(id), name: format!("node{at}"), address: format!("host:800{at}") }
+fn identity(id: u64, node_number: usize) -> Identity {
+    Identity {
+        node_id: NodeId(id),
+        name: format!("node{node_number}"),
+        address: format!("host:800{node_number}"),
+    }
 }
 
-/// The answer of a fresh node that would form a cluster with these nodes.
-fn fresh_hello(identity: &Identity, set: &[Identity]) -> Hello {
+/// The answer of a node that has no cluster yet, and would form one with `founders`.
+fn fresh_hello(identity: &Identity, founders: &[Identity]) -> Hello {
     Hello {
         identity: identity.clone(),
-        state: NodeState::Fresh { digest: Some(formation_of(set).cluster) },
-        known_nodes: set.to_vec(),
+        state: NodeState::Fresh { proposed_cluster: Some(cluster_formed_by(founders).cluster) },
+        known_nodes: founders.to_vec(),
         peers: Vec::new(),
-        protocol: PROTOCOL,
+        protocol: PROTOCOL_VERSION,
         version: "0.0.0".to_owned(),
     }
 }
@@ -84,19 +88,19 @@ impl World {
     /// Creates one machine for each list of peers. Their addresses are `host:8001`, `host:8002` ...
     fn new(peers: &[&[&str]]) -> World {
         let now = Time(1);
-        let machine = |(at, peers): (usize, &&[&str])| {
-            let identity = identity(at as u64 + 1, at + 1);
-            let peers: Vec<PeerSpec> = peers.iter().map(|address| spec(address)).collect();
+        let machine = |(machine_index, peers): (usize, &&[&str])| {
+            let identity = identity(machine_index as u64 + 1, machine_index + 1);
+            let peers: Vec<PeerSpec> = peers.iter().map(|address| peer_spec(address)).collect();
             let bootstrap = new_bootstrap(&identity, &peers, now);
-            Machine { identity, peers, bootstrap, formed: None }
+            Machine { identity, peers, bootstrap, formation: None }
         };
         let machines: Vec<Machine> = peers.iter().enumerate().map(machine).collect();
-        let restarts = vec![0; machines.len()];
-        let (in_flight, clusters) = (Vec::new(), BTreeSet::new());
-        World { now, machines, restarts, in_flight, next_id: 100, clusters }
+        let restart_counts = vec![0; machines.len()];
+        let (in_flight, all_formed_clusters) = (Vec::new(), BTreeSet::new());
+        World { now, machines, restart_counts, in_flight, last_node_id: 100, all_formed_clusters }
     }
 
-    fn three() -> World {
+    fn three_machines() -> World {
         World::new(&[
             &["host:8002", "host:8003"],
             &["host:8001", "host:8003"],
@@ -105,18 +109,18 @@ impl World {
         ])
     }
 
-    /// Runs the timers of machine `at`, and puts the requests that it sends in flight.
-    fn wake(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
-        if machine.formed.is_some() {
+    /// Runs the timers of machine `machine_index`, and puts the requests that it sends in flight.
+    fn wake(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
+        if machine.formation.is_some() {
             return;
         }
-        for ask in machine.bootstrap.wake(self.now) {
-            let (restarts, address) = (self.restarts[at], ask.address);
+        for request in machine.bootstrap.wake(self.now) {
+            let (restart_count, address) = (self.restart_counts[machine_index], request.address);
             self.in_flight.push(InFlight::Request {
-                requester: at,
-                restarts,
-                ask: ask.id,
+                requester: machine_index,
+                restart_count,
+                request_id: request.id,
                 address,
             });
         }
@@ -129,58 +133,69 @@ impl World {
         let machine = machines.find(|machine| machine.identity.address == address);
         let machine = machine.expect("every address has a machine");
         let mut hello = machine.bootstrap.hello();
-        if let Some(formation) = &machine.formed {
+        if let Some(formation) = &machine.formation {
             hello.state = NodeState::Formed { cluster: formation.cluster };
             hello.known_nodes = identities(&formation.membership);
         }
         hello
     }
 
-    fn deliver(&mut self, flight: usize) {
-        match self.in_flight.swap_remove(flight) {
-            InFlight::Request { requester, restarts, ask, address } => {
+    fn deliver(&mut self, message_index: usize) {
+        match self.in_flight.swap_remove(message_index) {
+            InFlight::Request { requester, restart_count, request_id, address } => {
                 let hello = self.hello_at(&address);
-                self.in_flight.push(InFlight::Answer { requester, restarts, ask, hello });
+                self.in_flight.push(InFlight::Answer {
+                    requester,
+                    restart_count,
+                    request_id,
+                    hello,
+                });
             }
-            InFlight::Answer { requester, restarts, ask, hello } => {
-                if self.restarts[requester] == restarts && self.machines[requester].formed.is_none()
+            InFlight::Answer { requester, restart_count, request_id, hello } => {
+                if self.restart_counts[requester] == restart_count
+                    && self.machines[requester].formation.is_none()
                 {
-                    self.machines[requester].bootstrap.handle_answer(self.now, ask, Ok(hello));
+                    self.machines[requester].bootstrap.handle_answer(
+                        self.now,
+                        request_id,
+                        Ok(hello),
+                    );
                 }
             }
         }
     }
 
-    /// Stores the decision of a machine on its disk, if it has one.
-    fn persist(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
-        if machine.formed.is_some() {
+    /// If the machine has decided to form a cluster, or to adopt one that its peers have already
+    /// formed with it, stores that cluster on the machine's disk.
+    fn persist_decision(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
+        if machine.formation.is_some() {
             return;
         }
-        if let BootstrapDecision::Form(formation) | BootstrapDecision::Adopt(formation) =
+        if let BootstrapDecision::Form(formation) | BootstrapDecision::AlreadyFormed(formation) =
             machine.bootstrap.decision()
         {
-            self.clusters.insert(formation.cluster);
-            machine.formed = Some(formation.clone());
+            self.all_formed_clusters.insert(formation.cluster);
+            machine.formation = Some(formation.clone());
         }
     }
 
     /// Restarts the process with the same disk.
-    fn restart(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
+    fn restart(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
         machine.bootstrap = new_bootstrap(&machine.identity, &machine.peers, self.now);
-        self.restarts[at] += 1;
+        self.restart_counts[machine_index] += 1;
     }
 
     /// Replaces the disk by an empty one. A new node starts with the same address and name.
-    fn wipe(&mut self, at: usize) {
-        self.next_id += 1;
-        self.machines[at].identity.node_id = NodeId(self.next_id);
-        self.machines[at].formed = None;
-        self.restart(at);
+    fn wipe(&mut self, machine_index: usize) {
+        self.last_node_id += 1;
+        self.machines[machine_index].identity.node_id = NodeId(self.last_node_id);
+        self.machines[machine_index].formation = None;
+        self.restart(machine_index);
     }
 
-    /// Lets time pass, and delivers and stores everything without delay.
+    /// Runs for 20 simulated seconds. Delivers each message and stores each decision at once.
     fn settle(&mut self) {
         for _ in 0..100 {
             self.now = self.now + Duration::from_millis(200);
@@ -191,27 +206,28 @@ impl World {
                 self.deliver(0);
             }
             for at in 0..self.machines.len() {
-                self.persist(at);
+                self.persist_decision(at);
             }
         }
     }
 
-    /// Adds the node of machine `added` to the membership stored on machine `member`.
-    fn add_to_cluster(&mut self, member: usize, added: usize) {
-        let identity = self.machines[added].identity.clone();
-        let formation = self.machines[member].formed.as_mut().expect("`member` has a cluster");
+    /// Adds the node of machine `new_machine` to the membership stored on machine `member_machine`.
+    fn add_to_cluster(&mut self, member_machine: usize, new_machine: usize) {
+        let identity = self.machines[new_machine].identity.clone();
+        let formation =
+            self.machines[member_machine].formation.as_mut().expect("it must be a member");
         let members = identities(&formation.membership).into_iter().chain([identity]);
-        formation.membership = formation_of(&members.collect::<Vec<_>>()).membership;
+        formation.membership = cluster_formed_by(&members.collect::<Vec<_>>()).membership;
     }
 
     /// The clusters that are currently stored on at least one disk.
-    fn live_clusters(&self) -> BTreeSet<ClusterId> {
-        let formed = self.machines.iter().filter_map(|machine| machine.formed.as_ref());
-        formed.map(|formation| formation.cluster).collect()
+    fn stored_clusters(&self) -> BTreeSet<ClusterId> {
+        let formations = self.machines.iter().filter_map(|machine| machine.formation.as_ref());
+        formations.map(|formation| formation.cluster).collect()
     }
 
-    fn wait_reason(&self, at: usize) -> &str {
-        match self.machines[at].bootstrap.decision() {
+    fn wait_reason(&self, machine_index: usize) -> &str {
+        match self.machines[machine_index].bootstrap.decision() {
             BootstrapDecision::Wait(why) => why,
             other => panic!("the node is not waiting: {other:?}"),
         }
@@ -220,28 +236,28 @@ impl World {
 
 #[test]
 fn three_new_nodes_form_the_cluster_that_their_identities_determine() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     world.settle();
-    let set: Vec<Identity> = world.machines.iter().map(|m| m.identity.clone()).collect();
-    let expected = formation_of(&set);
+    let founders: Vec<Identity> = world.machines.iter().map(|m| m.identity.clone()).collect();
+    let expected = cluster_formed_by(&founders);
     for machine in &world.machines {
-        assert_eq!(machine.formed.as_ref(), Some(&expected));
+        assert_eq!(machine.formation.as_ref(), Some(&expected));
     }
-    let reversed: Vec<Identity> = set.into_iter().rev().collect();
-    assert_eq!(formation_of(&reversed), expected, "the order of the set must not matter");
+    let reversed: Vec<Identity> = founders.into_iter().rev().collect();
+    assert_eq!(cluster_formed_by(&reversed), expected, "the order of the set must not matter");
 }
 
 /// The cluster id that is computed from a given set of nodes must never change.
 #[test]
 fn the_cluster_id_of_a_set_of_nodes_never_changes() {
-    let set = [identity(1, 1), identity(2, 2), identity(3, 3)];
-    assert_eq!(formation_of(&set).cluster.to_string(), GOLDEN_ID);
+    let founders = [identity(1, 1), identity(2, 2), identity(3, 3)];
+    assert_eq!(cluster_formed_by(&founders).cluster.to_string(), GOLDEN_CLUSTER_ID);
 }
-const GOLDEN_ID: &str = "72e84c514234e149";
+const GOLDEN_CLUSTER_ID: &str = "72e84c514234e149";
 
 #[test]
 fn no_cluster_forms_before_all_nodes_have_answered() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     for _ in 0..20 {
         world.now = world.now + Duration::from_millis(1500);
         for at in 0..2 {
@@ -249,7 +265,7 @@ fn no_cluster_forms_before_all_nodes_have_answered() {
         }
         // The third machine is not running: requests to it are lost.
         world.in_flight.retain(
-            |flight| !matches!(flight, InFlight::Request { address, .. } if address == "host:8003"),
+            |message| !matches!(message, InFlight::Request { address, .. } if address == "host:8003"),
         );
         while !world.in_flight.is_empty() {
             world.deliver(0);
@@ -261,13 +277,13 @@ fn no_cluster_forms_before_all_nodes_have_answered() {
         world.wait_reason(0)
     );
     world.settle();
-    assert_eq!(world.live_clusters().len(), 1);
+    assert_eq!(world.stored_clusters().len(), 1);
 }
 
 /// A node that crashed before it stored its decision joins the cluster that the others have formed.
 #[test]
 fn a_node_that_crashed_early_adopts_the_cluster_of_the_others() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     for _ in 0..10 {
         world.now = world.now + Duration::from_millis(200);
         (0..3).for_each(|at| world.wake(at));
@@ -275,27 +291,27 @@ fn a_node_that_crashed_early_adopts_the_cluster_of_the_others() {
             world.deliver(0);
         }
     }
-    world.persist(0);
-    world.persist(1);
+    world.persist_decision(0);
+    world.persist_decision(1);
     world.restart(2);
-    assert_eq!(world.machines[2].formed, None);
+    assert_eq!(world.machines[2].formation, None);
     world.now = world.now + Duration::from_millis(200);
     world.wake(2);
     while !world.in_flight.is_empty() {
         world.deliver(0);
     }
-    assert!(matches!(world.machines[2].bootstrap.decision(), BootstrapDecision::Adopt(_)));
-    world.persist(2);
-    assert_eq!(world.live_clusters().len(), 1);
+    assert!(matches!(world.machines[2].bootstrap.decision(), BootstrapDecision::AlreadyFormed(_)));
+    world.persist_decision(2);
+    assert_eq!(world.stored_clusters().len(), 1);
 }
 
 /// Pitfall 15 of `docs/raft.md`: a node with a wiped disk is a new node. It asks its old cluster to
 /// add it, and joins only when it has been added.
 #[test]
 fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     world.settle();
-    let cluster = *world.live_clusters().first().expect("a cluster has formed");
+    let cluster = *world.stored_clusters().first().expect("a cluster has formed");
     world.wipe(2);
     world.settle();
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
@@ -306,9 +322,9 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     for part in [&cluster.to_string(), "another change is under way"] {
         assert!(why.contains(part), "{why}");
     }
-    assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
+    assert_eq!(world.stored_clusters(), BTreeSet::from([cluster]));
 
-    // The leader adds it in place of the lost node.
+    // The leader adds the new node to the cluster.
     world.add_to_cluster(0, 2);
     world.now = world.now + Duration::from_secs(1);
     world.wake(2);
@@ -324,14 +340,15 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
 /// (`--form-after`).
 #[test]
 fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     world.settle();
-    let cluster = *world.live_clusters().first().expect("a cluster has formed");
+    let cluster = *world.stored_clusters().first().expect("a cluster has formed");
     let form_after = Duration::from_secs(2);
     for (at, peer) in [(1, "host:8003"), (2, "host:8002")] {
         world.wipe(at);
         let (me, now) = (world.machines[at].identity.clone(), world.now);
-        world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], form_after, "0", now);
+        world.machines[at].bootstrap =
+            Bootstrap::new(me, vec![peer_spec(peer)], form_after, "0", now);
     }
     let run_for = |world: &mut World, tenths_of_second: u32| {
         for _ in 0..tenths_of_second {
@@ -348,17 +365,18 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     run_for(&mut world, 15);
     assert!(!has_decided(&world, 1) && !has_decided(&world, 2), "both are in their initial wait");
     let now = world.now;
-    world.machines[1].bootstrap.record_caller(now, spec("host:8001"));
+    world.machines[1].bootstrap.record_member_contact(now, peer_spec("host:8001"));
     run_for(&mut world, 50);
     assert!(!has_decided(&world, 1) && !has_decided(&world, 2), "both know that a cluster exists");
     assert_eq!(world.machines[1].bootstrap.member_to_ask(), Some("host:8001"));
-    (1..3).for_each(|at| world.persist(at));
-    assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
+    (1..3).for_each(|at| world.persist_decision(at));
+    assert_eq!(world.stored_clusters(), BTreeSet::from([cluster]));
 
     // Without the contact from the surviving member, the two would have formed a cluster.
     for (at, peer) in [(1, "host:8003"), (2, "host:8002")] {
         let (me, now) = (world.machines[at].identity.clone(), world.now);
-        world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], form_after, "0", now);
+        world.machines[at].bootstrap =
+            Bootstrap::new(me, vec![peer_spec(peer)], form_after, "0", now);
     }
     run_for(&mut world, 50);
     assert!(has_decided(&world, 1) && has_decided(&world, 2));
@@ -368,84 +386,89 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
 /// others in `--peers`. The third member is not running.
 #[test]
 fn damaged_members_never_form_a_second_cluster() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     world.settle();
-    let cluster = *world.live_clusters().first().expect("a cluster has formed");
+    let cluster = *world.stored_clusters().first().expect("a cluster has formed");
     for (at, peers) in [(1, ["host:8001", "host:8003"]), (2, ["host:8001", "host:8002"])] {
         world.wipe(at);
         let (me, now) = (world.machines[at].identity.clone(), world.now);
-        let bootstrap = Bootstrap::new(me, peers.map(spec).to_vec(), Duration::ZERO, "0", now);
+        let bootstrap = Bootstrap::new(me, peers.map(peer_spec).to_vec(), Duration::ZERO, "0", now);
         world.machines[at].bootstrap = bootstrap.replacing_damaged_dir(format!("disk {at}"));
     }
-    let ask = |world: &mut World, unreachable: &str| {
+    let run_with_unreachable = |world: &mut World, unreachable_address: &str| {
         for _ in 0..50 {
             world.now = world.now + Duration::from_millis(200);
             (1..3).for_each(|at| world.wake(at));
-            world.in_flight.retain(|flight| {
-                !matches!(flight, InFlight::Request { address, .. } if address == unreachable)
+            world.in_flight.retain(|message| {
+                !matches!(message, InFlight::Request { address, .. } if address == unreachable_address)
             });
             while !world.in_flight.is_empty() {
                 world.deliver(0);
             }
         }
     };
-    ask(&mut world, "host:8001");
+    run_with_unreachable(&mut world, "host:8001");
     for at in [1, 2] {
         let why = world.wait_reason(at);
         let parts = [&format!("disk {at} is damaged"), "no member that has its data", "kv recover"];
         assert!(parts.iter().all(|part| why.contains(*part)), "{why}");
         assert_eq!(world.machines[at].bootstrap.member_to_ask(), None);
     }
-    // Like a wiped node, they ask their old cluster as soon as they find it.
-    ask(&mut world, "");
+    // Now every address is reachable. Like a wiped node, the two ask their old cluster to add them.
+    run_with_unreachable(&mut world, "");
     for at in [1, 2] {
         assert_eq!(world.machines[at].bootstrap.member_to_ask(), Some("host:8001"));
-        world.persist(at);
+        world.persist_decision(at);
     }
-    assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
+    assert_eq!(world.stored_clusters(), BTreeSet::from([cluster]));
 }
 
-/// A node started with `--join` asks to be added. Any other new node waits for an operator to add
-/// it.
+/// A new node (one that was never a member) finds an existing cluster. If started with `--join`,
+/// the node asks to be added. If started with `--peers`, it waits for an operator to add it.
 #[test]
 fn a_new_node_asks_to_be_added_only_if_started_with_join() {
     let mut world = World::new(&[&["host:8002"], &["host:8001"], &["host:8001"]]);
-    world.machines[2].bootstrap =
-        Bootstrap::join(world.machines[2].identity.clone(), vec![spec("host:8001")], "0", Time(1));
-    let ask = |world: &mut World| {
+    world.machines[2].bootstrap = Bootstrap::join(
+        world.machines[2].identity.clone(),
+        vec![peer_spec("host:8001")],
+        "0",
+        Time(1),
+    );
+    let run_one_round = |world: &mut World| {
         world.now = world.now + Duration::from_secs(1);
         (0..3).for_each(|at| world.wake(at));
         while !world.in_flight.is_empty() {
             world.deliver(0);
         }
     };
-    ask(&mut world);
+    run_one_round(&mut world);
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), None, "there is no cluster yet");
     for _ in 0..5 {
-        ask(&mut world);
-        world.persist(0);
-        world.persist(1);
+        run_one_round(&mut world);
+        world.persist_decision(0);
+        world.persist_decision(1);
     }
-    let cluster = *world.live_clusters().first().expect("two nodes formed a cluster");
+    let cluster = *world.stored_clusters().first().expect("two nodes formed a cluster");
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
 
+    // The restarted process uses `--peers` instead of `--join`.
     world.restart(2);
-    ask(&mut world);
+    run_one_round(&mut world);
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), None);
     let why = world.wait_reason(2).to_owned();
     assert!(why.contains("kv member add node3 host:8003") && why.contains("--join"), "{why}");
     world.add_to_cluster(0, 2);
-    ask(&mut world);
+    run_one_round(&mut world);
     assert_eq!(world.machines[2].bootstrap.decision(), &BootstrapDecision::Join(cluster));
 }
 
 #[test]
 fn two_nodes_with_the_same_name_are_reported_with_their_addresses() {
-    let mut world = World::three();
+    let mut world = World::three_machines();
     world.machines[1].identity.name = "node1".to_owned();
     world.restart(1);
     world.settle();
-    assert!(world.clusters.is_empty());
+    assert!(world.all_formed_clusters.is_empty());
     for at in 0..3 {
         let why = world.wait_reason(at);
         assert!(why.contains("two nodes are called node1"), "{why}");
@@ -458,7 +481,7 @@ fn differing_peer_lists_are_reported_with_the_corrected_peers_flag() {
     let mut world =
         World::new(&[&["host:8002"], &["host:8001", "host:8003"], &["host:8001", "host:8002"]]);
     world.settle();
-    assert!(world.clusters.is_empty());
+    assert!(world.all_formed_clusters.is_empty());
     let why = world.wait_reason(0);
     for part in [
         "different sets",
@@ -472,10 +495,10 @@ fn differing_peer_lists_are_reported_with_the_corrected_peers_flag() {
 }
 
 #[test]
-fn a_name_in_peers_is_checked() {
+fn a_wrong_name_in_peers_is_reported() {
     let mut world = World::new(&[&["node3=host:8002"], &["node1=host:8001"]]);
     world.settle();
-    assert!(world.clusters.is_empty());
+    assert!(world.all_formed_clusters.is_empty());
     assert!(world.wait_reason(0).contains("its own name is node2"), "{}", world.wait_reason(0));
 }
 
@@ -489,50 +512,52 @@ fn a_node_does_not_form_a_cluster_only_with_itself() {
 #[test]
 fn no_cluster_forms_with_a_node_of_another_protocol() {
     let me = identity(1, 1);
-    let mut bootstrap = new_bootstrap(&me, &[spec("host:8002")], Time(1));
-    let ask = bootstrap.wake(Time(1)).remove(0);
+    let mut bootstrap = new_bootstrap(&me, &[peer_spec("host:8002")], Time(1));
+    let request = bootstrap.wake(Time(1)).remove(0);
     let other = identity(2, 2);
     let hello = Hello {
-        protocol: PROTOCOL + 1,
+        protocol: PROTOCOL_VERSION + 1,
         version: "9.0.0".to_owned(),
         ..fresh_hello(&other, &[me, other.clone()])
     };
-    bootstrap.handle_answer(Time(2), ask.id, Ok(hello));
+    bootstrap.handle_answer(Time(2), request.id, Ok(hello));
     assert!(matches!(bootstrap.decision(), BootstrapDecision::Wait(why) if why.contains("9.0.0")));
 }
 
-/// An answer counts only if its request has not timed out, and was sent when the node already knew
-/// all founding members.
+/// A node forms a cluster only after each peer has confirmed the set of founding members in an
+/// answer. An answer counts as a confirmation only if the request has not timed out, and the node
+/// already knew all founding members when it sent the request.
 #[test]
 fn answers_to_outdated_requests_are_ignored() {
     let (me, other) = (identity(1, 1), identity(2, 2));
-    let set = [me.clone(), other.clone()];
-    let (digest, confirming_hello) = (formation_of(&set).cluster, fresh_hello(&other, &set));
-    let mut bootstrap = new_bootstrap(&me, &[spec("host:8002")], Time(1));
-    let first = bootstrap.wake(Time(1)).remove(0);
-    bootstrap.handle_answer(Time(2), first.id, Ok(confirming_hello.clone()));
+    let founders = [me.clone(), other.clone()];
+    let (cluster, confirming_hello) =
+        (cluster_formed_by(&founders).cluster, fresh_hello(&other, &founders));
+    let mut bootstrap = new_bootstrap(&me, &[peer_spec("host:8002")], Time(1));
+    let first_request = bootstrap.wake(Time(1)).remove(0);
+    bootstrap.handle_answer(Time(2), first_request.id, Ok(confirming_hello.clone()));
     assert!(
         matches!(bootstrap.decision(), BootstrapDecision::Wait(_)),
         "an answer to a request sent before all nodes were known must be ignored"
     );
 
-    let second = bootstrap.wake(Time(3)).remove(0);
-    let late = Time(3) + Duration::from_secs(2);
-    let third = bootstrap.wake(late);
-    bootstrap.handle_answer(late, second.id, Ok(confirming_hello.clone()));
+    let second_request = bootstrap.wake(Time(3)).remove(0);
+    let after_timeout = Time(3) + Duration::from_secs(2);
+    let new_requests = bootstrap.wake(after_timeout);
+    bootstrap.handle_answer(after_timeout, second_request.id, Ok(confirming_hello.clone()));
     assert!(
         matches!(bootstrap.decision(), BootstrapDecision::Wait(_)),
         "an answer to a request that has timed out must be ignored"
     );
-    let third = third.into_iter().next().expect("the node sends a new request");
-    bootstrap.handle_answer(late, third.id, Ok(confirming_hello));
-    assert!(matches!(bootstrap.decision(), BootstrapDecision::Form(f) if f.cluster == digest));
+    let third_request = new_requests.into_iter().next().expect("the node sends a new request");
+    bootstrap.handle_answer(after_timeout, third_request.id, Ok(confirming_hello));
+    assert!(matches!(bootstrap.decision(), BootstrapDecision::Form(f) if f.cluster == cluster));
 }
 
 #[test]
 fn there_is_one_request_per_address_at_a_time() {
     let mut bootstrap =
-        new_bootstrap(&identity(1, 1), &[spec("host:8002"), spec("host:8002")], Time(1));
+        new_bootstrap(&identity(1, 1), &[peer_spec("host:8002"), peer_spec("host:8002")], Time(1));
     assert_eq!(bootstrap.wake(Time(1)).len(), 1);
     assert_eq!(bootstrap.wake(Time(2)).len(), 0);
     let later = Time(1) + Duration::from_millis(999);
@@ -547,10 +572,10 @@ fn read_hello(json: &str) -> Result<Hello, String> {
 }
 
 #[test]
-fn a_hello_is_the_same_after_json_and_invalid_ones_are_refused() {
+fn hellos_round_trip_through_json_and_invalid_ones_are_refused() {
     for state in [
-        NodeState::Fresh { digest: None },
-        NodeState::Fresh { digest: Some(ClusterId(u64::MAX)) },
+        NodeState::Fresh { proposed_cluster: None },
+        NodeState::Fresh { proposed_cluster: Some(ClusterId(u64::MAX)) },
         NodeState::Formed { cluster: ClusterId(1) },
     ] {
         let hello = Hello {
@@ -561,9 +586,9 @@ fn a_hello_is_the_same_after_json_and_invalid_ones_are_refused() {
         let json = serde_json::to_string(&hello).expect("a hello can be serialized");
         assert_eq!(read_hello(&json), Ok(hello));
     }
-    let golden = r#"{"node_id":"0000000000000001","name":"node1","address":"host:8001",
+    let valid_json = r#"{"node_id":"0000000000000001","name":"node1","address":"host:8001",
         "state":"fresh","digest":null,"set":[],"peers":[],"protocol":1,"version":"0.1.0"}"#;
-    read_hello(golden).expect("a valid hello");
+    read_hello(valid_json).expect("a valid hello");
     for (from, to) in [
         ("\"0000000000000001\"", "\"+1\""),
         ("\"0000000000000001\"", "1"),
@@ -573,8 +598,8 @@ fn a_hello_is_the_same_after_json_and_invalid_ones_are_refused() {
         ("\"peers\":[]", "\"peers\":7"),
         ("}", ""),
     ] {
-        let broken = golden.replace(from, to);
-        assert_ne!(broken, golden);
+        let broken = valid_json.replace(from, to);
+        assert_ne!(broken, valid_json);
         read_hello(&broken).expect_err(&broken);
     }
 }
@@ -583,11 +608,11 @@ fn a_hello_is_the_same_after_json_and_invalid_ones_are_refused() {
 #[derive(Clone, Debug)]
 enum Event {
     Wake(usize),
-    /// Delivers a random request or answer, so that they can overtake each other.
+    /// Delivers a random request or answer, so that messages can overtake each other.
     Deliver(prop::sample::Index),
-    /// Like `Deliver`, but not for requests of this machine. This delays its requests, so that the
-    /// other machines can decide first.
-    DeliverOther(usize, prop::sample::Index),
+    /// Like `Deliver`, but skips the requests of the given machine and the answers to them. That
+    /// machine falls behind, so the other machines can decide first.
+    DeliverExceptFor(usize, prop::sample::Index),
     Lose(prop::sample::Index),
     AdvanceTime(u64),
     Persist(usize),
@@ -595,16 +620,20 @@ enum Event {
     Wipe(usize),
 }
 
-fn events(with_wipes: bool) -> impl Strategy<Value = Vec<Event>> {
-    (0..3usize).prop_flat_map(move |slow_machine| events_with(slow_machine, with_wipes))
+fn any_events(with_wipes: bool) -> impl Strategy<Value = Vec<Event>> {
+    (0..3usize)
+        .prop_flat_map(move |slow_machine| any_events_with_slow_machine(slow_machine, with_wipes))
 }
 
-fn events_with(slow_machine: usize, with_wipes: bool) -> impl Strategy<Value = Vec<Event>> {
-    let deliver_other = move |which| Event::DeliverOther(slow_machine, which);
+fn any_events_with_slow_machine(
+    slow_machine: usize,
+    with_wipes: bool,
+) -> impl Strategy<Value = Vec<Event>> {
+    let deliver_except_for_slow = move |which| Event::DeliverExceptFor(slow_machine, which);
     let event = prop_oneof![
         6 => (0..3usize).prop_map(Event::Wake),
         2 => any::<prop::sample::Index>().prop_map(Event::Deliver),
-        20 => any::<prop::sample::Index>().prop_map(deliver_other),
+        20 => any::<prop::sample::Index>().prop_map(deliver_except_for_slow),
         1 => any::<prop::sample::Index>().prop_map(Event::Lose),
         4 => (1..300u64).prop_map(Event::AdvanceTime),
         2 => (0..3usize).prop_map(Event::Persist),
@@ -621,12 +650,12 @@ impl World {
             Event::Deliver(which) if !self.in_flight.is_empty() => {
                 self.deliver(which.index(self.in_flight.len()));
             }
-            Event::DeliverOther(slow_machine, which) => {
-                let others: Vec<usize> = (0..self.in_flight.len())
-                    .filter(|flight| self.in_flight[*flight].requester() != *slow_machine)
+            Event::DeliverExceptFor(slow_machine, which) => {
+                let deliverable: Vec<usize> = (0..self.in_flight.len())
+                    .filter(|index| self.in_flight[*index].requester() != *slow_machine)
                     .collect();
-                if !others.is_empty() {
-                    self.deliver(others[which.index(others.len())]);
+                if !deliverable.is_empty() {
+                    self.deliver(deliverable[which.index(deliverable.len())]);
                 }
             }
             Event::Lose(which) if !self.in_flight.is_empty() => {
@@ -634,7 +663,7 @@ impl World {
             }
             Event::Deliver(_) | Event::Lose(_) => {}
             Event::AdvanceTime(millis) => self.now = self.now + Duration::from_millis(*millis),
-            Event::Persist(at) => self.persist(*at),
+            Event::Persist(at) => self.persist_decision(*at),
             Event::Restart(at) => self.restart(*at),
             Event::Wipe(at) => self.wipe(*at),
         }
@@ -646,28 +675,28 @@ proptest! {
 
     /// With late and lost messages and restarts, all nodes end up in one cluster.
     #[test]
-    fn late_messages_and_restarts_lead_to_one_cluster(events in events(false)) {
-        let mut world = World::three();
+    fn late_messages_and_restarts_lead_to_one_cluster(events in any_events(false)) {
+        let mut world = World::three_machines();
         for event in &events {
             world.handle(event);
-            prop_assert!(world.clusters.len() <= 1, "two clusters: {:?}", world.clusters);
+            prop_assert!(world.all_formed_clusters.len() <= 1, "two clusters: {:?}", world.all_formed_clusters);
         }
         world.settle();
-        prop_assert_eq!(world.clusters.len(), 1);
-        prop_assert!(world.machines.iter().all(|machine| machine.formed.is_some()));
+        prop_assert_eq!(world.all_formed_clusters.len(), 1);
+        prop_assert!(world.machines.iter().all(|machine| machine.formation.is_some()));
     }
 
-    /// If disks are lost as well, there is never more than one cluster, and no node is in a cluster
-    /// of which it is not a member.
+    /// Even if disks are lost as well, there is never more than one cluster at a time, and a node
+    /// stores a cluster only if the node is a member of it.
     #[test]
-    fn lost_disks_never_make_a_second_cluster(events in events(true)) {
-        let mut world = World::three();
+    fn lost_disks_never_make_a_second_cluster(events in any_events(true)) {
+        let mut world = World::three_machines();
         for event in &events {
             world.handle(event);
-            prop_assert!(world.live_clusters().len() <= 1, "there are two clusters");
+            prop_assert!(world.stored_clusters().len() <= 1, "there are two clusters");
             for machine in world.machines.iter() {
                 let id = machine.identity.node_id;
-                let is_member_or_unformed = machine.formed.as_ref().is_none_or(|f| f.membership.is_voter(id));
+                let is_member_or_unformed = machine.formation.as_ref().is_none_or(|f| f.membership.is_voter(id));
                 prop_assert!(is_member_or_unformed, "a node is in a cluster without being a member");
             }
         }
@@ -685,22 +714,26 @@ fn a_joining_node_reports_that_no_cluster_exists_yet() {
     };
     let members = vec!["n2:1".parse().unwrap()];
     let mut bootstrap = Bootstrap::join(identity(1), members, "0.1.0", Time(0));
-    let why = |bootstrap: &Bootstrap| match bootstrap.decision() {
+    let wait_reason = |bootstrap: &Bootstrap| match bootstrap.decision() {
         BootstrapDecision::Wait(why) => why.clone(),
         decided => panic!("{decided:?}"),
     };
-    assert!(why(&bootstrap).contains("no other node answers"), "{}", why(&bootstrap));
+    assert!(
+        wait_reason(&bootstrap).contains("no other node answers"),
+        "{}",
+        wait_reason(&bootstrap)
+    );
     let hello = Bootstrap::join(identity(2), Vec::new(), "0.1.0", Time(0)).hello();
-    let request = bootstrap.wake(Time(0)).remove(0).id;
-    bootstrap.handle_answer(Time(0), request, Ok(hello));
+    let request_id = bootstrap.wake(Time(0)).remove(0).id;
+    bootstrap.handle_answer(Time(0), request_id, Ok(hello));
     let expected = "start exactly one node without --join, which forms the cluster (also waiting: \
                     node2 (n2:1))";
-    assert!(why(&bootstrap).ends_with(expected), "{}", why(&bootstrap));
+    assert!(wait_reason(&bootstrap).ends_with(expected), "{}", wait_reason(&bootstrap));
 }
 
 /// Regression: the error blamed `--peers` even when the wrong name came from `--join`.
 #[test]
-fn a_wrong_name_in_join_is_reported_as_such() {
+fn a_wrong_name_in_join_is_blamed_on_the_join_flag() {
     let identity = |id: u64| Identity {
         node_id: NodeId(id),
         name: format!("node{id}"),
@@ -708,11 +741,11 @@ fn a_wrong_name_in_join_is_reported_as_such() {
     };
     let members = vec!["node3=n2:1".parse().unwrap()];
     let mut bootstrap = Bootstrap::join(identity(1), members, "0.1.0", Time(0));
-    let cluster = formation_of(&[identity(2)]).cluster;
+    let cluster = cluster_formed_by(&[identity(2)]).cluster;
     let fresh = Bootstrap::join(identity(2), Vec::new(), "0.1.0", Time(0)).hello();
     let hello = Hello { state: NodeState::Formed { cluster }, ..fresh };
-    let request = bootstrap.wake(Time(0)).remove(0).id;
-    bootstrap.handle_answer(Time(0), request, Ok(hello));
+    let request_id = bootstrap.wake(Time(0)).remove(0).id;
+    bootstrap.handle_answer(Time(0), request_id, Ok(hello));
     let BootstrapDecision::Wait(why) = bootstrap.decision() else { panic!("the node must wait") };
     assert!(why.starts_with("--join gives the node at n2:1 the name node3"), "{why}");
 }

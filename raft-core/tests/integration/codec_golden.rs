@@ -23,7 +23,7 @@ fn at(index: u64, term: u64) -> LogPosition {
     LogPosition::new(Index(index), Term(term))
 }
 
-fn membership() -> Membership {
+fn sample_membership() -> Membership {
     let member = |name: &str| Member { name: name.into(), address: format!("{name}:1") };
     let members = [(1, "a"), (2, "b"), (3, "c"), (4, "d"), (5, "e"), (6, "f")];
     let members = members.map(|(id, name)| (NodeId(id), member(name))).into();
@@ -33,8 +33,8 @@ fn membership() -> Membership {
     Membership::new(members, ids(&[1, 2]), ids(&[2, 3]), learners).unwrap()
 }
 
-fn snapshot() -> SnapshotMeta {
-    let (position, membership) = (at(9, 3), membership());
+fn sample_snapshot() -> SnapshotMeta {
+    let (position, membership) = (at(9, 3), sample_membership());
     SnapshotMeta { position, membership, body_bytes: 0x0100, digest: 0xd1d2_d3d4_d5d6_d7d8 }
 }
 
@@ -42,26 +42,34 @@ fn entry(index: u64, term: u64, payload: Payload) -> Entry {
     Entry { position: at(index, term), payload }
 }
 
-fn bodies() -> Vec<Body> {
+fn sample_bodies() -> Vec<Body> {
     let entries = vec![
         entry(6, 2, Payload::Noop),
         entry(7, 3, Payload::Command(Bytes::from_static(b"set x"))),
         entry(8, 3, Payload::Command(Bytes::new())),
-        entry(9, 3, Payload::Membership(membership())),
+        entry(9, 3, Payload::Membership(sample_membership())),
     ];
-    let conflict = AppendResult::Conflict { prev: Index(9), hint: at(5, 2) };
+    let conflict = AppendResult::Conflict { prev_index: Index(9), hint: at(5, 2) };
     vec![
         Body::PreVote { last: at(9, 3) },
-        Body::PreVoteReply { granted: true, request_term: Term(3), removed: Some(at(9, 2)) },
-        Body::RequestVote { last: at(9, 3), transfer: true },
+        Body::PreVoteReply {
+            granted: true,
+            request_term: Term(3),
+            removal_position: Some(at(9, 2)),
+        },
+        Body::RequestVote { last: at(9, 3), is_transfer: true },
         Body::VoteReply { granted: false },
         Body::Append { prev: at(0, 0), entries: vec![], commit: Index(0) },
         Body::Append { prev: at(5, 2), entries, commit: Index(5) },
         Body::AppendReply { result: AppendResult::Matched(Index(9)) },
         Body::AppendReply { result: conflict },
-        Body::Heartbeat { round: 7, commit: Index(5), leader_commit: Index(5) },
+        Body::Heartbeat { round: 7, capped_commit: Index(5), leader_commit: Index(5) },
         Body::HeartbeatReply { round: 7, matched: Index(5), received: Index(9), applied: Index(4) },
-        Body::InstallSnapshot { meta: snapshot(), offset: 16, data: Bytes::from_static(b"bytes") },
+        Body::InstallSnapshot {
+            meta: sample_snapshot(),
+            offset: 16,
+            data: Bytes::from_static(b"bytes"),
+        },
         Body::SnapshotReply { position: at(9, 3), next_offset: Some(21) },
         Body::SnapshotReply { position: at(9, 3), next_offset: None },
         Body::TimeoutNow { last: at(9, 3) },
@@ -90,22 +98,27 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-fn golden() -> String {
+fn golden_text() -> String {
     let mut text = String::from("The bytes of every message and payload. See codec_golden.rs.\n");
-    for body in bodies() {
+    for body in sample_bodies() {
         let bytes = frame(body.clone());
         let _ = write!(text, "\n{body:?}\n{}", hex(&bytes));
     }
     let payloads = [
         Payload::Noop,
         Payload::Command(Bytes::from_static(b"set x")),
-        Payload::Membership(membership()),
+        Payload::Membership(sample_membership()),
     ];
     for payload in payloads {
         let (kind, bytes) = encode_payload(&payload);
         let _ = write!(text, "\npayload {payload:?}\n  kind {kind}\n{}", hex(&bytes));
     }
-    let _ = write!(text, "\n{:?}\n{}", snapshot(), hex(&encode_snapshot_meta(&snapshot())));
+    let _ = write!(
+        text,
+        "\n{:?}\n{}",
+        sample_snapshot(),
+        hex(&encode_snapshot_meta(&sample_snapshot()))
+    );
     text
 }
 
@@ -114,16 +127,16 @@ fn the_bytes_of_messages_and_payloads_never_change() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/codec.txt");
     if std::env::var_os("UPDATE").is_some() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, golden()).unwrap();
+        fs::write(&path, golden_text()).unwrap();
     }
     let expected = fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(golden(), expected, "the encoding differs from {}", path.display());
+    assert_eq!(golden_text(), expected, "the encoding differs from {}", path.display());
 }
 
 #[test]
 fn the_golden_file_covers_every_kind_of_message() {
-    let kinds: std::collections::BTreeSet<&str> = bodies().iter().map(Body::kind).collect();
-    // This is the number of names in `Body::kind`.
+    let kinds: std::collections::BTreeSet<&str> = sample_bodies().iter().map(Body::kind).collect();
+    // `Body::kind` can return 13 different names.
     assert_eq!(kinds.len(), 13);
 }
 
@@ -142,14 +155,14 @@ fn encoding_and_decoding_a_payload_does_not_copy_the_command() {
 /// memory for as long as the entry exists.
 #[test]
 fn a_received_command_has_its_own_buffer() {
-    // Long enough that `Bytes::is_unique` works.
+    // The command must be long: for a short one, `Bytes::is_unique` would not be a reliable check.
     let command = Bytes::from(vec![b'x'; 600]);
     let entries = vec![entry(1, 1, Payload::Command(command))];
     let mut buffer = frame(Body::Append { prev: at(0, 0), entries, commit: Index(0) });
-    let read_buffer = buffer.as_ptr_range();
+    let read_buffer_range = buffer.as_ptr_range();
     let (_, message) = FrameDecoder::new(1000).decode(&mut buffer).unwrap().unwrap();
     let Body::Append { entries, .. } = message.body else { panic!("not an append") };
     let Payload::Command(command) = &entries[0].payload else { panic!("not a command") };
-    assert!(!read_buffer.contains(&command.as_ptr()));
+    assert!(!read_buffer_range.contains(&command.as_ptr()));
     assert!(command.is_unique(), "its buffer must not be shared");
 }

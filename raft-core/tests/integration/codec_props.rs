@@ -1,7 +1,8 @@
 //! Properties of the codec: messages are decoded unchanged however the stream is split, changed
 //! bytes are detected, invalid messages are refused with a reason, and nothing panics.
 //!
-//! The "head" of a frame is the bincode-encoded message. The raw payloads follow it.
+//! A frame begins with three fields of 4 bytes each: its length, its CRC, and the length of its
+//! "head". The head is the bincode-encoded message without its payloads. The raw payloads follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,32 +32,40 @@ fn position() -> impl Strategy<Value = LogPosition> {
 fn membership() -> impl Strategy<Value = Membership> {
     let member = ("[a-z]{1,9}", "[a-z.:0-9]{0,20}");
     let member = member.prop_map(|(name, address)| Member { name, address });
-    // Role 0 is a voter, 1 a reader or replacement, 2 an outgoing voter, and 3 a learner that is to
-    // become a voter. The bool says whether a voter is among the outgoing voters as well.
+    // Each member gets a role number. The first member always has role 0.
+    // - 0: a voter. If the bool is true, the member is also an outgoing voter.
+    // - 1: a learner that only reads. The last of these is to replace the first member instead.
+    // - 2: only an outgoing voter (one of the old voters during joint consensus).
+    // - 3: a learner that is to become an additional voter.
     let role = (0..4_u8, any::<bool>());
-    btree_map(any::<u64>(), (member, role), 1..8).prop_map(|all| {
-        let first = *all.keys().next().expect("at least one");
-        let ids_where = |wanted: &dyn Fn(u8, bool) -> bool| -> BTreeSet<NodeId> {
-            let chosen = all.iter().filter(|(id, (_, (role, joint)))| {
-                let role = if **id == first { 0 } else { *role };
-                wanted(role, *joint)
+    btree_map(any::<u64>(), (member, role), 1..8).prop_map(|members_with_roles| {
+        let first_id = *members_with_roles.keys().next().expect("at least one");
+        let ids_where = |predicate: &dyn Fn(u8, bool) -> bool| -> BTreeSet<NodeId> {
+            let chosen = members_with_roles.iter().filter(|(id, (_, (role, is_also_outgoing)))| {
+                let role = if **id == first_id { 0 } else { *role };
+                predicate(role, *is_also_outgoing)
             });
             chosen.map(|(id, _)| NodeId(*id)).collect()
         };
         let voters: BTreeSet<NodeId> = ids_where(&|role, _| role == 0);
         let mut readers: BTreeSet<NodeId> = ids_where(&|role, _| role == 1);
         let mut learners: BTreeMap<NodeId, LearnerGoal> = BTreeMap::new();
-        learners.extend(readers.pop_last().map(|id| (id, LearnerGoal::Replacement(NodeId(first)))));
+        learners
+            .extend(readers.pop_last().map(|id| (id, LearnerGoal::Replacement(NodeId(first_id)))));
         learners.extend(readers.into_iter().map(|id| (id, LearnerGoal::Reader)));
         learners
             .extend(ids_where(&|role, _| role == 3).into_iter().map(|id| (id, LearnerGoal::Voter)));
-        let outgoing = ids_where(&|role, joint| role == 2 || (role == 0 && joint));
-        let members = all.iter().map(|(id, (member, _))| (NodeId(*id), member.clone())).collect();
+        let outgoing =
+            ids_where(&|role, is_also_outgoing| role == 2 || (role == 0 && is_also_outgoing));
+        let members = members_with_roles
+            .iter()
+            .map(|(id, (member, _))| (NodeId(*id), member.clone()))
+            .collect();
         Membership::new(members, voters, outgoing, learners).expect("valid by construction")
     })
 }
 
-fn meta() -> impl Strategy<Value = SnapshotMeta> {
+fn snapshot_meta() -> impl Strategy<Value = SnapshotMeta> {
     let position = position().prop_filter("above 0", |at| *at != LogPosition::ORIGIN);
     (position, membership(), 0..u64::MAX / 2, any::<u64>()).prop_map(
         |(position, membership, body_bytes, digest)| SnapshotMeta {
@@ -79,20 +88,20 @@ fn payload() -> impl Strategy<Value = Payload> {
 fn append() -> impl Strategy<Value = Body> {
     (position(), vec((payload(), 0..3_u64), 0..8), any::<u64>()).prop_map(
         |(prev, payloads, commit)| {
-            let mut before = prev;
+            let mut last_position = prev;
             let mut entries = Vec::new();
-            for (payload, step) in payloads {
-                let term = Term((before.term.0 + step).clamp(1, TERM));
-                before = LogPosition::new(before.index.next(), term);
-                entries.push(Entry { position: before, payload });
+            for (payload, term_increase) in payloads {
+                let term = Term((last_position.term.0 + term_increase).clamp(1, TERM));
+                last_position = LogPosition::new(last_position.index.next(), term);
+                entries.push(Entry { position: last_position, payload });
             }
             Body::Append { prev, entries, commit: Index(commit) }
         },
     )
 }
 
-fn install() -> impl Strategy<Value = Body> {
-    (meta(), vec(any::<u8>(), 0..300), 0..u64::MAX / 4).prop_map(|(meta, data, offset)| {
+fn install_snapshot() -> impl Strategy<Value = Body> {
+    (snapshot_meta(), vec(any::<u8>(), 0..300), 0..u64::MAX / 4).prop_map(|(meta, data, offset)| {
         let body_bytes = meta.body_bytes.max(offset + data.len() as u64);
         let meta = SnapshotMeta { body_bytes, ..meta };
         Body::InstallSnapshot { meta, offset, data: data.into() }
@@ -100,33 +109,34 @@ fn install() -> impl Strategy<Value = Body> {
 }
 
 fn body() -> impl Strategy<Value = Body> {
-    let small = any::<(u64, u64, u64, bool, bool)>();
-    let rest =
-        (0..12_u8, position(), small).prop_map(|(which, at, (a, b, c, yes, other))| match which {
+    let field_values = any::<(u64, u64, u64, bool, bool)>();
+    let without_payload = (0..12_u8, position(), field_values).prop_map(
+        |(variant, at, (a, b, c, flag, has_next_offset))| match variant {
             0 => Body::PreVote { last: at },
             1 => Body::PreVoteReply {
-                granted: yes,
+                granted: flag,
                 request_term: Term(a),
-                removed: yes.then_some(at),
+                removal_position: flag.then_some(at),
             },
-            2 => Body::RequestVote { last: at, transfer: yes },
-            3 => Body::VoteReply { granted: yes },
+            2 => Body::RequestVote { last: at, is_transfer: flag },
+            3 => Body::VoteReply { granted: flag },
             4 => Body::AppendReply { result: AppendResult::Matched(Index(a)) },
             5 => {
-                let result = AppendResult::Conflict { prev: Index(a), hint: at };
+                let result = AppendResult::Conflict { prev_index: Index(a), hint: at };
                 Body::AppendReply { result }
             }
-            6 => Body::Heartbeat { round: a, commit: Index(b), leader_commit: Index(b) },
+            6 => Body::Heartbeat { round: a, capped_commit: Index(b), leader_commit: Index(b) },
             7 => {
                 let [matched, received, applied] = [b, c, a].map(Index);
                 Body::HeartbeatReply { round: a, matched, received, applied }
             }
-            8 => Body::SnapshotReply { position: at, next_offset: other.then_some(a) },
+            8 => Body::SnapshotReply { position: at, next_offset: has_next_offset.then_some(a) },
             9 => Body::TimeoutNow { last: at },
             10 => Body::ReadIndex,
-            _ => Body::ReadIndexReply { index: yes.then_some(Index(a)) },
-        });
-    prop_oneof![2 => append(), 1 => install(), 4 => rest]
+            _ => Body::ReadIndexReply { index: flag.then_some(Index(a)) },
+        },
+    );
+    prop_oneof![2 => append(), 1 => install_snapshot(), 4 => without_payload]
 }
 
 fn message() -> impl Strategy<Value = (ClusterId, Message)> {
@@ -144,7 +154,7 @@ fn frame(cluster: ClusterId, message: &Message) -> BytesMut {
 }
 
 /// Creates a frame with a correct length and CRC from any head and payloads.
-fn frame_of(head: &[u8], payloads: &[u8]) -> BytesMut {
+fn frame_from_parts(head: &[u8], payloads: &[u8]) -> BytesMut {
     let len = (4 + head.len() + payloads.len()) as u32;
     let rest = [&(head.len() as u32).to_le_bytes(), head, payloads].concat();
     let mut crc = crc32fast::Hasher::new();
@@ -167,7 +177,7 @@ proptest! {
     #[test]
     fn messages_are_decoded_unchanged_from_any_pieces_of_a_stream(
         messages in vec(message(), 1..6),
-        cuts in vec(1..400_usize, 1..20),
+        piece_lengths in vec(1..400_usize, 1..20),
     ) {
         let mut stream = BytesMut::new();
         for (cluster, message) in &messages {
@@ -175,11 +185,11 @@ proptest! {
         }
         let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
         let (mut buffer, mut decoded) = (BytesMut::new(), Vec::new());
-        for cut in cuts.iter().cycle() {
+        for piece_length in piece_lengths.iter().cycle() {
             if stream.is_empty() {
                 break;
             }
-            buffer.unsplit(stream.split_to((*cut).min(stream.len())));
+            buffer.unsplit(stream.split_to((*piece_length).min(stream.len())));
             while let Some(next) = decoder.decode(&mut buffer).unwrap() {
                 decoded.push(next);
             }
@@ -195,7 +205,7 @@ proptest! {
         frame[bit / 8] ^= 1 << (bit % 8);
         // The decoder waits for more bytes only if the flipped bit made the length larger.
         match decode(&frame) {
-            Ok(Some(found)) => prop_assert!(false, "bit {} made {:?}", bit, found),
+            Ok(Some(decoded)) => prop_assert!(false, "bit {} made {:?}", bit, decoded),
             Ok(None) => prop_assert!(bit < 32),
             Err(_) => {}
         }
@@ -208,14 +218,14 @@ proptest! {
         (cluster, message) in message(),
         changes in vec((any::<usize>(), any::<u8>()), 1..4),
     ) {
-        let whole = frame(cluster, &message);
-        let (head, payloads) = whole[12..].split_at(head_len(&whole));
+        let intact_frame = frame(cluster, &message);
+        let (head, payloads) = intact_frame[12..].split_at(head_len(&intact_frame));
         let mut head = head.to_vec();
         for (at, byte) in changes {
             let at = at % head.len();
             head[at] = byte;
         }
-        if let Ok(Some((cluster, message))) = decode(&frame_of(&head, payloads)) {
+        if let Ok(Some((cluster, message))) = decode(&frame_from_parts(&head, payloads)) {
             assert_valid(&message);
             // An accepted message can be encoded again.
             prop_assert_eq!(decode(&frame(cluster, &message)).unwrap(), Some((cluster, message)));
@@ -226,7 +236,7 @@ proptest! {
     fn random_bytes_never_panic(bytes in vec(any::<u8>(), 0..400), split in 0..400_usize) {
         let _ = decode(&BytesMut::from(&bytes[..]));
         let (head, payloads) = bytes.split_at(split.min(bytes.len()));
-        if let Ok(Some((_, message))) = decode(&frame_of(head, payloads)) {
+        if let Ok(Some((_, message))) = decode(&frame_from_parts(head, payloads)) {
             assert_valid(&message);
         }
         let _ = decode_snapshot_meta(&bytes);
@@ -236,13 +246,13 @@ proptest! {
     }
 
     #[test]
-    fn payloads_and_metas_are_decoded_unchanged(payload in payload(), meta in meta()) {
+    fn payloads_and_metas_are_decoded_unchanged(payload in payload(), meta in snapshot_meta()) {
         let (kind, bytes) = encode_payload(&payload);
         prop_assert_eq!(decode_payload(kind, bytes).unwrap(), payload);
         let bytes = encode_snapshot_meta(&meta);
         prop_assert_eq!(decode_snapshot_meta(&bytes).unwrap(), meta);
-        for cut in 0..bytes.len() {
-            prop_assert!(decode_snapshot_meta(&bytes[..cut]).is_err());
+        for prefix_length in 0..bytes.len() {
+            prop_assert!(decode_snapshot_meta(&bytes[..prefix_length]).is_err());
         }
     }
 }
@@ -269,15 +279,15 @@ fn assert_valid(message: &Message) {
     assert_ne!(message.from, message.to);
     match &message.body {
         Body::Append { prev, entries, .. } => {
-            let mut before = *prev;
+            let mut previous = *prev;
             for entry in entries {
-                assert_eq!(entry.index(), before.index.next());
-                assert!(before.term <= entry.term() && entry.term() <= message.term);
+                assert_eq!(entry.index(), previous.index.next());
+                assert!(previous.term <= entry.term() && entry.term() <= message.term);
                 assert!(Term(0) < entry.term());
                 if let Payload::Membership(membership) = &entry.payload {
                     assert!(membership.is_valid());
                 }
-                before = entry.position;
+                previous = entry.position;
             }
         }
         Body::InstallSnapshot { meta, offset, data } => {
@@ -289,11 +299,11 @@ fn assert_valid(message: &Message) {
 }
 
 /// The error with which the decoder refuses this frame.
-fn refusal(frame: &BytesMut) -> String {
+fn decode_error(frame: &BytesMut) -> String {
     decode(frame).expect_err("the frame must be refused")
 }
 
-fn from_1_to_2(body: Body) -> Message {
+fn message_with(body: Body) -> Message {
     Message { from: NodeId(1), to: NodeId(2), term: Term(5), id: 1, body }
 }
 
@@ -301,7 +311,7 @@ fn at(index: u64, term: u64) -> LogPosition {
     LogPosition::new(Index(index), Term(term))
 }
 
-/// Messages that can be encoded but are invalid.
+/// Each of these messages can be encoded, but is invalid. Their sender is in term 5.
 #[test]
 fn invalid_messages_are_refused_with_a_reason() {
     let command = |at| Entry { position: at, payload: Payload::Command(Bytes::from_static(b"x")) };
@@ -321,7 +331,7 @@ fn invalid_messages_are_refused_with_a_reason() {
     let without_members = SnapshotMeta { membership: Membership::default(), ..meta.clone() };
     let at_zero = SnapshotMeta { position: LogPosition::ORIGIN, ..meta.clone() };
     let of_later_term = SnapshotMeta { position: at(4, 6), ..meta.clone() };
-    let at_last_index = SnapshotMeta { position: at(u64::MAX, 4), ..meta.clone() };
+    let at_max_index = SnapshotMeta { position: at(u64::MAX, 4), ..meta.clone() };
     let membership = Payload::Membership(Membership::default());
     let cases = [
         (append(at(4, 3), vec![command(at(5, 2))]), "terms never decrease"),
@@ -331,58 +341,77 @@ fn invalid_messages_are_refused_with_a_reason() {
         (append(at(3, 0), vec![]), "must be 0, or neither"),
         (append(at(3, 9), vec![]), "its sender is in term 5"),
         (append(at(4, 3), vec![Entry { position: at(5, 3), payload: membership }]), "membership"),
-        (Body::RequestVote { last: at(7, 6), transfer: false }, "its sender is in term 5"),
+        (Body::RequestVote { last: at(7, 6), is_transfer: false }, "its sender is in term 5"),
         (install(meta.clone(), 1), "a chunk of 10 bytes at 1 exceeds the 10-byte snapshot"),
         (install(meta.clone(), u64::MAX), "exceeds the 10-byte snapshot"),
         (install(without_members, 0), "membership"),
         (install(at_zero, 0), "a snapshot at index 0"),
         (install(of_later_term, 0), "its sender is in term 5"),
         // The next index would overflow.
-        (install(at_last_index, 0), "the index is implausibly high"),
+        (install(at_max_index, 0), "the index is implausibly high"),
         (append(at(u64::MAX, 4), vec![]), "the index is implausibly high"),
     ];
     for (body, reason) in cases {
-        let text = refusal(&frame(ClusterId(1), &from_1_to_2(body.clone())));
+        let text = decode_error(&frame(ClusterId(1), &message_with(body.clone())));
         assert!(text.contains(reason), "{body:?}: {text}");
     }
-    assert!(decode(&frame(ClusterId(1), &from_1_to_2(install(meta, 0)))).unwrap().is_some());
-    let to_itself = Message { to: NodeId(1), ..from_1_to_2(Body::ReadIndex) };
-    assert!(refusal(&frame(ClusterId(1), &to_itself)).contains("to itself"));
-    // A node in this term could never start another election.
-    let last_term = Message { term: Term(u64::MAX), ..from_1_to_2(Body::ReadIndex) };
-    assert!(refusal(&frame(ClusterId(1), &last_term)).contains("implausibly high"));
+    assert!(decode(&frame(ClusterId(1), &message_with(install(meta, 0)))).unwrap().is_some());
+    let to_itself = Message { to: NodeId(1), ..message_with(Body::ReadIndex) };
+    assert!(decode_error(&frame(ClusterId(1), &to_itself)).contains("to itself"));
+    // A node in the highest possible term could never start another election.
+    let in_max_term = Message { term: Term(u64::MAX), ..message_with(Body::ReadIndex) };
+    assert!(decode_error(&frame(ClusterId(1), &in_max_term)).contains("implausibly high"));
 }
 
 #[test]
 fn inconsistent_frames_are_refused_with_a_reason() {
     let entries = vec![Entry { position: at(1, 1), payload: Payload::Command("abc".into()) }];
     let body = Body::Append { prev: LogPosition::ORIGIN, entries, commit: Index(0) };
-    let whole = frame(ClusterId(1), &from_1_to_2(body));
-    let (head, payloads) = whole[12..].split_at(head_len(&whole));
+    let intact_frame = frame(ClusterId(1), &message_with(body));
+    let (head, payloads) = intact_frame[12..].split_at(head_len(&intact_frame));
     assert_eq!(payloads, b"abc");
-    assert_eq!(frame_of(head, payloads), whole, "`frame_of` must make the same frame");
+    assert_eq!(
+        frame_from_parts(head, payloads),
+        intact_frame,
+        "`frame_from_parts` must make the same frame"
+    );
 
-    assert!(refusal(&frame_of(head, b"ab")).contains("3 bytes, but only 2 are left"));
-    assert!(refusal(&frame_of(head, b"abcd")).contains("1 bytes after the last payload"));
-    assert!(refusal(&frame_of(&[head, b"x"].concat(), payloads)).contains("1 bytes after it"));
-    assert!(refusal(&frame_of(&head[..head.len() - 1], b"")).contains("cannot be read"));
+    assert!(decode_error(&frame_from_parts(head, b"ab")).contains("3 bytes, but only 2 are left"));
+    assert!(
+        decode_error(&frame_from_parts(head, b"abcd")).contains("1 bytes after the last payload")
+    );
+    assert!(
+        decode_error(&frame_from_parts(&[head, b"x"].concat(), payloads))
+            .contains("1 bytes after it")
+    );
+    assert!(
+        decode_error(&frame_from_parts(&head[..head.len() - 1], b"")).contains("cannot be read")
+    );
 
-    // The decoder must not trust the stated length of a list when it allocates memory.
+    // Set the number of entries to `u64::MAX`. The decoder must refuse the frame, and not try to
+    // allocate memory for that many. The head ends with the number of entries (8 bytes) and the one
+    // entry (13 bytes: 8 for its term, 1 for its payload kind, and 4 for its payload length).
     let count_offset = head.len() - 13 - 8;
-    let mut long = head.to_vec();
-    long[count_offset..count_offset + 8].copy_from_slice(&u64::MAX.to_le_bytes());
-    assert!(refusal(&frame_of(&long, payloads)).contains("cannot be read"));
+    let mut head_with_huge_count = head.to_vec();
+    head_with_huge_count[count_offset..count_offset + 8].copy_from_slice(&u64::MAX.to_le_bytes());
+    assert!(
+        decode_error(&frame_from_parts(&head_with_huge_count, payloads)).contains("cannot be read")
+    );
 
-    let mut kind = head.to_vec();
-    kind[head.len() - 5] = 9;
-    assert!(refusal(&frame_of(&kind, payloads)).contains("payload kind 9"));
-    kind[head.len() - 5] = 1;
-    assert!(refusal(&frame_of(&kind, payloads)).contains("a noop with 3"));
+    let mut head_with_wrong_kind = head.to_vec();
+    head_with_wrong_kind[head.len() - 5] = 9;
+    assert!(
+        decode_error(&frame_from_parts(&head_with_wrong_kind, payloads)).contains("payload kind 9")
+    );
+    head_with_wrong_kind[head.len() - 5] = 1;
+    assert!(
+        decode_error(&frame_from_parts(&head_with_wrong_kind, payloads)).contains("a noop with 3")
+    );
 }
 
 #[test]
 fn a_frame_above_the_limit_is_refused_as_soon_as_its_length_is_seen() {
-    let frame = frame(ClusterId(1), &from_1_to_2(Body::ReadIndex));
+    let frame = frame(ClusterId(1), &message_with(Body::ReadIndex));
     let exact_decoder = FrameDecoder::new(frame.len());
     assert!(exact_decoder.decode(&mut frame.clone()).unwrap().is_some());
     let smaller_decoder = FrameDecoder::new(frame.len() - 1);
@@ -403,5 +432,5 @@ fn a_frame_above_the_limit_is_refused_as_soon_as_its_length_is_seen() {
 fn encoding_entries_with_a_gap_panics() {
     let entries = vec![Entry { position: at(6, 3), payload: Payload::Noop }];
     let body = Body::Append { prev: at(4, 3), entries, commit: Index(0) };
-    let _ = frame(ClusterId(1), &from_1_to_2(body));
+    let _ = frame(ClusterId(1), &message_with(body));
 }

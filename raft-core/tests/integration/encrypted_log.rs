@@ -7,7 +7,7 @@ use crate::wal_support::stored::{FileEncoding, set_encoding};
 use crate::{wal_crash, wal_props, wal_recovery};
 use proptest::prelude::*;
 use raft_core::storage::disk::Disk;
-use raft_core::storage::encrypted::{EncryptedDisk, HEAD_BYTES, decrypt_file, encrypt_file};
+use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 
@@ -15,20 +15,24 @@ const SECRET: &[u8] = &[3; 32];
 
 const ENCRYPTED: FileEncoding = FileEncoding {
     open: open_encrypted,
-    head_bytes: HEAD_BYTES,
+    header_bytes: HEADER_PAGE_BYTES,
     decode: |stored| decrypt_file(SECRET, stored),
-    encode: |replaced, contents| {
-        let salt = *replaced.first_chunk().expect("a salt");
+    encode: |old_stored, contents| {
+        let salt = *old_stored.first_chunk().expect("a salt");
         encrypt_file(SECRET, salt, contents)
     },
 };
 
 fn open_encrypted(disk: &SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError> {
-    let mut random = [0; 32];
-    random[..8].copy_from_slice(&disk.digest().to_le_bytes());
-    Ok(Arc::new(EncryptedDisk::open_with_random(Arc::new(disk.clone()), SECRET, random)?))
+    // Each encrypted file gets a salt, which is generated from a seed. The seed must change between
+    // openings of the disk, so that no salt is reused, but the test must stay reproducible. A
+    // digest of the disk's contents meets both needs, because it changes with every write.
+    let mut salt_seed = [0; 32];
+    salt_seed[..8].copy_from_slice(&disk.digest().to_le_bytes());
+    Ok(Arc::new(EncryptedDisk::open_with_seed(Arc::new(disk.clone()), SECRET, salt_seed)?))
 }
 
+/// For each listed test, defines a test of the same name that runs it with encrypted files.
 macro_rules! with_encrypted_files {
     ($($module:ident { $($test:ident)* })*) => {
         $($(
@@ -57,23 +61,23 @@ with_encrypted_files! {
     }
     wal_recovery {
         zeroes_after_the_last_batch_are_a_clean_end
-        pitfall_49_an_invalid_batch_with_another_behind_it_is_damage
+        pitfall_49_an_invalid_batch_followed_by_a_valid_one_is_damage
         an_early_end_of_a_segment_is_damage_if_the_next_is_in_use
         pitfall_48_a_torn_last_batch_is_trimmed
         pitfall_48_zero_sectors_of_a_payload_are_not_missing
         an_invalid_last_batch_without_a_missing_sector_is_damage
         an_unreadable_header_is_damage
-        bytes_between_batches_are_damage
+        non_zero_padding_is_damage
         missing_segments_are_damage
-        a_segment_of_another_length_is_damage
+        a_segment_of_the_wrong_length_is_damage
         foreign_segments_are_refused
         a_segment_of_another_log_is_damage
-        a_newer_format_is_refused_and_named
+        a_newer_format_is_refused_with_its_number
         a_thousand_flipped_bits_are_found
         if_the_newest_snapshot_is_damaged_the_older_one_is_used
-        a_damaged_snapshot_is_damage_if_the_log_before_it_is_gone
+        recovery_fails_on_a_bad_snapshot_if_the_log_before_it_is_gone
         pitfall_46_the_older_snapshot_can_be_used_after_segments_were_removed
-        a_snapshot_without_a_mark_is_removed
+        a_snapshot_not_recorded_in_the_log_is_removed
         a_log_that_ends_with_an_empty_batch_is_not_rewritten
     }
 }
@@ -84,6 +88,6 @@ proptest! {
     #[test]
     fn recovery_returns_all_acknowledged_writes(actions in wal_props::actions()) {
         set_encoding(ENCRYPTED);
-        wal_props::check(actions);
+        wal_props::run_and_check_recovery(actions);
     }
 }

@@ -1,16 +1,17 @@
 //! Runs all stories in `tests/stories` and compares the transcripts with the expected ones.
 //!
-//! A story is a text file that scripts a simulated cluster (`support/script.rs` lists the
+//! A story is a text file that scripts a simulated cluster (`support/story.rs` lists the
 //! commands). It starts with a title sentence, followed by blocks separated by empty lines. Each
-//! block has commands, a line `---`, and the expected transcript. `UPDATE=1` replaces the expected
-//! transcripts; review them with `git diff`.
+//! block has commands, a line `---`, and the expected transcript (the events that the commands
+//! cause). With the environment variable `UPDATE=1`, the test overwrites the expected transcripts
+//! with the actual ones; review the changes with `git diff`.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use crate::support::script::Story;
+use crate::support::story::Story;
 
 /// One block of a story.
 struct Block<'a> {
@@ -23,7 +24,7 @@ struct Block<'a> {
 fn transcripts_of_all_stories_are_as_expected() {
     let files = story_files();
     assert!(60 <= files.len(), "only {} stories found", files.len());
-    let update = std::env::var_os("UPDATE").is_some();
+    let should_update = std::env::var_os("UPDATE").is_some();
     let mut failures = String::new();
     for file in files {
         let expected = fs::read_to_string(&file).expect("a readable story");
@@ -35,32 +36,33 @@ fn transcripts_of_all_stories_are_as_expected() {
                 continue;
             }
         };
-        if update && actual != expected {
+        if should_update && actual != expected {
             fs::write(&file, actual).expect("a writable story");
         } else if actual != expected {
-            let _ = writeln!(failures, "== {name} ==\n{}", difference(&expected, &actual));
+            let _ = writeln!(failures, "== {name} ==\n{}", diff(&expected, &actual));
         }
     }
     assert!(failures.is_empty(), "{failures}\n(UPDATE=1 replaces the expected transcripts)");
 }
 
-/// Every story has a title sentence, and at least one block whose transcript is more than `ok`.
+/// Every story has a title sentence, and at least one block whose transcript is not just `ok`,
+/// which stands for an empty transcript.
 #[test]
 fn stories_have_a_title_and_an_outcome() {
     for file in story_files() {
         let text = fs::read_to_string(&file).expect("a readable story");
         let title = text.lines().next().unwrap_or_default();
         let has_title = title.starts_with("# ") && title.trim_end().ends_with(['.', ':']);
-        let has_outcome = blocks(&text).iter().any(|block| block.transcript.trim() != "ok");
+        let has_outcome = parse_blocks(&text).iter().any(|block| block.transcript.trim() != "ok");
         assert!(has_title && has_outcome, "{}: no title sentence, or no outcome", file.display());
     }
 }
 
-/// Tests the helper `difference`.
+/// Tests the helper `diff`.
 #[test]
-fn a_changed_line_is_a_difference() {
-    let shown = difference("cluster 3\n---\nn1 a\n", "cluster 3\n---\nn1 b\n");
-    assert!(shown.contains("- n1 a") && shown.contains("+ n1 b"), "{shown}");
+fn diff_shows_the_old_and_the_new_line() {
+    let text = diff("cluster 3\n---\nn1 a\n", "cluster 3\n---\nn1 b\n");
+    assert!(text.contains("- n1 a") && text.contains("+ n1 b"), "{text}");
 }
 
 fn story_files() -> Vec<PathBuf> {
@@ -77,9 +79,9 @@ fn story_files() -> Vec<PathBuf> {
 /// Runs the story and returns its text with the actual transcripts.
 fn replay(text: &str) -> String {
     let mut story = Story::new();
-    story.is_golden = true;
+    story.requires_message_match = true;
     let mut parts = Vec::new();
-    for block in blocks(text) {
+    for block in parse_blocks(text) {
         let transcript = story.run(block.commands);
         let transcript = if transcript.is_empty() { "ok\n" } else { &transcript };
         parts.push(format!("{}\n---\n{transcript}", block.commands.trim_end()));
@@ -87,7 +89,7 @@ fn replay(text: &str) -> String {
     parts.join("\n")
 }
 
-fn blocks(text: &str) -> Vec<Block<'_>> {
+fn parse_blocks(text: &str) -> Vec<Block<'_>> {
     let parts = text.split("\n\n").map(str::trim).filter(|part| !part.is_empty());
     parts
         .map(|part| match part.split_once("\n---") {
@@ -100,20 +102,25 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
 }
 
 /// The changed lines, with three lines of context before them.
-fn difference(expected: &str, actual: &str) -> String {
+fn diff(expected: &str, actual: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), actual.lines().collect());
-    let head = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
-    let rest = old.len().min(new.len()) - head;
-    let tail =
-        old.iter().rev().zip(new.iter().rev()).take(rest).take_while(|(a, b)| a == b).count();
+    let common_prefix_lines = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
+    let remaining_lines = old.len().min(new.len()) - common_prefix_lines;
+    let common_suffix_lines = old
+        .iter()
+        .rev()
+        .zip(new.iter().rev())
+        .take(remaining_lines)
+        .take_while(|(a, b)| a == b)
+        .count();
     let mut text = String::new();
-    for line in &old[head.saturating_sub(3)..head] {
+    for line in &old[common_prefix_lines.saturating_sub(3)..common_prefix_lines] {
         let _ = writeln!(text, "  {line}");
     }
-    for line in &old[head..old.len() - tail] {
+    for line in &old[common_prefix_lines..old.len() - common_suffix_lines] {
         let _ = writeln!(text, "- {line}");
     }
-    for line in &new[head..new.len() - tail] {
+    for line in &new[common_prefix_lines..new.len() - common_suffix_lines] {
         let _ = writeln!(text, "+ {line}");
     }
     text

@@ -1,5 +1,5 @@
 //! All tests that use only the public interface of raft-core. They form one binary, so that their
-//! shared code is compiled and linked once. To run the tests of one file:
+//! shared code is compiled and linked once. To run the tests of one file, such as `golden.rs`:
 //! `cargo test -p raft-kv-core --test integration golden::`.
 
 mod bootstrap_restart;

@@ -4,7 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::node_support::{Ledger, TIMEOUT, apply_on_leader, leader, options, start, wait_until};
+use crate::node_support::{
+    CommandList, TIMEOUT, apply_on_leader, leader, options, start, wait_until,
+};
 use bytes::Bytes;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::node::{Node, NodeOptions};
@@ -16,7 +18,7 @@ use raft_core::types::NodeId;
 struct ThreeNodes {
     network: InMemoryNetwork,
     disks: [SimulatedDisk; 3],
-    nodes: [Option<Node<Ledger>>; 3],
+    nodes: [Option<Node<CommandList>>; 3],
 }
 
 impl ThreeNodes {
@@ -26,42 +28,42 @@ impl ThreeNodes {
             disks: std::array::from_fn(|_| SimulatedDisk::default()),
             nodes: [None, None, None],
         };
-        (1..=3).for_each(|id| cluster.restart(id, options()));
+        (1..=3).for_each(|id| cluster.start_node(id, options()));
         cluster
     }
 
-    fn restart(&mut self, id: u64, options: NodeOptions) {
-        let at = id as usize - 1;
-        let node = start(&self.disks[at], id, 3, options, self.network.transport());
+    fn start_node(&mut self, id: u64, options: NodeOptions) {
+        let index = id as usize - 1;
+        let node = start(&self.disks[index], id, 3, options, self.network.transport());
         self.network.connect(NodeId(id), node.handle());
-        self.nodes[at] = Some(node);
+        self.nodes[index] = Some(node);
     }
 
     /// Kills a node as in a power failure: everything that is not synced is lost.
     fn kill(&mut self, id: u64) {
-        let at = id as usize - 1;
-        self.disks[at].stop_after_ops(Some(0));
+        let index = id as usize - 1;
+        self.disks[index].stop_after_ops(Some(0));
         self.network.disconnect(NodeId(id));
-        drop(self.nodes[at].take());
-        self.disks[at] = self.disks[at].durable_image();
+        drop(self.nodes[index].take());
+        self.disks[index] = self.disks[index].durable_image();
     }
 
-    fn node(&self, id: u64) -> &Node<Ledger> {
+    fn node(&self, id: u64) -> &Node<CommandList> {
         self.nodes[id as usize - 1].as_ref().expect("the node is running")
     }
 
-    fn running(&self) -> impl Iterator<Item = &Node<Ledger>> {
+    fn running_nodes(&self) -> impl Iterator<Item = &Node<CommandList>> {
         self.nodes.iter().flatten()
     }
 
     /// Applies a command on the leader.
     fn apply(&self, command: &str) {
-        let running: Vec<_> = self.running().map(Node::handle).collect();
+        let running: Vec<_> = self.running_nodes().map(Node::handle).collect();
         apply_on_leader(&running, command);
     }
 
-    fn leader(&self) -> u64 {
-        let running: Vec<_> = self.running().map(Node::handle).collect();
+    fn wait_for_leader(&self) -> u64 {
+        let running: Vec<_> = self.running_nodes().map(Node::handle).collect();
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if let Some(leader) = leader(&running) {
@@ -83,35 +85,35 @@ impl ThreeNodes {
 
 /// Returns all commands that a node has applied, using a linearizable read. Retries while there is
 /// no leader.
-fn read(node: &Node<Ledger>) -> String {
+fn read_commands(node: &Node<CommandList>) -> String {
     let deadline = Instant::now() + TIMEOUT;
-    let bytes = node.read_before(Some(deadline), |ledger| ledger.commands.join(&b' ')).wait();
+    let bytes = node.read_with_deadline(Some(deadline), |list| list.commands.join(&b' ')).wait();
     String::from_utf8(bytes.unwrap()).unwrap()
 }
 
 /// pitfall 32: acknowledged commands survive a crash of the leader, even if the leader had not
 /// synced them itself.
 #[test]
-fn pitfall_32_a_killed_leader_takes_nothing_with_it() {
+fn pitfall_32_killing_the_leader_loses_no_acknowledged_command() {
     let mut cluster = ThreeNodes::start();
     cluster.apply("a");
     cluster.apply("b");
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.kill(leader);
     cluster.apply("c");
-    for node in cluster.running() {
-        assert_eq!(read(node), "a b c");
+    for node in cluster.running_nodes() {
+        assert_eq!(read_commands(node), "a b c");
     }
-    cluster.restart(leader, options());
-    assert_eq!(read(cluster.node(leader)), "a b c");
+    cluster.start_node(leader, options());
+    assert_eq!(read_commands(cluster.node(leader)), "a b c");
 }
 
 #[test]
 fn every_node_reads_all_acknowledged_commands() {
     let cluster = ThreeNodes::start();
     cluster.apply("a");
-    for node in cluster.running() {
-        assert_eq!(read(node), "a");
+    for node in cluster.running_nodes() {
+        assert_eq!(read_commands(node), "a");
         assert!(node.read_barrier(Some(Instant::now() + TIMEOUT)).wait().is_ok());
     }
 }
@@ -121,7 +123,7 @@ fn every_node_reads_all_acknowledged_commands() {
 fn pitfall_45_a_follower_that_was_down_receives_a_snapshot() {
     let mut cluster = ThreeNodes::start();
     cluster.apply("a");
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let follower = cluster.others(leader)[0];
     cluster.kill(follower);
     for command in ["b", "c", "d"] {
@@ -130,21 +132,21 @@ fn pitfall_45_a_follower_that_was_down_receives_a_snapshot() {
     // Both other nodes compact their logs, so any leader must send a snapshot.
     for id in cluster.others(follower) {
         let node = cluster.node(id);
-        assert_eq!(read(node), "a b c d");
-        let taken = node.snapshot_now().wait().unwrap();
-        wait_until(node, |status| status.core.snapshot == taken.position);
+        assert_eq!(read_commands(node), "a b c d");
+        let snapshot = node.snapshot_now().wait().unwrap();
+        wait_until(node, |status| status.core.snapshot == snapshot.position);
     }
     cluster.apply("e");
-    cluster.restart(follower, options());
+    cluster.start_node(follower, options());
     wait_until(cluster.node(follower), |status| {
-        4 <= status.core.snapshot.index.0 && !status.restoring
+        4 <= status.core.snapshot.index.0 && !status.is_restoring
     });
-    assert_eq!(read(cluster.node(follower)), "a b c d e");
+    assert_eq!(read_commands(cluster.node(follower)), "a b c d e");
     // The follower has also stored the snapshot on its own disk.
     cluster.kill(follower);
-    cluster.restart(follower, options());
+    cluster.start_node(follower, options());
     assert!(4 <= cluster.node(follower).status().core.snapshot.index.0);
-    assert_eq!(read(cluster.node(follower)), "a b c d e");
+    assert_eq!(read_commands(cluster.node(follower)), "a b c d e");
 }
 
 /// A leader without a majority cannot know whether the entries in its log will be committed.
@@ -152,24 +154,25 @@ fn pitfall_45_a_follower_that_was_down_receives_a_snapshot() {
 fn an_isolated_leader_reports_an_unknown_outcome() {
     let cluster = ThreeNodes::start();
     cluster.apply("a");
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.network.isolate(NodeId(leader));
     let short_deadline = Instant::now() + Duration::from_millis(100);
-    let lost =
+    let outcome =
         cluster.node(leader).propose(Bytes::from_static(b"lost"), Some(short_deadline)).wait();
-    let expected = [
+    let allowed_outcomes = [
         Outcome::Unknown(UnknownCause::Deadline),
         // The leader may have stepped down before the proposal.
         Outcome::Refused(ProposalRefusal::NotLeader { leader: None }),
     ];
-    assert!(expected.contains(&lost), "{lost:?}");
-    let read_alone = cluster.node(leader).read_before(Some(short_deadline), |_| ()).wait();
-    assert!(read_alone.is_err(), "no majority can have confirmed the read");
+    assert!(allowed_outcomes.contains(&outcome), "{outcome:?}");
+    let isolated_read =
+        cluster.node(leader).read_with_deadline(Some(short_deadline), |_| ()).wait();
+    assert!(isolated_read.is_err(), "no majority can have confirmed the read");
     wait_until(cluster.node(leader), |status| !status.is_leader());
     cluster.network.heal();
     cluster.apply("b");
-    for node in cluster.running() {
-        assert!(!read(node).contains("lost") && read(node).ends_with('b'));
+    for node in cluster.running_nodes() {
+        assert!(!read_commands(node).contains("lost") && read_commands(node).ends_with('b'));
     }
 }
 
@@ -178,18 +181,18 @@ fn an_isolated_leader_reports_an_unknown_outcome() {
 fn an_overwritten_proposal_is_reported_as_not_applied() {
     let cluster = ThreeNodes::start();
     cluster.apply("a");
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.network.isolate(NodeId(leader));
-    let mut lost = cluster.node(leader).propose(Bytes::from_static(b"lost"), None);
+    let mut ticket = cluster.node(leader).propose(Bytes::from_static(b"lost"), None);
     let others = cluster.others(leader).map(|id| cluster.node(id).handle());
     apply_on_leader(&others, "b");
-    let early_outcome = lost.wait_timeout(Duration::ZERO);
+    let early_outcome = ticket.wait_timeout(Duration::ZERO);
     cluster.network.heal();
-    let outcome = early_outcome.unwrap_or_else(|| lost.wait());
+    let outcome = early_outcome.unwrap_or_else(|| ticket.wait());
     // `Refused` occurs only on a very slow machine, if the leader steps down before the proposal.
-    let not_applied = matches!(outcome, Outcome::NotApplied | Outcome::Refused(_));
-    assert!(not_applied, "{outcome:?}");
-    assert_eq!(read(cluster.node(leader)), "a b");
+    let is_not_applied = matches!(outcome, Outcome::NotApplied | Outcome::Refused(_));
+    assert!(is_not_applied, "{outcome:?}");
+    assert_eq!(read_commands(cluster.node(leader)), "a b");
 }
 
 /// pitfall 50: if the disk of the leader fails, another node takes over.
@@ -197,11 +200,11 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
 fn pitfall_50_a_leader_with_a_broken_disk_is_replaced() {
     let mut cluster = ThreeNodes::start();
     cluster.apply("a");
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.disks[leader as usize - 1].fail_nth(OpKind::Sync, 1);
     let ticket = cluster.node(leader).propose(Bytes::from_static(b"b"), None);
     // The other nodes may have committed the command before the disk failed. The leader may also
-    // have failed before the proposal, because it syncs an empty batch when it is idle.
+    // have failed before the proposal, because even an idle leader syncs its log.
     let outcome = ticket.wait();
     let is_allowed = match outcome {
         Outcome::Applied { .. } | Outcome::Unknown(UnknownCause::Failed) => true,
@@ -209,12 +212,12 @@ fn pitfall_50_a_leader_with_a_broken_disk_is_replaced() {
         Outcome::Unknown(_) | Outcome::NotApplied => false,
     };
     assert!(is_allowed, "{outcome:?}");
-    wait_until(cluster.node(leader), |status| status.failed.is_some());
+    wait_until(cluster.node(leader), |status| status.failure.is_some());
     cluster.network.disconnect(NodeId(leader));
     cluster.nodes[leader as usize - 1] = None;
     cluster.apply("c");
-    for node in cluster.running() {
-        assert!(read(node).starts_with('a') && read(node).ends_with('c'));
+    for node in cluster.running_nodes() {
+        assert!(read_commands(node).starts_with('a') && read_commands(node).ends_with('c'));
     }
 }
 
@@ -224,34 +227,37 @@ fn leadership_is_transferred_on_request() {
     cluster.apply("a");
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let leader = cluster.leader();
+        let leader = cluster.wait_for_leader();
         let to = NodeId(cluster.others(leader)[1]);
-        match cluster.node(leader).transfer(Some(to)).wait() {
+        match cluster.node(leader).transfer_leadership(Some(to)).wait() {
             Ok(new_leader) => break assert_eq!(new_leader, to),
             // There was an election, or the machine was too slow. Try again.
             Err(_) => assert!(Instant::now() < deadline, "no transfer succeeded"),
         }
     }
     cluster.apply("b");
-    assert_eq!(read(cluster.node(1)), "a b");
+    assert_eq!(read_commands(cluster.node(1)), "a b");
 }
 
-/// pitfall 58: a follower keeps answering heartbeats while its disk is blocked. It must catch up
-/// when the disk works again.
+/// pitfall 58: a follower keeps answering heartbeats while its disk is blocked. The follower must
+/// catch up when the disk works again.
 #[test]
 fn pitfall_58_a_stalled_disk_does_not_block_replication() {
     let cluster = ThreeNodes::start();
     cluster.apply("a");
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let slow_follower = cluster.others(leader)[0];
     let disk = &cluster.disks[slow_follower as usize - 1];
     disk.hold_syncs();
     for command in ["b", "c", "d"] {
         cluster.apply(command);
     }
-    let last = cluster.node(leader).status().core.committed;
-    assert!(cluster.node(slow_follower).status().core.durable < last, "the disk must be blocked");
+    let commit_index = cluster.node(leader).status().core.committed;
+    assert!(
+        cluster.node(slow_follower).status().core.durable < commit_index,
+        "the disk must be blocked"
+    );
     disk.release_syncs();
-    wait_until(cluster.node(slow_follower), |status| last <= status.core.durable);
-    assert_eq!(read(cluster.node(slow_follower)), "a b c d");
+    wait_until(cluster.node(slow_follower), |status| commit_index <= status.core.durable);
+    assert_eq!(read_commands(cluster.node(slow_follower)), "a b c d");
 }

@@ -6,7 +6,7 @@ mod lock_service;
 #[path = "../../examples/queue.rs"]
 mod queue;
 #[path = "../../examples/three_processes.rs"]
-#[expect(dead_code, reason = "the test passes the arguments, not `main`")]
+#[expect(dead_code, reason = "`main` is unused, because the test calls `run` directly")]
 mod three_processes;
 
 use std::io::{BufRead, BufReader, Write};
@@ -25,7 +25,7 @@ const ARGUMENTS_VARIABLE: &str = "THREE_PROCESSES_ARGUMENTS";
 
 #[test]
 fn the_single_node_keeps_its_data_after_a_restart() {
-    // With the manifest of the workspace, cargo reuses what it has built for the tests.
+    // Find the workspace's manifest, so that `cargo run` reuses what was built for the tests.
     let mut cargo = Command::new(env!("CARGO"));
     let locate_output =
         cargo.args(["locate-project", "--workspace", "--message-format=plain"]).output();
@@ -47,13 +47,13 @@ fn the_single_node_keeps_its_data_after_a_restart() {
 /// The examples show how little code a durable state machine needs.
 #[test]
 fn the_examples_stay_within_their_limits_on_lines_of_code() {
-    let lines = |text: &str| {
+    let count_code_lines = |text: &str| {
         let is_code =
             |line: &&str| !line.is_empty() && !line.starts_with("//") && !line.starts_with("#![");
         text.lines().map(str::trim).filter(is_code).count()
     };
-    assert!(lines(include_str!("../../examples/single_node.rs")) <= 20);
-    assert!(lines(include_str!("../../examples/three_processes.rs")) <= 60);
+    assert!(count_code_lines(include_str!("../../examples/single_node.rs")) <= 20);
+    assert!(count_code_lines(include_str!("../../examples/three_processes.rs")) <= 60);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn the_queue_hands_out_each_job_once() {
 /// A process of the example `three_processes`. Dropping it kills it.
 struct Process {
     child: Child,
-    lines: Receiver<String>,
+    stdout_lines: Receiver<String>,
 }
 
 impl Process {
@@ -81,24 +81,26 @@ impl Process {
             format!("{}\n{address}\n{}", dir.display(), members.join("\n")),
         );
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), channel());
+        let (output, (sender, stdout_lines)) =
+            (BufReader::new(child.stdout.take().unwrap()), channel());
         std::thread::spawn(move || {
             output.lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
         });
-        Process { child, lines }
+        Process { child, stdout_lines }
     }
 
     /// Waits until the node is a member, and returns its id. Skips the test harness's output.
     fn wait_until_ready(&self) -> String {
-        let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(TIMEOUT).ok());
+        let mut lines = std::iter::from_fn(|| self.stdout_lines.recv_timeout(TIMEOUT).ok());
         lines
             .find_map(|line| Some(line.split_once("ready: ")?.1.to_owned()))
             .expect("the process did not become ready in time")
     }
 
+    /// Sends a word to add, or an empty line to list all words. Returns the answer.
     fn ask(&mut self, line: &str) -> String {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
-        self.lines.recv_timeout(TIMEOUT).expect("the process did not answer in time")
+        self.stdout_lines.recv_timeout(TIMEOUT).expect("the process did not answer in time")
     }
 }
 
@@ -108,16 +110,16 @@ impl Drop for Process {
     }
 }
 
-/// Three free addresses. Their ports are below the ephemeral range, so no outgoing connection takes
-/// them while a process restarts.
+/// Three free addresses. Their ports are below the ephemeral range (the ports of outgoing
+/// connections), so no connection takes one of them while its process restarts.
 fn free_addresses() -> Vec<String> {
-    let first = 20_001 + random_bits() % 12_000;
-    let addresses = (first..first + 100).map(|port| format!("127.0.0.1:{port}"));
+    let first_port = 20_001 + random_bits() % 12_000;
+    let addresses = (first_port..first_port + 100).map(|port| format!("127.0.0.1:{port}"));
     addresses.filter(|it| TcpListener::bind(it).is_ok()).take(3).collect()
 }
 
-/// Clients add words to the replicated state. Each process in turn is killed and loses its
-/// directory, and at the end all are killed at once. No acknowledged word may be lost.
+/// Clients add words to the replicated state. The test kills each process in turn and deletes its
+/// directory. At the end, it kills all processes at once. No acknowledged word may be lost.
 #[test]
 fn three_processes_lose_no_word() {
     if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
@@ -125,35 +127,37 @@ fn three_processes_lose_no_word() {
             .unwrap();
     }
     let (root, members) = (tempfile::tempdir().unwrap(), free_addresses());
-    let dir = |at: usize| root.path().join(at.to_string());
-    let start = |at: usize| Process::start(&dir(at), &members[at], &members);
+    let dir = |index: usize| root.path().join(index.to_string());
+    let start = |index: usize| Process::start(&dir(index), &members[index], &members);
     let mut processes: Vec<Process> = (0..3).map(start).collect();
     let mut ids: Vec<String> = processes.iter().map(Process::wait_until_ready).collect();
-    let mut acknowledged = Vec::new();
-    let mut add = |process: &mut Process, word: &str| {
+    let mut acknowledged_words = Vec::new();
+    let mut add_word = |process: &mut Process, word: &str| {
         // If the leader has just died, the outcome can be unknown. Then try another word.
         let mut attempts = (0..5).map(|attempt| format!("{word}.{attempt}"));
-        acknowledged.push(attempts.find(|word| process.ask(word).starts_with("added")).unwrap());
+        acknowledged_words
+            .push(attempts.find(|word| process.ask(word).starts_with("added")).unwrap());
     };
-    add(&mut processes[0], "first");
-    for (at, id) in ids.iter_mut().enumerate() {
-        drop(processes.remove(at));
-        std::fs::remove_dir_all(dir(at)).unwrap();
-        processes.insert(at, start(at));
-        add(&mut processes[(at + 1) % 3], &format!("without{at}"));
+    add_word(&mut processes[0], "first");
+    for (index, id) in ids.iter_mut().enumerate() {
+        drop(processes.remove(index));
+        std::fs::remove_dir_all(dir(index)).unwrap();
+        processes.insert(index, start(index));
+        add_word(&mut processes[(index + 1) % 3], &format!("without{index}"));
         assert_ne!(
-            std::mem::replace(id, processes[at].wait_until_ready()),
+            std::mem::replace(id, processes[index].wait_until_ready()),
             *id,
             "the node id must be new"
         );
-        add(&mut processes[at], &format!("with{at}"));
+        add_word(&mut processes[index], &format!("with{index}"));
     }
     processes.clear();
     processes.extend((0..3).map(start));
     assert_eq!(processes.iter().map(Process::wait_until_ready).collect::<Vec<_>>(), ids);
     for process in &mut processes {
         let words = process.ask("");
-        let kept_words = words.split(' ').filter(|word| acknowledged.iter().any(|it| it == word));
-        assert_eq!(kept_words.collect::<Vec<_>>(), acknowledged, "{words}");
+        let kept_words =
+            words.split(' ').filter(|word| acknowledged_words.iter().any(|it| it == word));
+        assert_eq!(kept_words.collect::<Vec<_>>(), acknowledged_words, "{words}");
     }
 }

@@ -1,5 +1,5 @@
-//! A complete single node: acknowledged commands survive crashes, and all waiting clients get an
-//! answer when the node stops or fails.
+//! Tests of a `Node` that is the only member of its cluster. Acknowledged commands survive crashes,
+//! and all waiting clients get an answer when the node stops or fails.
 //!
 //! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
@@ -8,7 +8,8 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use crate::node_support::{
-    Ledger, TIMEOUT, apply, ledger, member, options, propose, start, wait_until, wait_until_ready,
+    CommandList, TIMEOUT, applied_commands, member, options, propose, propose_expecting_applied,
+    start, wait_until, wait_until_ready_leader,
 };
 use bytes::Bytes;
 use raft_core::consensus::event::{
@@ -28,9 +29,9 @@ use raft_core::types::Payload;
 /// A short wait for tests that check that something does *not* happen.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
 
-fn start_single(disk: &SimulatedDisk) -> Node<Ledger> {
+fn start_single(disk: &SimulatedDisk) -> Node<CommandList> {
     let node = start(disk, 1, 1, options(), NoTransport);
-    wait_until_ready(&node);
+    wait_until_ready_leader(&node);
     node
 }
 
@@ -38,21 +39,21 @@ fn start_single(disk: &SimulatedDisk) -> Node<Ledger> {
 #[test]
 fn pitfall_37_a_directory_opened_again_holds_what_was_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), Ledger::default()).unwrap();
-    assert_eq!(apply(&node, "a"), 1);
-    assert_eq!(apply(&node, "b"), 2);
+    let node = Node::open(dir.path(), CommandList::default()).unwrap();
+    assert_eq!(propose_expecting_applied(&node, "a"), 1);
+    assert_eq!(propose_expecting_applied(&node, "b"), 2);
     node.stop().unwrap();
-    let node = Node::open(dir.path(), Ledger::default()).unwrap();
-    assert_eq!(node.read(|ledger| ledger.commands.len()).wait(), Ok(2));
-    assert_eq!(apply(&node, "c"), 3);
-    assert_eq!(ledger(&node), "a b c");
+    let node = Node::open(dir.path(), CommandList::default()).unwrap();
+    assert_eq!(node.read(|state| state.commands.len()).wait(), Ok(2));
+    assert_eq!(propose_expecting_applied(&node, "c"), 3);
+    assert_eq!(applied_commands(&node), "a b c");
 }
 
 #[test]
 fn the_newest_entries_can_be_read_until_the_node_stops() {
     let node = start_single(&SimulatedDisk::new(1));
     for command in ["a", "b", "c"] {
-        apply(&node, command);
+        propose_expecting_applied(&node, command);
     }
     let handle = node.handle();
     let payloads = |count| {
@@ -60,7 +61,7 @@ fn the_newest_entries_can_be_read_until_the_node_stops() {
         Some(Vec::from_iter(entries.into_iter().map(|entry| entry.payload)))
     };
     assert_eq!(payloads(2).unwrap(), ["b", "c"].map(|it| Payload::Command(it.into())));
-    assert_eq!(payloads(usize::MAX).unwrap().len() as u64, handle.status().core.last.index.0);
+    assert_eq!(payloads(usize::MAX).unwrap().len() as u64, handle.status().core.last_entry.index.0);
     node.stop().unwrap();
     assert_eq!(payloads(2), None);
 }
@@ -68,60 +69,61 @@ fn the_newest_entries_can_be_read_until_the_node_stops() {
 #[test]
 fn a_directory_in_use_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), Ledger::default()).unwrap();
-    let second = Node::open(dir.path(), Ledger::default());
+    let node = Node::open(dir.path(), CommandList::default()).unwrap();
+    let second = Node::open(dir.path(), CommandList::default());
     assert!(matches!(second, Err(OpenError::Storage(StorageError::Locked { .. }))));
     drop(node);
-    Node::open(dir.path(), Ledger::default()).expect("dropping the node must release the lock");
+    Node::open(dir.path(), CommandList::default())
+        .expect("dropping the node must release the lock");
 }
 
 #[test]
 fn a_node_of_a_cluster_of_several_needs_a_transport() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(dir.path()).unwrap();
-    let mut data = DataDir::open(Arc::new(disk), None, 1).unwrap();
+    let mut data_dir = DataDir::open(Arc::new(disk), None, 1).unwrap();
     let membership = Membership::of_voters((1..=3).map(member));
-    form(&mut data, &membership, &options().storage).unwrap();
-    drop(data);
-    let opened = Node::open(dir.path(), Ledger::default());
-    assert!(matches!(opened, Err(OpenError::NotAlone(found)) if found == membership));
+    form(&mut data_dir, &membership, &options().storage).unwrap();
+    drop(data_dir);
+    let opened = Node::open(dir.path(), CommandList::default());
+    assert!(matches!(opened, Err(OpenError::NotSingleNode(found)) if found == membership));
 }
 
-/// A single node may change its address, because no peers know the old one. The new address is
-/// stored.
+/// A single node may change its address, because no peers know the old address. The new address
+/// survives a restart.
 #[test]
 fn a_single_node_can_change_its_address() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), Ledger::default()).unwrap();
-    assert_eq!(apply(&node, "a"), 1);
+    let node = Node::open(dir.path(), CommandList::default()).unwrap();
+    assert_eq!(propose_expecting_applied(&node, "a"), 1);
     node.stop().unwrap();
 
     let disk = FileDisk::open(dir.path()).unwrap();
-    let data = DataDir::open(Arc::new(disk), None, 2).unwrap();
-    let mut opened = OpenedNode::read(options(), data).unwrap();
-    let old = opened.membership();
+    let data_dir = DataDir::open(Arc::new(disk), None, 2).unwrap();
+    let mut opened = OpenedNode::read(options(), data_dir).unwrap();
+    let old_membership = opened.membership();
     opened.change_address("elsewhere:9").unwrap();
-    let new = opened.membership();
+    let new_membership = opened.membership();
     let address = |membership: &Membership| membership.members().next().unwrap().1.address.clone();
-    assert_ne!(address(&old), address(&new));
-    assert_eq!(old.voters(), new.voters());
-    let node = Node::start(opened, Ledger::default(), NoTransport).unwrap();
-    wait_until_ready(&node);
-    assert_eq!(node.status().core.membership, new);
-    assert_eq!(apply(&node, "b"), 2);
+    assert_ne!(address(&old_membership), address(&new_membership));
+    assert_eq!(old_membership.voters(), new_membership.voters());
+    let node = Node::start(opened, CommandList::default(), NoTransport).unwrap();
+    wait_until_ready_leader(&node);
+    assert_eq!(node.status().core.membership, new_membership);
+    assert_eq!(propose_expecting_applied(&node, "b"), 2);
     node.stop().unwrap();
 
-    let node = Node::open(dir.path(), Ledger::default()).unwrap();
+    let node = Node::open(dir.path(), CommandList::default()).unwrap();
     assert_eq!(address(&node.status().core.membership), "elsewhere:9");
-    assert_eq!(ledger(&node), "a b");
+    assert_eq!(applied_commands(&node), "a b");
 }
 
 #[test]
 fn an_unformed_directory_does_not_start() {
     let disk = Arc::new(SimulatedDisk::default());
     let dir = DataDir::open(disk, None, 1).unwrap();
-    let started = OpenedNode::read(NodeOptions::default(), dir);
-    assert!(matches!(started, Err(OpenError::NotFormed)));
+    let opened = OpenedNode::read(NodeOptions::default(), dir);
+    assert!(matches!(opened, Err(OpenError::NotFormed)));
 }
 
 #[test]
@@ -156,18 +158,18 @@ fn a_wrong_membership_and_invalid_options_are_refused() {
 fn pitfall_32_nothing_is_acknowledged_before_its_sync() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
-    apply(&node, "a");
+    propose_expecting_applied(&node, "a");
     disk.hold_syncs();
     let mut ticket = node.propose(Bytes::from_static(b"b"), None);
     disk.wait_for_held_sync(".log");
     assert_eq!(ticket.wait_timeout(SHORT_WAIT), None);
-    let before = disk.durable_image();
+    let disk_before_sync = disk.durable_image();
     disk.release_syncs();
     assert!(matches!(ticket.wait(), Outcome::Applied { reply: 2, .. }));
-    let after = disk.durable_image();
+    let disk_after_sync = disk.durable_image();
     node.stop().unwrap();
-    assert_eq!(ledger(&start_single(&before)), "a");
-    assert_eq!(ledger(&start_single(&after)), "a b");
+    assert_eq!(applied_commands(&start_single(&disk_before_sync)), "a");
+    assert_eq!(applied_commands(&start_single(&disk_after_sync)), "a b");
 }
 
 /// Proposals that arrive during a sync are written together in the next batch.
@@ -195,23 +197,26 @@ fn proposals_that_wait_for_a_sync_share_the_next_one() {
 
 /// pitfall 50: a failed sync stops the node, and nothing is acknowledged after it.
 #[test]
-fn pitfall_50_a_failed_sync_ends_the_node_and_tells_everybody() {
+fn pitfall_50_after_a_failed_sync_the_node_stops_and_refuses_all_requests() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
-    apply(&node, "a");
+    propose_expecting_applied(&node, "a");
     let events = node.events();
     disk.fail_nth(OpKind::Sync, 1);
     assert_eq!(propose(&node, "b"), Outcome::Unknown(UnknownCause::Failed));
-    let failed = std::iter::from_fn(|| events.recv()).last();
-    assert!(matches!(failed, Some(NodeEvent::Failed(NodeFailure::Storage(_)))), "{failed:?}");
-    assert!(matches!(node.status().failed, Some(NodeFailure::Storage(_))));
+    let last_event = std::iter::from_fn(|| events.recv()).last();
+    assert!(
+        matches!(last_event, Some(NodeEvent::Failed(NodeFailure::Storage(_)))),
+        "{last_event:?}"
+    );
+    assert!(matches!(node.status().failure, Some(NodeFailure::Storage(_))));
     assert_eq!(propose(&node, "c"), Outcome::Refused(ProposalRefusal::Stopped));
     assert_eq!(node.read_barrier(None).wait(), Err(ReadRefusal::Stopped));
     assert_eq!(node.snapshot_now().wait(), Err(SnapshotFailure::Stopped));
     let change = node.change_membership(MembershipChange::Remove(node.id()), None);
     assert_eq!(change.wait(), Err(MembershipFailure::Refused(MembershipRefusal::Stopped)));
     assert!(node.stop().is_err());
-    assert!(ledger(&start_single(&disk.durable_image())).starts_with('a'));
+    assert!(applied_commands(&start_single(&disk.durable_image())).starts_with('a'));
 }
 
 /// With a full disk, writes are refused and reads still work. Writes resume when there is space.
@@ -222,61 +227,61 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
     let events = node.events();
     disk.set_free_bytes(Some(0));
     let big_command = "x".repeat(3000);
-    let mut applied = 0;
+    let mut applied_count = 0;
     loop {
         match node
             .propose(Bytes::from(big_command.clone()), Some(Instant::now() + SHORT_WAIT))
             .wait()
         {
-            Outcome::Applied { .. } => applied += 1,
+            Outcome::Applied { .. } => applied_count += 1,
             Outcome::Refused(ProposalRefusal::NoSpace) => break,
             // The write is in memory and waits for free space, so its outcome is unknown.
             Outcome::Unknown(UnknownCause::Deadline) => {}
             other => panic!("unexpected outcome with a full disk: {other:?}"),
         }
-        assert!(applied < 100, "writes are accepted although the disk is full");
+        assert!(applied_count < 100, "writes are accepted although the disk is full");
     }
-    assert!(node.read(|ledger| ledger.commands.len()).wait().unwrap() >= applied);
+    assert!(node.read(|state| state.commands.len()).wait().unwrap() >= applied_count);
     assert!(!node.status().disk_has_room);
     disk.set_free_bytes(None);
     while !matches!(
         events.recv_timeout(TIMEOUT).expect("the node did not report free space in time"),
         NodeEvent::DiskHasRoom(true)
     ) {}
-    apply(&node, "writes work again");
-    let command_count = node.read(|ledger| ledger.commands.len()).wait().unwrap();
-    assert!(applied < command_count);
+    propose_expecting_applied(&node, "writes work again");
+    let command_count = node.read(|state| state.commands.len()).wait().unwrap();
+    assert!(applied_count < command_count);
     node.stop().unwrap();
     let restarted_node = start_single(&disk.durable_image());
-    assert_eq!(restarted_node.read(|ledger| ledger.commands.len()).wait(), Ok(command_count));
+    assert_eq!(restarted_node.read(|state| state.commands.len()).wait(), Ok(command_count));
 }
 
 #[test]
 fn the_state_is_restored_from_a_snapshot_and_the_log() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
-    apply(&node, "a");
-    apply(&node, "b");
+    propose_expecting_applied(&node, "a");
+    propose_expecting_applied(&node, "b");
     let snapshot_meta = node.snapshot_now().wait().expect("there are entries to snapshot");
     assert_eq!(node.snapshot_now().wait(), Err(SnapshotFailure::NothingNew));
-    apply(&node, "c");
+    propose_expecting_applied(&node, "c");
     wait_until(&node, |status| status.core.snapshot == snapshot_meta.position);
     node.stop().unwrap();
     let node = start_single(&disk.durable_image());
     assert_eq!(node.status().core.snapshot, snapshot_meta.position);
-    assert_eq!(ledger(&node), "a b c");
+    assert_eq!(applied_commands(&node), "a b c");
 }
 
-/// pitfall 45: snapshots are taken automatically whenever they are due, also during writes.
+/// pitfall 45: snapshots are taken automatically whenever they are due, even during writes.
 #[test]
 fn pitfall_45_snapshots_are_taken_when_due_again_and_again() {
     let disk = SimulatedDisk::default();
     let mut options = options();
     options.config.snapshot_entries = 5;
     let node = start(&disk, 1, 1, options, NoTransport);
-    wait_until_ready(&node);
+    wait_until_ready_leader(&node);
     for round in 0..30 {
-        apply(&node, &format!("{round}"));
+        propose_expecting_applied(&node, &format!("{round}"));
     }
     wait_until(&node, |status| {
         status.core.committed.0 - status.core.snapshot.index.0 < 5
@@ -285,7 +290,7 @@ fn pitfall_45_snapshots_are_taken_when_due_again_and_again() {
     assert!(2 <= node.metrics().snapshots_taken);
     node.stop().unwrap();
     let node = start_single(&disk.durable_image());
-    assert_eq!(node.read(|ledger| ledger.commands.len()).wait(), Ok(30));
+    assert_eq!(node.read(|state| state.commands.len()).wait(), Ok(30));
 }
 
 #[test]
@@ -294,10 +299,10 @@ fn after_a_panic_of_the_state_machine_all_clients_get_an_answer() {
     let node = start_single(&disk);
     let events = node.events();
     assert_eq!(propose(&node, "panic"), Outcome::Unknown(UnknownCause::Failed));
-    let failed = std::iter::from_fn(|| events.recv()).last();
-    let panicked = NodeFailure::Panicked { thread: "raft" };
+    let last_event = std::iter::from_fn(|| events.recv()).last();
+    let expected_failure = NodeFailure::Panicked { thread: "raft" };
     assert!(
-        matches!(failed, Some(NodeEvent::Failed(why)) if why.to_string() == panicked.to_string())
+        matches!(last_event, Some(NodeEvent::Failed(why)) if why.to_string() == expected_failure.to_string())
     );
     assert_eq!(propose(&node, "more"), Outcome::Refused(ProposalRefusal::Stopped));
     assert!(node.stop().is_err());
@@ -309,7 +314,7 @@ fn a_panic_in_a_read_affects_only_that_read() {
     let node = start_single(&disk);
     let read = node.read(|_| -> usize { panic!("this read panics") });
     assert_eq!(read.wait(), Err(ReadRefusal::Stopped));
-    assert_eq!(apply(&node, "a"), 1);
+    assert_eq!(propose_expecting_applied(&node, "a"), 1);
 }
 
 #[test]
@@ -319,22 +324,22 @@ fn a_full_inbox_refuses_at_once() {
     options.inbox.proposals_max = 2;
     options.inbox.reads_max = 1;
     let node = start(&disk, 1, 1, options, NoTransport);
-    wait_until_ready(&node);
+    wait_until_ready_leader(&node);
     // Block the node inside a read, so that the inbox fills up.
-    let (report_entered, entered) = channel();
-    let (release, released) = channel::<()>();
+    let (entered_tx, entered_rx) = channel();
+    let (release_tx, release_rx) = channel::<()>();
     let blocked_read = node.read(move |_| {
-        report_entered.send(()).unwrap();
-        released.recv().unwrap();
+        entered_tx.send(()).unwrap();
+        release_rx.recv().unwrap();
     });
-    entered.recv().unwrap();
+    entered_rx.recv().unwrap();
     let mut proposals: Vec<_> =
         (0..3).map(|_| node.propose(Bytes::from_static(b"a"), None)).collect();
     let refused = proposals.pop().unwrap();
     assert_eq!(refused.wait(), Outcome::Refused(ProposalRefusal::Busy));
     let read = node.read_barrier(None);
     assert_eq!(node.read_barrier(None).wait(), Err(ReadRefusal::Busy));
-    release.send(()).unwrap();
+    release_tx.send(()).unwrap();
     assert_eq!(blocked_read.wait(), Ok(()));
     assert!(read.wait().is_ok());
     for proposal in proposals {
@@ -349,7 +354,7 @@ fn a_proposal_past_its_deadline_never_reaches_the_log() {
     let node = start_single(&disk);
     let late = node.propose(Bytes::from_static(b"late"), Some(Instant::now()));
     assert_eq!(late.wait(), Outcome::Refused(ProposalRefusal::Deadline));
-    assert_eq!(ledger(&node), "");
+    assert_eq!(applied_commands(&node), "");
 }
 
 #[test]
@@ -359,14 +364,14 @@ fn a_stopped_node_has_synced_what_it_accepted() {
     let events = node.events();
     let tickets: Vec<_> = (0..50).map(|_| node.propose(Bytes::from_static(b"a"), None)).collect();
     node.stop().unwrap();
-    let applied = tickets
+    let applied_count = tickets
         .into_iter()
         .map(|ticket| ticket.wait())
         .inspect(|outcome| assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}"))
         .count();
     assert!(matches!(std::iter::from_fn(|| events.recv()).last(), Some(NodeEvent::Stopped)));
     let restarted_node = start_single(&disk.durable_image());
-    assert_eq!(restarted_node.read(|ledger| ledger.commands.len()).wait(), Ok(applied));
+    assert_eq!(restarted_node.read(|state| state.commands.len()).wait(), Ok(applied_count));
 }
 
 #[test]

@@ -19,31 +19,35 @@ use raft_core::types::{ClusterId, Term};
 
 use crate::node_support::TIMEOUT;
 
-fn tcp(access: Access) -> TcpTransport {
+fn bind_tcp(access: AllowedPeers) -> TcpTransport {
     TcpTransport::bind_with("127.0.0.1:0", TcpOptions { access, ..TcpOptions::default() }).unwrap()
 }
 
 /// Returns a function that creates a transport at a new address on each call, all in the same
 /// network.
-fn in_memory() -> impl FnMut() -> InMemoryTransport {
+fn in_memory_binder() -> impl FnMut() -> InMemoryTransport {
     let (network, mut ports) = (InMemoryNetwork::new(), 1..);
     move || network.bind(&format!("host:{}", ports.next().unwrap()))
 }
 
 #[test]
-fn the_network_in_memory_passes_the_conformance_test() {
-    let mut bind = in_memory();
+fn the_in_memory_network_passes_the_conformance_test() {
+    let mut bind = in_memory_binder();
     conformance::check_member_transport(&mut bind).unwrap();
     conformance::check_peer_down(|node| conformance::listen(bind(), node)).unwrap();
 }
 
 #[test]
 fn tcp_passes_the_conformance_test() {
-    conformance::check_member_transport(|| tcp(Access::Loopback)).unwrap();
-    conformance::check_peer_down(|node| conformance::listen(tcp(Access::Loopback), node)).unwrap();
+    conformance::check_member_transport(|| bind_tcp(AllowedPeers::Loopback)).unwrap();
+    conformance::check_peer_down(|node| {
+        conformance::listen(bind_tcp(AllowedPeers::Loopback), node)
+    })
+    .unwrap();
 }
 
-/// An in-memory transport whose requests go through a function that injects a bug.
+/// An in-memory transport with a bug. The second field is a function that plants the bug. That
+/// function gets a closure that sends the request, so it can send twice or change the result.
 #[derive(Clone)]
 struct FaultyTransport(InMemoryTransport, fn(&dyn Fn() -> Answer) -> Answer);
 type Answer = Result<Bytes, RequestError>;
@@ -75,20 +79,21 @@ impl MemberTransport for FaultyTransport {
 #[test]
 fn the_conformance_test_finds_transports_that_would_apply_a_command_twice() {
     let broken_rule = |bug| {
-        let mut bind = in_memory();
+        let mut bind = in_memory_binder();
         conformance::check_member_transport(|| FaultyTransport(bind(), bug)).unwrap_err().0
     };
-    assert!(broken_rule(|ask| ask().or_else(|_| ask())).contains("at most once"));
+    assert!(broken_rule(|send| send().or_else(|_| send())).contains("at most once"));
     assert!(
-        broken_rule(|ask| ask().map_err(|it| RequestError::NotSent(it.to_string())))
+        broken_rule(|send| send().map_err(|it| RequestError::NotSent(it.to_string())))
             .contains("`NotSent`")
     );
 }
 
-/// Node 2 of cluster 7. It reports the id of each received message on `ids`, and echoes requests.
+/// A stub that acts as node 2 of cluster 7. It sends the id of each received message to
+/// `id_sender`, and echoes requests.
 struct Echo {
-    peer: String,
-    ids: Sender<u64>,
+    peer_address: String,
+    id_sender: Sender<u64>,
 }
 
 impl Endpoint for Echo {
@@ -101,11 +106,11 @@ impl Endpoint for Echo {
     }
 
     fn address_of(&self, _: NodeId) -> Option<String> {
-        Some(self.peer.clone())
+        Some(self.peer_address.clone())
     }
 
     fn receive(&self, messages: Vec<Message>) {
-        messages.iter().for_each(|message| self.ids.send(message.id).unwrap());
+        messages.iter().for_each(|message| self.id_sender.send(message.id).unwrap());
     }
 
     fn answer(&self, request: Bytes) -> Bytes {
@@ -116,12 +121,19 @@ impl Endpoint for Echo {
 }
 
 /// Serves an `Echo` node until the returned transport is dropped. The returned channel yields the
-/// ids of received messages. Every peer's address is `peer`.
-fn echo(transport: &TcpTransport, peer: &str) -> (impl Transport + use<>, Receiver<u64>) {
-    let (ids, received) = channel();
+/// ids of received messages. The node uses `peer_address` as the address of every other node.
+fn serve_echo(
+    transport: &TcpTransport,
+    peer_address: &str,
+) -> (impl Transport + use<>, Receiver<u64>) {
+    let (id_sender, received_ids) = channel();
     (
-        conformance::listen(transport.clone(), Arc::new(Echo { peer: peer.to_owned(), ids })).1,
-        received,
+        conformance::listen(
+            transport.clone(),
+            Arc::new(Echo { peer_address: peer_address.to_owned(), id_sender }),
+        )
+        .1,
+        received_ids,
     )
 }
 
@@ -130,21 +142,21 @@ fn message(id: u64) -> Message {
 }
 
 /// The handshake bytes that open a connection for votes and heartbeats, when no secret is used.
-fn greeting() -> Vec<u8> {
+fn handshake_bytes() -> Vec<u8> {
     [&b"RAFTTCP1"[..], &[0; 34]].concat()
 }
 
 /// Whether the peer closes the connection within `TIMEOUT`.
-fn is_closed(mut stream: TcpStream) -> bool {
+fn is_closed_by_peer(mut stream: TcpStream) -> bool {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let read = stream.read_to_end(&mut Vec::new());
-    !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    let read_result = stream.read_to_end(&mut Vec::new());
+    !read_result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 #[test]
-fn tcp_delivers_no_damaged_frame_and_none_of_another_cluster() {
-    let transport = tcp(Access::Loopback);
-    let (_open, received) = echo(&transport, "");
+fn tcp_drops_damaged_frames_and_frames_of_other_clusters() {
+    let transport = bind_tcp(AllowedPeers::Loopback);
+    let (_echo_node, received_ids) = serve_echo(&transport, "");
     let frame = |cluster, id| {
         let mut frame = BytesMut::new();
         encode_frame(ClusterId(cluster), &message(id), &mut frame);
@@ -157,10 +169,10 @@ fn tcp_delivers_no_damaged_frame_and_none_of_another_cluster() {
     };
     let mut damaged = frame(7, 1);
     *damaged.last_mut().unwrap() ^= 1;
-    assert!(is_closed(send(&[greeting(), damaged, frame(7, 2)])));
-    assert!(is_closed(send(&[b"GET / HTTP/1.1\r\n".repeat(3), frame(7, 3)])));
-    let _stream = send(&[greeting(), frame(8, 4), frame(7, 5)]);
-    assert_eq!(received.recv_timeout(TIMEOUT), Ok(5));
+    assert!(is_closed_by_peer(send(&[handshake_bytes(), damaged, frame(7, 2)])));
+    assert!(is_closed_by_peer(send(&[b"GET / HTTP/1.1\r\n".repeat(3), frame(7, 3)])));
+    let _stream = send(&[handshake_bytes(), frame(8, 4), frame(7, 5)]);
+    assert_eq!(received_ids.recv_timeout(TIMEOUT), Ok(5));
 }
 
 /// The sender reconnects if its connection stays open but silent, as after a network failure.
@@ -169,26 +181,27 @@ fn tcp_replaces_a_silent_connection() {
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
     let options = TcpOptions { timeout: Duration::from_millis(500), ..TcpOptions::default() };
     let transport = TcpTransport::bind_with("127.0.0.1:0", options).unwrap();
-    let (mut sender, _) = echo(&transport, &peer.local_addr().unwrap().to_string());
+    let (mut sender, _) = serve_echo(&transport, &peer.local_addr().unwrap().to_string());
     sender.send(vec![message(1)]);
-    let (mut silent, _) = peer.accept().unwrap();
-    silent.write_all(&greeting()).unwrap();
-    silent.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let (mut silent_stream, _) = peer.accept().unwrap();
+    silent_stream.write_all(&handshake_bytes()).unwrap();
+    silent_stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // Pings arrive until the sender closes the connection. If the sender never closed it, this read
     // would end only after 4 KiB of pings, which take well over a minute.
-    assert!(silent.take(4096).read_to_end(&mut Vec::new()).unwrap() < 4096);
+    assert!(silent_stream.take(4096).read_to_end(&mut Vec::new()).unwrap() < 4096);
     sender.send(vec![message(2)]);
     peer.accept().unwrap();
 }
 
 #[test]
 fn tcp_refuses_settings_that_are_unsafe_or_cannot_work() {
-    let trusted = TcpOptions { access: Access::TrustedNetwork, ..TcpOptions::default() };
+    let trusted_options =
+        TcpOptions { access: AllowedPeers::TrustedNetwork, ..TcpOptions::default() };
     for (address, options, expected) in [
         ("0.0.0.0:0", TcpOptions::default(), "would control the cluster"),
-        ("0.0.0.0:0", trusted.clone(), "set `advertise`"),
-        ("localhost", trusted.clone(), "is not host:port"),
-        ("127.0.0.1:0", TcpOptions { timeout: Duration::ZERO, ..trusted }, "`timeout`"),
+        ("0.0.0.0:0", trusted_options.clone(), "set `advertise`"),
+        ("localhost", trusted_options.clone(), "is not host:port"),
+        ("127.0.0.1:0", TcpOptions { timeout: Duration::ZERO, ..trusted_options }, "`timeout`"),
     ] {
         let error = TcpTransport::bind_with(address, options).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
@@ -198,22 +211,26 @@ fn tcp_refuses_settings_that_are_unsafe_or_cannot_work() {
 #[cfg(feature = "secret")]
 #[test]
 fn tcp_connects_only_nodes_with_the_same_secret() {
-    let secret = |byte| Access::Secret(vec![byte; 16]);
-    let server = tcp(secret(1));
-    let _open = echo(&server, "");
-    let ask = |access, address: &str| tcp(access).request(address, "hello".into(), TIMEOUT);
+    let secret = |byte| AllowedPeers::Secret(vec![byte; 16]);
+    let server = bind_tcp(secret(1));
+    let _echo_node = serve_echo(&server, "");
+    let send_hello =
+        |access, address: &str| bind_tcp(access).request(address, "hello".into(), TIMEOUT);
     let is_refused =
         |answer: Answer, why| matches!(answer, Err(RequestError::NotSent(it)) if it.contains(why));
-    assert_eq!(ask(secret(1), &server.address()), Ok("hello".into()));
-    assert!(is_refused(ask(secret(2), &server.address()), "another secret"));
-    assert!(is_refused(ask(Access::Loopback, &server.address()), "only one end has a secret"));
+    assert_eq!(send_hello(secret(1), &server.address()), Ok("hello".into()));
+    assert!(is_refused(send_hello(secret(2), &server.address()), "another secret"));
+    assert!(is_refused(
+        send_hello(AllowedPeers::Loopback, &server.address()),
+        "only one end has a secret"
+    ));
 
     // A listener that merely echoes the handshake must not be accepted as a node that knows the
     // secret.
     let mirror = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = mirror.local_addr().unwrap().to_string();
     std::thread::spawn(move || mirror.accept().and_then(|(it, _)| io::copy(&mut &it, &mut &it)));
-    assert!(is_refused(ask(secret(1), &address), "another secret"));
+    assert!(is_refused(send_hello(secret(1), &address), "another secret"));
     // The debug output must not reveal the secret.
     assert!(!format!("{:?}", secret(1)).contains('1'));
 }

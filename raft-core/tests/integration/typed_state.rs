@@ -40,7 +40,7 @@ enum OldCommand {
     Text(String),
 }
 
-fn empty<C: Serialize + DeserializeOwned + Send + 'static>() -> Typed<List<C>> {
+fn empty_list<C: Serialize + DeserializeOwned + Send + 'static>() -> Typed<List<C>> {
     Typed::new(List(Vec::new()))
 }
 
@@ -48,21 +48,22 @@ fn empty<C: Serialize + DeserializeOwned + Send + 'static>() -> Typed<List<C>> {
 fn a_state_of_several_pieces_is_restored_from_its_snapshot_and_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let commands = [Command::Text("x".repeat(2 * PIECE_BYTES_MAX)), Command::Text("after".into())];
-    let node = Node::open(dir.path(), empty()).unwrap();
+    let node = Node::open(dir.path(), empty_list()).unwrap();
     assert_eq!(node.submit(commands[0].clone()).wait(), Ok(1));
     node.snapshot_now().wait().unwrap();
     assert_eq!(node.submit(commands[1].clone()).wait(), Ok(2));
     node.stop().unwrap();
-    let node = Node::open(dir.path(), empty::<Command>()).unwrap();
+    let node = Node::open(dir.path(), empty_list::<Command>()).unwrap();
     assert!(node.read(|list| list.0.clone()).wait().unwrap() == commands);
 }
 
 #[test]
 fn commands_that_no_member_could_decode_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), empty()).unwrap();
-    let refused = node.submit(Command::WithSkippedField { number: None }).wait();
-    assert!(matches!(refused, Err(SubmitError::Invalid(_))), "{refused:?}");
+    let node = Node::open(dir.path(), empty_list()).unwrap();
+    let result = node.submit(Command::WithSkippedField { number: None }).wait();
+    assert!(matches!(result, Err(SubmitError::Invalid(_))), "{result:?}");
+    // Raw bytes are not checked in advance. They are committed, and the reply is an error.
     assert!(matches!(node.submit_bytes("not typed").wait(), Ok(Err(_))));
     assert_eq!(node.submit(Command::Text("typed".into())).wait(), Ok(1));
 }
@@ -70,13 +71,13 @@ fn commands_that_no_member_could_decode_change_nothing() {
 #[test]
 fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), empty::<OldCommand>()).unwrap();
-    let newer =
+    let node = Node::open(dir.path(), empty_list::<OldCommand>()).unwrap();
+    let newer_command =
         Typed::<List<Command>>::encode(&Command::WithSkippedField { number: Some(1) }).unwrap();
-    assert!(matches!(node.submit_bytes(newer).wait(), Err(SubmitError::Unknown(_))));
+    assert!(matches!(node.submit_bytes(newer_command).wait(), Err(SubmitError::Unknown(_))));
     assert_eq!(node.read(|list| list.0.len()).wait(), Err(ReadRefusal::Stopped));
-    assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
-    let node = Node::open(dir.path(), empty::<Command>()).unwrap();
+    assert!(matches!(node.stop(), Err(NodeFailure::StateMachine(_))));
+    let node = Node::open(dir.path(), empty_list::<Command>()).unwrap();
     assert_eq!(node.read(|list| list.0.len()).wait(), Ok(1));
 }
 
@@ -84,28 +85,31 @@ fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
 #[test]
 fn an_older_program_does_not_recover_a_directory_with_a_newer_command() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), empty()).unwrap();
+    let node = Node::open(dir.path(), empty_list()).unwrap();
     node.submit(Command::WithSkippedField { number: Some(1) }).wait().unwrap();
     node.stop().unwrap();
-    let stopped = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
-    assert!(stopped.restore(&mut empty::<Command>()).is_ok());
-    assert!(matches!(stopped.restore(&mut empty::<OldCommand>()), Err(RecoverError::Restore(_))));
+    let stopped_node = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
+    assert!(stopped_node.restore(&mut empty_list::<Command>()).is_ok());
+    assert!(matches!(
+        stopped_node.restore(&mut empty_list::<OldCommand>()),
+        Err(RecoverError::Restore(_))
+    ));
 }
 
 #[test]
 fn a_node_does_not_start_with_a_state_that_cannot_be_decoded() {
     let dir = tempfile::tempdir().unwrap();
-    let opened =
+    let result =
         Node::open(dir.path(), Typed::new(List(vec![Command::WithSkippedField { number: None }])));
-    assert!(matches!(opened, Err(OpenError::Failed(NodeFailure::State(_)))));
+    assert!(matches!(result, Err(OpenError::Failed(NodeFailure::StateMachine(_)))));
 }
 
-/// A state whose snapshot cannot be decoded once a command has been applied, because serde then
-/// skips the first field. That field says whether a command has been applied.
+/// A state whose snapshot cannot be decoded once a command has been applied. A command sets the
+/// first field to true. serde leaves that field out if it is true, so the snapshot lacks a field.
 #[derive(Default, Serialize, Deserialize)]
-struct Unloadable(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
+struct UnloadableState(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
 
-impl TypedState for Unloadable {
+impl TypedState for UnloadableState {
     type Command = ();
     type Reply = ();
 
@@ -117,10 +121,10 @@ impl TypedState for Unloadable {
 #[test]
 fn a_snapshot_that_could_not_be_loaded_does_not_replace_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), Typed::<Unloadable>::default()).unwrap();
+    let node = Node::open(dir.path(), Typed::<UnloadableState>::default()).unwrap();
     node.submit(()).wait().unwrap();
     assert!(node.snapshot_now().wait().is_err());
-    assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
-    let node = Node::open(dir.path(), Typed::<Unloadable>::default()).unwrap();
+    assert!(matches!(node.stop(), Err(NodeFailure::StateMachine(_))));
+    let node = Node::open(dir.path(), Typed::<UnloadableState>::default()).unwrap();
     assert_eq!(node.read(|state| state.0).wait(), Ok(true));
 }

@@ -70,17 +70,17 @@ pub trait App: Sized + fmt::Debug + 'static {
     /// An empty state.
     fn empty_state() -> Self::State;
     /// The request for an operation of the plan (the script of a simulated run). `id` is unique, so
-    /// values that contain it are unique too. `last` is the last answer that this client got about
-    /// the key.
-    fn request(op: &ClientOp, id: OpId, last: Option<&Self::Answer>) -> Self::Request;
+    /// values that contain it are unique too. `last_answer` is the last answer that this client got
+    /// about the operation's key.
+    fn make_request(op: &ClientOp, id: OpId, last_answer: Option<&Self::Answer>) -> Self::Request;
     /// Whether the request can change the state.
     fn is_write(request: &Self::Request) -> bool;
-    /// A digest of a reply; equal replies have equal digests.
+    /// A digest (hash) of the state machine's reply to a command. Equal replies have equal digests.
     fn digest_reply(reply: &<Self::State as StateMachine>::Reply) -> u64;
-    /// A digest that is compared more often than [`whole_digest`], and so should be cheaper. It is
-    /// allowed to leave out large parts of the state that rarely change, such as a history.
+    /// A cheaper alternative to [`whole_state_digest`], for the frequent comparisons of states. The
+    /// digest may leave out large parts of the state that rarely change, such as a history.
     fn partial_digest(state: &Self::State) -> u64 {
-        whole_digest(state)
+        whole_state_digest(state)
     }
     /// Checks an invariant of the state, for example that no money is lost.
     ///
@@ -92,7 +92,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     }
     /// The maintenance commands that the leader should propose now, such as ending expired leases.
     /// The leader is in `term`, and has applied its log up to `applied`. Called regularly.
-    fn due_commands(
+    fn due_maintenance_commands(
         _state: &Self::State,
         _plan: &Plan,
         _now: Time,
@@ -104,7 +104,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     /// What the answer says about the outcome of the request.
     fn classify(answer: &Self::Answer) -> AnswerKind;
     /// Whether it is safe to send this request again if its outcome is unknown.
-    fn is_repeatable(_request: &Self::Request) -> bool {
+    fn is_safe_to_retry(_request: &Self::Request) -> bool {
         false
     }
     /// Whether the answer says that a condition of the request did not hold.
@@ -112,38 +112,38 @@ pub trait App: Sized + fmt::Debug + 'static {
         false
     }
     /// Whether the answer is partial, like one page of a list. Then the client sends the same
-    /// operation again, and `request` makes the next request from this answer.
-    fn has_more(_answer: &Self::Answer) -> bool {
+    /// operation again, and `make_request` makes the next request from this answer.
+    fn has_more_pages(_answer: &Self::Answer) -> bool {
         false
     }
-    /// If this answer redirects the client to the cluster that owns the key, the URLs of that
-    /// cluster.
-    fn redirect(_answer: &Self::Answer) -> &[String] {
+    /// The URLs of the cluster that this answer redirects the client to. Empty if the answer is not
+    /// a redirect.
+    fn redirect_urls(_answer: &Self::Answer) -> &[String] {
         &[]
     }
     /// The request that tells a cluster which keys it owns, for plans with several clusters.
     /// Clients begin after all clusters have answered. `None` if the application does not divide
     /// its keys among clusters.
-    fn assign_keys(_plan: &Plan, _cluster: Cluster) -> Option<Self::Request> {
+    fn first_shard_map_request(_plan: &Plan, _cluster: Cluster) -> Option<Self::Request> {
         None
     }
-    /// Any key that the cluster with this state serves, given by its number in the plan; `None` if
-    /// the cluster serves no key.
-    fn served_key(_state: &Self::State) -> Option<u16> {
+    /// Picks one key that the cluster with this state serves, and returns the key's number in the
+    /// plan. Returns `None` if the cluster serves no key.
+    fn any_served_key(_state: &Self::State) -> Option<u16> {
         Some(0)
     }
-    /// The background tasks of a new leader in a plan with several clusters. `state` is its state
-    /// machine.
+    /// The background tasks of a new leader in a plan with several clusters. `state` is the
+    /// leader's state machine.
     fn leader_tasks(_state: &Self::State, _plan: &Plan) -> Vec<Box<dyn Task<Self>>> {
         Vec::new()
     }
-    /// The task of an operator who changes which cluster owns which keys. `None` if keys do not
-    /// move.
+    /// The task of an operator who changes which cluster owns which keys. `None` if the application
+    /// does not move keys between clusters.
     fn operator_task(_plan: &Plan, _change: MapChange) -> Option<Box<dyn Task<Self>>> {
         None
     }
-    /// If `state` shows a move of keys between clusters that is at `step`, the cluster that has
-    /// `role` in that move.
+    /// Looks in `state` for a move of keys between clusters that is at `step`. Returns the cluster
+    /// that has `role` in that move, or `None` if there is no such move.
     fn cluster_in_move(_state: &Self::State, _step: MoveStep, _role: MoveRole) -> Option<Cluster> {
         None
     }
@@ -185,21 +185,21 @@ pub struct NodeView {
     pub leader: Option<NodeId>,
     /// The current term, if this node is the leader and has committed an entry of that term.
     pub leader_term: Option<Term>,
-    /// When the leader was last heard from.
-    pub contact: Option<Time>,
+    /// The time at which this node last heard from the leader.
+    pub last_contact: Option<Time>,
     /// Whether this node's state is being restored from a snapshot.
-    pub restoring: bool,
+    pub is_restoring: bool,
 }
 
-/// How one node handles one request, without IO: each step returns an action, and the next step
-/// gets its result.
+/// How one node handles one request. A call does no IO itself. Its `step` method returns an action,
+/// the simulator carries out the action, and the next `step` gets the result as its input.
 ///
 /// `kv_service::call` has types with the same meaning for its own requests. The types here are
 /// generic, because any state machine can be simulated.
 pub trait Call<A: App> {
     /// Creates the call that handles this request. `hops` counts how often other nodes have
     /// forwarded the request. If `follows_redirects` is set and another cluster owns the key, the
-    /// client gets that cluster's address.
+    /// node answers with that cluster's address instead of forwarding the request.
     fn new(request: A::Request, deadline: Time, hops: u8, follows_redirects: bool) -> Self;
     /// The request.
     fn request(&self) -> &A::Request;
@@ -235,7 +235,7 @@ pub enum CallInput<A: App> {
     NothingSent,
     /// The connection broke after the request had been forwarded.
     ConnectionBroken,
-    /// The wait of [`CallStep::WaitForLeader`] is over.
+    /// The wait of [`CallStep::WaitToRetry`] is over.
     Waited,
     /// The deadline passed while a step was under way.
     DeadlinePassed,
@@ -263,10 +263,10 @@ pub enum CallStep<A: App> {
         /// How often the request has been forwarded, this time included.
         hops: u8,
     },
-    /// Wait before trying again: until there is another leader, but at most until this time. A
-    /// request whose key is moving to another cluster also waits with this step.
-    WaitForLeader {
-        /// The end of the wait.
+    /// Wait, and then try again. A call waits if it needs a leader, or if its key is moving to
+    /// another cluster. The wait ends early if there is a new leader.
+    WaitToRetry {
+        /// The latest time at which the wait ends.
         until: Time,
     },
     /// The call is over.
@@ -274,7 +274,7 @@ pub enum CallStep<A: App> {
 }
 
 /// A digest of a whole state, taken from the bytes of its snapshot.
-pub fn whole_digest(state: &impl StateMachine) -> u64 {
+pub fn whole_state_digest(state: &impl StateMachine) -> u64 {
     use std::hash::Hasher;
     let mut digest = XxHash64::default();
     let mut source = state.snapshot();

@@ -1,42 +1,46 @@
 //! Records what the state machine of a node does. The simulator's observers (which check
-//! invariants) need this record, because a replica passes the reply to a command only to the caller
-//! that proposed it.
+//! invariants) need this record, because a replica gives each command's reply only to the caller
+//! that proposed the command.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition};
 
-use super::{App, whole_digest};
+use super::{App, whole_state_digest};
 
-/// States are compared only at log indexes that are multiples of this number, because computing a
-/// digest is slow.
-pub const DIGEST_EVERY: u64 = 16;
+/// The states of different nodes are compared only at log indexes that are multiples of this
+/// number, because computing a digest is slow.
+pub const DIGEST_INTERVAL_ENTRIES: u64 = 16;
 
-/// At multiples of this number, the comparison includes what [`App::partial_digest`] leaves out.
-const WHOLE_DIGEST_EVERY: u64 = 8 * DIGEST_EVERY;
+/// At log indexes that are multiples of this number, the whole states are compared, including the
+/// parts that [`App::partial_digest`] leaves out.
+const WHOLE_DIGEST_INTERVAL_ENTRIES: u64 = 8 * DIGEST_INTERVAL_ENTRIES;
 
 /// The digests of one state.
 #[derive(Clone, Copy, Debug)]
 pub struct StateDigest {
     /// The result of [`App::partial_digest`].
     pub partial: u64,
-    /// The result of [`whole_digest`], if it was computed.
+    /// The result of [`whole_state_digest`], if it was computed.
     pub whole: Option<u64>,
 }
 
 impl StateDigest {
     /// The digests of a state that has applied the log up to `index`. The whole digest is computed
-    /// only at multiples of `WHOLE_DIGEST_EVERY`.
-    pub fn at<A: App>(index: Index, state: &A::State) -> StateDigest {
-        let whole = index.0.is_multiple_of(WHOLE_DIGEST_EVERY).then(|| whole_digest(state));
+    /// only at multiples of `WHOLE_DIGEST_INTERVAL_ENTRIES`.
+    pub fn at_index<A: App>(index: Index, state: &A::State) -> StateDigest {
+        let whole = index
+            .0
+            .is_multiple_of(WHOLE_DIGEST_INTERVAL_ENTRIES)
+            .then(|| whole_state_digest(state));
         StateDigest { partial: A::partial_digest(state), whole }
     }
 
-    fn whole<A: App>(state: &A::State) -> StateDigest {
-        StateDigest { partial: A::partial_digest(state), whole: Some(whole_digest(state)) }
+    fn with_whole_digest<A: App>(state: &A::State) -> StateDigest {
+        StateDigest { partial: A::partial_digest(state), whole: Some(whole_state_digest(state)) }
     }
 }
 
@@ -57,9 +61,9 @@ pub enum StateEvent {
         at: LogPosition,
         /// The command.
         command: Bytes,
-        /// Digest of this reply and all before it, since the last restore.
+        /// A digest of all replies since the last restore, including the reply to this command.
         replies_digest: u64,
-        /// `None` unless the index is a multiple of [`DIGEST_EVERY`].
+        /// `None` unless the index is a multiple of [`DIGEST_INTERVAL_ENTRIES`].
         state_digest: Option<StateDigest>,
     },
     /// The state machine was restored from a snapshot.
@@ -72,7 +76,7 @@ pub enum StateEvent {
         /// The last applied entry.
         at: LogPosition,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
 }
 
@@ -82,7 +86,7 @@ impl<A: App> ObservedState<A> {
         &self.inner
     }
 
-    /// Removes the oldest event.
+    /// Removes and returns the oldest event.
     pub fn take_event(&self) -> Option<StateEvent> {
         self.events.borrow_mut().pop_front()
     }
@@ -102,13 +106,13 @@ impl<A: App> StateMachine for ObservedState<A> {
         self.replies_digest =
             self.replies_digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 ^ A::digest_reply(&reply);
-        let is_digest_due = at.index.0.is_multiple_of(DIGEST_EVERY);
-        let state_digest = is_digest_due.then(|| StateDigest::at::<A>(at.index, &self.inner));
+        let is_digest_due = at.index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES);
+        let state_digest = is_digest_due.then(|| StateDigest::at_index::<A>(at.index, &self.inner));
         let (command, replies_digest) = (command.clone(), self.replies_digest);
         let applied = StateEvent::Applied { at, command, replies_digest, state_digest };
         self.events.get_mut().push_back(applied);
-        if is_digest_due && let Err(what) = A::validate(&self.inner) {
-            self.events.get_mut().push_back(StateEvent::Invalid { at, what });
+        if is_digest_due && let Err(reason) = A::validate(&self.inner) {
+            self.events.get_mut().push_back(StateEvent::Invalid { at, reason });
         }
         reply
     }
@@ -117,12 +121,12 @@ impl<A: App> StateMachine for ObservedState<A> {
         self.inner.snapshot()
     }
 
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
-        let is_last_step = step == Restore::End;
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
+        let is_last_step = step == RestoreStep::End;
         self.inner.restore(step)?;
         if is_last_step {
             self.replies_digest = 0;
-            let state_digest = StateDigest::whole::<A>(&self.inner);
+            let state_digest = StateDigest::with_whole_digest::<A>(&self.inner);
             self.events.get_mut().push_back(StateEvent::Restored { state_digest });
         }
         Ok(())

@@ -10,7 +10,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::Time;
 use twox_hash::XxHash64;
 
-use super::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, whole_digest};
+use super::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, whole_state_digest};
 use crate::plan::ClientOp;
 
 /// A state machine that can be simulated. Every `SimpleApp` is an [`App`].
@@ -35,6 +35,7 @@ pub enum SimpleFailure {
 
 impl<S: SimpleApp> App for S {
     type State = S;
+    /// A command, or `None` for a read.
     type Request = Option<Bytes>;
     /// A digest of the reply to a command, or of the state that was read.
     type Answer = Result<u64, SimpleFailure>;
@@ -44,7 +45,7 @@ impl<S: SimpleApp> App for S {
         S::default()
     }
 
-    fn request(op: &ClientOp, id: OpId, _last: Option<&Self::Answer>) -> Option<Bytes> {
+    fn make_request(op: &ClientOp, id: OpId, _last_answer: Option<&Self::Answer>) -> Option<Bytes> {
         S::command(op, id)
     }
 
@@ -72,8 +73,8 @@ impl<S: SimpleApp> App for S {
 }
 
 /// The request handling of a [`SimpleApp`]. The leader proposes a command itself. Any other node
-/// forwards it to the leader, unless the command was forwarded before. A read waits until the state
-/// of its node is fresh enough. Nothing is retried.
+/// forwards the command to the leader, but a command is forwarded at most once. A read waits until
+/// the state of its node is fresh enough for a linearizable read. Nothing is retried.
 pub struct SimpleCall<S> {
     /// The command; `None` for a read.
     request: Option<Bytes>,
@@ -127,6 +128,6 @@ impl<S: SimpleApp> Call<S> for SimpleCall<S> {
     }
 
     fn read(&self, _now: Time, state: &S) -> Option<Result<u64, SimpleFailure>> {
-        Some(Ok(whole_digest(state)))
+        Some(Ok(whole_state_digest(state)))
     }
 }

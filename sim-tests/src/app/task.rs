@@ -1,6 +1,7 @@
 //! Tasks: work that a leader or an operator does without a client request, such as moving keys
-//! between clusters. Like a [`Call`](super::Call), a task does no IO: it returns a step, and gets
-//! the result of that step.
+//! between clusters. Like a [`Call`](super::Call), which handles a client request, a task does no
+//! IO: it returns a step, and the simulator executes that step and passes the result back to the
+//! task.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use raft_core::types::Time;
 use super::App;
 use crate::plan::Cluster;
 
-/// A task. The task of a leader is dropped when that node no longer leads in the same term.
+/// A background task. A leader's task is dropped when the node steps down or its term changes.
 pub trait Task<A: App> {
     /// Takes the result of the previous step and returns the next step.
     fn step(&mut self, now: Time, input: TaskInput<A>) -> TaskStep<A>;
@@ -24,7 +25,7 @@ pub enum TaskStep<A: App> {
     Propose(Bytes),
     /// Send a request to any node of the given cluster. If a leader runs the task, the network may
     /// deliver the request a second time, even much later.
-    Ask(Cluster, A::Request),
+    SendRequest(Cluster, A::Request),
     /// Wait for this long.
     Wait(Duration),
     /// The task is over.
@@ -37,7 +38,7 @@ pub enum TaskInput<A: App> {
     Done,
     /// The node has refused the command.
     Refused(ProposalRefusal),
-    /// The other cluster has answered, perhaps with a failure.
+    /// The cluster has answered the request. The answer may report a failure.
     Answered(A::Answer),
     /// The step has failed, or its result is unknown.
     Failed,

@@ -1,4 +1,5 @@
-//! `cargo mutants-run`: counts the seeds that the simulation needs to find planted bugs.
+//! `cargo mutants-run`: plants bugs, and counts how many seeds the simulation must run until it
+//! finds each bug.
 //!
 //! Each patch in `sim-tests/mutants` plants one bug, and the patched program is called a *mutant*.
 //! The patch is applied to a copy of the workspace, the copy is built, and the simulation runs with
@@ -50,7 +51,7 @@ struct Mutant {
     /// Such as `M7`.
     name: String,
     /// A description of the bug.
-    what: String,
+    description: String,
     patch: PathBuf,
 }
 
@@ -58,7 +59,7 @@ struct Mutant {
 fn run(args: &Args) -> io::Result<bool> {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let workspace = package.parent().expect("the package is a folder of the workspace");
-    let mutants = choose(read_mutants(&package.join("mutants"))?, &args.only)?;
+    let mutants = select_by_name(read_mutants(&package.join("mutants"))?, &args.only)?;
     let work_dir = workspace.join("target/mutants");
     let workspace_copy = work_dir.join("tree");
     if workspace_copy.exists() {
@@ -67,29 +68,30 @@ fn run(args: &Args) -> io::Result<bool> {
     copy_folder(workspace, &workspace_copy)?;
     let mut seeds_needed = Vec::new();
     writeln!(io::stdout(), "| mutant | what is wrong | caught by | seeds |\n|---|---|---|---|")?;
-    for Mutant { name, what, patch } in &mutants {
+    for Mutant { name, description, patch } in &mutants {
         let began_at = Instant::now();
         match run_mutant(args, &workspace_copy, &work_dir, patch)? {
-            Ok((rule, count)) => {
-                writeln!(io::stdout(), "| {name} | {what} | {rule} | {count} |")?;
-                seeds_needed.push(count);
+            Ok((rule, seed_count)) => {
+                writeln!(io::stdout(), "| {name} | {description} | {rule} | {seed_count} |")?;
+                seeds_needed.push(seed_count);
             }
-            Err(why) => writeln!(io::stdout(), "| {name} | {what} | {why} | |")?,
+            Err(why) => writeln!(io::stdout(), "| {name} | {description} | {why} | |")?,
         }
         writeln!(io::stderr(), "{name}: {} s", began_at.elapsed().as_secs())?;
     }
     seeds_needed.sort_unstable();
     let median = seeds_needed.get(seeds_needed.len() / 2).unwrap_or(&0);
-    let (caught, maximum) = (seeds_needed.len(), seeds_needed.last().unwrap_or(&0));
+    let (caught_count, maximum) = (seeds_needed.len(), seeds_needed.last().unwrap_or(&0));
     let total = mutants.len();
     writeln!(
         io::stdout(),
-        "\n{caught} of {total} caught, median {median} seeds, maximum {maximum}"
+        "\n{caught_count} of {total} caught, median {median} seeds, maximum {maximum}"
     )?;
-    Ok(caught == total)
+    Ok(caught_count == total)
 }
 
-/// Reads the patches in this folder. The first line of each is `M7: what is wrong`.
+/// Reads the patches in this folder. The first line of each has a name and a description, such as
+/// `M7: an append is acknowledged before its sync`.
 fn read_mutants(folder: &Path) -> io::Result<Vec<Mutant>> {
     let mut patches: Vec<PathBuf> =
         fs::read_dir(folder)?.map(|it| Ok(it?.path())).collect::<io::Result<_>>()?;
@@ -97,16 +99,16 @@ fn read_mutants(folder: &Path) -> io::Result<Vec<Mutant>> {
     let read = |patch: PathBuf| {
         let text = fs::read_to_string(&patch)?;
         let title = text.lines().next().and_then(|it| it.split_once(": "));
-        let (name, what) = title.ok_or_else(|| {
+        let (name, description) = title.ok_or_else(|| {
             io::Error::other(format!("{} has no name in its first line", patch.display()))
         })?;
-        Ok(Mutant { name: name.to_owned(), what: what.to_owned(), patch })
+        Ok(Mutant { name: name.to_owned(), description: description.to_owned(), patch })
     };
     patches.into_iter().map(read).collect()
 }
 
 /// The mutants with these names; all if there are no names.
-fn choose(mut mutants: Vec<Mutant>, names: &[String]) -> io::Result<Vec<Mutant>> {
+fn select_by_name(mut mutants: Vec<Mutant>, names: &[String]) -> io::Result<Vec<Mutant>> {
     if let Some(name) = names.iter().find(|name| mutants.iter().all(|it| it.name != **name)) {
         return Err(io::Error::other(format!("there is no mutant {name}")));
     }
@@ -114,33 +116,33 @@ fn choose(mut mutants: Vec<Mutant>, names: &[String]) -> io::Result<Vec<Mutant>>
     Ok(mutants)
 }
 
-/// Builds one mutant and runs seeds until one fails. Returns the rule that caught it and the number
-/// of seeds, or why it was not caught.
+/// Builds one mutant and runs seeds until one fails. Returns the rule that caught the mutant (such
+/// as `I6`) and the number of seeds that were needed, or the reason why the mutant was not caught.
 fn run_mutant(
     args: &Args,
     workspace_copy: &Path,
     work_dir: &Path,
     patch: &Path,
 ) -> io::Result<Result<(String, u64), String>> {
-    let apply = |options: &[&str]| {
+    let git_apply = |options: &[&str]| {
         let mut command = Command::new("git");
         // The copy is not a repository. Keep git from finding the workspace's repository.
         command.env("GIT_CEILING_DIRECTORIES", work_dir);
         command.arg("apply").args(options).arg(patch).current_dir(workspace_copy).status()
     };
-    if !apply(&[])?.success() {
+    if !git_apply(&[])?.success() {
         return Ok(Err("the patch no longer applies".to_owned()));
     }
-    let target = work_dir.join("target");
+    let target_dir = work_dir.join("target");
     let build_status = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--profile", "quick", "-p", "sim-tests", "--bin", "sim"])
-        .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_TARGET_DIR", &target_dir)
         .env("RUSTFLAGS", "--cap-lints=allow")
         .current_dir(workspace_copy)
         .status()?;
     let verdict = if build_status.success() {
         let Args { seeds, seconds, from, .. } = args;
-        let output = Command::new(target.join("quick/sim"))
+        let output = Command::new(target_dir.join("quick/sim"))
             .args(["--seeds", &seeds.to_string(), "--seconds", &seconds.to_string()])
             .args(["--from", &from.to_string(), "--failures", "1", "--out"])
             .arg(work_dir.join("plans"))
@@ -152,7 +154,7 @@ fn run_mutant(
     } else {
         Err("does not build".to_owned())
     };
-    if !apply(&["--reverse"])?.success() {
+    if !git_apply(&["--reverse"])?.success() {
         return Err(io::Error::other("the patch cannot be reverted"));
     }
     Ok(verdict)
@@ -160,17 +162,17 @@ fn run_mutant(
 
 /// Finds lines such as `seed 7: I6 is broken after 1.5 s`. Returns the rule that the lowest failing
 /// seed broke, and the number of seeds up to and including that seed.
-fn first_failure(output: &str, from: u64) -> Option<(String, u64)> {
+fn first_failure(output: &str, first_seed: u64) -> Option<(String, u64)> {
     let failures = output.lines().filter_map(|line| {
         let (seed, rest) = line.strip_prefix("seed ")?.split_once(": ")?;
         let (rule, _) = rest.split_once(" is broken after")?;
         Some((seed.parse::<u64>().ok()?, rule.to_owned()))
     });
     let (seed, rule) = failures.min()?;
-    Some((rule, seed.wrapping_sub(from) + 1))
+    Some((rule, seed.wrapping_sub(first_seed) + 1))
 }
 
-/// Copies the workspace without build output and history.
+/// Copies the workspace without its build output and its git history.
 fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -198,9 +200,9 @@ mod tests {
 
     #[test]
     fn an_unknown_mutant_is_an_error() {
-        let chosen = |name: &str| choose(mutants(), &[name.to_owned()]);
-        assert_eq!(chosen("M7").expect("M7 exists").len(), 1);
-        let error = chosen("M07").err().expect("the name is M7, not M07");
+        let select = |name: &str| select_by_name(mutants(), &[name.to_owned()]);
+        assert_eq!(select("M7").expect("M7 exists").len(), 1);
+        let error = select("M07").err().expect("the name is M7, not M07");
         assert_eq!(error.to_string(), "there is no mutant M07");
     }
 
@@ -208,9 +210,9 @@ mod tests {
     fn the_docs_list_the_same_mutants() {
         let page = include_str!("../../../docs/simulation.md");
         let mut rows = page.lines().filter(|line| line.starts_with("| M"));
-        for Mutant { name, what, .. } in mutants() {
+        for Mutant { name, description, .. } in mutants() {
             let row = rows.next().unwrap_or_default();
-            assert!(row.starts_with(&format!("| {name} | {what} | ")), "{name}: {row}");
+            assert!(row.starts_with(&format!("| {name} | {description} | ")), "{name}: {row}");
         }
         assert_eq!(rows.next(), None);
     }

@@ -1,5 +1,5 @@
-//! The rules that hold for every application: the [`invariants`] of Raft, checked after every
-//! event, and [`liveness`], which checks that a cluster serves again after the faults.
+//! Checks that apply to every simulated application. [`invariants`] checks Raft's safety rules
+//! after every event. [`liveness`] checks that a cluster serves again once the injected faults end.
 
 pub(crate) mod invariants;
 pub(crate) mod liveness;

@@ -7,26 +7,28 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::call::{self, Forwarded, Limits, Phase, Step, View};
+use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
 use kv_service::codec;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
-    Answer, Condition, Expiry, Failure, LeaseAction, ListQuery, ListShape, Listed, OperationResult,
-    Outcome, ReadLevel, Reason, Record, Request, RevisionMatch, TransactionResult,
+    Answer, Condition, Expiry, Failure, LeaseAction, ListQuery, ListResult, ListShape,
+    OperationResult, Outcome, ReadLevel, Reason, Record, Request, RevisionMatch, TransactionResult,
 };
-use kv_service::store::command::{Command, Compare, Field, Keys, Operation, Relation, Reply, Test};
+use kv_service::store::command::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, Reply,
+};
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;
 use raft_core::types::{Index, Term, Time};
 use twox_hash::XxHash64;
 
-use super::sharding::{self, member_id, shard_map};
+use super::sharding::{self, initial_shard_map, to_cluster_name};
 use super::tasks;
 use crate::app::task::Task;
 use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId};
 use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan};
 
-/// The key-value service.
+/// The key-value service. This type has no values; it only implements [`App`].
 #[derive(Clone, Copy, Debug)]
 pub enum Kv {}
 
@@ -43,16 +45,18 @@ impl App for Kv {
         SharedStore::new()
     }
 
-    /// `op.size` is the size of the value, and also selects the variant of a request. `id` is not
-    /// used for that, because all pages of a list need the same variant but have different ids.
-    fn request(op: &ClientOp, id: OpId, last: Option<&KvResult>) -> Request {
+    /// Builds the request for a planned operation. `op.size` has two uses: it is the size of the
+    /// value, and it is the random number that selects details such as the direction of a list.
+    /// `id` cannot select them: all pages of a list need the same direction, but their ids differ.
+    fn make_request(op: &ClientOp, id: OpId, last_answer: Option<&KvResult>) -> Request {
         let key = key_name(op.key);
         let value = || {
             // The value begins with the operation's id, so it is unique.
             let mut value = Vec::with_capacity(op.size.max(11) as usize + 1);
             write!(value, "{}.", id.0).expect("a vector takes all bytes");
-            // Large values of even size alternate between zeroes and letters, to test the storage
-            // code: on a disk, a sector of zeroes looks as if it was never written.
+            // A value of even size is padded alternately with 1 KiB of zeroes and 1 KiB of letters.
+            // The zeroes test the storage code, because a sector of zeroes looks like a sector that
+            // was never written.
             let has_zeroes = op.size.is_multiple_of(2);
             let len = value.len().max(op.size as usize);
             for kib in 0..len.div_ceil(1024) {
@@ -72,7 +76,7 @@ impl App for Kv {
             OpKind::Put => Request::Put { key, value: value(), condition: Condition::default() },
             OpKind::PutNew => Request::Put { key, value: value(), condition: if_absent },
             OpKind::Cas => {
-                let condition = match last.and_then(last_revision) {
+                let condition = match last_answer.and_then(last_mod_revision) {
                     Some(revision) => Condition {
                         if_match: Some(RevisionMatch::Revisions(vec![revision])),
                         ..Condition::default()
@@ -83,24 +87,24 @@ impl App for Kv {
             }
             OpKind::Delete => Request::Delete { key, condition: Condition::default() },
             OpKind::List => {
-                let shape = [ListShape::Items, ListShape::Keys, ListShape::Count];
-                let previous_page = match last {
+                let shapes = [ListShape::Items, ListShape::Keys, ListShape::Count];
+                let previous_page_end = match last_answer {
                     Some(Ok(Answer::Listed(page))) => page.next.clone(),
                     _ => None,
                 };
                 let (reverse, has_end) = (op.size.is_multiple_of(3), op.size.is_multiple_of(5));
-                let all = KeyRange::with_prefix(b"k");
+                let all_keys = KeyRange::with_prefix(b"k");
                 let query = ListQuery {
-                    range: KeyRange { end: if has_end { key } else { all.end }, ..all },
-                    after: previous_page,
+                    range: KeyRange { end: if has_end { key } else { all_keys.end }, ..all_keys },
+                    after: previous_page_end,
                     limit: 3 + op.size % 20,
-                    shape: shape[usize::from(op.key) % 3],
+                    shape: shapes[usize::from(op.key) % 3],
                     reverse,
                 };
                 Request::List { query, revision: None, level }
             }
             OpKind::Transaction => {
-                let seen_revision = last.and_then(last_revision);
+                let seen_revision = last_answer.and_then(last_mod_revision);
                 transaction(op, key, value(), format!("{}+", id.0).into(), seen_revision)
                     .into_request()
             }
@@ -108,8 +112,8 @@ impl App for Kv {
         };
         // A quarter of the requests get a retry key, which makes it safe to repeat them. Divide by
         // 8 first, because the lowest bits of the size already select the variant of the request.
-        let is_repeatable = (op.size / 8).is_multiple_of(4);
-        request.with_retry_key(is_repeatable.then(|| Bytes::from(id.to_string())))
+        let has_retry_key = (op.size / 8).is_multiple_of(4);
+        request.with_retry_key(has_retry_key.then(|| Bytes::from(id.to_string())))
     }
 
     fn is_write(request: &Request) -> bool {
@@ -120,8 +124,8 @@ impl App for Kv {
         // Each kind of reply uses a different constant, so that the digests differ.
         match reply {
             Reply::Transaction(TransactionResult { succeeded, revision, operations }) => {
-                let head = mix(mix(1, u64::from(*succeeded)), *revision);
-                operations.iter().map(digest_result).fold(head, mix)
+                let header_digest = mix(mix(1, u64::from(*succeeded)), *revision);
+                operations.iter().map(digest_result).fold(header_digest, mix)
             }
             Reply::Refused(_) => 2,
             Reply::Compacted { oldest } => mix(8, *oldest),
@@ -129,8 +133,8 @@ impl App for Kv {
             Reply::WrongCluster(_) => 4,
             Reply::MapSet { epoch, changed } => mix(mix(5, epoch.0), u64::from(*changed)),
             Reply::MapRefused(_) => 6,
-            Reply::Import { changed } => mix(7, u64::from(*changed)),
-            Reply::Export(state) => XxHash64::oneshot(18, format!("{state:?}").as_bytes()),
+            Reply::ImportStep { changed } => mix(7, u64::from(*changed)),
+            Reply::ExportStep(state) => XxHash64::oneshot(18, format!("{state:?}").as_bytes()),
             Reply::Granted { id, ttl_ms } => mix(mix(9, *id), *ttl_ms),
             Reply::LeasesEnded { deleted, revision } => mix(mix(10, *deleted), *revision),
             Reply::NoLease { id } => mix(11, *id),
@@ -143,32 +147,33 @@ impl App for Kv {
         }
     }
 
-    /// Leaves out the contents of the store's history of changes and of the answers saved for
-    /// retries. They make up most of the state.
+    /// Leaves out the two largest parts of the state: the contents of the history of changes, and
+    /// the contents of the answers saved for retries.
     fn partial_digest(state: &SharedStore) -> u64 {
         state.partial_digest()
     }
 
-    fn due_commands(
+    fn due_maintenance_commands(
         state: &SharedStore,
         plan: &Plan,
         now: Time,
         term: Term,
         applied: Index,
     ) -> Vec<Bytes> {
-        // The store's history has room for about 10 to 600 changes. When it exceeds that, `Upkeep`
-        // gets half the capacity as its limit. With the full capacity as its limit, `Upkeep` would
-        // free only a sixteenth, often a single change.
+        // The store's history of recent changes may grow to `history_capacity` bytes: about 10 to
+        // 600 changes. `Upkeep` trims a history to just below the limit that it is given. With so
+        // small a history, each trim would often drop only one change. So once the history exceeds
+        // the capacity, `Upkeep` is given half the capacity as its limit.
         let history_capacity = 2_000 << (plan.seed % 7);
         let (_, history_bytes) = state.history_size();
         let history_bytes_max =
             if history_capacity < history_bytes { history_capacity / 2 } else { history_capacity };
-        // How long slots (groups of keys) are allowed to refuse writes while they move. Once no
-        // more faults are injected, this is enough to finish a move even on the slowest links.
+        // How long writes to slots (groups of keys) may be blocked while the slots move. Without
+        // faults, this time is enough to finish a move even on the slowest links.
         let freeze_timeout = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
-        let answers_kept_for = answers_kept_for(plan);
+        let answers_kept_for = answer_retention(plan);
         let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout };
-        upkeep.due(state, || now, term, applied)
+        upkeep.due_commands(state, || now, term, applied)
     }
 
     fn classify(answer: &KvResult) -> AnswerKind {
@@ -179,7 +184,7 @@ impl App for Kv {
         }
     }
 
-    fn is_repeatable(request: &Request) -> bool {
+    fn is_safe_to_retry(request: &Request) -> bool {
         request.retry_key().is_some()
     }
 
@@ -187,33 +192,33 @@ impl App for Kv {
         matches!(answer, Ok(Answer::ConditionFailed { .. }))
     }
 
-    fn has_more(answer: &KvResult) -> bool {
-        matches!(answer, Ok(Answer::Listed(Listed { next: Some(_), .. })))
+    fn has_more_pages(answer: &KvResult) -> bool {
+        matches!(answer, Ok(Answer::Listed(ListResult { next: Some(_), .. })))
     }
 
-    fn redirect(answer: &KvResult) -> &[String] {
+    fn redirect_urls(answer: &KvResult) -> &[String] {
         match answer {
             Err(Failure { reason: Reason::Moved(moved), .. }) => &moved.urls,
             _ => &[],
         }
     }
 
-    fn assign_keys(plan: &Plan, cluster: Cluster) -> Option<Request> {
-        let text = Bytes::from(shard_map(plan).to_json());
-        Some(Request::SetMap { cluster: member_id(cluster), text })
+    fn first_shard_map_request(plan: &Plan, cluster: Cluster) -> Option<Request> {
+        let map_json = Bytes::from(initial_shard_map(plan).to_json());
+        Some(Request::SetMap { cluster: to_cluster_name(cluster), map_json })
     }
 
-    fn served_key(state: &SharedStore) -> Option<u16> {
+    fn any_served_key(state: &SharedStore) -> Option<u16> {
         let ownership = state.ownership().filter(|ownership| 0 < ownership.slots_serving())?;
         (0..u16::MAX).find(|key| ownership.serves(&key_name(*key)))
     }
 
     fn leader_tasks(state: &SharedStore, plan: &Plan) -> Vec<Box<dyn Task<Kv>>> {
-        tasks::of_leader(state, plan)
+        tasks::leader_tasks(state, plan)
     }
 
     fn operator_task(plan: &Plan, change: MapChange) -> Option<Box<dyn Task<Kv>>> {
-        Some(tasks::of_operator(plan, change))
+        Some(tasks::operator_task(plan, change))
     }
 
     fn cluster_in_move(state: &SharedStore, step: MoveStep, role: MoveRole) -> Option<Cluster> {
@@ -242,20 +247,24 @@ fn mix(a: u64, b: u64) -> u64 {
 
 /// The digest of one result of a transaction.
 fn digest_result(result: &OperationResult) -> u64 {
-    let of_bytes = |bytes: &Bytes| XxHash64::oneshot(0, bytes);
-    let of_record = |Record { value, create_revision, mod_revision, version, lease }: &Record| {
-        [*create_revision, *mod_revision, *version, *lease].into_iter().fold(of_bytes(value), mix)
-    };
+    let digest_bytes = |bytes: &Bytes| XxHash64::oneshot(0, bytes);
+    let digest_record =
+        |Record { value, create_revision, mod_revision, version, lease }: &Record| {
+            [*create_revision, *mod_revision, *version, *lease]
+                .into_iter()
+                .fold(digest_bytes(value), mix)
+        };
     match result {
         OperationResult::Put { created, version } => mix(mix(1, u64::from(*created)), *version),
         OperationResult::Deleted { deleted } => mix(2, *deleted),
-        OperationResult::Got(record) => mix(3, record.as_ref().map_or(0, of_record)),
+        OperationResult::Got(record) => mix(3, record.as_ref().map_or(0, digest_record)),
         OperationResult::Listed(listed) => {
-            let Listed { shape, items, count, next, revision, slots_digest } = &**listed;
-            let next = next.as_ref().map_or(0, of_bytes);
-            let items = items.iter().map(|(key, record)| mix(of_bytes(key), of_record(record)));
-            let head = [*shape as u64, *count, next, *revision, *slots_digest];
-            head.into_iter().chain(items).fold(4, mix)
+            let ListResult { shape, items, count, next, revision, slots_digest } = &**listed;
+            let next = next.as_ref().map_or(0, digest_bytes);
+            let items =
+                items.iter().map(|(key, record)| mix(digest_bytes(key), digest_record(record)));
+            let header_fields = [*shape as u64, *count, next, *revision, *slots_digest];
+            header_fields.into_iter().chain(items).fold(4, mix)
         }
         OperationResult::ExpirySet { found } => mix(5, u64::from(*found)),
         OperationResult::Transaction { succeeded, result_count } => {
@@ -266,10 +275,10 @@ fn digest_result(result: &OperationResult) -> u64 {
 
 /// How long answers are kept for retries: longer than any client repeats a request.
 ///
-/// A client makes four attempts. Each takes up to 8.5 s, plus the time of six syncs on a slow disk.
-/// The last attempt may arrive while a process is paused for 30 s, and the leader's clock may run
-/// 10 % too fast.
-pub(super) fn answers_kept_for(plan: &Plan) -> Duration {
+/// The time is an upper bound for the worst case. A client makes four attempts. Each takes up to
+/// 8.5 s, plus the time of six syncs on a slow disk. A paused process may delay the last attempt by
+/// 30 s, and the leader's clock may run 10 % too fast.
+pub(super) fn answer_retention(plan: &Plan) -> Duration {
     Duration::from_secs(75) + plan.disk.sync_max * 30
 }
 
@@ -279,11 +288,11 @@ fn transaction(
     op: &ClientOp,
     key: Bytes,
     value: Bytes,
-    other_value: Bytes,
+    neighbour_value: Bytes,
     seen_revision: Option<u64>,
 ) -> Command {
-    let other = key_name(op.key ^ 1);
-    let read_both = vec![Operation::Get(key.clone()), Operation::Get(other.clone())];
+    let neighbour = key_name(op.key ^ 1);
+    let read_both = vec![Operation::Get(key.clone()), Operation::Get(neighbour.clone())];
     match op.size % 6 {
         0 => Command { then: read_both, ..Command::default() },
         1 => {
@@ -292,42 +301,50 @@ fn transaction(
             let then = [read_both, vec![list]].concat();
             Command { then, ..Command::default() }
         }
-        // Writes the key and deletes its neighbour, if the key is as the client has last seen it.
+        // Writes the key and deletes its neighbour, if the key has not changed since the client
+        // last saw it.
         2 | 3 => {
-            let test = match seen_revision {
-                Some(revision) => Test::Number(Field::ModRevision, Relation::Equal, revision),
-                None => Test::ABSENT,
+            let predicate = match seen_revision {
+                Some(revision) => {
+                    Predicate::Number(RecordField::ModRevision, Relation::Equal, revision)
+                }
+                None => Predicate::ABSENT,
             };
             let put = Operation::Put { key: key.clone(), value };
             Command {
-                compares: vec![Compare { keys: Keys::One(key), test }],
-                then: vec![put, Operation::Delete(Keys::One(other))],
+                compares: vec![Compare { keys: KeyOrRange::One(key), predicate }],
+                then: vec![put, Operation::Delete(KeyOrRange::One(neighbour))],
                 otherwise: read_both,
             }
         }
         4 => {
-            let puts = [(key, value), (other.clone(), other_value)];
+            let puts = [(key, value), (neighbour.clone(), neighbour_value)];
             let puts = puts.map(|(key, value)| Operation::Put { key, value });
             Command {
-                compares: vec![Compare { keys: Keys::One(other), test: Test::EXISTS }],
+                compares: vec![Compare {
+                    keys: KeyOrRange::One(neighbour),
+                    predicate: Predicate::EXISTS,
+                }],
                 then: puts.to_vec(),
                 otherwise: read_both,
             }
         }
         // Deletes all keys with `key` as prefix (for k1 also k10 to k19), and writes `key` again.
         _ => {
-            let all = KeyRange::with_prefix(&key);
+            let prefix_range = KeyRange::with_prefix(&key);
             let put = Operation::Put { key: key.clone(), value };
-            let then = vec![Operation::Get(key), Operation::Delete(Keys::Range(all)), put];
+            let then =
+                vec![Operation::Get(key), Operation::Delete(KeyOrRange::Range(prefix_range)), put];
             Command { then, ..Command::default() }
         }
     }
 }
 
-/// A request for one of a few leases, or a write of a key that expires. No other requests use these
-/// keys, because the checker in `black_box.rs` does not know that keys can expire. The keys have
-/// the hash tag `{t}`, which puts them in the same slot. If `op.key` is 64 or more, the tag is
-/// `{u}` instead.
+/// A request about one of a few leases, or a write of a key that expires.
+///
+/// These requests have keys of their own, such as `{t}3` and `{u}3`. The ordinary keys (`k3`) must
+/// never expire, because their checker (`black_box.rs`) knows nothing of expiry. The part in braces
+/// is a hash tag: keys with the same tag are in the same slot, and so in the same cluster.
 fn lease_request(op: &ClientOp, value: Bytes) -> Request {
     let tag = if op.key < 64 { "{t}" } else { "{u}" };
     let key = Bytes::from(format!("{tag}{}", op.key % 8));
@@ -340,8 +357,8 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
         4 if op.size.is_multiple_of(3) => LeaseAction::List { after: 0 },
         4 => LeaseAction::Revoke { id },
         5 if op.size.is_multiple_of(3) => LeaseAction::Show { id },
-        kind => {
-            let expiry = match kind {
+        variant => {
+            let expiry = match variant {
                 6 => Expiry::After { ttl_ms },
                 _ => Expiry::WithLease { id },
             };
@@ -360,18 +377,18 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
 }
 
 fn key_name(number: u16) -> Bytes {
-    // Clones of static bytes need no reference count.
-    static COMMON: LazyLock<[String; 128]> =
+    // The first names are static, for speed: cloning static `Bytes` updates no reference count.
+    static CACHED_NAMES: LazyLock<[String; 128]> =
         LazyLock::new(|| array::from_fn(|it| format!("k{it}")));
-    match COMMON.get(usize::from(number)) {
+    match CACHED_NAMES.get(usize::from(number)) {
         Some(name) => Bytes::from_static(name.as_bytes()),
         None => Bytes::from(format!("k{number}")),
     }
 }
 
 /// The revision at which the key was last modified; `None` if this answer does not tell.
-fn last_revision(last: &KvResult) -> Option<u64> {
-    match last.as_ref().ok()? {
+fn last_mod_revision(answer: &KvResult) -> Option<u64> {
+    match answer.as_ref().ok()? {
         Answer::Got { record, .. } => record.as_ref().map(|record| record.mod_revision),
         Answer::Put { revision, .. } => Some(*revision),
         Answer::ConditionFailed { current, .. } => *current,
@@ -417,20 +434,20 @@ impl Call<Kv> for KvCall {
             CallInput::Proposed(outcome) => call::Input::Proposed(outcome),
             CallInput::ReadBarrier(result) => call::Input::ReadBarrier(result),
             CallInput::WrongCluster => call::Input::WrongCluster,
-            CallInput::Forwarded(answer) => call::Input::Forwarded(Forwarded::Answered(answer)),
-            CallInput::NothingSent => call::Input::Forwarded(Forwarded::NothingSent),
-            CallInput::ConnectionBroken => call::Input::Forwarded(Forwarded::Broken),
+            CallInput::Forwarded(answer) => call::Input::Forwarded(ForwardResult::Answered(answer)),
+            CallInput::NothingSent => call::Input::Forwarded(ForwardResult::NothingSent),
+            CallInput::ConnectionBroken => call::Input::Forwarded(ForwardResult::Unanswered),
             CallInput::Waited => call::Input::Waited,
             CallInput::DeadlinePassed => call::Input::DeadlinePassed,
         };
-        let NodeView { me, leader, leader_term, contact, restoring } = *view;
-        let phase = if restoring { Phase::Restoring } else { Phase::Serving };
+        let NodeView { me, leader, leader_term, last_contact, is_restoring } = *view;
+        let phase = if is_restoring { Phase::Restoring } else { Phase::Serving };
         let ownership = state.ownership();
-        let view = View {
+        let view = LocalView {
             me,
             leader,
             leader_term,
-            last_leader_contact: contact,
+            last_leader_contact: last_contact,
             phase,
             ownership: ownership.as_deref(),
         };
@@ -440,7 +457,7 @@ impl Call<Kv> for KvCall {
             Step::Read => CallStep::Read,
             Step::Forward { to, hops } => CallStep::Forward { to, hops },
             Step::ForwardToCluster { urls, hops, .. } => CallStep::ForwardToCluster { urls, hops },
-            Step::WaitToRetry { until } => CallStep::WaitForLeader { until },
+            Step::WaitToRetry { until } => CallStep::WaitToRetry { until },
             Step::Answer(answer) => CallStep::End(answer),
         }
     }
@@ -460,22 +477,22 @@ mod tests {
     use raft_core::types::{LogPosition, NodeId};
 
     use super::*;
-    use crate::app::whole_digest;
+    use crate::app::whole_state_digest;
     use crate::plan::generate;
 
-    /// Stored answers outlive a client's last retry. Otherwise a late retry of a write would be
+    /// Saved answers outlive a client's last retry. Otherwise a late retry of a write would be
     /// applied twice.
     #[test]
     fn answers_are_kept_for_longer_than_a_request_is_repeated() {
         for plan in (0..300).map(generate) {
             let timeout = plan.ops.iter().map(|op| op.what.timeout).max().unwrap_or_default();
             let repeated_for = 4 * (timeout + Duration::from_millis(500));
-            assert!(repeated_for < answers_kept_for(&plan), "seed {}", plan.seed);
+            assert!(repeated_for < answer_retention(&plan), "seed {}", plan.seed);
         }
     }
 
-    /// If a transaction reads its key, deletes it and writes it again, `last_revision` returns the
-    /// revision of the write, not the revision that was read.
+    /// If a transaction reads its key, deletes it and writes it again, `last_mod_revision` returns
+    /// the revision of the write, not the revision that was read.
     #[test]
     fn the_last_revision_after_a_transaction_is_that_of_its_write() {
         let record = Record {
@@ -491,37 +508,39 @@ mod tests {
             OperationResult::Put { created: true, version: 1 },
         ];
         let result = TransactionResult { succeeded: true, revision: 9, operations };
-        assert_eq!(last_revision(&Ok(Answer::Transaction(result))), Some(9));
+        assert_eq!(last_mod_revision(&Ok(Answer::Transaction(result))), Some(9));
     }
 
     #[test]
     fn the_partial_digest_covers_keys_and_the_number_of_answers() {
-        let store = |value: &'static str, retry_key: Option<&'static str>| {
+        let digests_after_put = |value: &'static str, retry_key: Option<&'static str>| {
             let (key, condition) = (key_name(1), Condition::default());
             let put = Request::Put { key, value: value.into(), condition };
             let request = put.with_retry_key(retry_key.map(Bytes::from));
             let (mut store, me) = (SharedStore::new(), NodeId(1));
             let (leader, leader_term) = (Some(me), Some(Term(1)));
-            let view = NodeView { me, leader, leader_term, contact: None, restoring: false };
+            let view =
+                NodeView { me, leader, leader_term, last_contact: None, is_restoring: false };
             let mut call = KvCall::new(request, Time::NEVER, 0, false);
             let CallStep::Propose(command) = call.step(Time(0), &view, &store, CallInput::Begin)
             else {
                 panic!("a leader proposes a put");
             };
             store.apply(LogPosition::new(Index(1), Term(1)), &command);
-            (Kv::partial_digest(&store), whole_digest(&store))
+            (Kv::partial_digest(&store), whole_state_digest(&store))
         };
-        let (partial, whole) = store("a", Some("x"));
-        assert_ne!(store("b", Some("x")).0, partial, "another value");
-        assert_ne!(store("a", None).0, partial, "no saved answer");
-        let (other_partial, other_whole) = store("a", Some("y"));
+        let (partial, whole) = digests_after_put("a", Some("x"));
+        assert_ne!(digests_after_put("b", Some("x")).0, partial, "another value");
+        assert_ne!(digests_after_put("a", None).0, partial, "no saved answer");
+        let (other_partial, other_whole) = digests_after_put("a", Some("y"));
         assert_eq!(other_partial, partial);
         assert_ne!(other_whole, whole, "only the whole digest covers the content of an answer");
     }
 
+    /// A plan with several clusters may limit log entries to as little as 8 KiB.
     #[test]
     fn a_shard_map_fits_into_the_smallest_entry() {
         let plan = Plan { clusters: 4, ..Plan::default() };
-        assert!(shard_map(&plan).to_json().len() < 7 << 10);
+        assert!(initial_shard_map(&plan).to_json().len() < 7 << 10);
     }
 }

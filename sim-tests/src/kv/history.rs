@@ -22,12 +22,12 @@ pub struct History {
     log: Vec<LoggedCommand>,
     /// How many events were recorded.
     event_count: u64,
-    answered: HighestAnswered,
-    /// For each cluster: the index of its last command in `log`.
-    last_logged: [Index; CLUSTERS_MAX as usize],
+    highest_answered: HighestAnswered,
+    /// For each cluster: the Raft log index of its last recorded command.
+    last_logged_index: [Index; CLUSTERS_MAX as usize],
     /// For each retry key (the id that a client gives to all attempts of one write): the cluster
     /// that carried out the write. Only used if there are several clusters.
-    carried_out_in: BTreeMap<Bytes, Cluster>,
+    cluster_by_retry_key: BTreeMap<Bytes, Cluster>,
 }
 
 /// A request of a client, and how it ended.
@@ -37,23 +37,23 @@ pub struct Operation {
     pub client: u32,
     pub request: Request,
     pub begin: Timestamp,
-    /// When the client learned the result; `None` while the request is open.
+    /// The moment at which the client learned the result; `None` while the request is in progress.
     pub end: Option<Timestamp>,
     pub ending: Ending,
     /// The highest log index and revision in all answers given before this operation began. A
     /// linearizable operation must not be answered from an older state.
-    pub answered_before: HighestAnswered,
-    /// For a write with a retry key in a run with several clusters: the cluster that carried it
-    /// out. The revision in the answer belongs to that cluster, even if another cluster answered a
-    /// retry.
+    pub highest_answered_before: HighestAnswered,
+    /// The cluster that carried out the write. Set only for a write with a retry key, in a run with
+    /// several clusters. This can differ from the cluster that answered: if the key moves from A to
+    /// B after the write, B answers a retry with A's stored answer, which contains a revision of A.
     pub carried_out_in: Option<Cluster>,
 }
 
-/// When something was recorded.
+/// The moment at which an event was recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timestamp {
     /// The sequence number of the event in the history.
-    pub order: u64,
+    pub sequence_number: u64,
     /// The virtual time. Only error messages use it.
     pub time: Time,
 }
@@ -65,9 +65,9 @@ pub enum Ending {
     Open,
     Answered {
         answer: Answer,
-        /// For a write, even if its condition failed: the index of its entry. For a read: the
-        /// applied index of the store that was read. Only the simulation knows this index; a real
-        /// client does not learn it.
+        /// For a write: the index of its log entry (a write whose condition failed has one too).
+        /// For a read: the applied index of the store that was read. Only the simulation knows this
+        /// index; a real client does not learn it.
         at: LogIndex,
     },
     /// The operation failed. For a write, `outcome` says whether the write may still take effect.
@@ -78,21 +78,20 @@ pub enum Ending {
     },
 }
 
-/// For each cluster, the newest state from which a client has been answered so far.
+/// For each cluster, the highest log index and revision in the answers that clients have got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HighestAnswered {
-    /// For each cluster: the highest index and the highest revision in the answers to writes and
-    /// linearizable reads.
+    /// Indexed by cluster. Only the answers to writes and to linearizable reads count.
     clusters: [(Index, u64); CLUSTERS_MAX as usize],
 }
 
 impl HighestAnswered {
     /// The highest index and the highest revision of this cluster.
-    pub fn of(&self, cluster: Cluster) -> (Index, u64) {
+    pub fn index_and_revision(&self, cluster: Cluster) -> (Index, u64) {
         self.clusters[usize::from(cluster.0)]
     }
 
-    fn add(&mut self, at: LogIndex, answer: &Answer, revision_cluster: Cluster) {
+    fn record_answer(&mut self, at: LogIndex, answer: &Answer, revision_cluster: Cluster) {
         let (index, _) = &mut self.clusters[usize::from(at.cluster.0)];
         *index = at.index.max(*index);
         let (_, revision) = &mut self.clusters[usize::from(revision_cluster.0)];
@@ -103,22 +102,23 @@ impl HighestAnswered {
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedCommand {
-    pub at: LogIndex,
+    pub log_index: LogIndex,
     pub term: Term,
     /// The bytes that the state machine received.
     pub command: Bytes,
-    /// When the first node applied it.
-    pub applied: Timestamp,
-    /// The steps that this command caused in moves of slots (groups of keys) between clusters.
+    /// The moment at which any node first applied the command.
+    pub first_applied_at: Timestamp,
+    /// The steps of slot moves that this command caused. A slot move transfers a group of keys to
+    /// another cluster.
     pub moves: Vec<MoveEvent>,
 }
 
 impl History {
     pub fn begin(&mut self, now: Time, client: u32, request: Request) -> OpId {
         let begin = self.next_timestamp(now);
-        let next = u32::try_from(self.operations.len());
-        let id = OpId(next.expect("a run has far fewer than 2^32 operations"));
-        let (ending, answered_before) = (Ending::Open, self.answered);
+        let next_id = u32::try_from(self.operations.len());
+        let id = OpId(next_id.expect("a run has far fewer than 2^32 operations"));
+        let (ending, highest_answered_before) = (Ending::Open, self.highest_answered);
         self.operations.push(Operation {
             id,
             client,
@@ -126,7 +126,7 @@ impl History {
             begin,
             end: None,
             ending,
-            answered_before,
+            highest_answered_before,
             carried_out_in: None,
         });
         id
@@ -141,11 +141,16 @@ impl History {
         operation.end = Some(end);
         operation.ending = ending;
         let retry_key = operation.request.retry_key();
-        operation.carried_out_in = retry_key.and_then(|key| self.carried_out_in.get(key).copied());
-        if let Some((answer, at)) = operation.answered()
+        operation.carried_out_in =
+            retry_key.and_then(|key| self.cluster_by_retry_key.get(key).copied());
+        if let Some((answer, at)) = operation.answer_and_index()
             && operation.is_linearizable()
         {
-            self.answered.add(at, answer, operation.carried_out_in.unwrap_or(at.cluster));
+            self.highest_answered.record_answer(
+                at,
+                answer,
+                operation.carried_out_in.unwrap_or(at.cluster),
+            );
         }
     }
 
@@ -153,37 +158,50 @@ impl History {
     /// notices the change.
     #[must_use]
     pub fn with_ending(&self, id: OpId, ending: Ending) -> History {
-        let mut other = self.clone();
-        other.operations[id.0 as usize].ending = ending;
-        other
+        let mut copy = self.clone();
+        copy.operations[id.0 as usize].ending = ending;
+        copy
     }
 
-    /// Records the command if this is the first node to apply this index, and returns whether the
-    /// command was recorded. The invariants check that all other nodes apply the same command.
-    pub fn record_applied(&mut self, now: Time, at: LogIndex, term: Term, command: &Bytes) -> bool {
-        let last = &mut self.last_logged[usize::from(at.cluster.0)];
-        if at.index <= *last {
+    /// Call this whenever a node applies a command. If the node is the first to apply this index,
+    /// records the command and returns true. Recording each index once is enough, because the
+    /// invariant checkers verify that all nodes apply the same command at an index.
+    pub fn record_applied(
+        &mut self,
+        now: Time,
+        log_index: LogIndex,
+        term: Term,
+        command: &Bytes,
+    ) -> bool {
+        let last = &mut self.last_logged_index[usize::from(log_index.cluster.0)];
+        if log_index.index <= *last {
             return false;
         }
-        *last = at.index;
-        let (applied, command) = (self.next_timestamp(now), command.clone());
-        self.log.push(LoggedCommand { at, term, command, applied, moves: Vec::new() });
+        *last = log_index.index;
+        let (first_applied_at, command) = (self.next_timestamp(now), command.clone());
+        self.log.push(LoggedCommand {
+            log_index,
+            term,
+            command,
+            first_applied_at,
+            moves: Vec::new(),
+        });
         true
     }
 
     /// Records the steps of slot moves that the last command caused.
-    pub fn note_moves(&mut self, moves: Vec<MoveEvent>) {
+    pub fn record_moves(&mut self, moves: Vec<MoveEvent>) {
         self.log.last_mut().expect("a logged command caused the steps").moves = moves;
     }
 
     /// Records which of several clusters has carried out the write with this retry key.
-    pub fn note_carried_out(&mut self, retry_key: &Bytes, cluster: Cluster) {
-        self.carried_out_in.insert(retry_key.clone(), cluster);
+    pub fn record_carried_out(&mut self, retry_key: &Bytes, cluster: Cluster) {
+        self.cluster_by_retry_key.insert(retry_key.clone(), cluster);
     }
 
     /// Whether more than one cluster has applied commands.
     pub fn has_several_clusters(&self) -> bool {
-        1 < self.last_logged.iter().filter(|index| Index::ZERO < **index).count()
+        1 < self.last_logged_index.iter().filter(|index| Index::ZERO < **index).count()
     }
 
     /// All operations, in the order they began.
@@ -203,13 +221,13 @@ impl History {
 
     fn next_timestamp(&mut self, time: Time) -> Timestamp {
         self.event_count += 1;
-        Timestamp { order: self.event_count, time }
+        Timestamp { sequence_number: self.event_count, time }
     }
 }
 
 impl Operation {
-    /// The answer, and the index at which it took effect, if it was answered.
-    pub fn answered(&self) -> Option<(&Answer, LogIndex)> {
+    /// The answer, and the log index at which the operation took effect; `None` without an answer.
+    pub fn answer_and_index(&self) -> Option<(&Answer, LogIndex)> {
         match &self.ending {
             Ending::Answered { answer, at } => Some((answer, *at)),
             Ending::Open | Ending::Failed { .. } => None,
@@ -245,7 +263,7 @@ impl Operation {
 
 impl Ending {
     /// Converts a result of the service to an `Ending`. `at` is ignored for a failure.
-    pub fn of(result: Result<Answer, Failure>, at: LogIndex) -> Ending {
+    pub fn from_result(result: Result<Answer, Failure>, at: LogIndex) -> Ending {
         match result {
             Ok(answer) => Ending::Answered { answer, at },
             Err(failure) => Ending::Failed { outcome: failure.outcome },
@@ -253,7 +271,7 @@ impl Ending {
     }
 
     /// The client gave up, or its connection broke after the request was sent.
-    pub const LOST: Ending = Ending::Failed { outcome: Some(Outcome::Unknown) };
+    pub const ANSWER_LOST: Ending = Ending::Failed { outcome: Some(Outcome::Unknown) };
 }
 
 /// The store's revision in an answer, if it has one.
@@ -317,11 +335,11 @@ impl fmt::Display for Operation {
 }
 
 fn write_condition(f: &mut fmt::Formatter<'_>, condition: &Condition) -> fmt::Result {
-    if let Some(wanted) = &condition.if_match {
-        write!(f, " if {wanted:?}")?;
+    if let Some(precondition) = &condition.if_match {
+        write!(f, " if {precondition:?}")?;
     }
-    if let Some(wanted) = &condition.if_none_match {
-        write!(f, " unless {wanted:?}")?;
+    if let Some(precondition) = &condition.if_none_match {
+        write!(f, " unless {precondition:?}")?;
     }
     Ok(())
 }
@@ -334,25 +352,30 @@ mod tests {
         Request::Get { key: Bytes::from_static(b"k"), revision: None, level }
     }
 
-    fn got(revision: u64, at: u64) -> Ending {
-        Ending::Answered { answer: Answer::Got { record: None, revision }, at: Index(at).into() }
+    fn get_answered(revision: u64, index: u64) -> Ending {
+        Ending::Answered { answer: Answer::Got { record: None, revision }, at: Index(index).into() }
     }
 
     #[test]
     fn an_operation_records_the_newest_state_in_earlier_answers() {
         let mut history = History::default();
-        let early = history.begin(Time(1), 0, get(ReadLevel::Linearizable));
-        let stale = history.begin(Time(1), 1, get(ReadLevel::Stale { max_stale: None }));
-        history.end(Time(1), stale, got(7, 70));
-        let first = history.begin(Time(1), 2, get(ReadLevel::Linearizable));
-        history.end(Time(1), first, got(3, 30));
-        history.end(Time(1), early, got(2, 40));
-        let last = history.begin(Time(1), 3, get(ReadLevel::Linearizable));
+        let slow_read = history.begin(Time(1), 0, get(ReadLevel::Linearizable));
+        let stale_read = history.begin(Time(1), 1, get(ReadLevel::Stale { max_stale: None }));
+        history.end(Time(1), stale_read, get_answered(7, 70));
+        let fast_read = history.begin(Time(1), 2, get(ReadLevel::Linearizable));
+        history.end(Time(1), fast_read, get_answered(3, 30));
+        history.end(Time(1), slow_read, get_answered(2, 40));
+        let last_read = history.begin(Time(1), 3, get(ReadLevel::Linearizable));
 
-        let before = |id: OpId| history.operation(id).answered_before.of(Cluster(0));
-        assert_eq!(before(early), (Index(0), 0));
-        assert_eq!(before(first), (Index(0), 0), "a read that may be stale does not count");
-        assert_eq!(before(last), (Index(40), 3));
+        let answered_before =
+            |id: OpId| history.operation(id).highest_answered_before.index_and_revision(Cluster(0));
+        assert_eq!(answered_before(slow_read), (Index(0), 0));
+        assert_eq!(
+            answered_before(fast_read),
+            (Index(0), 0),
+            "a read that may be stale does not count"
+        );
+        assert_eq!(answered_before(last_read), (Index(40), 3));
     }
 
     #[test]
@@ -362,9 +385,12 @@ mod tests {
             let command = Bytes::from(format!("{time}"));
             history.record_applied(Time(time), Index(index).into(), Term(1), &command);
         }
-        let seen: Vec<_> =
-            history.log().iter().map(|it| (it.at.index.0, it.applied.time.0)).collect();
-        assert_eq!(seen, [(2, 1), (5, 4)]);
+        let indexes_and_times: Vec<_> = history
+            .log()
+            .iter()
+            .map(|it| (it.log_index.index.0, it.first_applied_at.time.0))
+            .collect();
+        assert_eq!(indexes_and_times, [(2, 1), (5, 4)]);
     }
 
     #[test]
@@ -374,14 +400,14 @@ mod tests {
             || Request::Delete { key: Bytes::from_static(b"k"), condition: Condition::default() };
         let ids = [(); 5].map(|()| history.begin(Time(1), 0, delete()));
         let read = history.begin(Time(1), 0, get(ReadLevel::Linearizable));
-        history.end(Time(2), ids[1], Ending::LOST);
+        history.end(Time(2), ids[1], Ending::ANSWER_LOST);
         history.end(Time(2), ids[2], Ending::Failed { outcome: None });
         history.end(Time(2), ids[3], Ending::Failed { outcome: Some(Outcome::NotApplied) });
         let answer = Answer::Deleted { deleted: 0, revision: 0 };
         history.end(Time(2), ids[4], Ending::Answered { answer, at: Index(1).into() });
-        let may = |id: OpId| history.operation(id).may_take_effect();
-        assert_eq!(ids.map(may), [true, true, true, false, false]);
-        assert!(!may(read));
+        let may_take_effect = |id: OpId| history.operation(id).may_take_effect();
+        assert_eq!(ids.map(may_take_effect), [true, true, true, false, false]);
+        assert!(!may_take_effect(read));
     }
 
     #[test]
@@ -389,7 +415,7 @@ mod tests {
     fn an_operation_ends_once() {
         let mut history = History::default();
         let id = history.begin(Time(1), 0, get(ReadLevel::Linearizable));
-        history.end(Time(1), id, Ending::LOST);
-        history.end(Time(1), id, Ending::LOST);
+        history.end(Time(1), id, Ending::ANSWER_LOST);
+        history.end(Time(1), id, Ending::ANSWER_LOST);
     }
 }

@@ -10,11 +10,11 @@ use super::moves::MoveChecker;
 use super::watches::Watches;
 use super::{Inconsistency, check_all, white_box};
 use crate::app::LogIndex;
-use crate::observers::marks::{Mark, Marks};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::observers::trace::{MachineEvent, OpEnd, TraceEvent};
 use crate::observers::{Observer, View};
 use crate::rules::{CheckResult, Rule, Violation};
-use crate::run::Checked;
+use crate::run::CheckedApp;
 
 /// Observes a run of the key-value service.
 #[derive(Default)]
@@ -22,11 +22,11 @@ pub struct HistoryRecorder {
     history: History,
     watches: Watches,
     /// Checks the moves of keys between clusters. Created when the first command is applied. Stays
-    /// `None` if the plan has only one cluster.
-    moves: Option<MoveChecker>,
+    /// `None` if the plan (the script of the run) has only one cluster.
+    move_checker: Option<MoveChecker>,
 }
 
-impl Checked for Kv {
+impl CheckedApp for Kv {
     fn checkers() -> Vec<Box<dyn Observer<Kv>>> {
         vec![Box::new(HistoryRecorder::default())]
     }
@@ -45,48 +45,63 @@ impl Observer<Kv> for HistoryRecorder {
             }
             TraceEvent::OpEnded { op, end, .. } => {
                 let is_write = self.history.operation(*op).request.is_write();
-                let failed = |outcome| Ending::Failed { outcome: is_write.then_some(outcome) };
+                let failed_ending =
+                    |outcome| Ending::Failed { outcome: is_write.then_some(outcome) };
                 let ending = match end {
-                    OpEnd::Answered { answer, at } => Ending::of(answer.clone(), *at),
-                    OpEnd::NotApplied => failed(Outcome::NotApplied),
-                    OpEnd::Unknown => failed(Outcome::Unknown),
+                    OpEnd::Answered { answer, at } => Ending::from_result(answer.clone(), *at),
+                    OpEnd::NotApplied => failed_ending(Outcome::NotApplied),
+                    OpEnd::Unknown => failed_ending(Outcome::Unknown),
                 };
                 self.history.end(now, *op, ending);
+                // Rule I12: an operation must see everything that was answered before it began.
                 white_box::check_order(self.history.operation(*op))
                     .map_err(|it| self.violation(Rule::I12, &[it]))?;
             }
-            TraceEvent::On(
+            TraceEvent::OnMachine(
                 machine,
                 MachineEvent::Crashed | MachineEvent::Exited(_) | MachineEvent::Paused,
             ) => self.watches.on_machine_failed(*machine, view.plan()),
-            TraceEvent::On(machine, MachineEvent::Restored { .. }) => {
-                if let Some((moves, replica)) = self.moves.as_mut().zip(view.replica(*machine)) {
-                    moves.record_restore(replica.state().inner());
+            TraceEvent::OnMachine(machine, MachineEvent::Restored { .. }) => {
+                if let Some((move_checker, replica)) =
+                    self.move_checker.as_mut().zip(view.replica(*machine))
+                {
+                    move_checker.record_restore(replica.state().inner());
                 }
                 self.watches.on_store_changed(*machine, view);
             }
-            TraceEvent::On(machine, MachineEvent::Applied { at, command, .. }) => {
+            TraceEvent::OnMachine(machine, MachineEvent::Applied { at, command, .. }) => {
                 self.watches.on_store_changed(*machine, view);
                 let plan = view.plan();
                 let cluster = plan.cluster_of(*machine);
-                let at_index = LogIndex { cluster, index: at.index };
-                if self.history.record_applied(now, at_index, at.term, command) && 1 < plan.clusters
+                let log_index = LogIndex { cluster, index: at.index };
+                if self.history.record_applied(now, log_index, at.term, command)
+                    && 1 < plan.clusters
                 {
-                    let moves = self.moves.get_or_insert_with(|| MoveChecker::new(plan));
-                    moves.check_last_entry(&mut self.history)?;
+                    let move_checker =
+                        self.move_checker.get_or_insert_with(|| MoveChecker::new(plan));
+                    move_checker.check_last_entry(&mut self.history)?;
                 }
             }
-            TraceEvent::Held { machine, request, since } => {
-                if let Some((moves, replica)) = self.moves.as_ref().zip(view.replica(*machine))
+            TraceEvent::RequestHeld { machine, request, applied_at_arrival } => {
+                if let Some((move_checker, replica)) =
+                    self.move_checker.as_ref().zip(view.replica(*machine))
                     && !replica.is_restoring()
                 {
                     let cluster = view.plan().cluster_of(*machine);
-                    moves.check_wait_reason(cluster, request, *since, replica.applied())?;
+                    move_checker.check_wait_reason(
+                        cluster,
+                        request,
+                        *applied_at_arrival,
+                        replica.applied(),
+                    )?;
                 }
             }
             TraceEvent::End => {
                 let replay = check_all(&self.history);
-                let replay = replay.map_err(|all| self.violation(Rule::Linearizable, &all))?;
+                let replay = replay.map_err(|inconsistencies| {
+                    self.violation(Rule::Linearizable, &inconsistencies)
+                })?;
+                // Rule I24: a watch returns every change of its keys once and in order.
                 self.watches
                     .check(&replay.events)
                     .map_err(|it| self.violation(Rule::I24, &[it]))?;
@@ -97,18 +112,20 @@ impl Observer<Kv> for HistoryRecorder {
     }
 
     /// The rare situations that this run has reached, for the coverage report.
-    fn marks(&self) -> Marks {
-        let mut marks = self.moves.as_ref().map(|moves| moves.marks).unwrap_or_default();
+    fn marks(&self) -> CoverageMarks {
+        let mut marks =
+            self.move_checker.as_ref().map(|move_checker| move_checker.marks).unwrap_or_default();
         if self.watches.has_followed_key() {
-            marks.hit(Mark::WatchFollowedKey);
+            marks.hit(CoverageMark::WatchFollowedKey);
         }
         marks
     }
 }
 
 impl HistoryRecorder {
-    fn violation(&self, rule: Rule, found: &[Inconsistency]) -> Violation {
-        let texts: Vec<String> = found.iter().map(|it| it.explain(&self.history)).collect();
-        Violation { rule, what: texts.join("\n") }
+    fn violation(&self, rule: Rule, inconsistencies: &[Inconsistency]) -> Violation {
+        let texts: Vec<String> =
+            inconsistencies.iter().map(|it| it.explain(&self.history)).collect();
+        Violation { rule, details: texts.join("\n") }
     }
 }

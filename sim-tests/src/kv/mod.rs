@@ -4,22 +4,24 @@
 //! run, each checker examines the whole history:
 //!
 //! - Checker A ([`white_box`]) knows the log. It applies the logged commands to a store of its own,
-//!   and compares every answer.
+//!   and compares every recorded answer with the answer of that store.
 //! - Checker B ([`black_box`]) knows only requests and answers. For each key, it searches for an
-//!   order of the operations that explains every answer. The search is in [`linearizability`], and
-//!   the expected behaviour of a key in [`model`]. Tests compare the search with the simpler
-//!   [`brute_force`].
-//! - [`values`] checks rule I16: no read returns a value that nobody wrote.
+//!   order of the operations that explains every answer. The search is in [`linearizability`].
+//!   [`model`] defines the expected behaviour of a key. Tests compare the search with the simpler
+//!   one in [`brute_force`].
+//! - [`values`] checks rule I16 of [`crate::rules`]: every value that is read was written.
 //!
 //! The module `watches` runs a few watches during the run, and checks against the log that they
-//! return every change once and in order (rule I24). If there are several clusters, `tasks` moves
-//! slots (groups of keys) between them, and [`moves`] checks each step of these moves during the
-//! run (rule I18).
+//! return every change once and in order (rule I24). If there are several clusters, the module
+//! `tasks` moves slots (groups of keys) between them, and [`moves`] checks each step of these moves
+//! during the run (rule I18).
 //!
-//! A and B share no code except the history, so that a mistake in one of them is noticed. B starts
-//! with the order that A found. That makes B's search short, but B accepts only an order that
-//! explains every answer. B checks neither lists nor stale reads. The checkers use the store's code
-//! to decode commands, but not to execute them. The checkers read no clock.
+//! A and B share no code except the history, so a bug in one checker does not affect the other.
+//! To keep its search short, B first tries the order that A found. That order is only a hint: B
+//! still checks that the order explains every answer. B skips list requests and stale reads.
+//!
+//! The checkers use the real store's code only to decode commands. They execute the commands with
+//! code of their own, so that they do not repeat the store's bugs. The checkers read no clock.
 #![expect(missing_docs, reason = "apart from `Kv`, this is public only for the tests of the crate")]
 
 mod app;
@@ -56,20 +58,23 @@ pub struct Inconsistency {
 }
 
 /// Runs all checkers, even after one has failed: if checkers A and B disagree, the bug may be in a
-/// checker. Returns what checker A has found in the logs.
+/// checker. Returns the result of checker A's replay of the logs.
 ///
 /// # Errors
 ///
 /// One error for each checker that failed.
 pub fn check_all(history: &History) -> Result<white_box::Replay, Vec<Inconsistency>> {
-    let replayed = white_box::check(history);
-    let try_first = replayed.as_ref().map_or(&[][..], |replay| &replay.order);
-    let searched = black_box::check(history, try_first, black_box::STEPS_MAX);
-    let values = values::check(history);
-    match (replayed, searched, values) {
+    let white_box_result = white_box::check(history);
+    let order_hint = white_box_result.as_ref().map_or(&[][..], |replay| &replay.operation_order);
+    let black_box_result = black_box::check(history, order_hint, black_box::STEPS_MAX);
+    let values_result = values::check(history);
+    match (white_box_result, black_box_result, values_result) {
         (Ok(replay), Ok(_), Ok(())) => Ok(replay),
-        (replayed, searched, values) => {
-            Err([replayed.err(), searched.err(), values.err()].into_iter().flatten().collect())
+        (white_box_result, black_box_result, values_result) => {
+            Err([white_box_result.err(), black_box_result.err(), values_result.err()]
+                .into_iter()
+                .flatten()
+                .collect())
         }
     }
 }

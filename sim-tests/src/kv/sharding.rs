@@ -1,9 +1,10 @@
-//! The shard map of a plan with several clusters, and functions that read the progress of slot
-//! moves from a store. A cluster's name in the map is its name in the plan.
+//! Builds the shard map for a plan (the description of a simulated run) with several clusters. Also
+//! reads from a store how far the moves of slots (groups of keys) between clusters have progressed.
+//! A cluster has the same name in the map as in the plan.
 
 use bytes::Bytes;
 use carp::moves::{ExportState, Import};
-use carp::{Member, MemberId, Ownership, ShardMap, SlotBits, SlotState};
+use carp::{ClusterName, Member, Ownership, ShardMap, SlotBits, SlotState};
 use kv_service::request::{ListQuery, ListShape};
 use kv_service::store::command::routing_key;
 use kv_service::store::moves::Cursor;
@@ -12,30 +13,31 @@ use kv_service::store::{LeaseCommand, LogCommand, Store};
 use crate::plan::{Cluster, Machine, MoveRole, MoveStep, Plan};
 
 /// The first shard map of a plan.
-pub(super) fn shard_map(plan: &Plan) -> ShardMap {
-    let count = plan.clusters - u8::from(plan.moves.last_joins_later);
-    let members = plan.clusters().take(count.into()).map(|cluster| member(plan, cluster));
-    let slots = SlotBits::new(plan.moves.slot_bits).expect("a plan has a valid number of slots");
-    ShardMap::with_members("simulated", slots, plan.seed & 0xffff, members.collect())
+pub(super) fn initial_shard_map(plan: &Plan) -> ShardMap {
+    let member_count = plan.clusters - u8::from(plan.moves.last_joins_later);
+    let members = plan.clusters().take(member_count.into()).map(|cluster| member(plan, cluster));
+    let slot_bits =
+        SlotBits::new(plan.moves.slot_bits).expect("a plan has a valid number of slots");
+    ShardMap::with_members("simulated", slot_bits, plan.seed & 0xffff, members.collect())
         .expect("the members are valid")
 }
 
 pub(super) fn member(plan: &Plan, cluster: Cluster) -> Member {
     let url = |machine: Machine| format!("http://{}", machine.address());
-    Member::new(member_id(cluster), plan.machines_of(cluster).map(url).collect())
+    Member::new(to_cluster_name(cluster), plan.machines_of(cluster).map(url).collect())
 }
 
-pub(super) fn member_id(cluster: Cluster) -> MemberId {
-    MemberId::new(cluster.to_string()).expect("a cluster's name is a valid member id")
+pub(super) fn to_cluster_name(cluster: Cluster) -> ClusterName {
+    ClusterName::new(cluster.to_string()).expect("a cluster's name is a valid member id")
 }
 
-pub(super) fn cluster_of(id: &MemberId) -> Cluster {
+pub(super) fn cluster_of(id: &ClusterName) -> Cluster {
     let number = id.as_str().strip_prefix("cluster").and_then(|it| it.parse::<u8>().ok());
     Cluster(number.expect("each member is a cluster of the plan") - 1)
 }
 
-/// One key for each condition and operation of a client's command: the key that determines its
-/// slot. `None` stands for a range that may span several slots.
+/// For each condition and each operation in a client's command, returns the key that determines its
+/// slot. `None` stands for a key range that may span several slots.
 pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
     match command {
         LogCommand::WithRetryKey { command, .. } => routing_keys(command),
@@ -50,42 +52,45 @@ pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
     }
 }
 
-/// The number of keys that a store has, but does not serve.
+/// The number of keys that a store holds but hides from clients, such as those of an unfinished
+/// import.
 pub(super) fn unserved_key_count(store: &Store) -> u64 {
-    let all = ListQuery { shape: ListShape::Count, ..ListQuery::default() };
-    store.key_count() - store.list(&all).count
+    let count_query = ListQuery { shape: ListShape::Count, ..ListQuery::default() };
+    store.key_count() - store.list(&count_query).count
 }
 
-/// The cluster that has `role` in a move at `step`; `None` if the store shows no such move. If the
-/// store no longer knows the other side of the move, the result is whichever cluster the store
-/// lists as the slot's owner.
+/// Looks in `store` for a move that is at `step`, and returns the cluster that has `role` in that
+/// move; `None` if there is no such move.
+///
+/// Up to the step `Ready`, the store's import or export names the other cluster of the move. For
+/// later steps, this function takes the recorded owner of a moved slot as the other cluster.
 pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> Option<Cluster> {
     let ownership: &Ownership = store.ownership()?;
     let (me, map) = (ownership.cluster(), ownership.shard_map());
     // Each of these closures returns the source and the destination of a matching move.
-    let import = |is_at: &dyn Fn(&Import) -> bool| {
-        ownership.import().filter(|it| is_at(it)).map(|it| (it.id.from.clone(), me.clone()))
+    let find_import = |is_at_step: &dyn Fn(&Import) -> bool| {
+        ownership.import().filter(|it| is_at_step(it)).map(|it| (it.id.from.clone(), me.clone()))
     };
-    let export = |state| {
+    let find_export = |state| {
         let (id, _) = ownership.open_exports().find(|(_, export)| export.state == state)?;
         Some((id.from, id.to))
     };
-    let given_away = |state| {
-        let slot = map.slots().all().find(|slot| ownership.slot_state(*slot) == state)?;
+    let find_given_away_slot = |state| {
+        let slot = map.slot_bits().all_slots().find(|slot| ownership.slot_state(*slot) == state)?;
         Some((me.clone(), ownership.owner(slot).0.id.clone()))
     };
     let has_data = store.import_progress().next != Cursor::default();
     let (source, destination) = match step {
-        MoveStep::Begun => import(&|_| !has_data),
-        MoveStep::Exporting => export(ExportState::Exporting),
-        MoveStep::Copying => import(&|import| has_data && !import.is_ready()),
-        MoveStep::Frozen => export(ExportState::Frozen),
-        MoveStep::Ready => import(&Import::is_ready),
-        MoveStep::Released => given_away(SlotState::Released),
+        MoveStep::Begun => find_import(&|_| !has_data),
+        MoveStep::Exporting => find_export(ExportState::Exporting),
+        MoveStep::Copying => find_import(&|import| has_data && !import.is_ready()),
+        MoveStep::Frozen => find_export(ExportState::Frozen),
+        MoveStep::Ready => find_import(&Import::is_ready),
+        MoveStep::Released => find_given_away_slot(SlotState::Released),
         MoveStep::Activated => {
             Some((map.owner(ownership.unpublished_own_slots().first()?.0)?.id.clone(), me.clone()))
         }
-        MoveStep::Dropping => given_away(SlotState::Dropping),
+        MoveStep::Dropping => find_given_away_slot(SlotState::Dropping),
     }?;
     Some(cluster_of(match role {
         MoveRole::Source => &source,
@@ -106,13 +111,13 @@ pub(super) fn check_moves_ended(stores: &[Store]) -> Result<(), String> {
         if epoch != map.epoch() {
             return Err(format!("{me} has the map of epoch {epoch}, not {}", map.epoch()));
         }
-        for slot in map.slots().all() {
+        for slot in map.slot_bits().all_slots() {
             let target = &map.target(slot).expect("the map has the slot").id;
             let is_settled = match ownership.slot_state(slot) {
                 SlotState::Serving => target == me && map.owner(slot) == map.target(slot),
                 SlotState::Elsewhere => target != me,
-                // A cluster that was removed from the map never finishes dropping, so this state is
-                // accepted for it. The check below ensures that it has no keys.
+                // A cluster that was removed from the map stays in the state `Dropping` forever, so
+                // that is accepted. The check below ensures that such a cluster has no keys.
                 SlotState::Dropping => !ownership.is_member(),
                 _ => false,
             };

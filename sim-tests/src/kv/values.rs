@@ -1,34 +1,39 @@
-//! Checks rule I16: no read returns a value that nobody wrote.
+//! Checks invariant I16: every value that a read returns was written by someone.
 //!
 //! Each value in the answer to a read, list or transaction must come from a put to that key. The
 //! put must have begun before the read ended, and must not have been refused. This also holds for
 //! reads that are allowed to be stale. The order of operations is not checked here.
 
 use bytes::Bytes;
-use kv_service::request::{Answer, ListShape, Listed, OperationResult, Request};
+use kv_service::request::{Answer, ListResult, ListShape, OperationResult, Request};
 use kv_service::store::command::{self, Command};
 use twox_hash::XxHash64;
 
 use super::Inconsistency;
 use super::history::{History, Operation};
 
-/// Finds the first read that returned a value that no put can have written.
+/// Returns an error for the first read whose value has no matching put.
 pub fn check(history: &History) -> Result<(), Inconsistency> {
     // The puts that may have taken effect, sorted by a hash of their values.
     let mut puts = Vec::new();
     let hash = |value: &Bytes| XxHash64::oneshot(0, value);
-    for operation in history.operations().iter().filter(|it| may_be_read(it)) {
+    for operation in history.operations().iter().filter(|it| may_be_visible(it)) {
         for (key, value) in written_values(&operation.request) {
-            puts.push((hash(&value), key, value, operation.begin.order));
+            puts.push((hash(&value), key, value, operation.begin.sequence_number));
         }
     }
     puts.sort_unstable_by_key(|(hash, ..)| *hash);
     for operation in history.operations() {
-        for (key, value) in read_values(operation) {
-            let (read_hash, end) = (hash(&value), operation.end.map_or(0, |end| end.order));
-            let later = puts[puts.partition_point(|(hash, ..)| *hash < read_hash)..].iter();
-            let mut with_hash = later.take_while(|(hash, ..)| *hash == read_hash);
-            if !with_hash.any(|(_, k, v, begin)| (k, v) == (&key, &value) && *begin < end) {
+        for (key, value) in returned_values(operation) {
+            let (read_hash, read_end) =
+                (hash(&value), operation.end.map_or(0, |end| end.sequence_number));
+            let remaining_puts =
+                puts[puts.partition_point(|(hash, ..)| *hash < read_hash)..].iter();
+            let mut puts_with_same_hash =
+                remaining_puts.take_while(|(hash, ..)| *hash == read_hash);
+            if !puts_with_same_hash.any(|(_, put_key, put_value, put_begin)| {
+                (put_key, put_value) == (&key, &value) && *put_begin < read_end
+            }) {
                 let what =
                     format!("{value:?} was read from key {key:?}, but no valid put wrote it");
                 let checker = "I16 (values)";
@@ -41,13 +46,13 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
 
 /// Whether reads are allowed to return the values of this write: the write succeeded, or its
 /// outcome is unknown.
-fn may_be_read(write: &Operation) -> bool {
-    let is_done = match write.answered() {
+fn may_be_visible(write: &Operation) -> bool {
+    let has_succeeded = match write.answer_and_index() {
         Some((Answer::Put { .. }, _)) => true,
         Some((Answer::Transaction(result), _)) => result.succeeded,
         _ => false,
     };
-    is_done || write.may_take_effect()
+    has_succeeded || write.may_take_effect()
 }
 
 /// The keys and values that a request writes if its conditions hold.
@@ -56,22 +61,22 @@ fn written_values(request: &Request) -> Vec<(Bytes, Bytes)> {
         Request::Put { key, value, .. } => vec![(key.clone(), value.clone())],
         Request::Transaction { command, .. } => {
             let command = Command::decode(command).unwrap_or_default();
-            let written = |operation| match operation {
+            let key_and_value = |operation| match operation {
                 command::Operation::Put { key, value } => Some((key, value)),
                 _ => None,
             };
-            command.then.into_iter().filter_map(written).collect()
+            command.then.into_iter().filter_map(key_and_value).collect()
         }
         _ => Vec::new(),
     }
 }
 
 /// The keys and values in the answer to an operation.
-fn read_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
-    let Some((answer, _)) = operation.answered() else {
+fn returned_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
+    let Some((answer, _)) = operation.answer_and_index() else {
         return Vec::new();
     };
-    let listed = |listed: &Listed| -> Vec<(Bytes, Bytes)> {
+    let listed_values = |listed: &ListResult| -> Vec<(Bytes, Bytes)> {
         let items = listed.items.iter().filter(|_| listed.shape == ListShape::Items);
         items.map(|(key, record)| (key.clone(), record.value.clone())).collect()
     };
@@ -79,7 +84,7 @@ fn read_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
         (Request::Get { key, .. }, Answer::Got { record: Some(record), .. }) => {
             vec![(key.clone(), record.value.clone())]
         }
-        (Request::List { .. }, Answer::Listed(page)) => listed(page),
+        (Request::List { .. }, Answer::Listed(page)) => listed_values(page),
         (Request::Transaction { command, .. }, Answer::Transaction(result)) => {
             let command = Command::decode(command).unwrap_or_default();
             let operations = if result.succeeded { command.then } else { command.otherwise };
@@ -89,7 +94,7 @@ fn read_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
                     (command::Operation::Get(key), OperationResult::Got(Some(record))) => {
                         values.push((key.clone(), record.value.clone()));
                     }
-                    (_, OperationResult::Listed(page)) => values.extend(listed(page)),
+                    (_, OperationResult::Listed(page)) => values.extend(listed_values(page)),
                     _ => {}
                 }
             }

@@ -2,14 +2,14 @@
 //! serve it.
 //!
 //! A few watches are open during each run. They read the stores of all machines in turn, including
-//! stores that lag behind or were restored from a snapshot. At the end, their events are compared
-//! with those of a reference store (a simple model of the real one). If a node has already
-//! compacted the changes that a watch needs next, the watch continues with the oldest remaining
-//! change.
+//! stores that lag behind or were restored from a snapshot. At the end, the returned events are
+//! compared with those of a reference store (a simple model of the real one). If a node has already
+//! compacted (discarded) the changes that a watch needs next, the watch continues with the oldest
+//! remaining change.
 //!
 //! A watch whose keys all lie in one slot (a group of keys that move together) follows the slot
 //! from cluster to cluster, and has to return the changes made in each cluster. A watch of several
-//! slots returns the changes in the first cluster.
+//! slots stays in the first cluster, and returns only the changes made there.
 
 use std::collections::BTreeMap;
 
@@ -38,23 +38,25 @@ pub(super) struct Watches {
 struct OpenWatch {
     watch: Watch,
     machine: Machine,
-    reads: u32,
+    read_count: u32,
     /// Whether the watch has returned events and then moved to another cluster.
-    has_moved: bool,
-    /// The returned events. A new part begins whenever the watch has to skip compacted changes.
+    has_followed_key: bool,
+    /// The returned events. A new `Part` begins whenever the watch skips compacted changes.
     parts: Vec<Part>,
 }
 
-/// A run of consecutive events that a watch has returned.
+/// A sequence of events that a watch has returned without skipping any.
 struct Part {
-    from: EventId,
+    start: EventId,
     events: Vec<Event>,
-    /// Where the previous part ended: the position that a node reported as compacted.
+    /// Where the previous `Part` ended: the id of the first change that the watch had to skip
+    /// because the change was compacted.
     previous_end: EventId,
 }
 
 impl Watches {
-    /// Lets the watches on this machine read the machine's store, which might have changed.
+    /// Lets the watches on this machine read the machine's store, which might have changed. The
+    /// first call for a machine of the first cluster opens the watches.
     pub fn on_store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
         if self.watches.is_empty() && view.plan().cluster_of(machine) == Cluster(0) {
             let mut ranges =
@@ -62,20 +64,20 @@ impl Watches {
             if 1 < view.plan().clusters {
                 ranges.extend([KeyRange::of_key(b"k1"), KeyRange::with_prefix(b"{t}")]);
             }
-            let begin = EventId::default();
+            let start = EventId::default();
             self.watches = ranges
                 .into_iter()
                 .map(|range| OpenWatch {
-                    watch: Watch::from(range, begin),
+                    watch: Watch::starting_at(range, start),
                     machine,
-                    reads: 0,
-                    has_moved: false,
-                    parts: vec![Part { from: begin, events: Vec::new(), previous_end: begin }],
+                    read_count: 0,
+                    has_followed_key: false,
+                    parts: vec![Part { start, events: Vec::new(), previous_end: start }],
                 })
                 .collect();
         }
         for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
-            open.read(view);
+            open.read_events(view);
         }
     }
 
@@ -83,32 +85,36 @@ impl Watches {
     /// paused.
     pub fn on_machine_failed(&mut self, machine: Machine, plan: &Plan) {
         for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
-            open.reconnect(plan);
+            open.move_to_next_machine(plan);
         }
     }
 
     /// Whether a watch has returned events, and then followed its keys to another cluster.
     pub fn has_followed_key(&self) -> bool {
-        self.watches.iter().any(|open| open.has_moved)
+        self.watches.iter().any(|open| open.has_followed_key)
     }
 
     /// Compares all events with the correct ones. `changes` has the correct events of each cluster.
     pub fn check(&self, changes: &BTreeMap<Cluster, Vec<Event>>) -> Result<(), Inconsistency> {
         for OpenWatch { watch, parts, .. } in &self.watches {
             let follows_slot = routing_key(watch.range()).is_some();
-            let clusters = changes.iter().filter(|(it, _)| follows_slot || **it == Cluster(0));
-            let mut expected: Vec<&Event> = clusters.flat_map(|(_, events)| events).collect();
+            let relevant_changes =
+                changes.iter().filter(|(it, _)| follows_slot || **it == Cluster(0));
+            let mut expected: Vec<&Event> =
+                relevant_changes.flat_map(|(_, events)| events).collect();
             expected.retain(|event| watch.range().contains(&event.key));
             // A slot's revisions keep rising when it moves, so sorting by id gives the true order.
             expected.sort_by_key(|event| event.id);
-            let ends = parts.iter().skip(1).map(|next| next.previous_end).chain([watch.next()]);
-            for (Part { from, events, .. }, end) in parts.iter().zip(ends) {
-                let later = &expected[expected.partition_point(|event| event.id < *from)..];
-                let correct = &later[..later.partition_point(|event| event.id < end)];
-                if events.iter().ne(correct.iter().copied()) {
+            let ends = parts.iter().skip(1).map(|next| next.previous_end).chain([watch.next_id()]);
+            for (Part { start, events, .. }, end) in parts.iter().zip(ends) {
+                let expected_from_start =
+                    &expected[expected.partition_point(|event| event.id < *start)..];
+                let expected_in_segment = &expected_from_start
+                    [..expected_from_start.partition_point(|event| event.id < end)];
+                if events.iter().ne(expected_in_segment.iter().copied()) {
                     let what = format!(
-                        "a watch of {:?} from {from} to {end} returned {events:?}, \
-                         expected {correct:?}",
+                        "a watch of {:?} from {start} to {end} returned {events:?}, \
+                         expected {expected_in_segment:?}",
                         watch.range()
                     );
                     let operations = Vec::new();
@@ -121,7 +127,7 @@ impl Watches {
 }
 
 impl OpenWatch {
-    fn read(&mut self, view: &dyn View<Kv>) {
+    fn read_events(&mut self, view: &dyn View<Kv>) {
         let Some(replica) = view.replica(self.machine) else { return };
         if replica.is_restoring() {
             return;
@@ -130,39 +136,40 @@ impl OpenWatch {
         loop {
             match self.watch.read(store) {
                 Ok(events) => {
-                    let part = self.parts.last_mut().expect("a watch has at least one part");
-                    part.events.extend(events);
+                    let segment = self.parts.last_mut().expect("a watch has at least one segment");
+                    segment.events.extend(events);
                 }
                 Err(Interruption::Moved) => {
                     let ownership = store.ownership().expect("only a shard map moves keys");
                     let key = routing_key(self.watch.range()).expect("the keys are in one slot");
                     let (owner, _) = ownership.owner(ownership.shard_map().slot(key));
                     let machines = view.plan().machines_of(cluster_of(&owner.id));
-                    self.reads += 1;
-                    self.has_moved |= self.parts.iter().any(|part| !part.events.is_empty());
-                    let count = machines.clone().count();
-                    let next = machines.clone().nth(self.reads as usize % count);
+                    self.read_count += 1;
+                    self.has_followed_key |=
+                        self.parts.iter().any(|segment| !segment.events.is_empty());
+                    let machine_count = machines.clone().count();
+                    let next = machines.clone().nth(self.read_count as usize % machine_count);
                     self.machine = next.expect("a cluster has machines");
                     return;
                 }
-                Err(Interruption::Compacted(Compacted { oldest })) => {
-                    let (from, previous_end) =
-                        (EventId { revision: oldest, number: 0 }, self.watch.next());
-                    self.watch = Watch::from(self.watch.range().clone(), from);
-                    self.parts.push(Part { from, events: Vec::new(), previous_end });
+                Err(Interruption::Compacted(Compacted { oldest_revision })) => {
+                    let (start, previous_end) =
+                        (EventId { revision: oldest_revision, number: 0 }, self.watch.next_id());
+                    self.watch = Watch::starting_at(self.watch.range().clone(), start);
+                    self.parts.push(Part { start, events: Vec::new(), previous_end });
                 }
             }
-            if store.revision() < self.watch.next().revision {
+            if store.revision() < self.watch.next_id().revision {
                 break;
             }
         }
-        self.reads += 1;
-        if self.reads.is_multiple_of(READS_PER_MACHINE) {
-            self.reconnect(view.plan());
+        self.read_count += 1;
+        if self.read_count.is_multiple_of(READS_PER_MACHINE) {
+            self.move_to_next_machine(view.plan());
         }
     }
 
-    fn reconnect(&mut self, plan: &Plan) {
+    fn move_to_next_machine(&mut self, plan: &Plan) {
         let machines = plan.machines_of(plan.cluster_of(self.machine));
         let next = machines.cycle().skip_while(|it| *it != self.machine).nth(1);
         self.machine = next.expect("the machine belongs to its cluster");
@@ -180,14 +187,14 @@ mod tests {
     use crate::disk::MachineDisk;
 
     /// An observer's view of a simulation in which no process runs.
-    struct Stopped(Plan);
+    struct ViewWithoutProcesses(Plan);
 
-    impl View<Kv> for Stopped {
+    impl View<Kv> for ViewWithoutProcesses {
         fn plan(&self) -> &Plan {
             &self.0
         }
 
-        fn node(&self, _: Machine) -> NodeId {
+        fn node_id(&self, _: Machine) -> NodeId {
             NodeId(0)
         }
 
@@ -199,20 +206,20 @@ mod tests {
             unreachable!("watches read no disk")
         }
 
-        fn storage(&self, _: Machine) -> Option<StorageStats> {
+        fn storage_stats(&self, _: Machine) -> Option<StorageStats> {
             None
         }
 
-        fn waiting_inputs(&self, _: Machine) -> usize {
+        fn waiting_input_count(&self, _: Machine) -> usize {
             0
         }
     }
 
     /// Regression: if the second cluster restored a snapshot before the first had applied anything,
-    /// the watches used to start on the second cluster, and then saw hardly any changes.
+    /// the watches used to start on the second cluster, where they saw hardly any changes.
     #[test]
     fn watches_begin_in_the_first_cluster() {
-        let view = Stopped(Plan { clusters: 2, voters: 1, ..Plan::default() });
+        let view = ViewWithoutProcesses(Plan { clusters: 2, voters: 1, ..Plan::default() });
         let mut watches = Watches::default();
         watches.on_store_changed(Machine(1), &view);
         assert!(watches.watches.is_empty());

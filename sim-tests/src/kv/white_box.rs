@@ -1,18 +1,18 @@
 //! The white-box checker ("checker A") checks that every answer follows from the log. It knows
 //! which commands the cluster has applied, and the index at which each operation took effect.
 //!
-//! It goes through the logs once and applies every command to a reference store (a simple model of
-//! the real one), one for each cluster. It checks three things for each operation:
+//! The checker replays each cluster's log on a reference store (a simple model of the real store).
+//! It checks three things for each client operation (the rules I12 and I15 are described in
+//! `docs/simulation.md`):
 //!
-//! 1. Order: its index and revision are not older than those of any answer given before it began
-//!    (for reads this is rule I12).
-//! 2. Answer: a write has the answer that its command gives at its index. A read has the answer
-//!    that the store gives once it has applied the read's index. For a read that is allowed to be
-//!    stale, this is the only check.
+//! 1. Order: the operation's index and revision are at least as new as those of every answer given
+//!    before the operation began (for reads this is rule I12).
+//! 2. Answer: the client got the same answer that the reference store gives at the operation's
+//!    index. For a read that is allowed to be stale, this is the only check.
 //! 3. Origin: every command in the log belongs to one operation. That operation either was answered
 //!    with the command's index, or has an unknown outcome. No command is applied twice, or before
-//!    it was requested. No refused command is applied. An operation with a retry key may have
-//!    several entries, but only one takes effect.
+//!    it was requested. No refused command is applied. An operation with a retry key (an
+//!    idempotency key) may have several entries, but only one takes effect.
 //!
 //! It also checks rule I15: no lease expires before its TTL has passed.
 //!
@@ -25,24 +25,24 @@ use kv_service::request::{
     Answer, Condition, Event, LeaseAction, OperationResult, Request, RevisionMatch,
     TransactionResult,
 };
-use kv_service::store::command::{self, Command, Field, Keys, Relation};
+use kv_service::store::command::{self, Command, KeyOrRange, RecordField, Relation};
 use kv_service::store::{LeaseCommand, LogCommand};
 
 use super::Inconsistency;
 use super::history::{History, LoggedCommand, Operation, revision_of};
-use super::reference::{Effect, Reference, References};
+use super::reference::{Effect, ReferenceStore, ReferenceStores};
 use crate::app::{LogIndex, OpId};
 use crate::plan::Cluster;
 
-const NAME: &str = "A (white box)";
+const CHECKER_NAME: &str = "A (white box)";
 
 /// What happened according to the logs.
 #[derive(Debug)]
 pub struct Replay {
-    /// The operations in the order in which they took effect, without unanswered writes that
-    /// changed nothing.
-    pub order: Vec<OpId>,
-    /// For each cluster: all changes of its keys.
+    /// The operations in the order in which they took effect. An unanswered write is included only
+    /// if it changed something.
+    pub operation_order: Vec<OpId>,
+    /// For each cluster: all changes to its keys.
     pub events: BTreeMap<Cluster, Vec<Event>>,
 }
 
@@ -55,41 +55,43 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
     history.operations().iter().try_for_each(check_order)?;
     let mut origins = EntryOrigins::of(history)?;
     let mut reads = reads_by_index(history);
-    let mut references = References::default();
-    let mut order = Vec::new();
+    let mut references = ReferenceStores::default();
+    let mut operation_order = Vec::new();
     for entry in history.log() {
-        let (cluster, reads) = (entry.at.cluster, reads.entry(entry.at.cluster).or_default());
-        let count = reads.iter().take_while(|(at, _)| *at < entry.at).count();
-        for (_, read) in reads.drain(..count) {
-            check_read(references.of(cluster), read)?;
+        let (cluster, reads) =
+            (entry.log_index.cluster, reads.entry(entry.log_index.cluster).or_default());
+        let earlier_read_count = reads.iter().take_while(|(at, _)| *at < entry.log_index).count();
+        for (_, read) in reads.drain(..earlier_read_count) {
+            check_read(references.store_mut(cluster), read)?;
             check_read_is_current(read, entry)?;
-            order.push(read.id);
+            operation_order.push(read.id);
         }
         let command = decode(entry)?;
         let (answer, is_first_execution) = match references.apply(entry, &command)? {
-            Effect::Now(answer) => (answer, true),
-            Effect::Earlier(answer) => (answer, false),
+            Effect::CarriedOut(answer) => (answer, true),
+            Effect::Duplicate(answer) => (answer, false),
             Effect::None => continue,
         };
         let origin = origins.take_origin(entry, &command)?;
-        let answer = answer_to(&origin.request, answer);
-        if let Some((given, at)) = origin.answered()
-            && at == entry.at
-            && *given != answer
+        let answer = to_client_answer(&origin.request, answer);
+        if let Some((given_answer, at)) = origin.answer_and_index()
+            && at == entry.log_index
+            && *given_answer != answer
         {
-            let what = format!("entry {at} gives {answer:?}, but the answer was {given:?}");
+            let what = format!("entry {at} gives {answer:?}, but the answer was {given_answer:?}");
             return Err(inconsistency(what, origin));
         }
-        if is_first_execution && (origin.answered().is_some() || changed_something(&answer)) {
-            order.push(origin.id);
+        if is_first_execution && (origin.answer_and_index().is_some() || changed_something(&answer))
+        {
+            operation_order.push(origin.id);
         }
     }
     for (at, read) in reads.into_values().flatten() {
-        check_read(references.of(at.cluster), read)?;
-        order.push(read.id);
+        check_read(references.store_mut(at.cluster), read)?;
+        operation_order.push(read.id);
     }
     origins.check_all_found()?;
-    Ok(Replay { order, events: references.into_events() })
+    Ok(Replay { operation_order, events: references.into_events() })
 }
 
 /// Checks that an operation took effect after everything that was answered before it began. For a
@@ -97,19 +99,20 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
 ///
 /// # Errors
 ///
-/// An answer from an older state.
+/// The operation was answered from an older state than an earlier answer was.
 pub fn check_order(operation: &Operation) -> Result<(), Inconsistency> {
-    let Some((answer, at)) = operation.answered() else {
+    let Some((answer, at)) = operation.answer_and_index() else {
         return Ok(());
     };
     if !operation.is_linearizable() {
         return Ok(());
     }
-    let (index_before, _) = operation.answered_before.of(at.cluster);
+    let (index_before, _) = operation.highest_answered_before.index_and_revision(at.cluster);
     let revision_cluster = operation.carried_out_in.unwrap_or(at.cluster);
-    let (_, revision_before) = operation.answered_before.of(revision_cluster);
-    let has_entry = operation.request.is_write();
-    if at.index < index_before || (at.index == index_before && has_entry) {
+    let (_, revision_before) =
+        operation.highest_answered_before.index_and_revision(revision_cluster);
+    let is_write = operation.request.is_write();
+    if at.index < index_before || (at.index == index_before && is_write) {
         let what = format!(
             "took effect at entry {at}, but entry {index_before} was already answered before it \
              began"
@@ -129,41 +132,50 @@ pub fn check_order(operation: &Operation) -> Result<(), Inconsistency> {
 
 fn decode(entry: &LoggedCommand) -> Result<LogCommand, Inconsistency> {
     LogCommand::decode(&entry.command).map_err(|why| {
-        let what = format!("entry {} is not a valid command: {why:?}", entry.at);
-        Inconsistency { checker: NAME, what, operations: vec![] }
+        let what = format!("entry {} is not a valid command: {why:?}", entry.log_index);
+        Inconsistency { checker: CHECKER_NAME, what, operations: vec![] }
     })
 }
 
 /// Checks the answer to `read` against the current state of `reference`.
-fn check_read(reference: &mut Reference, read: &Operation) -> Result<(), Inconsistency> {
-    let (given, at) = read.answered().expect("an answered read");
-    let answer = reference.read(read, given);
-    let what = match answer {
-        Some(answer) if *given == answer => return Ok(()),
+fn check_read(reference: &mut ReferenceStore, read: &Operation) -> Result<(), Inconsistency> {
+    let (given_answer, at) = read.answer_and_index().expect("an answered read");
+    let expected_answer = reference.read(read, given_answer);
+    let what = match expected_answer {
+        Some(answer) if *given_answer == answer => return Ok(()),
         Some(answer) => {
-            format!("the state after {at} gives {answer:?}, but the answer was {given:?}")
+            format!("the state after {at} gives {answer:?}, but the answer was {given_answer:?}")
         }
-        None => format!("the state after {at} does not serve the keys, but answered {given:?}"),
+        None => {
+            format!("the state after {at} does not serve the keys, but answered {given_answer:?}")
+        }
     };
     Err(inconsistency(what, read))
 }
 
-/// Checks that a linearizable read did not miss `next`, the first entry after the state that it
-/// read. The read must see `next` if `next` was applied before the read began. In particular, once
-/// a cluster has released a slot, it must not answer new reads of that slot, because another
-/// cluster may have changed the slot since.
-fn check_read_is_current(read: &Operation, next: &LoggedCommand) -> Result<(), Inconsistency> {
-    if !read.is_linearizable() || read.begin.order < next.applied.order {
+/// Checks that a linearizable read did not miss `next_entry`, the first entry after the state that
+/// the read saw. The read must see that entry if the entry was applied before the read began. In
+/// particular, once a cluster has handed a slot (a group of keys) to another cluster, it must not
+/// answer new reads of that slot, because the new owner may have changed the keys since.
+fn check_read_is_current(
+    read: &Operation,
+    next_entry: &LoggedCommand,
+) -> Result<(), Inconsistency> {
+    if !read.is_linearizable()
+        || read.begin.sequence_number < next_entry.first_applied_at.sequence_number
+    {
         return Ok(());
     }
-    let what =
-        format!("read the state before entry {}, which was applied before it began", next.at);
+    let what = format!(
+        "read the state before entry {}, which was applied before it began",
+        next_entry.log_index
+    );
     Err(inconsistency(what, read))
 }
 
 /// Converts the store's answer to the form that the client gets. A put or delete is carried out as
 /// a transaction, but has its own kind of answer.
-fn answer_to(request: &Request, answer: Answer) -> Answer {
+fn to_client_answer(request: &Request, answer: Answer) -> Answer {
     let is_one_key = matches!(request, Request::Put { .. } | Request::Delete { .. });
     let Answer::Transaction(TransactionResult { succeeded, revision, operations }) = &answer else {
         return answer;
@@ -213,7 +225,7 @@ fn changed_something(answer: &Answer) -> bool {
 fn reads_by_index(history: &History) -> BTreeMap<Cluster, VecDeque<(LogIndex, &Operation)>> {
     let reads = history.operations().iter().filter(|it| !it.request.is_write());
     let mut reads: Vec<(LogIndex, &Operation)> =
-        reads.filter_map(|it| Some((it.answered()?.1, it))).collect();
+        reads.filter_map(|it| Some((it.answer_and_index()?.1, it))).collect();
     reads.sort_by_key(|(index, read)| (*index, read.id));
     let mut by_cluster: BTreeMap<Cluster, VecDeque<_>> = BTreeMap::new();
     reads.into_iter().for_each(|it| by_cluster.entry(it.0.cluster).or_default().push_back(it));
@@ -224,23 +236,23 @@ fn reads_by_index(history: &History) -> BTreeMap<Cluster, VecDeque<(LogIndex, &O
 struct EntryOrigins<'a> {
     history: &'a History,
     /// The answered writes, by index.
-    answered: BTreeMap<LogIndex, &'a Operation>,
-    /// The writes of unknown outcome, grouped by content, in the order in which they began. If an
-    /// entry matches several equal writes, any of them will do, so the first one is taken.
-    unknown: BTreeMap<WriteContent, VecDeque<&'a Operation>>,
-    /// The writes with a retry key that might have taken effect. Each can have any number of log
-    /// entries, because its client retries it.
-    with_retry_key: BTreeMap<WriteContent, &'a Operation>,
+    answered_writes: BTreeMap<LogIndex, &'a Operation>,
+    /// The writes of unknown outcome, grouped by content, in the order in which they began. If
+    /// several writes have the content of a log entry, the earliest counts as the entry's origin.
+    unknown_outcome_writes: BTreeMap<WriteContent, VecDeque<&'a Operation>>,
+    /// The writes with a retry key that might have taken effect. Such a write can have any number
+    /// of log entries, because the client may have sent it several times.
+    writes_with_retry_key: BTreeMap<WriteContent, &'a Operation>,
 }
 
 /// The content of a write.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum WriteContent {
     /// Key, value (a delete has none), and conditions.
-    OneKey(Bytes, Option<Bytes>, Vec<Test>),
+    OneKey(Bytes, Option<Bytes>, Vec<KeyCondition>),
     /// The encoded transaction.
     Transaction(Bytes),
-    /// The encoded command.
+    /// The encoded command that grants or revokes a lease.
     Lease(Bytes),
     /// The retry key of a write, and its content.
     WithRetryKey(Bytes, Box<WriteContent>),
@@ -249,7 +261,7 @@ enum WriteContent {
 /// A condition. Requests and log commands have different condition types; both are converted to
 /// this type so that they can be compared.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Test {
+enum KeyCondition {
     Exists,
     Absent,
     RevisionAmong(Vec<u64>),
@@ -258,46 +270,54 @@ enum Test {
 
 impl<'a> EntryOrigins<'a> {
     fn of(history: &'a History) -> Result<EntryOrigins<'a>, Inconsistency> {
-        let (mut answered, mut unknown) = (BTreeMap::new(), BTreeMap::new());
-        let mut with_retry_key = BTreeMap::new();
+        let (mut answered_writes, mut unknown_outcome_writes) = (BTreeMap::new(), BTreeMap::new());
+        let mut writes_with_retry_key = BTreeMap::new();
         for operation in history.operations().iter().filter(|it| it.request.is_write()) {
-            if let Some((_, at)) = operation.answered()
-                && let Some(other) = answered.insert(at, operation)
+            if let Some((_, at)) = operation.answer_and_index()
+                && let Some(other) = answered_writes.insert(at, operation)
             {
                 let what = format!("two operations were answered with entry {at}");
                 let operations = vec![other.id, operation.id];
-                return Err(Inconsistency { checker: NAME, what, operations });
+                return Err(Inconsistency { checker: CHECKER_NAME, what, operations });
             }
-            let may_have_effect = operation.answered().is_some() || operation.may_take_effect();
+            let is_answered_or_unknown =
+                operation.answer_and_index().is_some() || operation.may_take_effect();
             if !operation.may_take_effect() && operation.request.retry_key().is_none() {
                 continue;
             }
             match content_of_request(&operation.request) {
-                Some(content @ WriteContent::WithRetryKey(..)) if may_have_effect => {
-                    with_retry_key.insert(content, operation);
+                Some(content @ WriteContent::WithRetryKey(..)) if is_answered_or_unknown => {
+                    writes_with_retry_key.insert(content, operation);
                 }
                 Some(content) if operation.may_take_effect() => {
-                    unknown.entry(content).or_insert_with(VecDeque::new).push_back(operation);
+                    unknown_outcome_writes
+                        .entry(content)
+                        .or_insert_with(VecDeque::new)
+                        .push_back(operation);
                 }
                 _ => {}
             }
         }
-        Ok(EntryOrigins { history, answered, unknown, with_retry_key })
+        Ok(EntryOrigins { history, answered_writes, unknown_outcome_writes, writes_with_retry_key })
     }
 
-    /// The operation from which this entry comes. An operation without a retry key has at most one
-    /// entry.
+    /// Returns the operation from which `entry` comes. An operation without a retry key may have
+    /// only one entry, so such an operation is removed and cannot be matched again.
     fn take_origin(
         &mut self,
         entry: &LoggedCommand,
         command: &LogCommand,
     ) -> Result<&'a Operation, Inconsistency> {
-        let LoggedCommand { at: index, applied, .. } = entry;
+        let LoggedCommand { log_index: index, first_applied_at, .. } = entry;
         let entry_error = |what: String, operations: Vec<OpId>| {
-            Err(Inconsistency { checker: NAME, what: format!("entry {index} {what}"), operations })
+            Err(Inconsistency {
+                checker: CHECKER_NAME,
+                what: format!("entry {index} {what}"),
+                operations,
+            })
         };
         let content = content_of_entry(command);
-        let origin = match self.answered.remove(index) {
+        let origin = match self.answered_writes.remove(index) {
             Some(origin) if content_of_request(&origin.request).as_ref() == Some(&content) => {
                 origin
             }
@@ -305,7 +325,7 @@ impl<'a> EntryOrigins<'a> {
                 let what = format!("is in this operation's answer, but holds {command:?}");
                 return entry_error(what, vec![other.id]);
             }
-            None => match self.take_unanswered_write(&content) {
+            None => match self.take_write_by_content(&content) {
                 Some(origin) => origin,
                 None => {
                     // Report all operations with this content. Probably one of them was applied
@@ -318,7 +338,7 @@ impl<'a> EntryOrigins<'a> {
                 }
             },
         };
-        if applied.order < origin.begin.order {
+        if first_applied_at.sequence_number < origin.begin.sequence_number {
             return entry_error("was applied before it was requested".to_owned(), vec![origin.id]);
         }
         Ok(origin)
@@ -326,16 +346,16 @@ impl<'a> EntryOrigins<'a> {
 
     /// Finds the origin of an entry whose index appears in no answer. The origin is a write with
     /// this content that has a retry key or an unknown outcome.
-    fn take_unanswered_write(&mut self, content: &WriteContent) -> Option<&'a Operation> {
-        match self.with_retry_key.get(content) {
+    fn take_write_by_content(&mut self, content: &WriteContent) -> Option<&'a Operation> {
+        match self.writes_with_retry_key.get(content) {
             Some(operation) => Some(operation),
-            None => self.unknown.get_mut(content)?.pop_front(),
+            None => self.unknown_outcome_writes.get_mut(content)?.pop_front(),
         }
     }
 
     /// Checks that every answered write was found in the log.
     fn check_all_found(&self) -> Result<(), Inconsistency> {
-        match self.answered.first_key_value() {
+        match self.answered_writes.first_key_value() {
             None => Ok(()),
             Some((index, operation)) => {
                 let what = format!("answered with entry {index}, which was never applied");
@@ -348,10 +368,10 @@ impl<'a> EntryOrigins<'a> {
 fn content_of_request(request: &Request) -> Option<WriteContent> {
     let content = match request {
         Request::Put { key, value, condition } => {
-            Some(WriteContent::OneKey(key.clone(), Some(value.clone()), tests(condition)))
+            Some(WriteContent::OneKey(key.clone(), Some(value.clone()), key_conditions(condition)))
         }
         Request::Delete { key, condition } => {
-            Some(WriteContent::OneKey(key.clone(), None, tests(condition)))
+            Some(WriteContent::OneKey(key.clone(), None, key_conditions(condition)))
         }
         Request::Transaction { command, only_reads: false, .. } => {
             Command::decode(command).ok().map(|command| content_of_transaction(&command))
@@ -400,45 +420,53 @@ fn content_of_entry(command: &LogCommand) -> WriteContent {
 /// The content of a transaction. A transaction that is equivalent to a single put or delete gets
 /// the same content as that put or delete.
 fn content_of_transaction(command: &Command) -> WriteContent {
-    let of_one_key = || {
+    let one_key_content = || {
         let [operation] = &command.then[..] else { return None };
         let (key, value) = match operation {
             command::Operation::Put { key, value } => (key, Some(value.clone())),
-            command::Operation::Delete(Keys::One(key)) => (key, None),
+            command::Operation::Delete(KeyOrRange::One(key)) => (key, None),
             _ => return None,
         };
-        let test = |compare: &command::Compare| match &compare.test {
-            _ if compare.keys != Keys::One(key.clone()) => None,
-            command::Test::Number(Field::Version, Relation::Greater, 0) => Some(Test::Exists),
-            command::Test::Number(Field::Version, Relation::Equal, 0) => Some(Test::Absent),
-            command::Test::RevisionAmong(revisions) => Some(Test::RevisionAmong(revisions.clone())),
-            command::Test::RevisionNotAmong(revisions) => {
-                Some(Test::RevisionNotAmong(revisions.clone()))
+        let to_key_condition = |compare: &command::Compare| match &compare.predicate {
+            _ if compare.keys != KeyOrRange::One(key.clone()) => None,
+            command::Predicate::Number(RecordField::Version, Relation::Greater, 0) => {
+                Some(KeyCondition::Exists)
             }
-            command::Test::Number(..) | command::Test::Value(..) => None,
+            command::Predicate::Number(RecordField::Version, Relation::Equal, 0) => {
+                Some(KeyCondition::Absent)
+            }
+            command::Predicate::RevisionAmong(revisions) => {
+                Some(KeyCondition::RevisionAmong(revisions.clone()))
+            }
+            command::Predicate::RevisionNotAmong(revisions) => {
+                Some(KeyCondition::RevisionNotAmong(revisions.clone()))
+            }
+            command::Predicate::Number(..) | command::Predicate::Value(..) => None,
         };
-        let tests: Vec<Test> = command.compares.iter().map(test).collect::<Option<_>>()?;
+        let conditions: Vec<KeyCondition> =
+            command.compares.iter().map(to_key_condition).collect::<Option<_>>()?;
         // A conditional put or delete reads the key in `otherwise`, to report the key's revision.
-        let reads =
-            Vec::from_iter((!tests.is_empty()).then(|| command::Operation::Get(key.clone())));
-        (command.otherwise == reads).then(|| WriteContent::OneKey(key.clone(), value, tests))
+        let expected_otherwise =
+            Vec::from_iter((!conditions.is_empty()).then(|| command::Operation::Get(key.clone())));
+        (command.otherwise == expected_otherwise)
+            .then(|| WriteContent::OneKey(key.clone(), value, conditions))
     };
-    of_one_key().unwrap_or_else(|| WriteContent::Transaction(command.encode()))
+    one_key_content().unwrap_or_else(|| WriteContent::Transaction(command.encode()))
 }
 
-/// The `If-Match` and `If-None-Match` parts of a condition, as [`Test`]s.
-fn tests(condition: &Condition) -> Vec<Test> {
-    let match_test = condition.if_match.as_ref().map(|wanted| match wanted {
-        RevisionMatch::Any => Test::Exists,
-        RevisionMatch::Revisions(revisions) => Test::RevisionAmong(revisions.clone()),
+/// The `If-Match` and `If-None-Match` parts of a condition, as [`KeyCondition`]s.
+fn key_conditions(condition: &Condition) -> Vec<KeyCondition> {
+    let if_match = condition.if_match.as_ref().map(|wanted| match wanted {
+        RevisionMatch::Any => KeyCondition::Exists,
+        RevisionMatch::Revisions(revisions) => KeyCondition::RevisionAmong(revisions.clone()),
     });
-    let none_match_test = condition.if_none_match.as_ref().map(|wanted| match wanted {
-        RevisionMatch::Any => Test::Absent,
-        RevisionMatch::Revisions(revisions) => Test::RevisionNotAmong(revisions.clone()),
+    let if_none_match = condition.if_none_match.as_ref().map(|wanted| match wanted {
+        RevisionMatch::Any => KeyCondition::Absent,
+        RevisionMatch::Revisions(revisions) => KeyCondition::RevisionNotAmong(revisions.clone()),
     });
-    match_test.into_iter().chain(none_match_test).collect()
+    if_match.into_iter().chain(if_none_match).collect()
 }
 
 fn inconsistency(what: String, operation: &Operation) -> Inconsistency {
-    Inconsistency { checker: NAME, what, operations: vec![operation.id] }
+    Inconsistency { checker: CHECKER_NAME, what, operations: vec![operation.id] }
 }

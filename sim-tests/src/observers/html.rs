@@ -1,5 +1,5 @@
-//! Writes a run as an HTML page: machines as lines, messages as arrows, and the faults, roles,
-//! terms and log indexes at any chosen time. The page loads no other files.
+//! Renders a simulator run as an HTML page: machines as lines, messages as arrows, and the faults,
+//! roles, terms and log indexes at any chosen time. The page loads no other files.
 //!
 //! This module collects the data, and the script in `page.html` draws it. The data consists of
 //! rows: arrays whose fields are described below. Times are in microseconds. The nodes and their
@@ -13,7 +13,7 @@ use raft_core::types::{Index, Term, Time};
 use serde_json::{Value, json};
 
 use super::summary::RunSummary;
-use super::trace::{CopyId, Exit, Loss, MachineEvent, OpEnd, TraceEvent};
+use super::trace::{DeliveryId, Exit, LossReason, MachineEvent, OpEnd, TraceEvent};
 use super::{Observer, View, transcript};
 use crate::app::App;
 use crate::plan::{MACHINES_MAX, Machine, Plan};
@@ -22,7 +22,7 @@ use crate::rules::{CheckResult, Violation};
 /// The page of one run.
 pub struct Page {
     name: String,
-    plan: String,
+    plan_text: String,
     data: Rc<RefCell<PageData>>,
 }
 
@@ -31,16 +31,16 @@ struct PageObserver(Rc<RefCell<PageData>>);
 
 #[derive(Default)]
 struct PageData {
-    machines: usize,
-    /// `[from, to, sent, ended, kind, text, reason for the loss]`. Only the newest rows are kept,
-    /// so that a browser can still load the page.
+    machine_count: usize,
+    /// `[from, to, sent_at, ended_at, kind, text, loss_reason]`. Only the newest rows are kept, so
+    /// that a browser can still load the page.
     messages: VecDeque<Value>,
-    in_flight: BTreeMap<CopyId, InFlight>,
+    in_flight: BTreeMap<DeliveryId, InFlight>,
     /// `[machine, time, role, term]`, at each change.
     roles: Vec<Value>,
     /// `[machine, time, last, durable, committed, applied, snapshot, terms]`: the log indexes, at
     /// each change. `terms` is the result of [`newest_terms`].
-    cursors: VecDeque<Value>,
+    log_indexes: VecDeque<Value>,
     /// `[start, end, text, machine]`.
     faults: Vec<Value>,
     /// For each fault that is not over: its number in the plan, and its index in `faults`.
@@ -48,41 +48,41 @@ struct PageData {
     /// `[client, machine, start, end, request, outcome]`.
     ops: VecDeque<Value>,
     open_ops: BTreeMap<u32, OpenOp>,
-    /// `[time, text, machine]`: the transcript.
-    lines: VecDeque<Value>,
-    /// By machine: the state in its newest rows. A new row is added only when the state changes.
+    /// `[time, text, machine]`: the transcript, which describes each event in one line.
+    transcript_lines: VecDeque<Value>,
+    /// For each machine, the state that was recorded last. Rows are added only when it changes.
     last_recorded: Vec<RecordedState>,
     /// Whether older data was dropped.
-    truncated: bool,
+    is_truncated: bool,
 }
 
 /// A message in flight. The network may duplicate a message, so each copy is tracked separately.
 struct InFlight {
     from: Machine,
     to: Machine,
-    sent: u64,
-    arrives: u64,
+    sent_at: u64,
+    arrives_at: u64,
     kind: &'static str,
     text: String,
 }
 
-/// A request of a client that has not ended.
+/// A client request that is still in progress.
 struct OpenOp {
     client: u8,
     to: Machine,
-    begun: u64,
+    begun_at: u64,
     text: String,
 }
 
-/// The state of a machine in the newest rows of `roles` and `cursors`.
+/// The state of a machine in the newest rows of `roles` and `log_indexes`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct RecordedState {
     role: &'static str,
     term: u64,
     /// The last, durable, committed, applied and snapshot index of the log.
-    cursors: [u64; 5],
-    /// The term of the last entry. If that entry is replaced, the term changes even if `cursors`
-    /// stays the same.
+    log_indexes: [u64; 5],
+    /// The term of the last entry. If that entry is replaced, the term changes even if
+    /// `log_indexes` stays the same.
     last_term: u64,
 }
 
@@ -99,14 +99,14 @@ const DRAWING_STYLE: &str = include_str!("../../../kv-daemon/src/front/web/drawi
 impl Page {
     /// An empty page for a run of this plan.
     pub fn new(name: &str, plan: &Plan) -> Page {
-        let machines = usize::from(plan.machine_count());
-        let last_recorded = vec![RecordedState::default(); machines];
-        let data = PageData { machines, last_recorded, ..PageData::default() };
+        let machine_count = usize::from(plan.machine_count());
+        let last_recorded = vec![RecordedState::default(); machine_count];
+        let data = PageData { machine_count, last_recorded, ..PageData::default() };
         // The page shows the requests elsewhere, so leave them out of the plan's text.
         let without_ops = Plan { ops: Vec::new(), ..plan.clone() };
         Page {
             name: name.to_owned(),
-            plan: without_ops.to_string(),
+            plan_text: without_ops.to_string(),
             data: Rc::new(RefCell::new(data)),
         }
     }
@@ -119,27 +119,27 @@ impl Page {
     /// The page, after the run has ended.
     pub fn html(&mut self, summary: &RunSummary) -> String {
         let mut data = self.data.take();
-        let end = micros(summary.ended);
-        for copy in std::mem::take(&mut data.in_flight).into_values() {
-            let arrives = copy.arrives.min(end);
-            data.record_message(&copy, arrives, "in flight");
+        let end = micros(summary.ended_at);
+        for message in std::mem::take(&mut data.in_flight).into_values() {
+            let ended_at = message.arrives_at.min(end);
+            data.record_message(&message, ended_at, "in flight");
         }
         for op in std::mem::take(&mut data.open_ops).into_values() {
-            let OpenOp { client, to, begun, text } = op;
-            data.ops.push_back(json!([client, to.0, begun, end, text, "open"]));
+            let OpenOp { client, to, begun_at, text } = op;
+            data.ops.push_back(json!([client, to.0, begun_at, end, text, "open"]));
         }
-        let failure = summary.failure.as_ref().map(|Violation { rule, what }| {
-            let (name, words) = (format!("{rule:?}"), rule.what());
-            let machine = first_machine_named(what);
-            json!({ "rule": name, "words": words, "what": what, "time": end, "machine": machine })
+        let failure = summary.failure.as_ref().map(|Violation { rule, details }| {
+            let (name, rule_text) = (format!("{rule:?}"), rule.description());
+            let machine = first_machine_named(details);
+            json!({ "rule": name, "words": rule_text, "what": details, "time": end, "machine": machine })
         });
         let data = json!({
-            "name": self.name, "plan": self.plan, "machines": data.machines, "end": end,
-            "failure": failure, "truncated": data.truncated, "messages": data.messages,
-            "roles": data.roles, "cursors": data.cursors, "faults": data.faults,
-            "ops": data.ops, "lines": data.lines, "entries_drawn": ENTRIES_DRAWN,
+            "name": self.name, "plan": self.plan_text, "machines": data.machine_count, "end": end,
+            "failure": failure, "truncated": data.is_truncated, "messages": data.messages,
+            "roles": data.roles, "cursors": data.log_indexes, "faults": data.faults,
+            "ops": data.ops, "lines": data.transcript_lines, "entries_drawn": ENTRIES_DRAWN,
         });
-        // The data must not be able to end the script element that holds it.
+        // Escape `<`, so that a `</script>` in the data cannot end the script element around it.
         let data = data.to_string().replace('<', "\\u003c");
         TEMPLATE
             .replace("/*DRAWING_STYLE*/", DRAWING_STYLE)
@@ -153,8 +153,8 @@ impl<A: App> Observer<A> for PageObserver {
         let data = &mut *self.0.borrow_mut();
         let at = micros(now);
         match event {
-            TraceEvent::On(machine, event) => match event {
-                MachineEvent::Started { .. } | MachineEvent::Stepped | MachineEvent::Resumed => {
+            TraceEvent::OnMachine(machine, event) => match event {
+                MachineEvent::Started { .. } | MachineEvent::StepEnded | MachineEvent::Resumed => {
                     data.record_state(at, *machine, view);
                 }
                 // A second process could not lock the directory. The node itself keeps running.
@@ -163,67 +163,69 @@ impl<A: App> Observer<A> for PageObserver {
                     data.record_role(at, *machine, "down", 0);
                 }
                 MachineEvent::Paused => data.record_role(at, *machine, "paused", 0),
-                MachineEvent::Delivered { copy, .. } => data.record_end(at, *copy, ""),
+                MachineEvent::Delivered { copy, .. } => data.record_message_end(at, *copy, ""),
                 _ => {}
             },
-            TraceEvent::InFlight { copy, from, to, arrives, message } => {
-                let text = transcript::line(event, view).unwrap_or_default();
-                let (kind, arrives) = (message.body.kind(), micros(*arrives));
-                let entry = InFlight { from: *from, to: *to, sent: at, arrives, kind, text };
+            TraceEvent::InFlight { copy, from, to, arrives_at, message } => {
+                let text = transcript::event_line(event, view).unwrap_or_default();
+                let (kind, arrives_at) = (message.body.kind(), micros(*arrives_at));
+                let entry = InFlight { from: *from, to: *to, sent_at: at, arrives_at, kind, text };
                 data.in_flight.insert(*copy, entry);
             }
             TraceEvent::Lost { copy: Some(copy), why, .. } => {
-                data.record_end(at, *copy, loss_text(*why))
+                data.record_message_end(at, *copy, loss_text(*why))
             }
             TraceEvent::Lost { copy: None, from, to, why } => {
                 // The message was never in flight, so it is drawn as an arrow of 0.3 ms.
-                let arrives = at + 300;
+                let arrives_at = at + 300;
                 let (kind, text) = ("lost", String::new());
-                let copy = InFlight { from: *from, to: *to, sent: at, arrives, kind, text };
-                data.record_message(&copy, arrives, loss_text(*why));
+                let message =
+                    InFlight { from: *from, to: *to, sent_at: at, arrives_at, kind, text };
+                data.record_message(&message, arrives_at, loss_text(*why));
             }
             TraceEvent::OpBegun { op, planned, to, request } => {
                 let text = format!("{request:?}");
-                let open = OpenOp { client: planned.client, to: *to, begun: at, text };
+                let open = OpenOp { client: planned.client, to: *to, begun_at: at, text };
                 data.open_ops.insert(op.0, open);
             }
             TraceEvent::OpEnded { op, end, .. } => {
-                let how = match end {
+                let outcome = match end {
                     OpEnd::Answered { .. } => "answered",
                     OpEnd::NotApplied => "not applied",
                     OpEnd::Unknown => "unknown",
                 };
-                if let Some(OpenOp { client, to, begun, text }) = data.open_ops.remove(&op.0) {
-                    data.ops.push_back(json!([client, to.0, begun, at, text, how]));
-                    data.truncated |= drop_oldest_if_full(&mut data.ops);
+                if let Some(OpenOp { client, to, begun_at, text }) = data.open_ops.remove(&op.0) {
+                    data.ops.push_back(json!([client, to.0, begun_at, at, text, outcome]));
+                    data.is_truncated |= drop_oldest_if_full(&mut data.ops);
                 }
             }
-            TraceEvent::Fault { number, fault, on } => {
-                match data.open_faults.remove(number) {
-                    // A fault that waits for a process state is reported when it begins to wait,
-                    // and again when it fires. The second report ends the row of the first.
-                    Some(place) => data.faults[place][1] = json!(at),
-                    None => drop(data.open_faults.insert(*number, data.faults.len())),
+            TraceEvent::Fault { fault_index, fault, target } => {
+                match data.open_faults.remove(fault_index) {
+                    // A triggered fault waits for a certain moment, such as a vote. It is reported
+                    // twice: when it begins to wait, and when it fires. Each report adds a row. The
+                    // second report also sets the end time of the first row.
+                    Some(row_index) => data.faults[row_index][1] = json!(at),
+                    None => drop(data.open_faults.insert(*fault_index, data.faults.len())),
                 }
-                data.faults.push(json!([at, at, fault.to_string(), on.map(|it| it.0)]));
+                data.faults.push(json!([at, at, fault.to_string(), target.map(|it| it.0)]));
             }
-            TraceEvent::FaultOver { number } => {
-                if let Some(place) = data.open_faults.remove(number) {
-                    data.faults[place][1] = json!(at);
+            TraceEvent::FaultOver { fault_index } => {
+                if let Some(row_index) = data.open_faults.remove(fault_index) {
+                    data.faults[row_index][1] = json!(at);
                 }
             }
-            TraceEvent::Held { .. }
+            TraceEvent::RequestHeld { .. }
             | TraceEvent::TaskStep { .. }
             | TraceEvent::LivenessPhase { .. }
             | TraceEvent::End => {}
         }
         let is_arrow = matches!(
             event,
-            TraceEvent::InFlight { .. } | TraceEvent::On(_, MachineEvent::Delivered { .. })
+            TraceEvent::InFlight { .. } | TraceEvent::OnMachine(_, MachineEvent::Delivered { .. })
         );
-        if !is_arrow && let Some(line) = transcript::line(event, view) {
-            data.lines.push_back(json!([at, line, event.machine().map(|it| it.0)]));
-            data.truncated |= drop_oldest_if_full(&mut data.lines);
+        if !is_arrow && let Some(line) = transcript::event_line(event, view) {
+            data.transcript_lines.push_back(json!([at, line, event.machine().map(|it| it.0)]));
+            data.is_truncated |= drop_oldest_if_full(&mut data.transcript_lines);
         }
         Ok(())
     }
@@ -239,16 +241,17 @@ impl PageData {
         self.record_role(at, machine, raft.role_name().as_str(), raft.term().0);
         let log = raft.log();
         let (last, snapshot) = (log.last().index, log.snapshot().position.index);
-        let cursors =
+        let log_indexes =
             [last, log.durable(), log.committed(), log.applied(), snapshot].map(|index| index.0);
         let last_recorded = &mut self.last_recorded[usize::from(machine.0)];
-        if (last_recorded.cursors, last_recorded.last_term) != (cursors, log.last().term.0) {
-            (last_recorded.cursors, last_recorded.last_term) = (cursors, log.last().term.0);
+        if (last_recorded.log_indexes, last_recorded.last_term) != (log_indexes, log.last().term.0)
+        {
+            (last_recorded.log_indexes, last_recorded.last_term) = (log_indexes, log.last().term.0);
             let terms = newest_terms(last, |index| log.term_at(index));
-            let [last, durable, committed, applied, snapshot] = cursors;
+            let [last, durable, committed, applied, snapshot] = log_indexes;
             let row = json!([machine.0, at, last, durable, committed, applied, snapshot, terms]);
-            self.cursors.push_back(row);
-            self.truncated |= drop_oldest_if_full(&mut self.cursors);
+            self.log_indexes.push_back(row);
+            self.is_truncated |= drop_oldest_if_full(&mut self.log_indexes);
         }
     }
 
@@ -260,23 +263,25 @@ impl PageData {
         }
     }
 
-    /// Adds the row for a message that is no longer in flight. `lost` is as in `record_message`.
-    fn record_end(&mut self, at: u64, copy: CopyId, lost: &str) {
-        if let Some(copy) = self.in_flight.remove(&copy) {
-            self.record_message(&copy, at, lost);
+    /// Adds the row for a message that is no longer in flight. `loss_reason` is empty if the
+    /// message was delivered.
+    fn record_message_end(&mut self, at: u64, delivery_id: DeliveryId, loss_reason: &str) {
+        if let Some(copy) = self.in_flight.remove(&delivery_id) {
+            self.record_message(&copy, at, loss_reason);
         }
     }
 
-    /// Adds a row for a message that arrived or was lost at `ended`. `lost` is the reason for a
-    /// loss, and empty for a delivered message.
-    fn record_message(&mut self, copy: &InFlight, ended: u64, lost: &str) {
-        let InFlight { from, to, sent, kind, text, .. } = copy;
-        self.messages.push_back(json!([from.0, to.0, sent, ended, kind, text, lost]));
-        self.truncated |= drop_oldest_if_full(&mut self.messages);
+    /// Adds a row for a message that arrived or was lost at `ended_at`. `loss_reason` is empty if
+    /// the message was delivered.
+    fn record_message(&mut self, message: &InFlight, ended_at: u64, loss_reason: &str) {
+        let InFlight { from, to, sent_at, kind, text, .. } = message;
+        self.messages.push_back(json!([from.0, to.0, sent_at, ended_at, kind, text, loss_reason]));
+        self.is_truncated |= drop_oldest_if_full(&mut self.messages);
     }
 }
 
-/// The terms of the entries that are drawn: `[index, term]` for the first entry of each term.
+/// The terms of the newest [`ENTRIES_DRAWN`] entries of a log: `[index, term]` for the first of
+/// these entries in each term.
 fn newest_terms(last: Index, term_at: impl Fn(Index) -> Option<Term>) -> Vec<[u64; 2]> {
     let indexes = last.0.saturating_sub(ENTRIES_DRAWN) + 1..=last.0;
     let terms = indexes.filter_map(|index| Some([index, term_at(Index(index))?.0]));
@@ -294,27 +299,29 @@ fn micros(time: Time) -> u64 {
     time.0 / 1_000
 }
 
-fn loss_text(why: Loss) -> &'static str {
+fn loss_text(why: LossReason) -> &'static str {
     match why {
-        Loss::Link => "lost by the link",
-        Loss::Cut => "the link is cut",
-        Loss::Down => "the receiver is down",
-        Loss::Reset => "the connection broke",
-        Loss::Full => "the queue is full",
-        Loss::Malformed => "refused by the codec",
-        Loss::Foreign => "meant for another node or cluster",
+        LossReason::RandomDrop => "lost by the link",
+        LossReason::LinkCut => "the link is cut",
+        LossReason::NodeDown => "the receiver is down",
+        LossReason::ConnectionReset => "the connection broke",
+        LossReason::QueueFull => "the queue is full",
+        LossReason::Malformed => "refused by the codec",
+        LossReason::Foreign => "meant for another node or cluster",
     }
 }
 
-/// The first machine mentioned in the text of a violation. The last hex digit of a node id such as
-/// `n2` is the number of its machine, even after a disk wipe has given the node a new id.
-fn first_machine_named(what: &str) -> Option<u64> {
-    let mut words = what.split(|c: char| !c.is_alphanumeric());
+/// The index (from 0) of the first machine that the text of a violation mentions, either by name
+/// (`m2`) or by node id (`n2`). The last hex digit of a node id is the number of its machine, even
+/// after a disk wipe has given the node a new id.
+fn first_machine_named(violation_text: &str) -> Option<u64> {
+    let mut words = violation_text.split(|c: char| !c.is_alphanumeric());
     words.find_map(|word| {
         let digits = word.strip_prefix(['n', 'm'])?;
         let radix = if word.starts_with('m') { 10 } else { 16 };
         let number = u64::from_str_radix(digits, radix).ok()?;
-        // Words such as "need" look like ids too, so accept only valid machine numbers.
+        // A word such as "need" also parses as `n` plus hex digits, so accept only valid machine
+        // numbers.
         (number & 15).checked_sub(1).filter(|machine| *machine < MACHINES_MAX.into())
     })
 }
@@ -339,8 +346,8 @@ mod tests {
         let plan: Plan = r#"{"voters":1,"fault_phase":"1s"}"#.parse().expect("a plan");
         let mut page = Page::new("test", &plan);
         let mut summary = run::run::<Kv>(plan);
-        let what = "n1@2 commits 5@2 by count".to_owned();
-        summary.failure = Some(Violation { rule: Rule::I11, what });
+        let details = "n1@2 commits 5@2 by count".to_owned();
+        summary.failure = Some(Violation { rule: Rule::I11, details });
         let html = page.html(&summary);
         assert!(html.contains("only entries of the leader's own term are committed"));
         assert!(html.contains("\"machine\":0"), "the named machine is marked");
@@ -352,7 +359,7 @@ mod tests {
             {"voters":1,"fault_phase":"10s"}
             {"at":"0s","fault":"triggered","target":"m1","moment":"voting","lasts":"9s","effect":{"crash":{"down":"1s","after_disk_ops":0,"loss":"nothing"}}}
         "#;
-        let (_, page) = run::run_with_page::<Kv>(plan.parse().expect("a plan"), "triggered");
+        let (_, page) = run::run_with_html_page::<Kv>(plan.parse().expect("a plan"), "triggered");
         let (_, rows) = page.split_once("\"faults\":").expect("the page has the faults");
         let mut rows = serde_json::Deserializer::from_str(rows).into_iter::<Vec<Value>>();
         let rows = rows.next().expect("a list").expect("valid JSON");
@@ -362,14 +369,14 @@ mod tests {
     }
 
     #[test]
-    fn the_page_has_the_run_and_loads_no_other_files() {
+    fn the_page_contains_the_run_and_loads_no_other_files() {
         let plan = r#"
             {"voters":3,"fault_phase":"2s"}
             {"at":"1s","fault":"crash","target":"leader","down":"100ms","after_disk_ops":0,"loss":"nothing"}
             {"at":"500ms","client":0,"request":"put","key":1,"size":3,"timeout":"1s"}
         "#;
         let plan = plan.parse().expect("a plan");
-        let (summary, page) = run::run_with_page::<Kv>(plan, "</script> test");
+        let (summary, page) = run::run_with_html_page::<Kv>(plan, "</script> test");
         assert_eq!(summary.failure, None);
         assert!(page.contains("\"leader\"") && page.contains("crash target=leader"));
         assert!(!page.contains("</script> test"), "a name cannot end the script");

@@ -2,7 +2,8 @@
 //! occurs. A mark that no run hits shows a gap in what the simulation tests.
 //!
 //! Examples are a leader that crashes between a write and its sync, or a node that adopts the
-//! membership of a peer. CI fails unless all marks are hit.
+//! membership of a peer. CI fails unless all marks are hit. The doc comment of each mark is also
+//! its description in the reports of the simulator.
 
 use std::fmt;
 
@@ -10,10 +11,10 @@ use crate::rules::described_enum;
 
 described_enum! {
     /// A rare situation.
-    pub enum Mark;
+    pub enum CoverageMark;
 
     /// a leader was elected
-    Elected,
+    LeaderElected,
     /// a leader stepped down
     SteppedDown,
     /// a pre-vote failed
@@ -35,9 +36,9 @@ described_enum! {
     /// a process crashed in the middle of a storage call
     CrashInStorageCall,
     /// a new node adopted the membership of a peer
-    FormationAdopted,
+    PeerMembershipAdopted,
     /// a new node joined an existing cluster
-    Joined,
+    NodeJoined,
     /// a new node was admitted in place of a member that had lost its disk
     ReplacementAdmitted,
     /// a removed node was added again with its data
@@ -47,9 +48,9 @@ described_enum! {
     /// an operator changed the membership
     MembershipChanged,
     /// a change of the membership was refused, or did not succeed
-    MembershipNotChanged,
+    MembershipChangeFailed,
     /// after the faults, all changes of the membership ended and all members caught up
-    Healed,
+    MembershipSettledAfterFaults,
     /// a starting node found a snapshot
     RecoveredFromSnapshot,
     /// a starting node found damaged data
@@ -61,7 +62,7 @@ described_enum! {
     /// the log had space again
     DiskFreeAgain,
     /// a snapshot sent by the leader could not be installed
-    InstallFailed,
+    SnapshotInstallFailed,
     /// several writes shared one sync
     GroupCommit,
     /// a node took a snapshot of its own state
@@ -69,7 +70,7 @@ described_enum! {
     /// a snapshot could not be written
     SnapshotFailed,
     /// a state was restored from a snapshot
-    Restored,
+    StateRestored,
     /// a frame was refused by the codec
     FrameRefused,
     /// a message for another node or cluster arrived
@@ -85,15 +86,15 @@ described_enum! {
     /// a snapshot sent by the leader was installed
     SnapshotInstalled,
     /// a request was forwarded
-    Forwarded,
+    RequestForwarded,
     /// a request was forwarded twice
     ForwardedTwice,
     /// a request was forwarded to another cluster
     ForwardedToCluster,
     /// a client was redirected to another cluster
-    Redirected,
+    ClientRedirected,
     /// a client repeated a write of unknown outcome
-    Repeated,
+    WriteRetried,
     /// a forwarding connection broke
     ForwardBroken,
     /// a call waited for a leader
@@ -129,7 +130,7 @@ described_enum! {
     /// a file written by a newer version of the program was refused
     NewerFileRefused,
     /// a file with valid checksums that contradicts itself was refused
-    ContradictoryFileRefused,
+    InconsistentFileRefused,
     /// a starting node ignored a wrong snapshot
     IgnoredWrongSnapshot,
     /// a node started again with a wiped disk
@@ -137,7 +138,7 @@ described_enum! {
     /// a condition of a write did not hold
     ConditionFailed,
     /// a cluster served again after the faults
-    LiveAgain,
+    ServedAfterFaults,
     /// a leader transferred its leadership before it stopped
     TransferredBeforeStop,
     /// a client asked for the next page of a list
@@ -145,9 +146,9 @@ described_enum! {
     /// a link had no room for a message
     LinkFull,
     /// the log was synced while the disk had no space for snapshots
-    LogSyncedWithoutSnapshots,
+    LogSyncedWithoutSnapshotSpace,
     /// a cluster's liveness was checked in a calm period between faults
-    CheckedBetweenFaults,
+    LivenessCheckedBetweenFaults,
     /// a message arrived more than a minute after it was sent
     ArrivedAfterAMinute,
     /// a vote arrived after the candidate had restarted
@@ -172,15 +173,15 @@ described_enum! {
     /// a node crashed before its vote was synced
     CrashedBeforeVoteSync,
     /// a node crashed while it received a snapshot
-    CrashedWhileReceiving,
+    CrashedWhileReceivingSnapshot,
     /// a leader's disk failed
     LeaderDiskFailed,
     /// a follower's disk failed
     FollowerDiskFailed,
     /// a restarted node found fewer entries than it had written
-    UnsyncedLost,
+    UnsyncedEntriesLost,
     /// a restarted node found more entries than it had synced
-    UnsyncedKept,
+    UnsyncedEntriesKept,
     /// synced entries were truncated
     SyncedEntriesTruncated,
     /// a former leader's log was truncated
@@ -206,7 +207,7 @@ described_enum! {
     /// a leader heard of a later term
     LeaderDeposed,
     /// a node became the leader again in a later term
-    LedAgain,
+    LeaderReelected,
     /// a message of an older term arrived
     OlderTermArrived,
     /// an append was refused: the log was too short
@@ -234,7 +235,7 @@ described_enum! {
     /// a snapshot chunk arrived twice
     ChunkRepeated,
     /// a snapshot arrived that was no longer needed
-    SnapshotTooLate,
+    ObsoleteSnapshotArrived,
     /// a learner was caught up by a snapshot
     LearnerCaughtUp,
     /// a node was told to campaign immediately
@@ -248,7 +249,7 @@ described_enum! {
     /// a leader crashed or was paused at a step of a move
     FaultDuringMove,
     /// a request between clusters arrived twice
-    TaskRequestDuplicated,
+    InterClusterRequestDuplicated,
     /// after the faults, all moves ended
     MovesEnded,
     /// slots moved to another cluster
@@ -264,7 +265,7 @@ described_enum! {
     /// a piece of a move was ignored, because it came twice or too late
     MovePieceIgnored,
     /// a piece of a move waited for the speed limit
-    MoveSlowedDown,
+    MoveThrottled,
     /// a new shard map cancelled a move
     MoveCancelledByMap,
     /// a move was cancelled because its slots were frozen for too long
@@ -276,9 +277,9 @@ described_enum! {
     /// a write was proposed before its slot was frozen or released, and applied afterwards
     WriteOvertakenByMove,
     /// a request waited for the end of a move
-    RequestHeld,
+    RequestWaitedForMove,
     /// a retried write got its saved answer from the cluster to which its slot had moved
-    MovedAnswerFound,
+    SavedAnswerFoundAfterMove,
     /// a state was restored from a snapshot that was taken during a move
     RestoredDuringMove,
     /// a watch followed its key to another cluster
@@ -293,33 +294,38 @@ described_enum! {
 
 /// A bit set of the marks that one or more runs have hit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Marks([u64; Mark::ALL.len().div_ceil(64)]);
+pub struct CoverageMarks([u64; CoverageMark::ALL.len().div_ceil(64)]);
 
-impl Marks {
+impl CoverageMarks {
     /// Notes that the situation occurred.
-    pub fn hit(&mut self, mark: Mark) {
+    pub fn hit(&mut self, mark: CoverageMark) {
         self.0[mark as usize / 64] |= 1 << (mark as usize % 64);
     }
 
     /// Whether the situation occurred.
-    pub fn has(self, mark: Mark) -> bool {
+    pub fn contains(self, mark: CoverageMark) -> bool {
         self.0[mark as usize / 64] >> (mark as usize % 64) & 1 == 1
     }
 
     /// Adds the marks of another set.
-    pub fn join(&mut self, other: Marks) {
+    pub fn merge(&mut self, other: CoverageMarks) {
         self.0.iter_mut().zip(other.0).for_each(|(ours, theirs)| *ours |= theirs);
     }
 
     /// The marks that were not hit.
-    pub fn missing(self) -> Vec<Mark> {
-        Mark::ALL.iter().copied().filter(|mark| !self.has(*mark)).collect()
+    pub fn missing(self) -> Vec<CoverageMark> {
+        CoverageMark::ALL.iter().copied().filter(|mark| !self.contains(*mark)).collect()
     }
 }
 
-impl fmt::Debug for Marks {
+impl fmt::Debug for CoverageMarks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} marks", Mark::ALL.len() - self.missing().len(), Mark::ALL.len())
+        write!(
+            f,
+            "{} of {} marks",
+            CoverageMark::ALL.len() - self.missing().len(),
+            CoverageMark::ALL.len()
+        )
     }
 }
 
@@ -329,13 +335,13 @@ mod tests {
 
     #[test]
     fn marks_fit_into_the_set_and_have_descriptions() {
-        for mark in Mark::ALL {
-            let (mut one, mut marks) = (Marks::default(), Marks::default());
+        for mark in CoverageMark::ALL {
+            let (mut one, mut marks) = (CoverageMarks::default(), CoverageMarks::default());
             one.hit(*mark);
-            marks.join(one);
-            assert!(marks.has(*mark));
-            assert_eq!(marks.missing().len(), Mark::ALL.len() - 1);
+            marks.merge(one);
+            assert!(marks.contains(*mark));
+            assert_eq!(marks.missing().len(), CoverageMark::ALL.len() - 1);
         }
-        assert_eq!(Mark::Elected.what(), "a leader was elected");
+        assert_eq!(CoverageMark::LeaderElected.description(), "a leader was elected");
     }
 }

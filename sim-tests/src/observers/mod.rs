@@ -2,8 +2,9 @@
 //! immediately with a `TraceEvent`, and may read the state of all machines through a [`View`].
 //!
 //! Observers never modify the simulated system. The observers in this module write the transcript
-//! (a text log of the run), build the HTML page, and collect coverage marks (rare situations that
-//! some run must reach). The observers that check rules, and so can fail a run, are in `checkers`.
+//! (a text log of the run), build the HTML page, and collect coverage marks. A coverage mark
+//! records a rare situation that at least one run must reach. The observers in `checkers` are
+//! different: they check rules, and can make a run fail.
 
 pub(crate) mod html;
 pub(crate) mod mark_detector;
@@ -22,7 +23,7 @@ use crate::app::observed::ObservedState;
 use crate::disk::MachineDisk;
 use crate::plan::{Machine, Plan};
 use crate::rules::CheckResult;
-use marks::Marks;
+use marks::CoverageMarks;
 use trace::TraceEvent;
 
 /// Receives what happens in a run. An observer that was added with `World::add_observer` gets the
@@ -32,22 +33,22 @@ pub trait Observer<A: App> {
     ///
     /// # Errors
     ///
-    /// The rule that was broken, and how.
+    /// Returns the rule that was broken, and a description of the violation.
     fn observe(&mut self, now: Time, event: &TraceEvent<'_, A>, view: &dyn View<A>) -> CheckResult;
 
-    /// The coverage marks (rare situations that some run must reach) that this observer has seen.
-    fn marks(&self) -> Marks {
-        Marks::default()
+    /// The coverage marks (records of rare situations) that this observer has seen.
+    fn marks(&self) -> CoverageMarks {
+        CoverageMarks::default()
     }
 }
 
 /// Read-only access to the simulated machines, for an observer that is handling an event.
 pub trait View<A: App> {
-    /// The plan of the run.
+    /// The plan of the run: its machines, settings and faults.
     fn plan(&self) -> &Plan;
 
     /// The node id stored on this machine's disk; 0 before the node first starts.
-    fn node(&self, machine: Machine) -> NodeId;
+    fn node_id(&self, machine: Machine) -> NodeId;
 
     /// The replica on this machine; `None` if no process runs, or if the node has not formed or
     /// joined a cluster yet.
@@ -57,13 +58,13 @@ pub trait View<A: App> {
     fn disk(&self, machine: Machine) -> &MachineDisk;
 
     /// The storage statistics of the node on this machine.
-    fn storage(&self, machine: Machine) -> Option<StorageStats>;
+    fn storage_stats(&self, machine: Machine) -> Option<StorageStats>;
 
     /// How many messages, requests and log writes are queued in the node on this machine.
-    fn waiting_inputs(&self, machine: Machine) -> usize;
+    fn waiting_input_count(&self, machine: Machine) -> usize;
 
     /// The machine whose disk stores this node id, if there is one.
     fn machine_of(&self, node: NodeId) -> Option<Machine> {
-        self.plan().machines().find(|machine| self.node(*machine) == node)
+        self.plan().machines().find(|machine| self.node_id(*machine) == node)
     }
 }

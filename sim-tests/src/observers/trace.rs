@@ -1,13 +1,14 @@
 //! The events that observers receive during a run: one [`TraceEvent`] for everything that happens.
 //!
-//! Events hold references and no text, so that runs without a transcript stay fast.
+//! Events hold references instead of formatted text. This keeps runs fast: only a *traced* run
+//! formats its events, to write a readable record of them (the transcript).
 
 use bytes::Bytes;
 use raft_core::consensus::event::Note;
 use raft_core::message::Message;
 use raft_core::storage::error::StorageError;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Time};
-use raft_core::write::{Recovered, SnapshotMeta, Write};
+use raft_core::write::{RecoveredState, SnapshotMeta, Write};
 
 use crate::app::observed::StateDigest;
 use crate::app::task::TaskStep;
@@ -16,41 +17,47 @@ use crate::plan::{ClientOp, Fault, Machine, MachineSet};
 
 /// Identifies one copy of a message on the network. A duplicated message has two copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CopyId(pub u64);
+pub struct DeliveryId(pub u64);
 
 /// One thing that happened.
 #[derive(Debug)]
 pub enum TraceEvent<'a, A: App> {
     /// Something happened on a machine.
-    On(Machine, MachineEvent<'a>),
+    OnMachine(Machine, MachineEvent<'a>),
 
     // Network.
     /// A copy of a message is on its way.
-    InFlight { copy: CopyId, from: Machine, to: Machine, arrives: Time, message: &'a Message },
+    InFlight {
+        copy: DeliveryId,
+        from: Machine,
+        to: Machine,
+        arrives_at: Time,
+        message: &'a Message,
+    },
     /// A message is lost. `copy` is `None` if the message never got onto the link.
-    Lost { copy: Option<CopyId>, from: Machine, to: Machine, why: Loss },
+    Lost { copy: Option<DeliveryId>, from: Machine, to: Machine, why: LossReason },
 
     // Clients.
-    /// A client sends a request to a machine.
+    /// A client sends a request to a machine. `planned` is the operation in the run's plan.
     OpBegun { op: OpId, planned: &'a ClientOp, to: Machine, request: &'a A::Request },
     /// A client got an answer, or gave up.
     OpEnded { op: OpId, client: u8, end: &'a OpEnd<A> },
 
     // Several clusters.
-    /// A request has to wait because its key is moving to another cluster. `since` is the index
-    /// that the node had applied when the request arrived.
-    Held { machine: Machine, request: &'a A::Request, since: Index },
-    /// A background task takes a step. The leader on `machine` runs the task, or an operator if
-    /// `machine` is `None`.
+    /// A request has to wait because its key is moving to another cluster. `applied_at_arrival` is
+    /// the last index that the node had applied when the request arrived.
+    RequestHeld { machine: Machine, request: &'a A::Request, applied_at_arrival: Index },
+    /// A background task takes a step. The leader on `machine` runs the task. If `machine` is
+    /// `None`, a simulated operator runs it.
     TaskStep { machine: Option<Machine>, step: &'a TaskStep<A> },
 
-    // Faults. `number` is an index into `Plan::faults`.
-    /// A fault is injected. `on` is the machine that it affects, if it has a single target and the
-    /// target exists now.
-    Fault { number: usize, fault: &'a Fault, on: Option<Machine> },
+    // Faults. `fault_index` is an index into `Plan::faults`.
+    /// A fault is injected. `target` is the affected machine. It is `None` unless the fault is
+    /// aimed at a single machine that exists now.
+    Fault { fault_index: usize, fault: &'a Fault, target: Option<Machine> },
     /// A fault with a duration is reverted.
-    FaultOver { number: usize },
-    /// The faults are over, and this quorum of a cluster has to serve again.
+    FaultOver { fault_index: usize },
+    /// The faults are over. The machines in `quorum` now have to serve their cluster's requests.
     LivenessPhase { quorum: MachineSet },
     /// The run has ended.
     End,
@@ -58,15 +65,15 @@ pub enum TraceEvent<'a, A: App> {
 
 /// Something that happened on one machine.
 ///
-/// The order within one step of a replica is: the received messages (`Delivered`, `Received`), then
-/// `Stepped`, then the work that the replica requests (`WriteIssued`, `Applied`, `Sent` ...).
+/// The order within one step of a replica is: the received messages (`Delivered` and `MessageProcessed`),
+/// then `StepEnded`, then the work that the replica requests (`WriteIssued`, `Applied`, `Sent` ...).
 #[derive(Debug)]
 pub enum MachineEvent<'a> {
     // Processes.
-    /// A process has started and read its disk, which stores the node id `node`. `recovered` is
+    /// A process has started and read its disk. `node` is the node id on the disk. `recovered` is
     /// `None` if the disk belongs to no cluster yet.
-    Started { node: NodeId, recovered: Option<&'a Recovered> },
-    /// The node has formed or joined a cluster, and its disk has recorded that durably. `Started`
+    Started { node: NodeId, recovered: Option<&'a RecoveredState> },
+    /// The node has formed or joined a cluster, and has stored that fact durably. A `Started` event
     /// follows.
     ClusterFormed(ClusterId),
     /// The process crashed. Data that was not synced may be lost.
@@ -80,15 +87,16 @@ pub enum MachineEvent<'a> {
 
     // One step of a replica.
     /// A copy of a message has arrived, was decoded, and is handed to the replica.
-    Delivered { copy: CopyId, from: Machine, message: &'a Message },
-    /// The replica has processed the message that was delivered to it.
-    Received,
-    /// The replica has processed everything that had arrived. The work that it requests follows.
-    Stepped,
-    /// A write was handed to the log thread. Each entry of a log appears in a `WriteIssued` or
-    /// `Started` event.
+    Delivered { copy: DeliveryId, from: Machine, message: &'a Message },
+    /// The replica has processed one message: the one in the preceding `Delivered` event.
+    MessageProcessed,
+    /// The step is over: the replica has processed all inputs that had arrived. The next events
+    /// show the work that the replica requests.
+    StepEnded,
+    /// A write was handed to the thread that writes the log. Observers see every log entry, either
+    /// here or in a `Started` event.
     WriteIssued(&'a Write),
-    /// The disk has synced these writes. The replica does not know it yet.
+    /// The disk has synced these writes. The replica has not been told yet.
     Persisted(&'a [Write]),
     /// The state machine applied a command.
     Applied {
@@ -113,8 +121,8 @@ pub enum MachineEvent<'a> {
     /// The node begins to write a snapshot.
     SnapshotBegun(LogPosition),
     /// The snapshot is durable. A write that records the snapshot in the log follows.
-    /// `whole_digest` is the digest of the bytes that the state machine produced for the snapshot.
-    SnapshotWritten { meta: &'a SnapshotMeta, whole_digest: u64 },
+    /// `whole_state_digest` is the digest of all bytes that the state machine produced for the snapshot.
+    SnapshotWritten { meta: &'a SnapshotMeta, whole_state_digest: u64 },
     /// The snapshot could not be written.
     SnapshotFailed(LogPosition),
 }
@@ -138,8 +146,8 @@ impl<A: App> TraceEvent<'_, A> {
     /// The machine that the event concerns, if it is a single one.
     pub fn machine(&self) -> Option<Machine> {
         match self {
-            TraceEvent::On(machine, _) => Some(*machine),
-            TraceEvent::Fault { on, .. } => *on,
+            TraceEvent::OnMachine(machine, _) => Some(*machine),
+            TraceEvent::Fault { target, .. } => *target,
             _ => None,
         }
     }
@@ -166,16 +174,21 @@ pub enum Exit {
 
 impl<A: App> TraceEvent<'_, A> {
     /// Whether this is one of the very frequent events about messages, steps and log writes. Unless
-    /// a run is traced, only the checker of Raft's invariants and the coverage observer
-    /// (`MarkDetector`) see them.
+    /// a run is traced, only two observers receive these events: the checker of Raft's invariants,
+    /// and the observer that measures coverage (`MarkDetector`).
     #[inline(always)]
     pub fn is_replication_detail(&self) -> bool {
-        use MachineEvent::{Delivered, Persisted, Received, Sent, Stepped, WriteIssued};
+        use MachineEvent::{Delivered, MessageProcessed, Persisted, Sent, StepEnded, WriteIssued};
         match self {
             TraceEvent::InFlight { .. } => true,
-            TraceEvent::On(_, event) => matches!(
+            TraceEvent::OnMachine(_, event) => matches!(
                 event,
-                Delivered { .. } | Received | Stepped | Sent(_) | WriteIssued(_) | Persisted(_)
+                Delivered { .. }
+                    | MessageProcessed
+                    | StepEnded
+                    | Sent(_)
+                    | WriteIssued(_)
+                    | Persisted(_)
             ),
             _ => false,
         }
@@ -184,7 +197,7 @@ impl<A: App> TraceEvent<'_, A> {
 
 impl Exit {
     /// The reason to exit after this error.
-    pub fn because(error: &StorageError) -> Exit {
+    pub fn from_storage_error(error: &StorageError) -> Exit {
         let text = error.to_string();
         match error {
             error if error.is_damage() => Exit::Damage(text),
@@ -200,17 +213,17 @@ impl Exit {
 
 /// Why a message was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum LossReason {
     /// The link dropped the message at random.
-    Link,
+    RandomDrop,
     /// The link is cut.
-    Cut,
+    LinkCut,
     /// No node runs on the receiving machine.
-    Down,
+    NodeDown,
     /// The connection broke before the whole frame had arrived.
-    Reset,
+    ConnectionReset,
     /// The queue of the link or the inbox of the receiver is full.
-    Full,
+    QueueFull,
     /// The codec refused the frame.
     Malformed,
     /// The message was meant for another node, or comes from another cluster.

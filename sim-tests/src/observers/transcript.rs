@@ -20,30 +20,30 @@ pub struct Transcript {}
 
 impl<A: App> Observer<A> for Transcript {
     fn observe(&mut self, now: Time, event: &TraceEvent<'_, A>, view: &dyn View<A>) -> CheckResult {
-        if let Some(line) = line(event, view) {
-            // If the reader closes the pipe, the run continues.
-            let _ = writeln!(io::stdout().lock(), "{:>11} {line}", seconds(now));
+        if let Some(line) = event_line(event, view) {
+            // Ignore write errors, so that the run continues if standard output is a closed pipe.
+            let _ = writeln!(io::stdout().lock(), "{:>11} {line}", seconds_text(now));
         }
         Ok(())
     }
 }
 
-/// Receives the log messages of the libraries.
-struct LibraryLog {
+/// Receives the messages that the code under test writes with the `log` crate.
+struct LibraryLogger {
     should_print: bool,
 }
 
-/// Installs a logger that formats every log message of the libraries, even if it is not printed. If
-/// `should_print` is set, the logger also prints the messages between the lines of the transcript.
-/// Only the first call in a process has an effect.
-pub fn install_library_log(should_print: bool) {
-    let log = Box::leak(Box::new(LibraryLog { should_print }));
-    if log::set_logger(log).is_ok() {
+/// Installs a logger for the libraries. It always formats every message, so that the formatting
+/// code runs in every simulation. If `should_print` is set, the logger also prints the messages
+/// between the lines of the transcript. Only the first call in a process has an effect.
+pub fn install_library_logger(should_print: bool) {
+    let logger = Box::leak(Box::new(LibraryLogger { should_print }));
+    if log::set_logger(logger).is_ok() {
         log::set_max_level(log::LevelFilter::Debug);
     }
 }
 
-impl log::Log for LibraryLog {
+impl log::Log for LibraryLogger {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
         true
     }
@@ -58,20 +58,23 @@ impl log::Log for LibraryLog {
     fn flush(&self) {}
 }
 
-/// The line for an event; `None` if other lines already show it.
-pub(super) fn line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Option<String> {
+/// The line for an event; `None` if the event needs no line of its own.
+pub(super) fn event_line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Option<String> {
     Some(match event {
-        // The text of a note begins with the node and its term.
-        TraceEvent::On(_, MachineEvent::Note(note)) => note.text.clone(),
-        TraceEvent::On(machine, event) => format!("{machine} {}", machine_event_text(event)?),
-        TraceEvent::InFlight { copy, from, to, arrives, message } => format!(
+        // A note (a replica's diagnostic message) needs no prefix, because its text already begins
+        // with the node and its term.
+        TraceEvent::OnMachine(_, MachineEvent::Note(note)) => note.text.clone(),
+        TraceEvent::OnMachine(machine, event) => {
+            format!("{machine} {}", machine_event_text(event)?)
+        }
+        TraceEvent::InFlight { copy, from, to, arrives_at, message } => format!(
             "{from} -> {to} #{} {} {}@{} {:?} arrives {}",
             copy.0,
             message.body.kind(),
             message.from,
             message.term,
             BriefBody(&message.body),
-            seconds(*arrives),
+            seconds_text(*arrives_at),
         ),
         TraceEvent::Lost { copy: Some(copy), from, to, why } => {
             format!("{from} -> {to} #{} is lost: {why:?}", copy.0)
@@ -87,21 +90,23 @@ pub(super) fn line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Opt
             OpEnd::NotApplied => format!("c{client} {op} ended: not applied"),
             OpEnd::Unknown => format!("c{client} {op} ended: unknown"),
         },
-        TraceEvent::Held { machine, request, .. } => {
+        TraceEvent::RequestHeld { machine, request, .. } => {
             format!("{machine} delays a request until a move ends: {request:?}")
         }
         TraceEvent::TaskStep { machine, step } => {
-            let who = machine.map_or("the operator".to_owned(), |it| it.to_string());
+            let actor = machine.map_or("the operator".to_owned(), |it| it.to_string());
             match step {
-                TaskStep::Propose(command) => format!("{who} proposes {} bytes", command.len()),
-                TaskStep::Ask(cluster, request) => format!("{who} asks {cluster}: {request:?}"),
+                TaskStep::Propose(command) => format!("{actor} proposes {} bytes", command.len()),
+                TaskStep::SendRequest(cluster, request) => {
+                    format!("{actor} asks {cluster}: {request:?}")
+                }
                 TaskStep::Wait(_) | TaskStep::End => return None,
             }
         }
-        TraceEvent::Fault { fault, on: Some(on), .. } => format!("FAULT {fault} ({on})"),
-        TraceEvent::Fault { fault, on: None, .. } => format!("FAULT {fault}"),
-        TraceEvent::FaultOver { number } => {
-            format!("fault over: {}", view.plan().faults.get(*number)?.what)
+        TraceEvent::Fault { fault, target: Some(on), .. } => format!("FAULT {fault} ({on})"),
+        TraceEvent::Fault { fault, target: None, .. } => format!("FAULT {fault}"),
+        TraceEvent::FaultOver { fault_index } => {
+            format!("fault over: {}", view.plan().faults.get(*fault_index)?.what)
         }
         TraceEvent::LivenessPhase { quorum } => {
             let machines: Vec<String> = quorum.iter().map(|it| it.to_string()).collect();
@@ -117,10 +122,11 @@ fn machine_event_text(event: &MachineEvent<'_>) -> Option<String> {
         MachineEvent::Started { node, recovered: None } => {
             format!("starts as {node}, without a cluster")
         }
-        MachineEvent::Started { node, recovered: Some(it) } => {
-            let last = it.entries.last().map_or(it.log_start, |entry| entry.position);
-            let snapshot = it.snapshot.as_ref().map(|meta| format!(", snapshot {}", meta.position));
-            let (term, start) = (it.hard_state.term, it.log_start);
+        MachineEvent::Started { node, recovered: Some(recovered) } => {
+            let last = recovered.entries.last().map_or(recovered.log_start, |entry| entry.position);
+            let snapshot =
+                recovered.snapshot.as_ref().map(|meta| format!(", snapshot {}", meta.position));
+            let (term, start) = (recovered.hard_state.term, recovered.log_start);
             format!(
                 "starts as {node}@{term} with log {start}..{last}{}",
                 snapshot.unwrap_or_default()
@@ -158,14 +164,14 @@ fn machine_event_text(event: &MachineEvent<'_>) -> Option<String> {
             format!("has written snapshot {}", meta.position)
         }
         MachineEvent::SnapshotFailed(position) => format!("cannot write snapshot {position}"),
-        MachineEvent::Received
-        | MachineEvent::Stepped
+        MachineEvent::MessageProcessed
+        | MachineEvent::StepEnded
         | MachineEvent::Sent(_)
         | MachineEvent::Note(_) => return None,
     })
 }
 
-fn seconds(time: Time) -> String {
+fn seconds_text(time: Time) -> String {
     format!("{}.{:06}", time.0 / 1_000_000_000, time.0 / 1_000 % 1_000_000)
 }
 
@@ -193,8 +199,8 @@ impl fmt::Debug for BriefBody<'_> {
                 write!(f, " commit {commit}")
             }
             Body::InstallSnapshot { meta, offset, data } => {
-                let (position, all) = (meta.position, meta.body_bytes);
-                write!(f, "{position} {offset}+{} of {all}", data.len())
+                let (position, body_bytes) = (meta.position, meta.body_bytes);
+                write!(f, "{position} {offset}+{} of {body_bytes}", data.len())
             }
             other => write!(f, "{other:?}"),
         }

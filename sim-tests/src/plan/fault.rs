@@ -1,8 +1,9 @@
-//! All faults that a plan can have. A fault with a duration is reverted when its time is over.
+//! All faults that a plan (the script of one simulation run) can contain. A fault with a duration
+//! is reverted when its time is over.
 
 use std::time::Duration;
 
-pub use raft_core::storage::simulated_disk::{FileKind, Rot};
+pub use raft_core::storage::simulated_disk::{BitRot, FileKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ pub enum Target {
     /// The leader of the highest term. Without a leader, the fault has no effect.
     #[default]
     Leader,
-    /// The leader of one of several clusters.
+    /// The leader of the given cluster, in a plan with several clusters.
     LeaderOf(Cluster),
     /// The n-th machine that is not the leader, counted from 0. Larger numbers wrap around.
     Follower(u8),
@@ -31,7 +32,7 @@ pub enum Target {
 ///
 /// - `target`: the machine that the fault affects
 /// - `lasts`: after this time the fault is reverted. If several faults of one kind overlap on a
-///   machine, the strongest applies until it ends.
+///   machine, the strongest fault applies for as long as it lasts.
 /// - `down`: after this time the process is started again. That start may fail if the disk is
 ///   damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,8 +53,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
         /// The interval at which the links alternate between cut and working; 0 if they stay cut.
-        #[serde(default, with = "duration")]
-        flaps: Duration,
+        #[serde(rename = "flaps", default, with = "duration")]
+        flap_interval: Duration,
     },
     /// Every connection of the machine breaks: all frames in flight to and from it are lost.
     Reset { target: Target },
@@ -62,7 +63,7 @@ pub enum Fault {
         target: Target,
         #[serde(with = "duration")]
         down: Duration,
-        /// How many more disk operations the current storage calls complete before the crash.
+        /// How many more disk operations the running storage calls finish before the crash.
         after_disk_ops: u8,
         loss: CrashLoss,
     },
@@ -100,16 +101,17 @@ pub enum Fault {
     DiskError {
         target: Target,
         error: DiskError,
-        /// How many operations of that kind succeed first.
+        /// How many operations succeed before one fails. Only operations that match `error` count,
+        /// for example only reads for [`DiskError::Read`].
         after: u32,
     },
     /// The disk has no space for a while: creating, renaming and growing files fails.
     FullDisk {
         target: Target,
-        /// Which files can still be written: `snapshot` means snapshots, and any other kind means
-        /// all files except snapshots.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        room_for: Option<FileKind>,
+        /// Which files can still be written. With `snapshot`, only snapshots can. With any other
+        /// kind, all files except snapshots can. With `None`, the disk is full for all files.
+        #[serde(rename = "room_for", default, skip_serializing_if = "Option::is_none")]
+        exempt_file_kind: Option<FileKind>,
         #[serde(with = "duration")]
         lasts: Duration,
     },
@@ -117,8 +119,8 @@ pub enum Fault {
     SlowDisk {
         target: Target,
         /// How much longer each call takes.
-        #[serde(with = "duration")]
-        by: Duration,
+        #[serde(rename = "by", with = "duration")]
+        extra_delay: Duration,
         #[serde(with = "duration")]
         lasts: Duration,
     },
@@ -126,7 +128,7 @@ pub enum Fault {
     /// bytes are damaged.
     Rot {
         target: Target,
-        rot: Rot,
+        rot: BitRot,
         /// The kind of file that is damaged.
         file: FileKind,
     },
@@ -140,8 +142,8 @@ pub enum Fault {
     LateTimers {
         target: Target,
         /// The longest delay.
-        #[serde(with = "duration")]
-        by: Duration,
+        #[serde(rename = "by", with = "duration")]
+        extra_delay: Duration,
         #[serde(with = "duration")]
         lasts: Duration,
     },
@@ -161,8 +163,9 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// Fires once, when the target reaches `moment`. The fault waits no longer than `lasts`. While
-    /// it waits, `target` is resolved to a machine again after each event.
+    /// Waits until the target reaches `moment`, and then injects `effect` once. The fault waits no
+    /// longer than `lasts`. While it waits, `target` follows role changes: `leader` always means
+    /// the current leader.
     Triggered {
         target: Target,
         moment: Moment,
@@ -170,8 +173,8 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
-    /// A node of another cluster mistakes this machine for one of its peers. For a while, that node
-    /// sends the target an extra message after each message that the target receives (see
+    /// A node of another cluster mistakes the target for one of its peers. For a while, each normal
+    /// message to the target is followed by a message from that foreign node (see
     /// `world/foreign_peer.rs`).
     ForeignPeer {
         target: Target,
@@ -186,14 +189,14 @@ pub enum Fault {
         lasts: Duration,
     },
     /// The process crashes, and a file of its directory is replaced by a wrong one with valid
-    /// checksums. The next start has to refuse the file or, for some snapshots, ignore it. Later
-    /// the original file is restored.
+    /// checksums. At its next start, the node has to refuse the file. For some snapshots, it has to
+    /// ignore the file instead. Later the original file is restored.
     WrongFile {
         target: Target,
         /// The kind of file.
         file: FileKind,
         /// Where the wrong file comes from.
-        origin: Origin,
+        origin: WrongFileOrigin,
         #[serde(with = "duration")]
         lasts: Duration,
     },
@@ -204,13 +207,13 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// An operator changes the membership of the cluster to which this machine belongs. The cluster
+    /// An operator changes the membership of the cluster to which the target belongs. The cluster
     /// might refuse the change.
-    Membership { target: Target, change: Change },
-    /// An operator changes the shard map, so that slots move between the clusters.
+    Membership { target: Target, change: MembershipAction },
+    /// An operator changes the shard map, so that slots (groups of keys) move between the clusters.
     ShardMap { change: MapChange },
-    /// Fires once, when any slot move reaches `step`. The fault affects the leader of the cluster
-    /// that has `role` in that move. The fault waits no longer than `lasts`.
+    /// Waits until any slot move reaches `step`, and then injects `effect` once, on the leader of
+    /// the cluster that has `role` in that move. The fault waits no longer than `lasts`.
     DuringMove {
         step: MoveStep,
         role: MoveRole,
@@ -240,7 +243,7 @@ pub enum Moment {
     Restoring,
     /// It writes a snapshot of its own state.
     Snapshotting,
-    /// It receives a snapshot from the leader and has the first chunk.
+    /// It is receiving a snapshot from the leader, and the first chunk has arrived.
     Receiving,
     /// It sends a snapshot to a follower, and has sent the first chunk.
     Sending,
@@ -264,13 +267,14 @@ pub enum TriggeredFault {
         loss: CrashLoss,
     },
     /// A snapshot on the disk is damaged.
-    Rot(Rot),
+    Rot(BitRot),
     /// As [`Fault::Pause`], for this long.
     Pause(#[serde(with = "duration")] Duration),
 }
 
-/// What is wrong with a list of peers. Only for clusters of three machines or more: in a smaller
-/// one, a node with a missing peer would rightly form a cluster of its own.
+/// What is wrong with a list of peers. These errors are used only in clusters of three machines or
+/// more. In a cluster of two, a node whose only peer is missing from its list would rightly form a
+/// cluster of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PeerListError {
@@ -280,18 +284,18 @@ pub enum PeerListError {
     Unknown,
     /// The list also contains the node itself, which is allowed.
     Itself,
-    /// The list has other names for the same addresses, which is allowed.
+    /// The list names the right peers, but by aliases of their addresses, which is allowed.
     Alias,
 }
 
 /// What an operator does to change a membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Change {
+pub enum MembershipAction {
     /// Starts the node on an empty disk with `--join`, or adds back a removed node that is still
     /// running. The node becomes a voter. Nothing happens if it is already a member.
     Join,
-    /// Like `Join`, but with `--learner`: the node becomes a read replica.
+    /// Like `Join`, but with `--learner`: the node becomes a read replica, which never votes.
     JoinAsReader,
     /// Promotes a read replica to a voter.
     Promote,
@@ -308,8 +312,9 @@ pub enum CrashLoss {
     /// Nothing is lost: only the process died.
     Nothing,
     /// Each sector and each file name is kept or lost at random.
-    Some,
-    /// As `Some`, but sectors may also be torn or contain garbage. Recovery cannot tell this from
+    #[serde(rename = "some")]
+    RandomSectors,
+    /// As `RandomSectors`, but sectors may also be torn or contain garbage. Recovery cannot tell this from
     /// bit rot, so the node is allowed to refuse to start.
     Garbage,
 }
@@ -330,10 +335,10 @@ pub enum Links {
     From(Machine, Machine),
     /// The links between these machines and the others.
     Split(MachineSet),
-    /// All links except those between neighbours on a ring.
+    /// Arranges the machines in a ring, and selects all links except those between neighbours.
     NotRing,
     /// Divides the machines into two halves, and selects the links between the halves. The links to
-    /// and from this machine are left out, so it still connects the halves.
+    /// and from the given machine are left out, so that machine still reaches both halves.
     Bridge(Machine),
 }
 
@@ -378,23 +383,21 @@ pub enum DiskError {
     Write,
     /// A write stores only part of its data, and then fails.
     ShortWrite,
-    /// A sync fails. Its data is marked clean and lost at the next crash, although later syncs
-    /// succeed.
+    /// A sync fails, but the disk treats the unsynced data as written. Later syncs succeed without
+    /// writing that data, so the next crash loses it.
     Sync,
 }
 
 /// Where a wrong file comes from. Its checksums are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Origin {
+pub enum WrongFileOrigin {
     /// The disk of another machine, as if an operator had restored the wrong backup.
     Machine(Machine),
     /// A node of another cluster.
-    #[serde(rename = "another-cluster")]
-    Cluster,
+    AnotherCluster,
     /// A later version of the program.
-    #[serde(rename = "newer-program")]
-    Newer,
+    NewerProgram,
     /// A program with a bug: parts of the file contradict each other.
     #[serde(rename = "nonsense")]
     BuggyProgram,
@@ -414,23 +417,24 @@ impl Fault {
     }
 
     /// The value of a field in the fault's JSON form, if this kind of fault has the field. This
-    /// method and [`Fault::edited`] work on JSON so that they need no code for each kind of fault.
+    /// method and [`Fault::with_edited_values`] work on JSON so that they need no code for each
+    /// kind of fault.
     fn field(&self, name: &str) -> Option<Value> {
         self.to_json().get_mut(name).map(Value::take)
     }
 
     /// A copy of the fault in which `edit` has been applied to each leaf value of its JSON form.
-    pub(super) fn edited(&self, mut edit: impl FnMut(&mut Value)) -> Fault {
-        fn visit(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
+    pub(super) fn with_edited_values(&self, mut edit: impl FnMut(&mut Value)) -> Fault {
+        fn edit_leaves(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
             match value {
-                Value::Object(fields) => fields.values_mut().for_each(|it| visit(it, edit)),
-                Value::Array(items) => items.iter_mut().for_each(|it| visit(it, edit)),
+                Value::Object(fields) => fields.values_mut().for_each(|it| edit_leaves(it, edit)),
+                Value::Array(items) => items.iter_mut().for_each(|it| edit_leaves(it, edit)),
                 value => edit(value),
             }
         }
-        let mut text = self.to_json();
-        visit(&mut text, &mut edit);
-        Fault::deserialize(text).expect("the edited JSON is still a valid fault")
+        let mut json = self.to_json();
+        edit_leaves(&mut json, &mut edit);
+        Fault::deserialize(json).expect("the edited JSON is still a valid fault")
     }
 
     fn to_json(self) -> Value {

@@ -1,4 +1,5 @@
-//! Names of machines and clusters, sets of machines, and values by machine.
+//! The ids of simulated machines and clusters, a set of machines, and a table with one value for
+//! each machine.
 
 use std::fmt;
 use std::ops::{Index, IndexMut};
@@ -8,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::MACHINES_MAX;
 use crate::rng::Rng;
 
-/// Defines number types that count from 0 in the code, but from 1 when written as text.
-macro_rules! numbered_names {
+/// Defines id types. An id counts from 0 in the code; as text, it has a prefix and counts from 1.
+macro_rules! define_id_types {
     ($($(#[doc = $doc:literal])+ $name:ident($prefix:literal),)*) => {$(
         $(#[doc = $doc])+
         #[derive(
@@ -42,7 +43,7 @@ macro_rules! numbered_names {
     )*};
 }
 
-numbered_names! {
+define_id_types! {
     /// A machine: `Machine(0)` is `m1` in text.
     Machine("m"),
     /// A cluster: `Cluster(0)` is `cluster1` in text.
@@ -59,7 +60,7 @@ pub struct MachineSet(u16);
 pub struct PerMachine<T>(Vec<T>);
 
 impl Machine {
-    /// The address of its node, such as `m1:8001`.
+    /// The address of the node that runs on this machine, such as `m1:8001`.
     pub fn address(self) -> String {
         format!("{self}:8001")
     }

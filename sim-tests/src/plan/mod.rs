@@ -1,13 +1,15 @@
-//! A plan: all decisions about a run that are made before it begins.
+//! A plan: all decisions about a simulation run that are made before the run begins.
 //!
-//! [`generate`] makes a plan from a seed, and `world` carries it out. In the text of a plan, every
-//! fault and every request is a self-contained line, with its own time and duration. So any line
-//! can be removed, and the rest is still a valid plan. Shrinking a failing plan relies on that.
-//! Failures are kept as plans and not as seeds, because a changed generator makes a different plan
-//! from the same seed.
+//! [`generate()`] makes a plan from a seed, and the module `world` carries it out. In the text of a
+//! plan, every fault and every request is a self-contained line, with its own time and duration. So
+//! any line can be removed, and the rest is still a valid plan. [`shrink()`] relies on that when it
+//! minimises a failing plan.
+//!
+//! A failed run is saved as a plan and not as a seed, because the same seed gives a different plan
+//! once the generator has changed.
 //!
 //! Machines are numbered from 1 in text (`m1`, `m2`). A machine has a disk, a clock and network
-//! links. The node that runs there has the id that is stored on the disk.
+//! links. The node that runs on a machine gets its id from that machine's disk.
 
 mod fault;
 mod generate;
@@ -26,7 +28,7 @@ pub use fault::*;
 pub use generate::generate;
 pub use machines::{Cluster, Machine, MachineSet, PerMachine};
 pub use moves::{MapChange, MoveRole, MoveSettings, MoveStep};
-pub use shrink::{Shrunk, shrink};
+pub use shrink::{ShrinkResult, shrink};
 use text::duration;
 
 /// The largest number of clusters in a plan.
@@ -42,11 +44,11 @@ const DRIFT_PPM_MAX: u32 = 100_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Plan {
-    /// The seed of all random streams of the run: delays, jitter, which sectors a crash loses.
-    /// Generated plans have the seed they were made from.
+    /// The seed of all random choices during the run: delays, jitter, which sectors a crash loses.
+    /// In a generated plan, this is the seed from which the plan was generated.
     pub seed: u64,
     /// How many clusters there are, 1 to [`CLUSTERS_MAX`]. All have the same size. If there are
-    /// several, a shard map defines which of them owns a key.
+    /// several, a shard map defines which cluster owns each key.
     pub clusters: u8,
     /// How keys move between the clusters, if there are several.
     pub moves: MoveSettings,
@@ -55,19 +57,20 @@ pub struct Plan {
     /// Learners of each cluster at the beginning, 0 to 2. Only with [`Start::Formed`].
     pub learners: u8,
     /// Machines of each cluster whose nodes are not members at the beginning. An operator may add
-    /// them ([`Change::Join`]).
+    /// them ([`MembershipAction::Join`]).
     pub spares: u8,
     /// How the clusters begin.
     pub start: Start,
     /// How long faults are injected and clients send requests. Then all faults are reverted, and
-    /// each cluster has to serve again if the plan is `recoverable`.
+    /// each cluster has to serve requests again if the plan is `recoverable`.
     #[serde(with = "duration")]
     pub fault_phase: Duration,
     /// The settings of every node.
     pub settings: Settings,
-    /// If set, `m2`, `m4` and so on use these limits instead, as during a rolling configuration
-    /// change. They take all other settings from `settings`.
-    pub other_limits: Option<Limits>,
+    /// If set, these limits override those in `settings` on every second machine (`m2`, `m4` and so
+    /// on). This simulates a rolling configuration change.
+    #[serde(rename = "other_limits")]
+    pub alternate_limits: Option<Limits>,
     /// Drift of each machine's clock in parts per million, from -100 000 to 100 000. Machines
     /// beyond the end of the list have no drift.
     pub drift_ppm: Vec<i32>,
@@ -75,9 +78,9 @@ pub struct Plan {
     pub disk: DiskLatency,
     /// Whether the nodes encrypt their files.
     pub encrypted: bool,
-    /// Whether each cluster has to serve again after the fault phase. If so, only a minority of its
-    /// disks is damaged. Otherwise a cluster is allowed to halt, but must never give a wrong
-    /// answer.
+    /// Whether each cluster has to serve requests again after the fault phase. In a recoverable
+    /// plan, the faults damage only a minority of each cluster's disks. In other plans, a cluster
+    /// is allowed to halt, but must still never give a wrong answer.
     pub recoverable: bool,
     /// The faults. Generated plans have them in the order of their times.
     #[serde(skip)]
@@ -133,7 +136,7 @@ pub struct Settings {
     pub snapshot_bytes: u64,
     /// Take a snapshot when the log has grown by this many entries since the last one.
     pub snapshot_entries: u64,
-    /// Bytes of log, already covered by a snapshot, that are kept for slow followers.
+    /// Minimum bytes of log, already covered by a snapshot, that are kept for slow followers.
     pub retained_bytes_min: u64,
     /// Maximum bytes of log, already covered by a snapshot, that a leader keeps for followers that
     /// are catching up.
@@ -144,7 +147,8 @@ pub struct Settings {
     pub segment_bytes_first: u64,
     /// Size of the largest log segment.
     pub segment_bytes_max: u64,
-    /// Maximum number of proposals, and of reads, that wait in a replica.
+    /// Maximum number of proposals that wait for their outcome on one node. The same limit applies
+    /// separately to reads.
     pub waiting_max: u64,
 }
 
@@ -178,18 +182,18 @@ pub struct DiskLatency {
 pub struct ClientOp {
     /// Which client, numbered from 0.
     pub client: u8,
-    /// What it asks for.
+    /// What the client asks for.
     #[serde(rename = "request")]
     pub kind: OpKind,
-    /// The number of the key; the application gives it a name.
+    /// The number of the key. The application under test turns this number into a key name.
     pub key: u16,
-    /// Size of the value in bytes. The size is random, so an application may also derive other
-    /// choices from it, such as what a transaction does.
+    /// Size of the value in bytes. An application may also use this random number to make other
+    /// choices, such as what a transaction does.
     pub size: u32,
     /// How long the client waits for an answer.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// The machine that the client asks. If `None`, the client stays with its current machine.
+    /// The machine that the client asks. If `None`, the client keeps asking the same machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<Machine>,
 }
@@ -205,7 +209,7 @@ pub enum OpKind {
     GetStale,
     /// Unconditional write.
     Put,
-    /// Write if the key has not changed since this client last saw it.
+    /// Compare and swap: write if the key has not changed since this client last saw it.
     Cas,
     /// Write if the key is absent.
     PutNew,
@@ -237,7 +241,7 @@ impl Plan {
 
     /// The cluster to which the node of this machine belongs.
     pub fn cluster_of(&self, machine: Machine) -> Cluster {
-        // Most plans have one cluster, and a division is slow.
+        // Skip the slow division in the common case of a single cluster.
         Cluster(if self.clusters == 1 { 0 } else { machine.0 / self.cluster_size() })
     }
 
@@ -275,7 +279,8 @@ impl Plan {
     /// The settings of the node on this machine.
     pub fn settings_of(&self, machine: Machine) -> Settings {
         let settings = self.settings.clone();
-        match self.other_limits {
+        // `machine.0` counts from 0, so the odd values are `m2`, `m4` and so on.
+        match self.alternate_limits {
             Some(limits) if machine.0 % 2 == 1 => Settings {
                 append_bytes_max: limits.append_bytes_max,
                 inflight_bytes_max: limits.inflight_bytes_max,
@@ -294,7 +299,7 @@ impl Plan {
     /// Returns an error message if a line names a machine or cluster that does not exist, or if a
     /// clock drifts too much.
     pub fn validation_error(&self) -> Option<String> {
-        self.missing_target_error().or_else(|| self.drift_error())
+        self.unknown_name_error().or_else(|| self.drift_error())
     }
 
     fn drift_error(&self) -> Option<String> {
@@ -310,22 +315,23 @@ impl Plan {
         Some(format!("a drift of {ppm} ppm; -{DRIFT_PPM_MAX} to {DRIFT_PPM_MAX} are allowed"))
     }
 
-    fn missing_target_error(&self) -> Option<String> {
-        let machines = (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
-        let clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());
-        let missing: Vec<String> = machines.chain(clusters).collect();
-        let missing_in = |text: &str| {
+    fn unknown_name_error(&self) -> Option<String> {
+        let unused_machines =
+            (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
+        let unused_clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());
+        let unused_names: Vec<String> = unused_machines.chain(unused_clusters).collect();
+        let find_unused_name = |text: &str| {
             let mut words = text.split(|it: char| !it.is_alphanumeric());
-            words.find_map(|word| missing.iter().find(|name| *name == word))
+            words.find_map(|word| unused_names.iter().find(|name| *name == word))
         };
-        let refused_fault = self.faults.iter().find_map(|Timed { at, what }| {
+        let fault_error = self.faults.iter().find_map(|Timed { at, what }| {
             let text = what.to_string();
-            Some(format!("there is no {}: {text} at {at:?}", missing_in(&text)?))
+            Some(format!("there is no {}: {text} at {at:?}", find_unused_name(&text)?))
         });
-        refused_fault.or_else(|| {
+        fault_error.or_else(|| {
             self.ops.iter().find_map(|Timed { at, what: ClientOp { client, via, .. } }| {
-                let missing = via.filter(|via| self.machine_count() <= via.0)?;
-                Some(format!("there is no {missing}: client {client} uses it at {at:?}"))
+                let unknown_machine = via.filter(|via| self.machine_count() <= via.0)?;
+                Some(format!("there is no {unknown_machine}: client {client} uses it at {at:?}"))
             })
         })
     }
@@ -344,7 +350,7 @@ impl Default for Plan {
             start: Start::Formed,
             fault_phase: Duration::ZERO,
             settings: Settings::default(),
-            other_limits: None,
+            alternate_limits: None,
             drift_ppm: Vec::new(),
             disk: DiskLatency::default(),
             encrypted: false,

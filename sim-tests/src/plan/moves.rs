@@ -1,4 +1,5 @@
-//! The parts of a plan that make slots (groups of keys) move between its clusters.
+//! The parts of a plan (the settings and faults of a run) that make slots move between clusters. A
+//! slot is a group of keys, and the shard map says which cluster owns each slot.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,7 @@ use super::Cluster;
 pub struct MoveSettings {
     /// The number of slots is 2^`slot_bits`.
     pub slot_bits: u8,
-    /// Whether the last cluster begins outside the shard map, without any slots.
+    /// Whether the last cluster is missing from the initial shard map, and so starts without slots.
     pub last_joins_later: bool,
     /// How many slots move together.
     pub slots_per_move: u16,
@@ -22,32 +23,34 @@ pub struct MoveSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MapChange {
-    /// Makes the cluster a member, which gets its share of the slots.
+    /// Adds the cluster to the shard map. The cluster then gets its share of the slots.
     Add(Cluster),
     /// Moves all slots of the cluster to the other clusters.
     Drain(Cluster),
-    /// Removes the cluster as soon as it is empty. The operator waits some seconds for that.
+    /// Removes the cluster as soon as it has no slots. The operator waits only a few seconds for
+    /// the last slots to leave.
     Remove(Cluster),
-    /// Sets the weight of the cluster. A cluster that is being drained stops draining.
+    /// Sets the weight of the cluster, which determines its share of the slots. A cluster that is
+    /// being drained stops draining.
     Weight(Cluster, u32),
     /// Cancels all planned moves.
     Cancel,
-    /// Suspends the copying.
+    /// Suspends the copying of slots between clusters.
     Pause,
-    /// Continues the copying.
+    /// Continues the copying after a pause.
     Resume,
     /// Continues the copying with at most this many bytes per second; 0 for no limit.
     Limit(u64),
 }
 
-/// A step of a move. It is reached when the leader of the source or destination has applied the
-/// corresponding entry.
+/// A step of a move. A move reaches a step when the leader of the source or destination cluster has
+/// applied the log entry for that step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveStep {
     /// The destination has begun the move.
     Begun,
-    /// The source has begun the export, and tracks which keys change from now on.
+    /// The source has begun to hand out its data, and tracks which keys change from now on.
     Exporting,
     /// The destination has some of the data.
     Copying,

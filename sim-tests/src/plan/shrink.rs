@@ -1,14 +1,16 @@
-//! Shrinks a failing plan: finds one that breaks the same rule with fewer faults, fewer requests
-//! and smaller numbers.
+//! Shrinks a failing plan (the script of a simulated run): finds a plan that breaks the same rule
+//! with fewer faults, fewer requests and smaller numbers.
 //!
-//! First, the lines (faults and requests) after the failure or long before it are removed, and
-//! settings are replaced by their defaults. Then large blocks of lines are removed, then smaller
-//! ones, down to single lines (delta debugging). Finally numbers are reduced. All of this is
-//! repeated until nothing changes.
+//! Each fault and each request is one *line* of the plan. The shrinker first removes the lines that
+//! come after the failure or long before it, and replaces settings by their defaults. Then it
+//! removes large blocks of lines, then smaller ones, down to single lines (delta debugging).
+//! Finally it reduces numbers. It repeats all of this until nothing changes.
 //!
-//! Removing a line changes the random choices in the rest of the run. So a plan with few lines is
-//! tried with several seeds before it is discarded. The caller limits the time, because this module
-//! must not read a clock.
+//! Removing a line changes the random choices in the rest of the run. The failure can then vanish
+//! by chance, so a plan with few lines is tried with several seeds before it is discarded.
+//!
+//! The caller decides when the time for shrinking is up, because the simulator must be
+//! deterministic and therefore reads no clock.
 
 use std::time::Duration;
 
@@ -19,13 +21,13 @@ use crate::rules::Violation;
 
 /// The result of shrinking a plan.
 #[derive(Clone, Debug)]
-pub struct Shrunk {
+pub struct ShrinkResult {
     /// The smaller plan.
     pub plan: Plan,
-    /// How it breaks the same rule.
+    /// The failure of the smaller plan. It breaks the same rule as the original plan.
     pub violation: Violation,
     /// How many plans were run.
-    pub runs: u64,
+    pub run_count: u64,
 }
 
 /// How many seeds to try for a smaller plan, depending on its number of lines.
@@ -33,7 +35,7 @@ const SEEDS_FOR_MANY_LINES: u64 = 1;
 const SEEDS_FOR_FEW_LINES: u64 = 6;
 
 /// With this many lines or fewer, runs are short enough to try more seeds.
-const FEW_LINES: usize = 200;
+const FEW_LINES_MAX: usize = 200;
 
 /// Shrinks a failing plan. `run` runs a plan, and returns its violation (if any) and its simulated
 /// duration. When `is_time_up` returns true, shrinking stops and returns the smallest plan so far.
@@ -42,37 +44,37 @@ pub fn shrink(
     plan: &Plan,
     run: impl FnMut(&Plan) -> (Option<Violation>, Duration),
     is_time_up: impl FnMut() -> bool,
-) -> Option<Shrunk> {
-    let mut shrinker = Shrinker { run, is_time_up, runs: 1 };
-    let (violation, ended) = (shrinker.run)(plan);
-    let mut best = Best { plan: plan.clone(), violation: violation?, ended };
+) -> Option<ShrinkResult> {
+    let mut shrinker = Shrinker { run, is_time_up, run_count: 1 };
+    let (violation, failed_at) = (shrinker.run)(plan);
+    let mut best = SmallestFailure { plan: plan.clone(), violation: violation?, failed_at };
     loop {
         let before = best.plan.clone();
-        shrinker.cut_end(&mut best);
-        shrinker.cut_start(&mut best);
+        shrinker.trim_end(&mut best);
+        shrinker.trim_start(&mut best);
         shrinker.reset_settings(&mut best);
         shrinker.remove_lines(&mut best, |plan| &mut plan.ops);
         shrinker.remove_lines(&mut best, |plan| &mut plan.faults);
-        shrinker.cut_end(&mut best);
+        shrinker.trim_end(&mut best);
         shrinker.reduce_numbers(&mut best);
         if before == best.plan || (shrinker.is_time_up)() {
-            let Best { plan, violation, .. } = best;
-            return Some(Shrunk { plan, violation, runs: shrinker.runs });
+            let SmallestFailure { plan, violation, .. } = best;
+            return Some(ShrinkResult { plan, violation, run_count: shrinker.run_count });
         }
     }
 }
 
 /// The smallest plan so far.
-struct Best {
+struct SmallestFailure {
     plan: Plan,
     violation: Violation,
-    ended: Duration,
+    failed_at: Duration,
 }
 
 struct Shrinker<Run, IsTimeUp> {
     run: Run,
     is_time_up: IsTimeUp,
-    runs: u64,
+    run_count: u64,
 }
 
 impl<Run, IsTimeUp> Shrinker<Run, IsTimeUp>
@@ -82,21 +84,22 @@ where
 {
     /// Replaces the best plan by `candidate` if `candidate` breaks the same rule, with the current
     /// seed or one of the next few seeds. Returns whether the plan was replaced.
-    fn attempt(&mut self, best: &mut Best, candidate: Plan) -> bool {
+    fn try_candidate(&mut self, best: &mut SmallestFailure, candidate: Plan) -> bool {
         if candidate == best.plan {
             return false;
         }
-        let lines = candidate.faults.len() + candidate.ops.len();
-        let seeds = if lines <= FEW_LINES { SEEDS_FOR_FEW_LINES } else { SEEDS_FOR_MANY_LINES };
-        for offset in 0..seeds {
+        let line_count = candidate.faults.len() + candidate.ops.len();
+        let seed_count =
+            if line_count <= FEW_LINES_MAX { SEEDS_FOR_FEW_LINES } else { SEEDS_FOR_MANY_LINES };
+        for offset in 0..seed_count {
             if (self.is_time_up)() {
                 return false;
             }
             let plan = Plan { seed: best.plan.seed.wrapping_add(offset), ..candidate.clone() };
-            self.runs += 1;
-            let (violation, ended) = (self.run)(&plan);
+            self.run_count += 1;
+            let (violation, failed_at) = (self.run)(&plan);
             if let Some(violation) = violation.filter(|it| it.rule == best.violation.rule) {
-                *best = Best { plan, violation, ended };
+                *best = SmallestFailure { plan, violation, failed_at };
                 return true;
             }
         }
@@ -104,34 +107,35 @@ where
     }
 
     /// Removes everything after the failure.
-    fn cut_end(&mut self, best: &mut Best) {
+    fn trim_end(&mut self, best: &mut SmallestFailure) {
         let mut plan = best.plan.clone();
-        let end = best.ended + Duration::from_millis(1);
+        let end = best.failed_at + Duration::from_millis(1);
         plan.faults.retain(|it| it.at <= end);
         plan.ops.retain(|it| it.at <= end);
         plan.fault_phase = plan.fault_phase.min(end);
-        if !self.attempt(best, plan.clone()) {
-            // The failure may occur only after the fault phase has ended. Try ending the phase
-            // shortly after the last line instead.
-            let last = |plan: &Plan| {
+        if !self.try_candidate(best, plan.clone()) {
+            // Some failures appear only after the fault phase (the part of the run in which faults
+            // are injected) has ended. Try ending that phase shortly after the last line instead.
+            let last_line_time = |plan: &Plan| {
                 let faults = plan.faults.iter().map(|it| it.at);
                 faults.chain(plan.ops.iter().map(|it| it.at)).max().unwrap_or_default()
             };
             for after_ms in [1, 100, 2_000, 10_000] {
                 let mut plan = best.plan.clone();
                 plan.fault_phase =
-                    plan.fault_phase.min(last(&plan) + Duration::from_millis(after_ms));
-                if self.attempt(best, plan) {
+                    plan.fault_phase.min(last_line_time(&plan) + Duration::from_millis(after_ms));
+                if self.try_candidate(best, plan) {
                     return;
                 }
             }
         }
     }
 
-    /// Removes everything long before the failure, and moves the rest to the beginning.
-    fn cut_start(&mut self, best: &mut Best) {
-        for (part, whole) in [(15, 16), (7, 8), (3, 4), (1, 2), (1, 4)] {
-            let cut_at = best.ended * part / whole;
+    /// Removes everything long before the failure, and shifts the remaining lines to the beginning
+    /// of the run.
+    fn trim_start(&mut self, best: &mut SmallestFailure) {
+        for (numerator, denominator) in [(15, 16), (7, 8), (3, 4), (1, 2), (1, 4)] {
+            let cut_at = best.failed_at * numerator / denominator;
             let mut plan = best.plan.clone();
             plan.faults.retain(|it| cut_at <= it.at);
             plan.ops.retain(|it| cut_at <= it.at);
@@ -139,43 +143,47 @@ where
             plan.ops.iter_mut().for_each(|it| it.at -= cut_at);
             // Add three seconds, because the shortened run has to elect its first leader.
             plan.fault_phase = plan.fault_phase.saturating_sub(cut_at) + Duration::from_secs(3);
-            if self.attempt(best, plan) {
+            if self.try_candidate(best, plan) {
                 return;
             }
         }
     }
 
     /// Removes blocks of lines: first all lines, then half of them, down to single lines.
-    fn remove_lines<T: Clone>(&mut self, best: &mut Best, of: fn(&mut Plan) -> &mut Vec<Timed<T>>) {
-        let mut block = of(&mut best.plan).len();
-        while 0 < block {
+    fn remove_lines<T: Clone>(
+        &mut self,
+        best: &mut SmallestFailure,
+        lines_of: fn(&mut Plan) -> &mut Vec<Timed<T>>,
+    ) {
+        let mut block_len = lines_of(&mut best.plan).len();
+        while 0 < block_len {
             let mut from = 0;
             loop {
                 let mut plan = best.plan.clone();
-                let lines = of(&mut plan);
+                let lines = lines_of(&mut plan);
                 if lines.len() <= from {
                     break;
                 }
-                let to = lines.len().min(from + block);
+                let to = lines.len().min(from + block_len);
                 lines.drain(from..to);
-                if !self.attempt(best, plan) {
-                    from += block;
+                if !self.try_candidate(best, plan) {
+                    from += block_len;
                 }
                 if (self.is_time_up)() {
                     return;
                 }
             }
-            block /= 2;
+            block_len /= 2;
         }
     }
 
     /// Replaces settings by their defaults, and tries a smaller cluster that starts already formed.
-    fn reset_settings(&mut self, best: &mut Best) {
+    fn reset_settings(&mut self, best: &mut SmallestFailure) {
         let changes: [fn(&mut Plan); 12] = [
             |plan| plan.clusters = 1,
             |plan| plan.moves = MoveSettings::default(),
             |plan| plan.settings = Settings::default(),
-            |plan| plan.other_limits = None,
+            |plan| plan.alternate_limits = None,
             |plan| plan.drift_ppm.clear(),
             |plan| plan.disk = DiskLatency::default(),
             |plan| plan.encrypted = false,
@@ -190,33 +198,35 @@ where
             change(&mut plan);
             // Skip the candidate if a line names a machine or cluster that the change removed.
             if plan.validation_error().is_none() {
-                self.attempt(best, plan);
+                self.try_candidate(best, plan);
             }
         }
     }
 
     /// Reduces durations and sizes.
-    fn reduce_numbers(&mut self, best: &mut Best) {
-        for fault in 0..best.plan.faults.len() {
+    fn reduce_numbers(&mut self, best: &mut SmallestFailure) {
+        for fault_index in 0..best.plan.faults.len() {
             let mut value_count = 0;
-            best.plan.faults[fault].what.edited(|_| value_count += 1);
+            best.plan.faults[fault_index].what.with_edited_values(|_| value_count += 1);
             let mut edit = |edit: &mut dyn FnMut(&mut Value)| {
                 let mut plan = best.plan.clone();
-                plan.faults[fault].what = plan.faults[fault].what.edited(edit);
-                self.attempt(best, plan);
+                plan.faults[fault_index].what =
+                    plan.faults[fault_index].what.with_edited_values(edit);
+                self.try_candidate(best, plan);
             };
             for divisor in [100, 10, 2] {
                 edit(&mut |value| {
                     if let Ok(time) = duration::deserialize(&*value) {
-                        *value = duration::Text(time / divisor).to_string().into();
+                        *value = duration::DisplayDuration(time / divisor).to_string().into();
                     }
                 });
             }
-            for chosen in 0..value_count {
-                let mut places = 0..value_count;
+            // Try to replace each value of the fault by a harmless one, one value at a time.
+            for chosen_index in 0..value_count {
+                let mut value_indexes = 0..value_count;
                 edit(&mut |value| {
-                    if places.next() == Some(chosen) {
-                        *value = smallest(value);
+                    if value_indexes.next() == Some(chosen_index) {
+                        *value = mildest_value(value);
                     }
                 });
             }
@@ -225,12 +235,12 @@ where
         for op in &mut plan.ops {
             (op.what.size, op.what.key) = (1, 0);
         }
-        self.attempt(best, plan);
+        self.try_candidate(best, plan);
     }
 }
 
 /// The most harmless replacement for this JSON value of a fault: 0, `0s`, or no data loss.
-fn smallest(value: &Value) -> Value {
+fn mildest_value(value: &Value) -> Value {
     match value.as_str() {
         None if value.is_number() => 0.into(),
         // The values of `CrashLoss`: what a crash does to data that was not synced.
@@ -246,11 +256,12 @@ mod tests {
     use crate::rules::Rule;
 
     fn violation(rule: Rule) -> Option<Violation> {
-        Some(Violation { rule, what: String::new() })
+        Some(Violation { rule, details: String::new() })
     }
 
-    /// If shrinking removed a machine or cluster that a fault names, the run would panic, which
-    /// would be mistaken for the original violation of rule I20 (no panics).
+    /// The shrinker must keep every machine and cluster that a fault names, or the run would panic.
+    /// A panic breaks rule I20. So if the original plan also broke I20, the shrinker would mistake
+    /// the new panic for the original failure.
     #[test]
     fn machines_and_clusters_that_a_line_names_are_kept() {
         for (settings, target) in
@@ -270,11 +281,13 @@ mod tests {
     /// A fake run. It breaks rule I6 if the plan has a crash and two deletes, and another rule
     /// otherwise.
     fn fake_run(plan: &Plan) -> (Option<Violation>, Duration) {
-        let deletes = plan.ops.iter().filter(|op| op.what.kind == OpKind::Delete).count();
-        let has = |of: fn(&Fault) -> bool| plan.faults.iter().any(|it| of(&it.what));
-        let crash = has(|it| matches!(it, Fault::Crash { .. }));
-        let found = if crash && 2 <= deletes { violation(Rule::I6) } else { violation(Rule::I1) };
-        (found, plan.fault_phase)
+        let delete_count = plan.ops.iter().filter(|op| op.what.kind == OpKind::Delete).count();
+        let has_fault =
+            |predicate: fn(&Fault) -> bool| plan.faults.iter().any(|it| predicate(&it.what));
+        let has_crash = has_fault(|it| matches!(it, Fault::Crash { .. }));
+        let broken_rule =
+            if has_crash && 2 <= delete_count { violation(Rule::I6) } else { violation(Rule::I1) };
+        (broken_rule, plan.fault_phase)
     }
 
     fn failing_plan() -> Plan {
@@ -291,7 +304,7 @@ mod tests {
         assert_eq!((shrunk.plan.faults.len(), shrunk.plan.ops.len()), (1, 2));
         assert_eq!(shrunk.plan.settings, Settings::default());
         let Fault::Crash { after_disk_ops, loss, .. } = shrunk.plan.faults[0].what else {
-            panic!("the crash is left: {}", shrunk.plan)
+            panic!("the remaining fault must be the crash: {}", shrunk.plan)
         };
         assert_eq!((after_disk_ops, loss), (0, CrashLoss::Nothing));
     }
@@ -305,13 +318,13 @@ mod tests {
     /// The plan that is returned when time is over still fails.
     #[test]
     fn shrinking_stops_when_time_is_over() {
-        let mut left = 20;
-        let time_is_up = || {
-            left -= 1;
-            left <= 0
+        let mut calls_left = 20;
+        let is_time_up = || {
+            calls_left -= 1;
+            calls_left <= 0
         };
-        let shrunk = shrink(&failing_plan(), fake_run, time_is_up).expect("the plan fails");
+        let shrunk = shrink(&failing_plan(), fake_run, is_time_up).expect("the plan fails");
         assert_eq!(fake_run(&shrunk.plan).0.expect("the shrunk plan fails").rule, Rule::I6);
-        assert!(shrunk.runs <= 21);
+        assert!(shrunk.run_count <= 21);
     }
 }

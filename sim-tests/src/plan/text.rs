@@ -1,4 +1,5 @@
-//! Plans as text that people can read, edit and keep: one JSON object in each line.
+//! Converts plans to and from text that people can read, edit and keep. A plan describes one
+//! simulated run: its settings, faults and client operations. Each line is one JSON object.
 //!
 //! ```text
 //! # Lines like this one are comments.
@@ -9,7 +10,7 @@
 //! ```
 //!
 //! The types [`Plan`], [`Fault`] and [`ClientOp`] define the field names; `serde` reads and writes
-//! them. Lines without a time hold settings. A missing setting has its default.
+//! them. Lines without an `at` field hold settings. A missing setting has its default.
 
 use std::fmt::{self, Display, Formatter};
 use std::str::FromStr;
@@ -35,17 +36,18 @@ impl Display for Plan {
 fn without_defaults(value: Value, defaults: &Value) -> Value {
     let (Value::Object(fields), Value::Object(defaults)) = (&value, defaults) else { return value };
     let changed = fields.iter().filter(|(name, value)| defaults.get(*name) != Some(value));
-    let shorten = |(name, value): (&String, &Value)| {
+    let without_nested_defaults = |(name, value): (&String, &Value)| {
         let defaults = defaults.get(name).unwrap_or(&Value::Null);
         (name.clone(), without_defaults(value.clone(), defaults))
     };
-    Value::Object(changed.map(shorten).collect())
+    Value::Object(changed.map(without_nested_defaults).collect())
 }
 
 fn write_timed<T: Serialize>(f: &mut Formatter<'_>, timed: &Timed<T>) -> fmt::Result {
     let object = serde_json::to_string(&timed.what).map_err(|_| fmt::Error)?;
+    // Skip the opening brace, so that `at` can be written as the first field.
     let fields_and_brace = &object[1..];
-    writeln!(f, r#"{{"at":"{}",{fields_and_brace}"#, duration::Text(timed.at))
+    writeln!(f, r#"{{"at":"{}",{fields_and_brace}"#, duration::DisplayDuration(timed.at))
 }
 
 impl FromStr for Plan {
@@ -54,33 +56,37 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Plan, String> {
         let mut settings = Map::new();
         let (mut faults, mut ops) = (Vec::new(), Vec::new());
-        for (number, line) in text.lines().enumerate() {
+        for (line_index, line) in text.lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let error = |why: String| format!("line {}: {why}", number + 1);
+            let error_with_line = |why: String| format!("line {}: {why}", line_index + 1);
             let mut fields: Map<String, Value> =
-                serde_json::from_str(line).map_err(|why| error(why.to_string()))?;
+                serde_json::from_str(line).map_err(|why| error_with_line(why.to_string()))?;
             match fields.remove("at") {
                 None => settings.extend(fields),
                 Some(at) if fields.contains_key("fault") => {
-                    faults.push(read_timed::<Fault>(at, fields).map_err(error)?);
+                    faults.push(deserialize_timed::<Fault>(at, fields).map_err(error_with_line)?);
                 }
-                Some(at) => ops.push(read_timed::<ClientOp>(at, fields).map_err(error)?),
+                Some(at) => {
+                    ops.push(deserialize_timed::<ClientOp>(at, fields).map_err(error_with_line)?)
+                }
             }
         }
-        let plan: Plan = read(Value::Object(settings))?;
+        let plan: Plan = deserialize_value(Value::Object(settings))?;
         let is_cluster_size_valid = (1..=7).contains(&plan.voters) && plan.learners <= 2;
-        let machines = u32::from(plan.clusters)
+        let machine_count = u32::from(plan.clusters)
             * (u32::from(plan.voters) + u32::from(plan.learners) + u32::from(plan.spares));
         if !is_cluster_size_valid || !(1..=CLUSTERS_MAX).contains(&plan.clusters) {
             return Err(format!(
                 "a plan needs 1 to {CLUSTERS_MAX} clusters of 1 to 7 voters and 0 to 2 learners"
             ));
         }
-        if u32::from(MACHINES_MAX) < machines {
-            return Err(format!("a plan allows at most {MACHINES_MAX} machines, not {machines}"));
+        if u32::from(MACHINES_MAX) < machine_count {
+            return Err(format!(
+                "a plan allows at most {MACHINES_MAX} machines, not {machine_count}"
+            ));
         }
         if !(4..=8).contains(&plan.moves.slot_bits) || plan.moves.slots_per_move == 0 {
             return Err("a plan needs 4 to 8 slot bits and at least one slot per move".to_owned());
@@ -89,20 +95,20 @@ impl FromStr for Plan {
     }
 }
 
-fn read_timed<T: DeserializeOwned>(
+fn deserialize_timed<T: DeserializeOwned>(
     at: Value,
     fields: Map<String, Value>,
 ) -> Result<Timed<T>, String> {
     let at = duration::deserialize(at).map_err(|why| why.to_string())?;
-    Ok(Timed { at, what: read(Value::Object(fields))? })
+    Ok(Timed { at, what: deserialize_value(Value::Object(fields))? })
 }
 
-fn read<T: DeserializeOwned>(value: Value) -> Result<T, String> {
+fn deserialize_value<T: DeserializeOwned>(value: Value) -> Result<T, String> {
     T::deserialize(value).map_err(|why| why.to_string())
 }
 
-/// The form of a fault in a transcript: `crash target=leader down=500ms after_disk_ops=3
-/// loss=some`.
+/// Formats a fault for the transcript (the readable log of a run), for example
+/// `crash target=leader down=500ms after_disk_ops=3 loss=some`.
 impl Display for Fault {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let text = serde_json::to_string(self).map_err(|_| fmt::Error)?;
@@ -122,14 +128,14 @@ pub(super) mod duration {
     use super::*;
     use serde::{Deserializer, Serializer};
 
-    const UNITS: [(&str, u64); 4] =
+    const NANOS_PER_UNIT: [(&str, u64); 4] =
         [("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1_000), ("ns", 1)];
 
     pub(in crate::plan) fn serialize<S: Serializer>(
         value: &Duration,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&Text(*value))
+        serializer.collect_str(&DisplayDuration(*value))
     }
 
     pub(in crate::plan) fn deserialize<'de, D: Deserializer<'de>>(
@@ -143,29 +149,32 @@ pub(super) mod duration {
     }
 
     /// Formats a duration in the largest unit that gives a number of at least 1.
-    pub(in crate::plan) struct Text(pub(in crate::plan) Duration);
+    pub(in crate::plan) struct DisplayDuration(pub(in crate::plan) Duration);
 
-    impl Display for Text {
+    impl Display for DisplayDuration {
         fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
             let nanos = self.0.as_nanos() as u64;
-            let Some((name, unit)) = UNITS.iter().find(|(_, unit)| *unit <= nanos) else {
+            let Some((unit_name, unit_nanos)) =
+                NANOS_PER_UNIT.iter().find(|(_, unit)| *unit <= nanos)
+            else {
                 return f.write_str("0s");
             };
-            write!(f, "{}", nanos / unit)?;
-            if !nanos.is_multiple_of(*unit) {
-                let digits = format!("{:0width$}", nanos % unit, width = unit.ilog10() as usize);
+            write!(f, "{}", nanos / unit_nanos)?;
+            if !nanos.is_multiple_of(*unit_nanos) {
+                let digits =
+                    format!("{:0width$}", nanos % unit_nanos, width = unit_nanos.ilog10() as usize);
                 write!(f, ".{}", digits.trim_end_matches('0'))?;
             }
-            f.write_str(name)
+            f.write_str(unit_name)
         }
     }
 
     pub(super) fn parse(word: &str) -> Option<Duration> {
-        let (number, name) = word.split_at(word.find(|it: char| it.is_ascii_alphabetic())?);
-        let (_, unit) = UNITS.iter().find(|(it, _)| *it == name)?;
+        let (number, unit_name) = word.split_at(word.find(|it: char| it.is_ascii_alphabetic())?);
+        let (_, unit_nanos) = NANOS_PER_UNIT.iter().find(|(it, _)| *it == unit_name)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let mut nanos = whole.parse::<u64>().ok()?.checked_mul(*unit)?;
-        let mut digit_nanos = *unit;
+        let mut nanos = whole.parse::<u64>().ok()?.checked_mul(*unit_nanos)?;
+        let mut digit_nanos = *unit_nanos;
         for digit in fraction.chars() {
             digit_nanos /= 10;
             nanos = nanos.checked_add(digit_nanos * u64::from(digit.to_digit(10)?))?;
@@ -183,10 +192,13 @@ mod tests {
     fn durations_are_exact() {
         for nanos in [0, 1, 999, 1_000, 1_001, 75_000_000, 1_250_000_000, 61_000_000_007] {
             let value = Duration::from_nanos(nanos);
-            let text = duration::Text(value).to_string();
+            let text = duration::DisplayDuration(value).to_string();
             assert_eq!(duration::parse(&text), Some(value), "{text}");
         }
-        assert_eq!(duration::Text(Duration::from_micros(1_250_000)).to_string(), "1.25s");
+        assert_eq!(
+            duration::DisplayDuration(Duration::from_micros(1_250_000)).to_string(),
+            "1.25s"
+        );
         assert!(["12", "ms", "1.x5s", "3 h"].iter().all(|it| duration::parse(it).is_none()));
     }
 
@@ -194,8 +206,9 @@ mod tests {
     fn generated_plans_survive_a_round_trip() {
         for seed in 0..300 {
             let plan = generate(seed);
-            let read: Plan = plan.to_string().parse().unwrap_or_else(|why| panic!("{seed}: {why}"));
-            assert!(read == plan, "seed {seed}: the parsed plan differs");
+            let parsed: Plan =
+                plan.to_string().parse().unwrap_or_else(|why| panic!("{seed}: {why}"));
+            assert!(parsed == plan, "seed {seed}: the parsed plan differs");
         }
     }
 
@@ -221,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_short_in_a_transcript() {
+    fn a_fault_is_displayed_without_json_syntax() {
         let line =
             r#"{"at":"1s","fault":"cut","links":{"around":"m1"},"lasts":"2s","flaps":"1ms"}"#;
         let plan: Plan = line.parse().expect("a plan");
@@ -229,49 +242,55 @@ mod tests {
         assert_eq!(text, "cut links=(around=m1) lasts=2s flaps=1ms");
     }
 
-    /// A drift of -1,000,000 would stop the clock, and cause a division by zero.
+    /// A clock drift of -1,000,000 parts per million would stop the clock, and cause a division by
+    /// zero.
     #[test]
     fn a_drift_outside_its_range_is_refused() {
-        let refusal = |line: &str| line.parse::<Plan>().expect("a plan").validation_error();
+        let validation_error =
+            |line: &str| line.parse::<Plan>().expect("a plan").validation_error();
         let expected = Some("a drift of -1000000 ppm; -100000 to 100000 are allowed".to_owned());
-        assert_eq!(refusal(r#"{"drift_ppm":[0,-1000000]}"#), expected);
+        assert_eq!(validation_error(r#"{"drift_ppm":[0,-1000000]}"#), expected);
         let line = r#"{"at":"1s","fault":"drift","target":"leader","ppm":-1000000}"#;
-        assert_eq!(refusal(line), expected);
-        assert_eq!(refusal(r#"{"drift_ppm":[100000,-100000]}"#), None);
+        assert_eq!(validation_error(line), expected);
+        assert_eq!(validation_error(r#"{"drift_ppm":[100000,-100000]}"#), None);
     }
 
     #[test]
     fn missing_machines_and_clusters_are_refused() {
-        let refusal = |line: &str| {
+        let validation_error = |line: &str| {
             let line = format!(r#"{{"at":"1s",{line}}}"#);
-            line.parse::<Plan>().expect("a plan").validation_error().expect("it cannot run")
+            line.parse::<Plan>().expect("a plan").validation_error().expect("an invalid plan")
         };
         assert_eq!(
-            refusal(r#""fault":"reset","target":{"leader-of":"cluster2"}"#),
+            validation_error(r#""fault":"reset","target":{"leader-of":"cluster2"}"#),
             "there is no cluster2: reset target=(leader-of=cluster2) at 1s"
         );
         assert_eq!(
-            refusal(r#""fault":"transfer","to":"m4""#),
+            validation_error(r#""fault":"transfer","to":"m4""#),
             "there is no m4: transfer target=leader to=m4 at 1s"
         );
         assert_eq!(
-            refusal(r#""client":0,"request":"get","key":1,"size":1,"timeout":"1s","via":"m4""#),
+            validation_error(
+                r#""client":0,"request":"get","key":1,"size":1,"timeout":"1s","via":"m4""#
+            ),
             "there is no m4: client 0 uses it at 1s"
         );
     }
 
     #[test]
     fn errors_name_the_line_and_the_unknown_word() {
-        let error = |text: &str| text.parse::<Plan>().expect_err("an invalid plan");
-        let unknown =
-            error("{\"voters\":3}\n{\"at\":\"1s\",\"fault\":\"explode\",\"target\":\"m1\"}");
-        assert!(unknown.starts_with("line 2: unknown variant `explode`"), "{unknown}");
-        let field = error(r#"{"at":"1s","fault":"reset","target":"m1","lasts":"1s"}"#);
-        assert!(field.contains("unknown field `lasts`"), "{field}");
-        assert!(error(r#"{"speed":3}"#).contains("unknown field `speed`"));
-        assert!(error(r#"{"at":"1x","fault":"reset","target":"m1"}"#).contains("not a duration"));
-        assert!(error(r#"{"voters":8}"#).contains("1 to 7"));
-        assert!(error(r#"{"voters":5,"clusters":3}"#).contains("12 machines"));
-        assert!(error(r#"{"moves":{"slots_per_move":0}}"#).contains("one slot per move"));
+        let parse_error = |text: &str| text.parse::<Plan>().expect_err("an invalid plan");
+        let variant_error =
+            parse_error("{\"voters\":3}\n{\"at\":\"1s\",\"fault\":\"explode\",\"target\":\"m1\"}");
+        assert!(variant_error.starts_with("line 2: unknown variant `explode`"), "{variant_error}");
+        let field_error = parse_error(r#"{"at":"1s","fault":"reset","target":"m1","lasts":"1s"}"#);
+        assert!(field_error.contains("unknown field `lasts`"), "{field_error}");
+        assert!(parse_error(r#"{"speed":3}"#).contains("unknown field `speed`"));
+        assert!(
+            parse_error(r#"{"at":"1x","fault":"reset","target":"m1"}"#).contains("not a duration")
+        );
+        assert!(parse_error(r#"{"voters":8}"#).contains("1 to 7"));
+        assert!(parse_error(r#"{"voters":5,"clusters":3}"#).contains("12 machines"));
+        assert!(parse_error(r#"{"moves":{"slots_per_move":0}}"#).contains("one slot per move"));
     }
 }

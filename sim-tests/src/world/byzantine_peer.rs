@@ -1,9 +1,9 @@
-//! Messages of a peer that breaks the protocol. They have the right cluster and version, but no
-//! correct node sends them.
+//! Messages from a peer that breaks the protocol. They have the right cluster id and protocol
+//! version, but no correct node sends them.
 //!
-//! The receiver can recognize each of these messages as invalid. Raft has to trust its peers in
-//! other respects: no receiver can notice a peer that votes twice or acknowledges entries it has
-//! not synced.
+//! This module makes only messages that the receiver can recognize as invalid. In other respects, a
+//! Raft node has to trust its peers: no receiver can notice a peer that votes twice or acknowledges
+//! entries it has not synced.
 
 use bytes::Bytes;
 use raft_core::consensus::Raft;
@@ -16,7 +16,7 @@ use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
 use crate::rng::Rng;
 
 /// An id that no member has.
-const NO_MEMBER: NodeId = NodeId(0xbad);
+const NON_MEMBER: NodeId = NodeId(0xbad);
 
 /// An index beyond the end of any log.
 const HUGE_INDEX: u64 = 1 << 40;
@@ -28,13 +28,13 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
     if rng.below(8) == 0 {
         // An absurdly high term: a node that accepted it might run out of terms for later
         // elections. The codec refuses `u64::MAX`, and the node has to ignore the other two values.
-        let ours = raft.term().max(message.term).0;
-        invalid.term = Term(*rng.pick(&[ours + 2 * TERM_JUMP_MAX, 1 << 62, u64::MAX]));
+        let highest_term = raft.term().max(message.term).0;
+        invalid.term = Term(*rng.pick(&[highest_term + 2 * TERM_JUMP_MAX, 1 << 62, u64::MAX]));
         return Some(invalid);
     }
     if message.body.is_reply() && rng.below(4) == 0 {
         // An answer from a node that is not a member and was not asked.
-        invalid.from = NO_MEMBER;
+        invalid.from = NON_MEMBER;
         return Some(invalid);
     }
     if message.body.is_from_leader() && rng.coin() {
@@ -49,7 +49,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
                 *prev = conflicting_position(raft, message.term)?;
                 entries.clear();
             }
-            // The last entry gets a lower term than the entry before the append.
+            // The last entry gets a lower term than `prev`, although terms never decrease in a log.
             1 => {
                 let last = entries.last_mut()?;
                 last.position.term = Term(prev.term.0.checked_sub(1)?);
@@ -70,9 +70,9 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         Body::AppendReply { result } => {
             let hint = LogPosition::ORIGIN;
             *result = match rng.below(3) {
-                0 => AppendResult::Conflict { prev: Index(HUGE_INDEX), hint },
+                0 => AppendResult::Conflict { prev_index: Index(HUGE_INDEX), hint },
                 // The follower rejects entries that it has already acknowledged.
-                1 => AppendResult::Conflict { prev: Index::ZERO, hint },
+                1 => AppendResult::Conflict { prev_index: Index::ZERO, hint },
                 _ => AppendResult::Matched(Index(HUGE_INDEX)),
             };
         }
@@ -88,8 +88,8 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
             // snapshot is complete.
             _ => {
                 *offset += data.len() as u64;
-                let left = meta.body_bytes.saturating_sub(*offset).min(data.len() as u64);
-                *data = Bytes::from(vec![0xaa; left as usize]);
+                let chunk_bytes = meta.body_bytes.saturating_sub(*offset).min(data.len() as u64);
+                *data = Bytes::from(vec![0xaa; chunk_bytes as usize]);
             }
         },
         Body::SnapshotReply { position, next_offset } => {
@@ -113,19 +113,23 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
     Some(invalid)
 }
 
-/// The position of an entry that contradicts the committed one at the same index.
+/// A position with the index of the last committed entry, but with a different term.
 fn conflicting_position(raft: &Raft, term: Term) -> Option<LogPosition> {
     let index = raft.log().committed();
-    let ours = raft.log().term_at(index)?;
-    let other = if ours < term { ours.next() } else { Term(ours.0.checked_sub(1)?) };
-    let is_possible = Index::ZERO < index && Term(0) < other;
-    is_possible.then_some(LogPosition::new(index, other))
+    let committed_term = raft.log().term_at(index)?;
+    let other_term = if committed_term < term {
+        committed_term.next()
+    } else {
+        Term(committed_term.0.checked_sub(1)?)
+    };
+    let is_possible = Index::ZERO < index && Term(0) < other_term;
+    is_possible.then_some(LogPosition::new(index, other_term))
 }
 
-/// A member that is neither the sender nor the receiver; `NO_MEMBER` if there is none.
+/// A member that is neither the sender nor the receiver; `NON_MEMBER` if there is none.
 fn other_member(message: &Message, raft: &Raft) -> NodeId {
     let mut members = raft.log().membership().members().map(|(id, _)| id);
-    members.find(|id| *id != message.from && *id != message.to).unwrap_or(NO_MEMBER)
+    members.find(|id| *id != message.from && *id != message.to).unwrap_or(NON_MEMBER)
 }
 
 fn is_leader_of(raft: &Raft, term: Term) -> bool {
@@ -142,7 +146,7 @@ mod tests {
     use raft_core::consensus::event::{Effects, Event};
     use raft_core::membership::Member;
     use raft_core::types::{ClusterId, HardState, Time, WriteId};
-    use raft_core::write::{Recovered, SnapshotMeta};
+    use raft_core::write::{RecoveredState, SnapshotMeta};
 
     use super::*;
 
@@ -150,7 +154,7 @@ mod tests {
     const PEER: NodeId = NodeId(2);
     const NOW: Time = Time(0);
 
-    fn at(index: u64, term: u64) -> LogPosition {
+    fn position(index: u64, term: u64) -> LogPosition {
         LogPosition::new(Index(index), Term(term))
     }
 
@@ -161,21 +165,21 @@ mod tests {
 
     /// A node whose log has its membership and four commands of term 2, all durable.
     fn node() -> Raft {
-        let first = Entry { position: at(1, 1), payload: Payload::Membership(membership()) };
+        let first = Entry { position: position(1, 1), payload: Payload::Membership(membership()) };
         let commands = (2..6).map(|index| {
             let payload = Payload::Command(Bytes::from_static(b"x"));
-            Entry { position: at(index, 2), payload }
+            Entry { position: position(index, 2), payload }
         });
-        let recovered = Recovered {
+        let recovered = RecoveredState {
             hard_state: HardState { term: Term(2), vote: None },
             entries: std::iter::once(first).chain(commands).collect(),
-            ..Recovered::default()
+            ..RecoveredState::default()
         };
         Raft::new(Config::new(ME), recovered, NOW)
     }
 
     fn receive(raft: &mut Raft, term: u64, body: Body) {
-        // An answer counts only with the id of its request.
+        // The node accepts a reply only if the reply has the id of a request that the node sent.
         let request = raft.take_effects().send.pop().filter(|_| body.is_reply());
         let id = request.map_or(7, |request| request.id);
         raft.step(NOW, Event::Receive(Message { from: PEER, to: ME, term: Term(term), id, body }));
@@ -183,7 +187,7 @@ mod tests {
 
     fn follower() -> Raft {
         let mut raft = node();
-        let append = Body::Append { prev: at(5, 2), entries: Vec::new(), commit: Index(4) };
+        let append = Body::Append { prev: position(5, 2), entries: Vec::new(), commit: Index(4) };
         receive(&mut raft, 2, append);
         assert_eq!((raft.leader(), raft.log().committed()), (Some(PEER), Index(4)));
         raft
@@ -195,22 +199,27 @@ mod tests {
         receive(
             &mut raft,
             2,
-            Body::PreVoteReply { granted: true, request_term: Term(2), removed: None },
+            Body::PreVoteReply { granted: true, request_term: Term(2), removal_position: None },
         );
         let Effects { write, send, .. } = raft.take_effects();
-        raft.step(NOW, Event::Persisted(write.expect("its vote has to be synced").id));
+        raft.step(NOW, Event::Persisted(write.expect("a candidate writes its own vote").id));
         let (id, body) = (send[0].id, Body::VoteReply { granted: true });
         raft.step(NOW, Event::Receive(Message { from: PEER, to: ME, term: Term(3), id, body }));
-        let noop = raft.take_effects().write.map_or(WriteId(0), |write| write.id);
-        raft.step(NOW, Event::Persisted(noop));
+        let noop_write_id = raft.take_effects().write.map_or(WriteId(0), |write| write.id);
+        raft.step(NOW, Event::Persisted(noop_write_id));
         let result = AppendResult::Matched(Index(6));
         receive(&mut raft, 3, Body::AppendReply { result });
         assert_eq!((raft.role_name(), raft.log().committed()), (RoleName::Leader, Index(6)));
         raft
     }
 
-    fn meta() -> SnapshotMeta {
-        SnapshotMeta { position: at(4, 2), membership: membership(), body_bytes: 9, digest: 0 }
+    fn snapshot_meta() -> SnapshotMeta {
+        SnapshotMeta {
+            position: position(4, 2),
+            membership: membership(),
+            body_bytes: 9,
+            digest: 0,
+        }
     }
 
     /// A test case: a function that builds a node, the term of the messages sent to it, and their
@@ -221,9 +230,9 @@ mod tests {
     fn state_of(raft: &Raft) -> String {
         let log = raft.log();
         let peers = raft.status().peers.into_iter().map(|peer| (peer.id, peer.matched, peer.next));
-        let cursors = (log.last(), log.committed(), log.durable(), log.snapshot().position);
+        let log_positions = (log.last(), log.committed(), log.durable(), log.snapshot().position);
         let peers: Vec<_> = peers.collect();
-        format!("{} {:?} {:?} {cursors:?} {peers:?}", raft.term(), raft.vote(), raft.leader())
+        format!("{} {:?} {:?} {log_positions:?} {peers:?}", raft.term(), raft.vote(), raft.leader())
     }
 
     /// For several kinds of message: delivers a valid message, then an invalid variant of it, and
@@ -231,9 +240,13 @@ mod tests {
     #[test]
     fn invalid_messages_change_nothing() {
         let to_follower = [
-            Body::Append { prev: at(5, 2), entries: Vec::new(), commit: Index(4) },
-            Body::Heartbeat { round: 3, commit: Index(4), leader_commit: Index(4) },
-            Body::InstallSnapshot { meta: meta(), offset: 0, data: Bytes::from_static(b"x") },
+            Body::Append { prev: position(5, 2), entries: Vec::new(), commit: Index(4) },
+            Body::Heartbeat { round: 3, capped_commit: Index(4), leader_commit: Index(4) },
+            Body::InstallSnapshot {
+                meta: snapshot_meta(),
+                offset: 0,
+                data: Bytes::from_static(b"x"),
+            },
             Body::ReadIndexReply { index: Some(Index(4)) },
         ];
         let result = AppendResult::Matched(Index(6));
@@ -241,15 +254,15 @@ mod tests {
         let to_leader = [
             Body::AppendReply { result },
             Body::HeartbeatReply { round: 1, matched, received, applied },
-            Body::SnapshotReply { position: at(4, 2), next_offset: None },
+            Body::SnapshotReply { position: position(4, 2), next_offset: None },
             Body::VoteReply { granted: true },
         ];
         let cases: [Case<'_>; 2] = [(follower, 2, &to_follower), (leader, 3, &to_leader)];
         let mut rng = Rng::stream(1, "byzantine", 0);
-        let (mut refused, mut dropped) = (0, 0);
-        for (node, term, bodies) in cases {
+        let (mut refused_by_codec, mut ignored_by_node) = (0, 0);
+        for (make_node, term, bodies) in cases {
             for body in bodies.iter().cycle().take(400) {
-                let mut raft = node();
+                let mut raft = make_node();
                 let id = 7;
                 let message =
                     Message { from: PEER, to: ME, term: Term(term), id, body: body.clone() };
@@ -259,16 +272,19 @@ mod tests {
                 encode_frame(ClusterId(1), &invalid, &mut frame);
                 let Ok(Some((_, invalid))) = FrameDecoder::new(FRAME_BYTES_MAX).decode(&mut frame)
                 else {
-                    refused += 1;
+                    refused_by_codec += 1;
                     continue;
                 };
                 let before = state_of(&raft);
                 let text = format!("{invalid:?}");
                 raft.step(NOW, Event::Receive(invalid));
                 assert_eq!(state_of(&raft), before, "{text}");
-                dropped += 1;
+                ignored_by_node += 1;
             }
         }
-        assert!(20 < refused && 400 < dropped, "{refused} refused, {dropped} dropped");
+        assert!(
+            20 < refused_by_codec && 400 < ignored_by_node,
+            "{refused_by_codec} refused, {ignored_by_node} dropped"
+        );
     }
 }

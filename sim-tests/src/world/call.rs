@@ -14,9 +14,10 @@ pub(super) struct CallId(pub(super) u64);
 pub(super) enum Caller {
     /// A client, for this operation.
     Client(u8, OpId),
-    /// Another node that forwarded the request, and the call there that waits for the answer.
+    /// The node that forwarded the request. The id names the call that waits on that node.
     Node(Machine, CallId),
-    /// The operator who sends this cluster its first shard map.
+    /// The simulated operator who sends this cluster its first shard map (the table of which
+    /// cluster owns which keys).
     Operator(Cluster),
     /// An operator's task, such as changing the shard map. The id identifies the step of the task
     /// that waits for the answer.
@@ -33,9 +34,9 @@ pub(super) struct ActiveCall<A: App> {
     pub(super) stage: CallStage,
     /// For a write, the index of its entry. For a read, the last applied index of the state that
     /// was read.
-    pub(super) at: LogIndex,
+    pub(super) log_index: LogIndex,
     /// The index that the node had applied when the request arrived.
-    pub(super) applied_before: Index,
+    pub(super) applied_at_arrival: Index,
 }
 
 /// What an active call is waiting for. Times are on the simulator's global clock, not on a
@@ -43,7 +44,7 @@ pub(super) struct ActiveCall<A: App> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallStage {
     /// Waiting for the local replica.
-    InReplica,
+    WaitingForReplica,
     /// Waiting until this time for the node to which the request was forwarded.
     Forwarded(Time),
     /// Waiting until this time for a new leader to be elected.

@@ -1,5 +1,5 @@
-//! Clients. A client has one open request at a time, on a connection to one machine. If that
-//! machine refuses the connection, the client tries the next one.
+//! Simulated clients. A client has one open (unfinished) request at a time, on a connection to one
+//! machine. If that machine refuses the connection, the client tries the next machine.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,28 +9,29 @@ use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Machine};
 
 pub(super) struct Client<A: App> {
-    /// Operations whose planned time has come, but that must wait for the open operation to end.
+    /// Operations that are due according to the plan (the script of the run), but must wait for the
+    /// open operation to end.
     pub(super) queue: VecDeque<ClientOp>,
-    pub(super) open: Option<OpenOp<A>>,
+    pub(super) open_op: Option<OpenOp<A>>,
     /// The machine that the client sends requests to.
     pub(super) target: Machine,
-    /// The last answer about each key.
+    /// The last answer about each key, by the key's number in the plan.
     pub(super) last_answers: BTreeMap<u16, A::Answer>,
 }
 
 /// The operation that a client waits for.
 pub(super) struct OpenOp<A: App> {
-    pub(super) op: OpId,
-    pub(super) planned: ClientOp,
+    pub(super) id: OpId,
+    pub(super) planned_op: ClientOp,
     pub(super) request: A::Request,
     /// How many machines have refused the connection.
     pub(super) connections_refused: u8,
     /// How many times the client was redirected to another cluster.
     pub(super) redirects: u8,
     /// How many times the request was retried after an attempt with an unknown outcome.
-    pub(super) repeats: u8,
+    pub(super) retries: u8,
     /// When the client gives up waiting for its latest attempt.
-    pub(super) gives_up_at: Time,
+    pub(super) attempt_deadline: Time,
 }
 
 /// The response to a client, or to a node that forwarded a request.
@@ -47,11 +48,11 @@ pub(super) enum Response<A: App> {
 
 impl<A: App> Client<A> {
     pub(super) fn new(target: Machine) -> Client<A> {
-        Client { queue: VecDeque::new(), open: None, target, last_answers: BTreeMap::new() }
+        Client { queue: VecDeque::new(), open_op: None, target, last_answers: BTreeMap::new() }
     }
 
     /// Whether no operation is open or queued.
     pub(super) fn is_idle(&self) -> bool {
-        self.open.is_none() && self.queue.is_empty()
+        self.open_op.is_none() && self.queue.is_empty()
     }
 }

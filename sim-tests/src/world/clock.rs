@@ -6,35 +6,36 @@ use raft_core::types::Time;
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// The world's time at which the current drift began.
-    world: u64,
+    world_base: u64,
     /// The time that the clock showed then.
-    local: u64,
+    local_base: u64,
     /// The drift in parts per million; positive if the clock runs fast.
-    ppm: i32,
+    drift_ppm: i32,
 }
 
 const MILLION: u64 = 1_000_000;
 
 impl Clock {
     /// A clock that shows `local` at world time 0.
-    pub fn new(local: Time, ppm: i32) -> Clock {
-        Clock { world: 0, local: local.0, ppm }
+    pub fn new(local: Time, drift_ppm: i32) -> Clock {
+        Clock { world_base: 0, local_base: local.0, drift_ppm }
     }
 
-    pub fn set_drift(&mut self, now: Time, ppm: i32) {
-        *self = Clock { world: now.0, local: self.read(now).0, ppm };
+    pub fn set_drift(&mut self, now: Time, drift_ppm: i32) {
+        *self = Clock { world_base: now.0, local_base: self.read(now).0, drift_ppm };
     }
 
     pub fn read(&self, now: Time) -> Time {
         if now == Time::NEVER {
             return now;
         }
-        if self.ppm == 0 {
-            return Time(self.local + (now.0 - self.world));
+        if self.drift_ppm == 0 {
+            return Time(self.local_base + (now.0 - self.world_base));
         }
-        // Whole millions and the rest are scaled separately, so that 64 bits are enough.
-        let (elapsed, speed) = (now.0 - self.world, self.speed());
-        Time(self.local + elapsed / MILLION * speed + elapsed % MILLION * speed / MILLION)
+        // This computes `elapsed * speed / MILLION`. The whole millions of `elapsed` and the
+        // remainder are scaled separately, so that the product does not overflow 64 bits.
+        let (elapsed, speed) = (now.0 - self.world_base, self.speed_ppm());
+        Time(self.local_base + elapsed / MILLION * speed + elapsed % MILLION * speed / MILLION)
     }
 
     /// The earliest world time at which the clock shows `local` or more. If the clock reached
@@ -43,17 +44,21 @@ impl Clock {
         if local == Time::NEVER {
             return local;
         }
-        let left = local.0.saturating_sub(self.local);
-        if self.ppm == 0 {
-            return Time(self.world + left);
+        let local_elapsed = local.0.saturating_sub(self.local_base);
+        if self.drift_ppm == 0 {
+            return Time(self.world_base + local_elapsed);
         }
-        let speed = self.speed();
-        Time(self.world + left / speed * MILLION + (left % speed * MILLION).div_ceil(speed))
+        let speed = self.speed_ppm();
+        Time(
+            self.world_base
+                + local_elapsed / speed * MILLION
+                + (local_elapsed % speed * MILLION).div_ceil(speed),
+        )
     }
 
     /// How far the clock advances while world time advances by a million.
-    fn speed(&self) -> u64 {
-        MILLION.saturating_add_signed(self.ppm.into())
+    fn speed_ppm(&self) -> u64 {
+        MILLION.saturating_add_signed(self.drift_ppm.into())
     }
 }
 
@@ -67,9 +72,9 @@ mod tests {
             let mut clock = Clock::new(Time(5_000), ppm);
             clock.set_drift(Time(1_000), ppm / 2);
             for local in [7_000, 7_001, 123_456_789] {
-                let when = clock.world_time(Time(local));
-                assert!(Time(local) <= clock.read(when), "{ppm} {local}");
-                assert!(clock.read(Time(when.0 - 1)) < Time(local), "{ppm} {local}");
+                let world_time = clock.world_time(Time(local));
+                assert!(Time(local) <= clock.read(world_time), "{ppm} {local}");
+                assert!(clock.read(Time(world_time.0 - 1)) < Time(local), "{ppm} {local}");
             }
         }
     }

@@ -1,16 +1,17 @@
-//! The hash of a run. Two runs with the same hash had the same events and frames.
+//! The hash of a simulation run, for checking that runs are deterministic. Two runs with the same
+//! hash had the same events and the same frames (encoded messages).
 
 /// A 128-bit hash, kept as two 64-bit halves. Every call of `add` changes both halves.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RunHash {
-    a: u64,
-    b: u64,
+    high: u64,
+    low: u64,
 }
 
 impl RunHash {
     pub(super) fn add(&mut self, x: u64, y: u64) {
-        self.a = (self.a ^ x).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ y;
-        self.b = (self.b.rotate_left(17) ^ y).wrapping_mul(0xd6e8_feb8_6659_fd93) ^ x;
+        self.high = (self.high ^ x).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ y;
+        self.low = (self.low.rotate_left(17) ^ y).wrapping_mul(0xd6e8_feb8_6659_fd93) ^ x;
     }
 
     /// Adds an encoded message. Its first eight bytes are enough, because they hold its length and
@@ -21,6 +22,6 @@ impl RunHash {
     }
 
     pub(super) fn value(self) -> u128 {
-        u128::from(self.a) << 64 | u128::from(self.b)
+        u128::from(self.high) << 64 | u128::from(self.low)
     }
 }

@@ -1,12 +1,13 @@
 //! A machine and the process that runs on it.
 //!
 //! The process does the same as the daemon: it opens its data directory, forms a cluster if it has
-//! none, and runs a `Replica` over a `LogWriter` and a `PieceReader`. The daemon's threads (raft,
-//! log, segments, removal, snapshot writer, snapshot reader) are not real threads here: a field of
-//! `RunningNode` holds the work in progress of each. A storage call takes effect at the end of its
-//! simulated duration. If the process crashes before that, only part of the call is carried out.
+//! none, and runs a `Replica` (the Raft node), with a `LogWriter` to write its log and a
+//! `SnapshotFileReader` to read its snapshots. The daemon's threads (raft, log, segments, removal,
+//! snapshot writer, snapshot reader) are not real threads here. Instead, `RunningNode` has a field
+//! for each thread's work in progress. A storage call takes effect at the end of its simulated
+//! duration. If the process crashes earlier, only part of the call is done.
 //!
-//! This file has the types and small queries. `events/` has the code that changes them.
+//! This file has the types and small queries. `events/` has the code that changes the state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
@@ -15,16 +16,16 @@ use std::time::Duration;
 use raft_core::bootstrap::{Bootstrap, BootstrapDecision};
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
-use raft_core::log_writer::{LogWriter, PieceReader};
+use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
-use raft_core::node::{OpenError, store_decision};
+use raft_core::node::{OpenError, persist_decision};
 use raft_core::replica::{Input, PieceRequest, Replica, Work};
 use raft_core::state_machine::{SnapshotSource, StateMachine};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
-use raft_core::storage::{FileRemover, Removal, SegmentJob, StorageOptions, StorageStats};
+use raft_core::storage::{FileRemover, RemovalJob, SegmentJob, StorageOptions, StorageStats};
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
 use raft_core::write::{SnapshotMeta, Write};
 use twox_hash::XxHash64;
@@ -35,7 +36,7 @@ use super::node_config::node_name;
 use crate::app::observed::ObservedState;
 use crate::app::{App, NodeView};
 use crate::disk::MachineDisk;
-use crate::observers::trace::CopyId;
+use crate::observers::trace::DeliveryId;
 use crate::plan::{FileKind, Machine, PeerListError};
 use crate::rng::Rng;
 
@@ -48,38 +49,38 @@ pub(super) struct Host<A: App> {
     pub(super) id: NodeId,
     pub(super) disk: MachineDisk,
     pub(super) clock: Clock,
-    /// A counter that is incremented when a process starts and when it ends. Events of an earlier
-    /// incarnation are ignored.
+    /// A counter that is incremented when a process starts and when it ends. An event that was
+    /// scheduled under an earlier value is ignored, because its process no longer exists.
     pub(super) incarnation: u32,
     pub(super) process: Process<A>,
     pub(super) paused_until: Time,
-    /// When the last of the current disk calls ends.
+    /// The time at which the last of the disk calls in progress ends.
     pub(super) disk_busy_until: Time,
     pub(super) faults: FaultEffects,
     /// The last time at which a full-disk fault left no space for the log.
     pub(super) log_last_full_at: Option<Time>,
     /// Whether the disk was damaged. If so, the node is not required to recover.
-    pub(super) damaged: bool,
+    pub(super) is_disk_damaged: bool,
     /// How the process is started.
-    pub(super) flags: StartFlags,
+    pub(super) start_flags: StartFlags,
     /// Whether the process is started with an alias (a second host name) as its address.
     pub(super) has_alias: bool,
     /// How many times the disk was replaced by an empty one.
     pub(super) wipe_count: u64,
-    /// The random stream for durations and seeds of this machine.
+    /// The random number generator for this machine's durations and seeds.
     pub(super) rng: Rng,
 }
 
-/// How a process is started on an empty disk. A process whose disk belongs to a cluster ignores
-/// this.
+/// The flags with which a process is started. They matter only on an empty disk: a process whose
+/// disk already belongs to a cluster ignores them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartFlags {
     /// The process is not started: no operator has added this machine to a cluster yet.
-    NotStarted,
+    UnusedSpare,
     /// With `--peers`: the machines that form the cluster.
     Peers,
-    /// With `--join`, plus `--learner` if `votes` is false.
-    Join { votes: bool },
+    /// With `--join`, plus `--learner` if `is_voter` is false.
+    Join { is_voter: bool },
 }
 
 /// The combined effects of the faults that are currently active on a machine.
@@ -87,11 +88,12 @@ pub(super) enum StartFlags {
 pub(super) struct FaultEffects {
     pub(super) is_disk_full: bool,
     /// Files of this kind can still be written while the disk is full.
-    pub(super) room_for: Option<FileKind>,
+    pub(super) exempt_file_kind: Option<FileKind>,
     /// A storage call, or reading or writing a piece of a snapshot, takes this much longer.
     pub(super) disk_delay: Duration,
     /// Timers fire late, by up to this time.
     pub(super) timer_delay_max: Duration,
+    /// The answers that this machine sends to clients are lost.
     pub(super) drops_answers: bool,
     /// A node of another cluster sends messages to this machine.
     pub(super) has_foreign_peer: bool,
@@ -116,12 +118,13 @@ pub(super) enum Process<A: App> {
 pub(super) struct FormingProcess {
     pub(super) dir: DataDir,
     pub(super) bootstrap: Bootstrap,
-    /// The decision to form, adopt or join a cluster, while it is being written to the disk.
-    pub(super) decided: Option<BootstrapDecision>,
+    /// Which cluster the process has decided to belong to. Set while the decision is being written
+    /// to the disk.
+    pub(super) decision: Option<BootstrapDecision>,
     /// The earliest scheduled wake-up of `bootstrap`.
     pub(super) wake_at: Time,
-    pub(super) candidate_cluster: CandidateCluster,
-    /// When the process last asked to be added to a cluster; 0 if never.
+    pub(super) proposed_cluster: ProposedCluster,
+    /// The time at which the process last asked to be added to a cluster; 0 if never.
     pub(super) admission_requested_at: Time,
 }
 
@@ -131,8 +134,8 @@ impl FormingProcess {
         &mut self,
         options: &StorageOptions,
     ) -> Result<ClusterId, StorageError> {
-        let decision = self.decided.as_ref().expect("the bootstrap has made its decision");
-        store_decision(&mut self.dir, decision, options).map_err(|error| match error {
+        let decision = self.decision.as_ref().expect("the bootstrap has made its decision");
+        persist_decision(&mut self.dir, decision, options).map_err(|error| match error {
             OpenError::Storage(error) => error,
             other => panic!("cannot store the bootstrap decision in a new directory: {other}"),
         })
@@ -141,10 +144,10 @@ impl FormingProcess {
 
 /// The cluster that a process would form with the nodes that it knows now.
 #[derive(Clone, Copy, Default)]
-pub(super) struct CandidateCluster {
+pub(super) struct ProposedCluster {
     /// `None` until all nodes have answered.
     pub(super) id: Option<ClusterId>,
-    /// When `id` last changed.
+    /// The time at which `id` last changed.
     pub(super) since: Time,
 }
 
@@ -157,38 +160,38 @@ pub(super) struct RunningNode<A: App> {
     pub(super) log_writer: LogWriter,
     pub(super) decoder: FrameDecoder,
     pub(super) inbox: Inbox,
-    pub(super) started: Time,
-    /// When the raft thread can begin its next pass (one round of work).
+    pub(super) started_at: Time,
+    /// The time from which the raft thread can begin its next pass (one round of work).
     pub(super) busy_until: Time,
     /// Whether a pass is already scheduled for when the raft thread is no longer busy.
     pub(super) is_pass_scheduled: bool,
     /// The earliest scheduled wake-up of the replica.
     pub(super) wake_at: Time,
-    pub(super) log: LogThread,
+    pub(super) log_thread: LogThread,
     pub(super) segment_job: Option<SegmentJob>,
-    pub(super) removal_job: Option<Removal>,
-    pub(super) remover: FileRemover,
-    pub(super) snapshots: SnapshotStore,
+    pub(super) removal_job: Option<RemovalJob>,
+    pub(super) file_remover: FileRemover,
+    pub(super) snapshot_store: SnapshotStore,
     pub(super) snapshot_job: Option<SnapshotJob>,
     /// Reads parts of snapshot files for `read_jobs`.
-    pub(super) pieces: PieceReader,
+    pub(super) snapshot_file_reader: SnapshotFileReader,
     pub(super) read_jobs: VecDeque<ReadJob>,
     /// The last id given to a proposal, a read or an admin request.
-    pub(super) last_id: u64,
+    pub(super) last_request_id: u64,
     pub(super) proposals: BTreeMap<ProposalId, CallId>,
     pub(super) reads: BTreeMap<ReadId, CallId>,
     /// Calls (requests in progress) that wait for a leader change, each with the leader that was
-    /// known when it began to wait.
+    /// known when the call began to wait.
     pub(super) waiting_for_leader: Vec<(CallId, Option<NodeId>)>,
     /// The leader and the role after the last pass, kept to detect changes.
     pub(super) leader: Option<NodeId>,
     pub(super) role: RoleName,
-    /// The values that `note_membership` last saw, so that it can skip unchanged ones: the position
-    /// of the newest membership in the log, the term of the last committed entry, and whether that
-    /// membership is committed.
+    /// What `World::record_membership` saw last, so that it can skip its work if nothing has
+    /// changed: `((log position of the newest membership entry, term of the last committed entry),
+    /// whether the membership entry is committed)`.
     pub(super) last_seen_membership: ((LogPosition, Term), bool),
-    /// Set while an operator is stopping the node: how long the node will stay down.
-    pub(super) restart_after: Option<Duration>,
+    /// How long the node will stay down; `Some` only while an operator is stopping the node.
+    pub(super) downtime_after_stop: Option<Duration>,
     /// Set during an orderly stop: the node takes no new requests, and exits by this time.
     pub(super) stop_deadline: Option<Time>,
 }
@@ -198,8 +201,8 @@ pub(super) struct RunningNode<A: App> {
 #[derive(Default)]
 pub(super) struct Inbox {
     /// Results of the node's own storage jobs.
-    pub(super) completions: VecDeque<Input>,
-    pub(super) messages: VecDeque<(CopyId, Machine, Message)>,
+    pub(super) io_results: VecDeque<Input>,
+    pub(super) messages: VecDeque<(DeliveryId, Machine, Message)>,
     /// Proposals, reads and requests of operators.
     pub(super) requests: VecDeque<Input>,
 }
@@ -207,11 +210,11 @@ pub(super) struct Inbox {
 /// The thread that writes the log.
 #[derive(Default)]
 pub(super) struct LogThread {
-    pub(super) queued: Vec<Write>,
+    pub(super) queued_writes: Vec<Write>,
     /// The writes of the storage call in progress; `None` if the thread is idle.
-    pub(super) writing: Option<Vec<Write>>,
-    /// Whether an attempt to create a segment has ended since the log thread last ran.
-    pub(super) segment_job_ended: bool,
+    pub(super) writes_in_progress: Option<Vec<Write>>,
+    /// Whether an attempt to create a segment (a log file) has ended since the log thread last ran.
+    pub(super) has_segment_job_ended: bool,
     /// The earliest scheduled wake-up.
     pub(super) wake_at: Option<Time>,
 }
@@ -221,18 +224,18 @@ pub(super) struct SnapshotJob {
     pub(super) membership: Membership,
     pub(super) source: Box<dyn SnapshotSource>,
     pub(super) writer: Option<SnapshotWriter>,
-    /// Hashes the pieces (the byte strings that `source` produces), like
-    /// [`whole_digest`](crate::app::whole_digest).
+    /// Hashes the pieces (the byte strings that `source` produces) in the same way as
+    /// [`whole_state_digest`](crate::app::whole_state_digest) does.
     pub(super) hasher: XxHash64,
     /// Whether all pieces of the state are written, so that only the file's footer is missing.
-    pub(super) is_complete: bool,
+    pub(super) has_written_all_pieces: bool,
 }
 
-/// A part of a snapshot to read: a `Chunk` to send to a follower, or a `Piece` to restore this
-/// node's state machine from.
+/// A part of a snapshot to read. A `Chunk` is sent to a follower. A `RestorePiece` is loaded into
+/// this node's own state machine.
 pub(super) enum ReadJob {
     Chunk(ChunkRequest),
-    Piece(PieceRequest),
+    RestorePiece(PieceRequest),
 }
 
 impl<A: App> Host<A> {
@@ -248,18 +251,22 @@ impl<A: App> Host<A> {
             disk_busy_until: Time(0),
             faults: FaultEffects::default(),
             log_last_full_at: None,
-            damaged: false,
-            flags: StartFlags::Peers,
+            is_disk_damaged: false,
+            start_flags: StartFlags::Peers,
             has_alias: false,
             wipe_count: 0,
             rng,
         }
     }
 
-    /// Opens the data directory as a newly started process would. In a fresh directory, `random`
-    /// becomes the node id.
-    pub(super) fn open_dir(&self, machine: Machine, random: u64) -> Result<DataDir, StorageError> {
-        DataDir::open(self.disk.handle()?, Some(&node_name(machine)), random)
+    /// Opens the data directory as a newly started process would. `new_node_id` is used only if the
+    /// directory is new.
+    pub(super) fn open_dir(
+        &self,
+        machine: Machine,
+        new_node_id: u64,
+    ) -> Result<DataDir, StorageError> {
+        DataDir::open(self.disk.new_process_handle()?, Some(&node_name(machine)), new_node_id)
     }
 
     pub(super) fn running(&self) -> Option<&RunningNode<A>> {
@@ -284,24 +291,24 @@ impl<A: App> Host<A> {
 impl FaultEffects {
     /// Whether there is no space for the log.
     pub(super) fn is_log_full(&self) -> bool {
-        self.is_disk_full && self.room_for.is_none_or(|kind| kind == FileKind::Snapshot)
+        self.is_disk_full && self.exempt_file_kind.is_none_or(|kind| kind == FileKind::Snapshot)
     }
 }
 
 impl FormingProcess {
-    /// Updates `candidate_cluster` from the current state of `bootstrap`.
-    pub(super) fn update_candidate_cluster(&mut self, now: Time) {
-        let digest = self.bootstrap.digest();
-        if digest != self.candidate_cluster.id {
-            self.candidate_cluster = CandidateCluster { id: digest, since: now };
+    /// Updates `proposed_cluster` from the current state of `bootstrap`.
+    pub(super) fn update_proposed_cluster(&mut self, now: Time) {
+        let cluster_id = self.bootstrap.proposed_cluster();
+        if cluster_id != self.proposed_cluster.id {
+            self.proposed_cluster = ProposedCluster { id: cluster_id, since: now };
         }
     }
 }
 
 impl<A: App> RunningNode<A> {
-    pub(super) fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    pub(super) fn next_request_id(&mut self) -> u64 {
+        self.last_request_id += 1;
+        self.last_request_id
     }
 
     /// The facts about this node that request handling needs, such as the current leader.
@@ -310,32 +317,33 @@ impl<A: App> RunningNode<A> {
         NodeView {
             me,
             leader: raft.leader(),
-            leader_term: raft.leader_term(),
-            contact: raft.contact(),
-            restoring: self.replica.is_restoring(),
+            leader_term: raft.term_if_ready_leader(),
+            last_contact: raft.last_contact(),
+            is_restoring: self.replica.is_restoring(),
         }
     }
 
-    pub(super) fn storage(&self) -> StorageStats {
+    pub(super) fn storage_stats(&self) -> StorageStats {
         self.log_writer.storage().stats()
     }
 
-    /// Whether everything that the node accepted is synced and answered. A node with a full disk
-    /// counts as drained, because its writes can never finish.
-    pub(super) fn is_drained(&self, local: Time) -> bool {
-        let log = &self.log;
-        let idle =
-            log.queued.is_empty() && log.writing.is_none() && self.inbox.completions.is_empty();
-        idle && local < self.replica.deadline() || !self.replica.has_room()
+    /// Whether a stopping node may exit: all its writes are synced, and the replica has no work due.
+    /// A node with a full disk may exit too, because its writes cannot finish.
+    pub(super) fn is_drained(&self, local_time: Time) -> bool {
+        let log = &self.log_thread;
+        let is_idle = log.queued_writes.is_empty()
+            && log.writes_in_progress.is_none()
+            && self.inbox.io_results.is_empty();
+        is_idle && local_time < self.replica.deadline() || !self.replica.disk_has_room()
     }
 
-    pub(super) fn waiting_inputs(&self) -> usize {
-        self.inbox.messages.len() + self.inbox.requests.len() + self.log.queued.len()
+    pub(super) fn waiting_input_count(&self) -> usize {
+        self.inbox.messages.len() + self.inbox.requests.len() + self.log_thread.queued_writes.len()
     }
 
     /// Writes that were handed to the log thread and are not synced.
-    pub(super) fn unsynced(&self) -> impl Iterator<Item = &Write> {
-        self.log.writing.iter().flatten().chain(&self.log.queued)
+    pub(super) fn unsynced_writes(&self) -> impl Iterator<Item = &Write> {
+        self.log_thread.writes_in_progress.iter().flatten().chain(&self.log_thread.queued_writes)
     }
 }
 
@@ -346,7 +354,14 @@ impl SnapshotJob {
         source: Box<dyn SnapshotSource>,
     ) -> SnapshotJob {
         let hasher = XxHash64::default();
-        SnapshotJob { position, membership, source, writer: None, hasher, is_complete: false }
+        SnapshotJob {
+            position,
+            membership,
+            source,
+            writer: None,
+            hasher,
+            has_written_all_pieces: false,
+        }
     }
 
     /// Does one step: opens the file, writes a piece, or finishes the file and returns its
@@ -356,10 +371,10 @@ impl SnapshotJob {
         snapshots: &SnapshotStore,
     ) -> Result<Option<SnapshotMeta>, StorageError> {
         let Some(writer) = &mut self.writer else {
-            self.writer = Some(snapshots.writer(self.position, &self.membership)?);
+            self.writer = Some(snapshots.new_writer(self.position, &self.membership)?);
             return Ok(None);
         };
-        if self.is_complete {
+        if self.has_written_all_pieces {
             let writer = self.writer.take().expect("the writer was checked above");
             return writer.finish().map(Some);
         }
@@ -368,7 +383,7 @@ impl SnapshotJob {
                 self.hasher.write(&piece);
                 writer.write_piece(&piece)?;
             }
-            None => self.is_complete = true,
+            None => self.has_written_all_pieces = true,
         }
         Ok(None)
     }

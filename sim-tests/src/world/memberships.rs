@@ -14,25 +14,28 @@ pub(super) struct Memberships {
 }
 
 impl Memberships {
-    /// Records that the newest membership in some node's log is `membership`, at position `at`.
+    /// Records that the newest membership in some node's log is `membership`, at `position`.
     /// That node knows the log to be committed up to `committed`.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
-        at: LogPosition,
+        position: LogPosition,
         membership: &Membership,
         committed: LogPosition,
     ) {
         if membership.is_empty() {
             return;
         }
-        // Nodes can report the same membership at different positions, depending on their
-        // snapshots. A position before the oldest known one adds nothing, but the commit position
-        // of that node still shows which memberships were truncated.
-        let kept = self.by_position.keys().next().map_or(at, |oldest| at.max(*oldest));
-        self.by_position.entry(kept).or_insert_with(|| membership.clone());
-        if at <= committed {
+        // Nodes can report the same membership at different positions, because a node that knows a
+        // membership only from a snapshot reports the snapshot's position. For example, the oldest
+        // stored membership is at index 20, and another node now reports it at index 10. Treat that
+        // report as one for index 20. The report then adds no membership, but its `committed` can
+        // still show that a later membership will never be committed.
+        let stored_position =
+            self.by_position.keys().next().map_or(position, |oldest| position.max(*oldest));
+        self.by_position.entry(stored_position).or_insert_with(|| membership.clone());
+        if position <= committed {
             // Forget the memberships that are superseded or can no longer be committed.
-            self.by_position.retain(|other, _| *other == kept || committed < *other);
+            self.by_position.retain(|other, _| *other == stored_position || committed < *other);
         }
     }
 
@@ -42,14 +45,14 @@ impl Memberships {
     }
 
     /// The cluster's membership, if exactly one is possible; `None` if there are several, or none.
-    pub(super) fn only(&self) -> Option<&Membership> {
+    pub(super) fn only_possible_membership(&self) -> Option<&Membership> {
         let mut all = self.by_position.values();
         all.next().filter(|_| all.next().is_none())
     }
 
-    /// Whether the voters are changing, or will soon.
+    /// Whether the voters are changing, or a learner is waiting to become a voter.
     pub(super) fn are_changing(&self) -> bool {
-        self.only().is_none_or(|membership| {
+        self.only_possible_membership().is_none_or(|membership| {
             let mut goals = membership.learners().values();
             membership.is_joint() || goals.any(|goal| *goal != LearnerGoal::Reader)
         })
@@ -81,29 +84,30 @@ impl Memberships {
     pub(super) fn have_quorum(&self, is_available: impl Fn(NodeId) -> bool) -> bool {
         self.by_position.values().all(|membership| {
             [membership.voters(), membership.outgoing()].into_iter().all(|voters| {
-                let serving = voters.iter().filter(|id| is_available(**id)).count();
-                voters.is_empty() || voters.len() / 2 < serving
+                let available_count = voters.iter().filter(|id| is_available(**id)).count();
+                voters.is_empty() || voters.len() / 2 < available_count
             })
         })
     }
 
-    /// Whether the cluster keeps a quorum if the `lost` nodes never come back and `removed` is
-    /// removed. This assumes the worst case: lost learners that wait for promotion become voters.
+    /// Whether the cluster keeps a quorum if the nodes for which `is_lost` is true never come back,
+    /// and the node `removed` leaves the membership. The check assumes the worst case: a lost
+    /// learner that waits for promotion still becomes a voter, and so makes the quorum larger.
     pub(super) fn can_survive(
         &self,
-        lost: impl Fn(NodeId) -> bool,
+        is_lost: impl Fn(NodeId) -> bool,
         removed: Option<NodeId>,
     ) -> bool {
-        let lost_learners = |membership: &Membership| {
+        let count_lost_learners = |membership: &Membership| {
             let learners = membership.learners().iter();
-            learners.filter(|(id, goal)| **goal != LearnerGoal::Reader && lost(**id)).count()
+            learners.filter(|(id, goal)| **goal != LearnerGoal::Reader && is_lost(**id)).count()
         };
-        self.have_quorum(|id| !lost(id))
+        self.have_quorum(|id| !is_lost(id))
             && self.by_position.values().all(|membership| {
                 let voters: Vec<NodeId> =
                     membership.voters().iter().copied().filter(|id| Some(*id) != removed).collect();
-                let remaining = voters.iter().filter(|id| !lost(**id)).count();
-                (voters.len() + lost_learners(membership)) / 2 < remaining
+                let surviving_voters = voters.iter().filter(|id| !is_lost(**id)).count();
+                (voters.len() + count_lost_learners(membership)) / 2 < surviving_voters
             })
     }
 }
@@ -127,34 +131,34 @@ mod tests {
     #[test]
     fn an_uncommitted_membership_counts_until_it_cannot_commit() {
         let mut memberships = Memberships::default();
-        memberships.note(at(1, 1), &voters(&[1, 2, 3]), at(5, 1));
+        memberships.record(at(1, 1), &voters(&[1, 2, 3]), at(5, 1));
         assert!(memberships.can_survive(|id| id == NodeId(3), None));
         assert!(!memberships.can_survive(|id| id != NodeId(3), None));
         // An isolated leader has appended a membership at (7, 2), which is not committed.
-        memberships.note(at(7, 2), &voters(&[1, 2]), at(5, 1));
-        assert_eq!(memberships.only(), None);
+        memberships.record(at(7, 2), &voters(&[1, 2]), at(5, 1));
+        assert_eq!(memberships.only_possible_membership(), None);
         assert!(!memberships.can_survive(|id| id == NodeId(2), None));
         // Once (6, 3) is committed, the membership at (7, 2) can no longer be committed.
-        memberships.note(at(6, 3), &voters(&[1, 3, 4]), at(6, 3));
-        memberships.note(at(7, 2), &voters(&[1, 2]), at(5, 1));
+        memberships.record(at(6, 3), &voters(&[1, 3, 4]), at(6, 3));
+        memberships.record(at(7, 2), &voters(&[1, 2]), at(5, 1));
         assert!(memberships.can_survive(|id| id == NodeId(3), None));
-        assert_eq!(memberships.only(), Some(&voters(&[1, 3, 4])));
+        assert_eq!(memberships.only_possible_membership(), Some(&voters(&[1, 3, 4])));
         // The membership at (9, 4) is appended, and later truncated from all logs.
-        memberships.note(at(9, 4), &voters(&[1, 3]), at(8, 3));
-        memberships.note(at(6, 3), &voters(&[1, 3, 4]), at(9, 5));
-        assert_eq!(memberships.only(), Some(&voters(&[1, 3, 4])));
+        memberships.record(at(9, 4), &voters(&[1, 3]), at(8, 3));
+        memberships.record(at(6, 3), &voters(&[1, 3, 4]), at(9, 5));
+        assert_eq!(memberships.only_possible_membership(), Some(&voters(&[1, 3, 4])));
     }
 
     #[test]
     fn a_node_with_an_older_snapshot_also_shows_that_a_membership_was_truncated() {
         let mut memberships = Memberships::default();
         // One node knows the membership from its snapshot at (20, 2), and appends another.
-        memberships.note(at(20, 2), &voters(&[1, 2, 3]), at(20, 2));
-        memberships.note(at(25, 2), &voters(&[1, 2]), at(24, 2));
+        memberships.record(at(20, 2), &voters(&[1, 2, 3]), at(20, 2));
+        memberships.record(at(25, 2), &voters(&[1, 2]), at(24, 2));
         // Another node knows the first membership from its snapshot at (10, 1).
-        memberships.note(at(10, 1), &voters(&[1, 2, 3]), at(24, 2));
-        assert_eq!(memberships.only(), None);
-        memberships.note(at(10, 1), &voters(&[1, 2, 3]), at(25, 3));
-        assert_eq!(memberships.only(), Some(&voters(&[1, 2, 3])));
+        memberships.record(at(10, 1), &voters(&[1, 2, 3]), at(24, 2));
+        assert_eq!(memberships.only_possible_membership(), None);
+        memberships.record(at(10, 1), &voters(&[1, 2, 3]), at(25, 3));
+        assert_eq!(memberships.only_possible_membership(), Some(&voters(&[1, 2, 3])));
     }
 }

@@ -1,8 +1,8 @@
 //! The simulated world: machines, network, clients and faults on one virtual timeline.
 //!
 //! One thread takes events from one queue, ordered by virtual time, then by a random tie-break.
-//! Time jumps from event to event. The result of a run depends only on its plan: the same plan
-//! gives the same [`RunSummary`] with the same hash.
+//! Time jumps from event to event. The result of a run depends only on its [`Plan`] (the seed,
+//! settings, faults and client operations): the same plan gives the same [`RunSummary`].
 //!
 //! The files of this folder are the parts of the world (`clock`, `queue`, `network`, `host`,
 //! `client`, `call`, `packet` ...). They do not use [`World`], which contains them. `events/` has
@@ -35,20 +35,20 @@ use raft_core::node::form;
 use raft_core::storage::meta::DataDir;
 use raft_core::types::{ClusterId, NodeId, Time};
 
-use crate::app::{App, OpId, whole_digest};
+use crate::app::{App, OpId, whole_state_digest};
 use crate::checkers::invariants::Invariants;
 use crate::disk::MachineDisk;
 use crate::observers::Observer;
 use crate::observers::mark_detector::MarkDetector;
-use crate::observers::marks::Marks;
+use crate::observers::marks::CoverageMarks;
 use crate::observers::summary::{Counts, RunSummary};
-use crate::observers::trace::{CopyId, MachineEvent, TraceEvent};
+use crate::observers::trace::{DeliveryId, MachineEvent, TraceEvent};
 use crate::plan::{Cluster, Machine, MachineSet, PerMachine, Plan, Start};
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
 use call::{ActiveCall, CallId};
 use client::Client;
-use events::{CalmPeriod, Recovery};
+use events::{CalmPeriod, RecoveryCheck};
 use hash::RunHash;
 use host::{AppWork, Host, StartFlags};
 use memberships::Memberships;
@@ -61,7 +61,8 @@ use view::WorldView;
 
 pub struct World<A: App> {
     plan: Plan,
-    /// Whether replicas describe each of their decisions, and all observers see all events.
+    /// Whether tracing is on: replicas describe each of their decisions, and `observers` also see
+    /// the events that are only details of replication.
     is_traced: bool,
     now: Time,
     queue: Queue,
@@ -70,57 +71,58 @@ pub struct World<A: App> {
     clients: Vec<Client<A>>,
     /// The requests that nodes are working on.
     calls: BTreeMap<CallId, Box<ActiveCall<A>>>,
-    /// The background tasks of leaders and operators, such as moving slots. They are keyed by the
-    /// id of their current step.
+    /// The background tasks of leaders and operators, such as moving slots (groups of keys) between
+    /// clusters. The tasks are keyed by the id of their current step.
     tasks: BTreeMap<CallId, ActiveTask<A>>,
     /// The last call id that was assigned.
-    last_call: CallId,
+    last_call_id: CallId,
     /// The last id that was assigned to a copy of a message. A duplicated message has two copies.
-    last_copy: CopyId,
-    /// The packets in flight, indexed by the number in their `PacketArrived` event. `free_packets`
-    /// lists the unused slots.
+    last_delivery_id: DeliveryId,
+    /// The packets in flight, indexed by the number in each packet's `PacketArrived` event.
+    /// `free_packet_indexes` lists the unused indexes.
     packets: Vec<Option<Packet<A>>>,
-    free_packets: Vec<u32>,
+    free_packet_indexes: Vec<u32>,
     /// For each fault of the plan: the machine that it affects, while it is active.
     active_faults: Vec<Option<Machine>>,
-    /// The indexes in `plan.faults` of the triggered faults that are waiting for a process to reach
-    /// a certain state.
-    triggers: Vec<usize>,
-    /// The machines that have applied commands since `triggers` was last checked. Only on these can
-    /// a slot move have reached a new step.
+    /// The indexes in `plan.faults` of the faults that are waiting for their trigger: they strike
+    /// when a process reaches a certain state.
+    waiting_triggers: Vec<usize>,
+    /// The machines that have applied commands since `waiting_triggers` was last checked. Some
+    /// faults wait until a move of keys between clusters reaches a certain step. Only an applied
+    /// command can advance a move, so the world looks for that step only on these machines.
     machines_with_new_commands: MachineSet,
-    /// For each node and cluster id: when the node last answered that it would form that cluster.
-    agreed_at: BTreeMap<(NodeId, ClusterId), Time>,
+    /// For each node and cluster id: the last time at which the node agreed to form that cluster.
+    agreed_to_form_at: BTreeMap<(NodeId, ClusterId), Time>,
     /// For each cluster: the memberships that may be in force.
     memberships: Vec<Memberships>,
     /// For each cluster: its number of elections and its commit index.
-    progress: Vec<ClusterProgress>,
-    /// For each cluster: the current period without faults; `None` while something is wrong.
-    calm: Vec<Option<CalmPeriod>>,
+    cluster_progress: Vec<ClusterProgress>,
+    /// For each cluster: the current period without faults; `None` outside such a period.
+    calm_periods: Vec<Option<CalmPeriod>>,
     phase: Phase,
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
     rng: Rng,
     /// Buffers that are used again, to save allocations.
-    spare_work: Option<Box<AppWork<A>>>,
-    spare_frames: Vec<BytesMut>,
-    /// The observers that every run has. They see each event before the others do.
+    spare_work_buffer: Option<Box<AppWork<A>>>,
+    spare_frame_buffers: Vec<BytesMut>,
+    /// This field and the next are the built-in observers. They see each event before `observers`.
     invariants: Invariants<A>,
     mark_detector: MarkDetector,
     observers: Vec<Box<dyn Observer<A>>>,
     violation: Option<Violation>,
     counts: Counts,
     /// The coverage marks (rare situations that some run must reach) hit in this run.
-    marks: Marks,
+    marks: CoverageMarks,
     hash: RunHash,
 }
 
 #[derive(Clone, Copy, Default)]
 struct ClusterProgress {
     /// How many times a node of the cluster became the leader.
-    elections: u64,
+    election_count: u64,
     /// The highest commit index of any node.
-    committed: u64,
+    commit_index: u64,
     /// Whether the cluster has received its first shard map. Only used in plans with several
     /// clusters.
     has_shard_map: bool,
@@ -129,9 +131,9 @@ struct ClusterProgress {
 enum Phase {
     /// Faults are injected and clients send requests.
     Faults,
-    /// The faults are over. Each listed cluster has to serve again with a quorum, and then with all
-    /// its members.
-    Recovery(Vec<Recovery>),
+    /// The faults are over. Each listed cluster has to serve requests again, first with only a
+    /// quorum of its members and then with all of them.
+    Recovery(Vec<RecoveryCheck>),
     /// All clusters have recovered. All moves of slots between them have to end by the given time.
     FinishingMoves(Time),
     Done,
@@ -148,46 +150,47 @@ impl<A: App> World<A> {
     /// If the plan cannot be run ([`Plan::validation_error`]).
     pub fn new(plan: Plan) -> World<A> {
         assert_eq!(plan.validation_error(), None, "the plan is invalid");
-        let stream = |name, number| Rng::stream(plan.seed, name, number);
-        let machines = plan.machine_count();
+        let rng_stream = |name, number| Rng::stream(plan.seed, name, number);
+        let machine_count = plan.machine_count();
         let hosts = plan.machines().map(|Machine(number)| {
-            let disk = MachineDisk::new(stream("disk", number.into()).bits(), plan.encrypted);
+            let disk = MachineDisk::new(rng_stream("disk", number.into()).bits(), plan.encrypted);
             disk.set_latency(plan.disk);
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);
-            Host::new(disk, drift_ppm, stream("machine", number.into()))
+            Host::new(disk, drift_ppm, rng_stream("machine", number.into()))
         });
         let last_client = plan.ops.iter().map(|op| op.what.client).max().unwrap_or(0);
-        let clients = (0..=last_client.max(plan.clusters - 1)).map(|it| Machine(it % machines));
+        let clients =
+            (0..=last_client.max(plan.clusters - 1)).map(|it| Machine(it % machine_count));
         World {
             is_traced: false,
             now: Time(0),
-            queue: Queue::new(stream("ties", 0)),
+            queue: Queue::new(rng_stream("ties", 0)),
             hosts: hosts.collect(),
-            network: Network::new(machines.into(), stream("network", 0)),
+            network: Network::new(machine_count.into(), rng_stream("network", 0)),
             clients: clients.map(Client::new).collect(),
             calls: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            last_call: CallId(0),
-            last_copy: CopyId(0),
+            last_call_id: CallId(0),
+            last_delivery_id: DeliveryId(0),
             packets: Vec::new(),
-            free_packets: Vec::new(),
+            free_packet_indexes: Vec::new(),
             active_faults: vec![None; plan.faults.len()],
-            triggers: Vec::new(),
+            waiting_triggers: Vec::new(),
             machines_with_new_commands: MachineSet::default(),
-            agreed_at: BTreeMap::new(),
+            agreed_to_form_at: BTreeMap::new(),
             memberships: plan.clusters().map(|_| Memberships::default()).collect(),
-            progress: vec![ClusterProgress::default(); plan.clusters.into()],
-            calm: plan.clusters().map(|_| None).collect(),
+            cluster_progress: vec![ClusterProgress::default(); plan.clusters.into()],
+            calm_periods: plan.clusters().map(|_| None).collect(),
             phase: Phase::Faults,
-            rng: stream("world", 0),
-            spare_work: None,
-            spare_frames: Vec::new(),
+            rng: rng_stream("world", 0),
+            spare_work_buffer: None,
+            spare_frame_buffers: Vec::new(),
             invariants: Invariants::new(&plan),
             mark_detector: MarkDetector::default(),
             observers: Vec::new(),
             violation: None,
             counts: Counts::default(),
-            marks: Marks::default(),
+            marks: CoverageMarks::default(),
             hash: RunHash::default(),
             plan,
         }
@@ -204,41 +207,43 @@ impl<A: App> World<A> {
         self.is_traced = true;
     }
 
-    /// Runs the plan to its end or to the first broken rule. A panic is a broken rule.
+    /// Runs the plan to its end, or until a [`Rule`] is broken. A panic also counts as a violation.
     pub fn run(mut self) -> RunSummary {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.run_events())) {
             // The world may be inconsistent, so observers get no more events. The counts are still
             // right.
-            let what = format!("panicked: {}", panic_message(&*panic));
-            self.violation = Some(Violation { rule: Rule::I20, what });
+            let details = format!("panicked: {}", panic_message(&*panic));
+            self.violation = Some(Violation { rule: Rule::I20, details });
         }
-        self.marks.join(Observer::<A>::marks(&self.mark_detector));
-        self.observers.iter().for_each(|observer| self.marks.join(observer.marks()));
-        self.counts.elections = self.progress.iter().map(|it| it.elections).sum();
-        self.counts.committed = self.progress.iter().map(|it| it.committed).sum();
+        self.marks.merge(Observer::<A>::marks(&self.mark_detector));
+        self.observers.iter().for_each(|observer| self.marks.merge(observer.marks()));
+        self.counts.elections = self.cluster_progress.iter().map(|it| it.election_count).sum();
+        self.counts.committed_entries =
+            self.cluster_progress.iter().map(|it| it.commit_index).sum();
         RunSummary {
             hash: self.hash.value(),
             failure: self.violation,
-            ended: self.now,
+            ended_at: self.now,
             counts: self.counts,
             marks: self.marks,
         }
     }
 
     fn run_events(&mut self) {
-        self.begin();
+        self.schedule_initial_events();
         while self.violation.is_none() && !matches!(self.phase, Phase::Done) {
             let Some((now, event)) = self.queue.pop() else {
-                return self.break_rule(Rule::World, "the event queue is empty".to_owned());
+                return self.record_violation(Rule::World, "the event queue is empty".to_owned());
             };
             self.now = now;
             self.counts.events += 1;
             self.hash.add(now.0, event.code());
             if EVENTS_MAX < self.counts.events {
-                return self.break_rule(Rule::World, "the run has too many events".to_owned());
+                return self
+                    .record_violation(Rule::World, "the run has too many events".to_owned());
             }
             self.handle(event);
-            if !self.triggers.is_empty() {
+            if !self.waiting_triggers.is_empty() {
                 self.fire_triggers();
             }
         }
@@ -248,27 +253,28 @@ impl<A: App> World<A> {
 
     /// Schedules the first start of each machine, the faults and client operations of the plan, and
     /// the periodic events.
-    fn begin(&mut self) {
+    fn schedule_initial_events(&mut self) {
         if self.plan.start == Start::Formed {
             self.plan.clusters().for_each(|cluster| self.form_cluster(cluster));
         }
         for machine in self.plan.clusters().flat_map(|it| self.plan.spares_of(it)) {
-            self.hosts[machine].flags = StartFlags::NotStarted;
+            self.hosts[machine].start_flags = StartFlags::UnusedSpare;
         }
         for machine in self.plan.machines() {
-            let after = self.rng.uniform_duration(Duration::ZERO, Duration::from_millis(50));
-            self.schedule_after(machine, after, ProcessEvent::Start);
+            let delay = self.rng.uniform_duration(Duration::ZERO, Duration::from_millis(50));
+            self.schedule_for_process(machine, delay, ProcessEvent::Start);
         }
         let faults = (0..).zip(&self.plan.faults);
-        self.queue
-            .push_planned(faults.map(|(line, fault)| (Time(0) + fault.at, Event::Fault(line))));
+        self.queue.push_planned(
+            faults.map(|(index, fault)| (Time(0) + fault.at, Event::BeginFault(index))),
+        );
         let ops = (0..).zip(&self.plan.ops);
-        self.queue.push_planned(ops.map(|(line, op)| (Time(0) + op.at, Event::Op(line))));
+        self.queue.push_planned(ops.map(|(index, op)| (Time(0) + op.at, Event::BeginOp(index))));
         self.queue.push(Time(0) + self.plan.fault_phase, Event::EndOfFaultPhase);
         self.queue.push(Time(0), Event::CheckBetweenFaults);
         self.queue.push(Time(0), Event::Upkeep);
         if 1 < self.plan.clusters {
-            self.queue.push(Time(0), Event::AssignKeys);
+            self.queue.push(Time(0), Event::SendFirstShardMaps);
         }
     }
 
@@ -293,18 +299,19 @@ impl<A: App> World<A> {
             .expect("every machine is a voter or a learner");
         for (machine, mut dir) in dirs {
             let seed = self.hosts[machine].rng.bits();
-            let cluster = form(&mut dir, &membership, &storage_options(&self.plan.settings, seed))
-                .expect("a new disk does not fail");
+            let cluster_id =
+                form(&mut dir, &membership, &storage_options(&self.plan.settings, seed))
+                    .expect("a new disk does not fail");
             drop(dir);
-            self.hosts[machine].disk.end_processes();
-            self.emit_on(machine, MachineEvent::ClusterFormed(cluster));
+            self.hosts[machine].disk.close_files_and_unlock();
+            self.emit_on_machine(machine, MachineEvent::ClusterFormed(cluster_id));
         }
     }
 
     fn handle(&mut self, event: Event) {
         let is_fault_phase = matches!(self.phase, Phase::Faults);
         match event {
-            Event::Process { machine, incarnation, what } => {
+            Event::Process { machine, incarnation, event: what } => {
                 let host = &self.hosts[machine];
                 if host.incarnation != incarnation {
                     return;
@@ -315,41 +322,41 @@ impl<A: App> World<A> {
                 self.handle_process_event(machine, what);
             }
             Event::PacketArrived(number) => self.deliver_packet(number),
-            Event::Op(line) if is_fault_phase && self.all_clusters_have_shard_map() => {
-                self.enqueue_op(self.plan.ops[line as usize].what)
+            Event::BeginOp(index) if is_fault_phase && self.all_clusters_have_shard_map() => {
+                self.enqueue_op(self.plan.ops[index as usize].what)
             }
-            Event::Fault(line) if is_fault_phase => self.inject_fault(line as usize),
-            Event::Op(_) | Event::Fault(_) => {}
+            Event::BeginFault(index) if is_fault_phase => self.inject_fault(index as usize),
+            Event::BeginOp(_) | Event::BeginFault(_) => {}
             Event::ClientTimeout(client, op) => self.on_client_timeout(client, OpId(op)),
             Event::CallTimeout(call) => self.on_call_timeout(call),
-            Event::FaultOver(line) => self.end_fault(line as usize),
-            Event::ToggleCut(line) => self.toggle_cut(line as usize),
-            Event::EndOfFaultPhase => self.end_faults(),
+            Event::EndFault(index) => self.end_fault(index as usize),
+            Event::ToggleFlappingCut(index) => self.toggle_cut(index as usize),
+            Event::EndOfFaultPhase => self.end_fault_phase(),
             Event::CheckLiveness => self.check_liveness(),
             Event::CheckBetweenFaults => self.check_between_faults(),
-            Event::AssignKeys => self.assign_keys(),
+            Event::SendFirstShardMaps => self.send_first_shard_maps(),
             Event::Upkeep => self.run_upkeep(),
-            Event::Task(step) => self.step_task(step),
-            Event::CheckMoves => self.check_moves(),
+            Event::StepTask(step_id) => self.step_task(step_id),
+            Event::CheckMovesEnded => self.check_moves(),
         }
     }
 
     fn handle_process_event(&mut self, machine: Machine, event: ProcessEvent) {
         match event {
             ProcessEvent::Start => self.start(machine),
-            ProcessEvent::Opened => self.finish_opening(machine),
-            ProcessEvent::Formed => self.finish_forming(machine),
-            ProcessEvent::BootstrapWake => self.on_bootstrap_timer(machine),
+            ProcessEvent::DiskOpened => self.finish_opening(machine),
+            ProcessEvent::ClusterFormed => self.finish_forming(machine),
+            ProcessEvent::BootstrapTimer => self.on_bootstrap_timer(machine),
             ProcessEvent::RaftPass => self.run_scheduled_pass(machine),
-            ProcessEvent::RaftWake => self.on_raft_timer(machine),
-            ProcessEvent::LogDone => self.finish_log_write(machine),
-            ProcessEvent::LogWake => self.on_log_timer(machine),
-            ProcessEvent::SegmentDone => self.finish_segment_job(machine),
-            ProcessEvent::RemovalDone => self.finish_removal(machine),
+            ProcessEvent::RaftTimer => self.on_raft_timer(machine),
+            ProcessEvent::LogSynced => self.finish_log_write(machine),
+            ProcessEvent::LogTimer => self.on_log_timer(machine),
+            ProcessEvent::SegmentCreated => self.finish_segment_job(machine),
+            ProcessEvent::FilesRemoved => self.finish_removal(machine),
             ProcessEvent::SnapshotStep => self.run_snapshot_step(machine),
             ProcessEvent::SnapshotRead => self.finish_snapshot_read(machine),
             ProcessEvent::StopNode => self.stop_node(machine),
-            ProcessEvent::Resume => self.emit_on(machine, MachineEvent::Resumed),
+            ProcessEvent::Resume => self.emit_on_machine(machine, MachineEvent::Resumed),
             ProcessEvent::ReplaceDisk => self.replace_disk(machine, Duration::ZERO),
         }
     }
@@ -361,7 +368,7 @@ impl<A: App> World<A> {
             if let Some(running) = host.running() {
                 let raft = running.replica.raft();
                 add(raft.term().0 << 32 ^ raft.log().committed().0);
-                add(whole_digest(running.replica.state().inner()));
+                add(whole_state_digest(running.replica.state().inner()));
             }
         }
     }
@@ -372,57 +379,59 @@ impl<A: App> World<A> {
         self.hosts[machine].clock.read(self.now)
     }
 
-    /// The machine of a node, if the plan has it. A message might name a node that does not exist.
+    /// The machine of a node; `None` if the plan has no such machine. That can happen because a
+    /// message might name a node that does not exist.
     fn machine_of_node(&self, node: NodeId) -> Option<Machine> {
         machine_of_node(node).filter(|machine| machine.0 < self.plan.machine_count())
     }
 
-    fn schedule(&mut self, after: Duration, event: Event) {
-        self.queue.push(self.now + after, event);
+    fn schedule(&mut self, delay: Duration, event: Event) {
+        self.queue.push(self.now + delay, event);
     }
 
     /// Schedules an event for this machine's current process, after the given delay. The event is
     /// ignored if that process has ended by then.
-    fn schedule_after(&mut self, machine: Machine, after: Duration, what: ProcessEvent) {
-        self.schedule_at(machine, self.now + after, what);
+    fn schedule_for_process(&mut self, machine: Machine, delay: Duration, event: ProcessEvent) {
+        self.schedule_for_process_at(machine, self.now + delay, event);
     }
 
-    /// Like `schedule_after`, but at an absolute time. If `at` is [`Time::NEVER`], nothing is
+    /// Like `schedule_for_process`, but at an absolute time. If `at` is [`Time::NEVER`], nothing is
     /// scheduled.
-    fn schedule_at(&mut self, machine: Machine, at: Time, what: ProcessEvent) {
+    fn schedule_for_process_at(&mut self, machine: Machine, at: Time, event: ProcessEvent) {
         let incarnation = self.hosts[machine].incarnation;
-        self.queue.push(at, Event::Process { machine, incarnation, what });
+        self.queue.push(at, Event::Process { machine, incarnation, event });
     }
 
-    /// Shows an event to all observers. This function and the first steps of the built-in observers
-    /// are inlined, so that each call site keeps only the code for its kind of event.
+    /// Shows an event to all observers. This function is inlined, and so are the `observe` methods
+    /// of `invariants` and `mark_detector`. The compiler then knows the kind of event at each call
+    /// site, and drops the code for all other kinds.
     #[inline(always)]
     fn emit(&mut self, event: TraceEvent<'_, A>) {
         let view = WorldView { plan: &self.plan, hosts: &self.hosts };
-        let mut record = |result| {
+        let mut record_violation = |result| {
             if let Err(violation) = result {
                 self.violation.get_or_insert(violation);
             }
         };
-        record(self.invariants.observe(self.now, &event, &view));
-        record(self.mark_detector.observe(self.now, &event, &view));
+        record_violation(self.invariants.observe(self.now, &event, &view));
+        record_violation(self.mark_detector.observe(self.now, &event, &view));
         if self.is_traced || !event.is_replication_detail() {
             for observer in &mut self.observers {
-                record(observer.observe(self.now, &event, &view));
+                record_violation(observer.observe(self.now, &event, &view));
             }
         }
     }
 
     #[inline(always)]
-    fn emit_on(&mut self, machine: Machine, event: MachineEvent<'_>) {
-        self.emit(TraceEvent::On(machine, event));
+    fn emit_on_machine(&mut self, machine: Machine, event: MachineEvent<'_>) {
+        self.emit(TraceEvent::OnMachine(machine, event));
     }
 
     /// Ends the run because the world itself, rather than an observer, found a broken rule. Only
     /// the first violation of a run is kept.
     #[cold]
-    fn break_rule(&mut self, rule: Rule, what: String) {
-        self.violation.get_or_insert(Violation { rule, what });
+    fn record_violation(&mut self, rule: Rule, details: String) {
+        self.violation.get_or_insert(Violation { rule, details });
     }
 }
 

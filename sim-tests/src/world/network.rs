@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use raft_core::types::Time;
 
-use crate::observers::trace::Loss;
+use crate::observers::trace::LossReason;
 use crate::plan::{LinkQuality, Links, MACHINES_MAX, Machine, MachineSet, Target};
 use crate::rng::Rng;
 
-/// All directed links of a world.
+/// All links between the simulated machines. Each direction between two machines is its own link.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
-    machines: usize,
+    machine_count: usize,
     rng: Rng,
     /// The current quality of each link; `None` if it is cut.
-    quality: Vec<Option<LinkQuality>>,
-    /// For each link with limited bandwidth: when it will have transmitted all queued messages.
+    link_qualities: Vec<Option<LinkQuality>>,
+    /// For each link with limited bandwidth: the time at which its queue of messages will be empty.
     busy_until: Vec<Time>,
     /// The faults in effect, oldest first.
     faults: Vec<LinkFault>,
@@ -30,7 +30,7 @@ pub(super) type LinkSet = [MachineSet; MACHINES_MAX as usize];
 
 #[derive(Clone, Copy, Debug)]
 struct LinkFault {
-    /// The number of the fault in the plan.
+    /// The number of the fault in the plan (the script of a simulation run).
     number: usize,
     links: LinkSet,
     effect: LinkEffect,
@@ -40,100 +40,108 @@ struct LinkFault {
 pub(super) enum LinkEffect {
     Quality(LinkQuality),
     Cut,
-    /// A flapping (intermittent) cut, in the phase in which messages get through.
+    /// Messages get through for now. A flapping (intermittent) cut alternates between `Cut` and
+    /// this effect.
     SuspendedCut,
 }
 
 /// What happens to a message on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum Delivery {
     /// The message is lost.
-    Lost(Loss),
-    /// The message arrives with the delay `after`. If it is duplicated, `again` is the delay of the
-    /// second copy, also counted from now. If `corrupt`, the first copy is damaged.
-    Arrives { after: Duration, again: Option<Duration>, corrupt: bool },
+    Lost(LossReason),
+    /// The message arrives after `delay`. If it is duplicated, `duplicate_delay` is the delay of
+    /// the second copy, also counted from now. If `is_corrupt`, the first copy is damaged.
+    Arrives { delay: Duration, duplicate_delay: Option<Duration>, is_corrupt: bool },
 }
 
-/// The longest additional delay of a stalled message.
+/// A link holds back (stalls) a few random messages. This is the longest delay that a stall adds.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
 impl Network {
     /// Creates a fault-free network for this many machines.
-    pub(super) fn new(machines: usize, rng: Rng) -> Network {
-        assert!(machines <= usize::from(MACHINES_MAX), "a `LinkSet` has a bit for each link");
-        let links = machines * machines;
-        let quality = vec![Some(LinkQuality::GOOD); links];
-        let busy_until = vec![Time(0); links];
-        Network { machines, rng, quality, busy_until, faults: Vec::new() }
+    pub(super) fn new(machine_count: usize, rng: Rng) -> Network {
+        assert!(machine_count <= usize::from(MACHINES_MAX), "a `LinkSet` has a bit for each link");
+        let link_count = machine_count * machine_count;
+        let link_qualities = vec![Some(LinkQuality::GOOD); link_count];
+        let busy_until = vec![Time(0); link_count];
+        Network { machine_count, rng, link_qualities, busy_until, faults: Vec::new() }
     }
 
     /// Decides whether and when a message of `bytes` bytes arrives. With `bytes` 0, the message
     /// bypasses the link's bandwidth limit and queue.
-    pub(super) fn route(&mut self, now: Time, from: Machine, to: Machine, bytes: u64) -> Route {
-        let link = self.link(from, to);
-        let Some(quality) = self.quality[link] else {
-            return Route::Lost(Loss::Cut);
+    pub(super) fn route(&mut self, now: Time, from: Machine, to: Machine, bytes: u64) -> Delivery {
+        let link = self.link_index(from, to);
+        let Some(quality) = self.link_qualities[link] else {
+            return Delivery::Lost(LossReason::LinkCut);
         };
-        let mut after = Duration::ZERO;
+        let mut delay = Duration::ZERO;
         if 0 < bytes && 0 < quality.bytes_per_second {
-            let time = |bytes: u64| {
+            let transmit_time = |bytes: u64| {
                 Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / quality.bytes_per_second)
             };
-            let begin = self.busy_until[link].max(now);
-            if now < begin && time(quality.queue_bytes_max) < begin.since(now) + time(bytes) {
-                return Route::Lost(Loss::Full);
+            let transmit_start = self.busy_until[link].max(now);
+            if now < transmit_start
+                && transmit_time(quality.queue_bytes_max)
+                    < transmit_start.since(now) + transmit_time(bytes)
+            {
+                return Delivery::Lost(LossReason::QueueFull);
             }
-            self.busy_until[link] = begin + time(bytes);
-            after = self.busy_until[link].since(now);
+            self.busy_until[link] = transmit_start + transmit_time(bytes);
+            delay = self.busy_until[link].since(now);
         }
         let rng = &mut self.rng;
         if rng.chance_ppm(quality.loss_ppm) {
-            return Route::Lost(Loss::Link);
+            return Delivery::Lost(LossReason::RandomDrop);
         }
-        after += rng.uniform_duration(quality.delay_min, quality.delay_max);
+        delay += rng.uniform_duration(quality.delay_min, quality.delay_max);
         if rng.chance_ppm(quality.stall_ppm) {
-            after += rng.uniform_duration(Duration::ZERO, STALL_MAX);
+            delay += rng.uniform_duration(Duration::ZERO, STALL_MAX);
         }
-        let again = rng.chance_ppm(quality.duplicate_ppm).then(|| {
+        let duplicate_delay = rng.chance_ppm(quality.duplicate_ppm).then(|| {
             let longest = quality.duplicate_delay_max;
             let prefers_short_delay = rng.coin();
-            after
+            delay
                 + if prefers_short_delay {
                     rng.log_uniform_duration(Duration::ZERO, longest)
                 } else {
                     rng.uniform_duration(Duration::ZERO, longest)
                 }
         });
-        Route::Arrives { after, again, corrupt: rng.chance_ppm(quality.corrupt_ppm) }
+        Delivery::Arrives {
+            delay,
+            duplicate_delay,
+            is_corrupt: rng.chance_ppm(quality.corrupt_ppm),
+        }
     }
 
-    pub(super) fn is_open(&self, from: Machine, to: Machine) -> bool {
-        self.quality[self.link(from, to)].is_some()
+    pub(super) fn is_link_up(&self, from: Machine, to: Machine) -> bool {
+        self.link_qualities[self.link_index(from, to)].is_some()
     }
 
-    /// Applies `effect` to `links` until [`Network::end`] is called with the same fault `number`.
-    pub(super) fn begin(&mut self, number: usize, links: LinkSet, effect: LinkEffect) {
+    /// Applies `effect` to `links` until [`Network::end_fault`] is called with the same `number`.
+    pub(super) fn begin_fault(&mut self, number: usize, links: LinkSet, effect: LinkEffect) {
         self.faults.push(LinkFault { number, links, effect });
         self.update_quality();
     }
 
     /// Switches the flapping cut with this fault number between cut and connected.
-    pub(super) fn toggle(&mut self, number: usize) {
+    pub(super) fn toggle_cut(&mut self, number: usize) {
         for fault in self.faults.iter_mut().filter(|it| it.number == number) {
-            let is_open = matches!(fault.effect, LinkEffect::SuspendedCut);
-            fault.effect = if is_open { LinkEffect::Cut } else { LinkEffect::SuspendedCut };
+            let is_suspended = matches!(fault.effect, LinkEffect::SuspendedCut);
+            fault.effect = if is_suspended { LinkEffect::Cut } else { LinkEffect::SuspendedCut };
         }
         self.update_quality();
     }
 
-    pub(super) fn end(&mut self, number: usize) {
+    pub(super) fn end_fault(&mut self, number: usize) {
         self.faults.retain(|fault| fault.number != number);
         self.update_quality();
     }
 
     /// The set of links that `links` describes. `resolve` maps a target, such as the leader, to its
     /// current machine.
-    pub(super) fn select(
+    pub(super) fn select_links(
         &self,
         links: Links,
         resolve: impl Fn(Target) -> Option<Machine>,
@@ -146,15 +154,15 @@ impl Network {
             Links::From(a, b) => (a, b) == (from, to),
             Links::Split(side) => side.contains(from) != side.contains(to),
             Links::NotRing => {
-                let (a, b, n) = (usize::from(from.0), usize::from(to.0), self.machines);
+                let (a, b, n) = (usize::from(from.0), usize::from(to.0), self.machine_count);
                 (a + 1) % n != b && (b + 1) % n != a
             }
             Links::Bridge(bridge) => {
-                let is_first_half = |it: Machine| usize::from(it.0) * 2 < self.machines;
+                let is_first_half = |it: Machine| usize::from(it.0) * 2 < self.machine_count;
                 from != bridge && to != bridge && is_first_half(from) != is_first_half(to)
             }
         };
-        let all = (0..self.machines as u8).map(Machine);
+        let all = (0..self.machine_count as u8).map(Machine);
         std::array::from_fn(|from| {
             let from = Machine(from as u8);
             all.clone().filter(|to| from != *to && is_chosen(from, *to)).collect()
@@ -164,22 +172,24 @@ impl Network {
     /// Recomputes the quality of all links. A cut overrides any quality. If several faults set the
     /// quality of a link, the newest fault wins.
     fn update_quality(&mut self) {
-        for (link, quality) in self.quality.iter_mut().enumerate() {
-            let (from, to) = (link / self.machines, Machine((link % self.machines) as u8));
-            let mut effects = self.faults.iter().filter(|it| it.links[from].contains(to));
-            let updated = effects.try_fold(LinkQuality::GOOD, |before, fault| match fault.effect {
-                LinkEffect::Quality(quality) => Some(quality),
-                LinkEffect::SuspendedCut => Some(before),
-                LinkEffect::Cut => None,
-            });
+        for (link, quality) in self.link_qualities.iter_mut().enumerate() {
+            let (from, to) =
+                (link / self.machine_count, Machine((link % self.machine_count) as u8));
+            let mut link_faults = self.faults.iter().filter(|it| it.links[from].contains(to));
+            let updated =
+                link_faults.try_fold(LinkQuality::GOOD, |before, fault| match fault.effect {
+                    LinkEffect::Quality(quality) => Some(quality),
+                    LinkEffect::SuspendedCut => Some(before),
+                    LinkEffect::Cut => None,
+                });
             if *quality != updated {
                 (*quality, self.busy_until[link]) = (updated, Time(0));
             }
         }
     }
 
-    fn link(&self, from: Machine, to: Machine) -> usize {
-        usize::from(from.0) * self.machines + usize::from(to.0)
+    fn link_index(&self, from: Machine, to: Machine) -> usize {
+        usize::from(from.0) * self.machine_count + usize::from(to.0)
     }
 }
 
@@ -187,66 +197,74 @@ impl Network {
 mod tests {
     use super::*;
 
-    fn network(machines: usize) -> Network {
+    fn new_network(machines: usize) -> Network {
         Network::new(machines, Rng::new(1))
     }
 
     fn open_links(network: &Network) -> Vec<(u8, u8)> {
-        let all = 0..network.machines as u8;
+        let all = 0..network.machine_count as u8;
         let pairs = all.clone().flat_map(|a| all.clone().map(move |b| (a, b)));
-        pairs.filter(|(a, b)| a != b && network.is_open(Machine(*a), Machine(*b))).collect()
+        pairs.filter(|(a, b)| a != b && network.is_link_up(Machine(*a), Machine(*b))).collect()
     }
 
     #[test]
     fn each_kind_of_cut_cuts_the_right_links() {
-        let cut = |links| {
-            let mut it = network(4);
-            let set = it.select(links, |_| Some(Machine(0)));
-            it.begin(1, set, LinkEffect::Cut);
-            let still_open = open_links(&it);
-            it.end(1);
-            assert_eq!(open_links(&it).len(), 12, "{links:?} heals");
+        let open_links_after_cut = |links| {
+            let mut network = new_network(4);
+            let set = network.select_links(links, |_| Some(Machine(0)));
+            network.begin_fault(1, set, LinkEffect::Cut);
+            let still_open = open_links(&network);
+            network.end_fault(1);
+            assert_eq!(open_links(&network).len(), 12, "{links:?} heals");
             still_open
         };
-        assert_eq!(cut(Links::All), []);
-        assert_eq!(cut(Links::Around(Target::Leader)).len(), 6);
-        assert!(!cut(Links::Out(Target::Leader)).iter().any(|(from, _)| *from == 0));
-        assert!(!cut(Links::Into(Target::Leader)).iter().any(|(_, to)| *to == 0));
-        assert_eq!(cut(Links::From(Machine(1), Machine(2))).len(), 11);
+        assert_eq!(open_links_after_cut(Links::All), []);
+        assert_eq!(open_links_after_cut(Links::Around(Target::Leader)).len(), 6);
+        assert!(
+            !open_links_after_cut(Links::Out(Target::Leader)).iter().any(|(from, _)| *from == 0)
+        );
+        assert!(!open_links_after_cut(Links::Into(Target::Leader)).iter().any(|(_, to)| *to == 0));
+        assert_eq!(open_links_after_cut(Links::From(Machine(1), Machine(2))).len(), 11);
         assert_eq!(
-            cut(Links::Split([Machine(0), Machine(1)].into_iter().collect())),
+            open_links_after_cut(Links::Split([Machine(0), Machine(1)].into_iter().collect())),
             [(0, 1), (1, 0), (2, 3), (3, 2)]
         );
-        assert!(!cut(Links::NotRing).contains(&(0, 2)));
-        assert!(cut(Links::NotRing).contains(&(3, 0)));
-        let bridge = cut(Links::Bridge(Machine(1)));
+        assert!(!open_links_after_cut(Links::NotRing).contains(&(0, 2)));
+        assert!(open_links_after_cut(Links::NotRing).contains(&(3, 0)));
+        let bridge = open_links_after_cut(Links::Bridge(Machine(1)));
         assert!(bridge.contains(&(1, 3)) && bridge.contains(&(0, 1)) && !bridge.contains(&(0, 3)));
     }
 
     #[test]
     fn a_link_is_cut_until_its_last_cut_ends_and_the_newest_quality_wins() {
-        let mut it = network(2);
-        let all = it.select(Links::All, |_| None);
+        let mut network = new_network(2);
+        let all = network.select_links(Links::All, |_| None);
         let lossy = LinkQuality { loss_ppm: 1_000_000, ..LinkQuality::GOOD };
-        it.begin(1, all, LinkEffect::Quality(lossy));
-        it.begin(2, all, LinkEffect::Quality(LinkQuality::GOOD));
-        it.begin(3, all, LinkEffect::Cut);
-        it.begin(4, all, LinkEffect::Cut);
-        it.end(3);
-        assert_eq!(it.route(Time(0), Machine(0), Machine(1), 0), Route::Lost(Loss::Cut));
-        it.toggle(4);
+        network.begin_fault(1, all, LinkEffect::Quality(lossy));
+        network.begin_fault(2, all, LinkEffect::Quality(LinkQuality::GOOD));
+        network.begin_fault(3, all, LinkEffect::Cut);
+        network.begin_fault(4, all, LinkEffect::Cut);
+        network.end_fault(3);
+        assert_eq!(
+            network.route(Time(0), Machine(0), Machine(1), 0),
+            Delivery::Lost(LossReason::LinkCut)
+        );
+        network.toggle_cut(4);
         assert!(matches!(
-            it.route(Time(0), Machine(0), Machine(1), 0),
-            Route::Arrives { corrupt: false, .. }
+            network.route(Time(0), Machine(0), Machine(1), 0),
+            Delivery::Arrives { is_corrupt: false, .. }
         ));
-        it.end(2);
-        assert_eq!(it.route(Time(0), Machine(0), Machine(1), 0), Route::Lost(Loss::Link));
+        network.end_fault(2);
+        assert_eq!(
+            network.route(Time(0), Machine(0), Machine(1), 0),
+            Delivery::Lost(LossReason::RandomDrop)
+        );
     }
 
     #[test]
     fn a_slow_link_queues_messages_and_loses_them_when_the_queue_is_full() {
-        let mut it = network(2);
-        let all = it.select(Links::All, |_| None);
+        let mut network = new_network(2);
+        let all = network.select_links(Links::All, |_| None);
         let no_delay = (Duration::ZERO, Duration::ZERO);
         let slow = LinkQuality {
             bytes_per_second: 1_000,
@@ -255,18 +273,18 @@ mod tests {
             delay_max: no_delay.1,
             ..LinkQuality::GOOD
         };
-        it.begin(1, all, LinkEffect::Quality(slow));
+        network.begin_fault(1, all, LinkEffect::Quality(slow));
         let mut send = |second: u64, bytes| {
             let now = Time(0) + Duration::from_secs(second);
-            match it.route(now, Machine(0), Machine(1), bytes) {
-                Route::Arrives { after, .. } => Some(after.as_secs()),
-                Route::Lost(why) => {
-                    assert_eq!(why, Loss::Full);
+            match network.route(now, Machine(0), Machine(1), bytes) {
+                Delivery::Arrives { delay, .. } => Some(delay.as_secs()),
+                Delivery::Lost(why) => {
+                    assert_eq!(why, LossReason::QueueFull);
                     None
                 }
             }
         };
-        assert_eq!(send(0, 5_000), Some(5), "a single message always fits");
+        assert_eq!(send(0, 5_000), Some(5), "an idle link accepts a message of any size");
         assert_eq!((send(0, 1_000), send(0, 0)), (None, Some(0)));
         assert_eq!((send(4, 1_000), send(4, 1_000)), (Some(2), None));
     }

@@ -15,7 +15,7 @@ pub(super) fn node_name(machine: Machine) -> String {
 }
 
 /// The node id of the data directory on this machine after `wipe_count` disk wipes. A real node
-/// draws its id at random. These ids are unique in the simulation and easy to read: the last hex
+/// draws its id at random, but simulated ids are made to be unique and easy to read: the last hex
 /// digit is the machine's number, counted from 1, and the other digits count the wipes of its disk.
 pub(super) fn node_id_for(machine: Machine, wipe_count: u64) -> u64 {
     wipe_count << 4 | (u64::from(machine.0) + 1)
@@ -47,7 +47,7 @@ pub(super) fn storage_options(settings: &Settings, seed: u64) -> StorageOptions 
 pub(super) fn raft_config(settings: &Settings, id: NodeId, seed: u64) -> Config {
     let mut config = Config::new(id);
     config.seed = seed;
-    config.heartbeat = settings.heartbeat;
+    config.heartbeat_interval = settings.heartbeat;
     config.election_timeout_min = settings.election_timeout_min;
     config.append_bytes_max = settings.append_bytes_max;
     config.inflight_bytes_max = settings.inflight_bytes_max;

@@ -9,16 +9,17 @@ use raft_core::types::{NodeId, Time};
 use super::call::CallId;
 use super::client::Response;
 use crate::app::{App, OpId};
-use crate::observers::trace::CopyId;
+use crate::observers::trace::DeliveryId;
 use crate::plan::Machine;
 
 /// A packet in flight. Most packets are `Frame`s. The large fields of the other variants are boxed,
 /// so that packets are cheap to move.
 pub(super) enum Packet<A: App> {
-    /// An encoded message between replicas. `copy` tells the copies of a duplicated message apart.
-    Frame { copy: CopyId, from: Machine, to: Machine, sent: Time, frame: BytesMut },
-    /// A node asks another node for its identity. `incarnation` identifies the asking process, so
-    /// that a reply can be ignored after a restart.
+    /// An encoded message between replicas. If the network duplicates the message, each copy has
+    /// its own `copy_id`.
+    Frame { copy_id: DeliveryId, from: Machine, to: Machine, sent_at: Time, frame: BytesMut },
+    /// A node asks another node for its identity. `incarnation` changes whenever the asking node
+    /// restarts, so that the node can ignore a reply that was meant for its previous process.
     HelloRequest { from: Machine, to: Machine, incarnation: u32, purpose: HelloPurpose },
     /// The answer to a `HelloRequest`.
     HelloReply {
@@ -34,7 +35,7 @@ pub(super) enum Packet<A: App> {
         to: Machine,
         incarnation: u32,
         /// Whether the joining node wants to become a voter.
-        votes: bool,
+        wants_to_vote: bool,
         /// How many times the request has been forwarded.
         hops: u8,
     },
@@ -50,7 +51,7 @@ pub(super) enum Packet<A: App> {
         from: Machine,
         to: Machine,
         /// The leader that must serve the request, or `None` if any node on machine `to` will do.
-        node: Option<NodeId>,
+        leader: Option<NodeId>,
         request: Box<A::Request>,
         /// How many times the request has been forwarded, including this time.
         hops: u8,
@@ -67,9 +68,9 @@ pub(super) enum Packet<A: App> {
 pub(super) enum HelloPurpose {
     /// The asking node is looking for its peers. `request_id` matches the answer to its request.
     Bootstrap { request_id: u64 },
-    /// The asking node is a leader, and the other node has asked to join its cluster. `votes` says
-    /// whether that node wants to become a voter.
-    Admission { votes: bool },
+    /// A leader checks a node that wants to join the leader's cluster. `wants_to_vote` says whether
+    /// the joining node wants to become a voter.
+    Admission { wants_to_vote: bool },
 }
 
 impl<A: App> Packet<A> {

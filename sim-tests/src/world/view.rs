@@ -1,4 +1,4 @@
-//! The read-only view of the world for observers.
+//! The read-only view of the simulated world that observers (such as the checkers) get.
 
 use raft_core::replica::Replica;
 use raft_core::storage::StorageStats;
@@ -22,7 +22,7 @@ impl<A: App> View<A> for WorldView<'_, A> {
         self.plan
     }
 
-    fn node(&self, machine: Machine) -> NodeId {
+    fn node_id(&self, machine: Machine) -> NodeId {
         self.hosts[machine].id
     }
 
@@ -34,11 +34,11 @@ impl<A: App> View<A> for WorldView<'_, A> {
         &self.hosts[machine].disk
     }
 
-    fn storage(&self, machine: Machine) -> Option<StorageStats> {
-        self.hosts[machine].running().map(|running| running.storage())
+    fn storage_stats(&self, machine: Machine) -> Option<StorageStats> {
+        self.hosts[machine].running().map(|running| running.storage_stats())
     }
 
-    fn waiting_inputs(&self, machine: Machine) -> usize {
-        self.hosts[machine].running().map_or(0, |running| running.waiting_inputs())
+    fn waiting_input_count(&self, machine: Machine) -> usize {
+        self.hosts[machine].running().map_or(0, |running| running.waiting_input_count())
     }
 }

@@ -9,7 +9,7 @@ use kv_service::request::{
     Answer, Condition, ListQuery, ListShape, Outcome, ReadLevel, Request, RevisionMatch,
 };
 use kv_service::store::Store;
-use kv_service::store::command::{Command, Compare, Keys, Operation, Test};
+use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate};
 use raft_core::types::{Index, Term, Time};
 use sim_tests::app::OpId;
 use sim_tests::kv::history::{Ending, History, revision_of};
@@ -35,7 +35,7 @@ impl Rng {
 
 /// The size of a random history, and how often it contains each special kind of operation.
 #[derive(Clone, Copy)]
-pub struct Shape {
+pub struct HistoryShape {
     pub operations: usize,
     pub clients: usize,
     pub keys: usize,
@@ -46,92 +46,107 @@ pub struct Shape {
     /// One operation in this many is a list, or a read that is allowed to be stale.
     pub operations_per_list_or_stale_read: usize,
     /// If set, one read in this many is replaced by a transaction.
-    pub operations_per_transaction: Option<usize>,
+    pub reads_per_transaction: Option<usize>,
 }
 
-/// A client with an open request.
-struct Client {
+/// A request that a client has sent, and that has not been answered yet.
+struct OpenRequest {
     id: OpId,
     request: Request,
-    /// The answer, and the index at which the request took effect. `None` until it takes effect.
+    /// The answer, and the log index at which the request took effect. `None` until then.
     effect: Option<(Answer, Index)>,
 }
 
 /// The state of the history generator.
-struct HistoryMaker {
+struct HistoryGenerator {
     history: History,
     store: Store,
-    /// Every past state of the store, with its index.
-    past: Vec<(Index, Store)>,
-    index: Index,
+    /// Every state that the store has had, with its log index. A stale read picks one of them.
+    past_states: Vec<(Index, Store)>,
+    applied_index: Index,
     now: u64,
     /// Writes whose clients have given up. These writes might still take effect.
-    abandoned: Vec<Client>,
+    abandoned_writes: Vec<OpenRequest>,
     /// The revisions that clients have seen. Conditional writes compare against these.
-    revisions: Vec<u64>,
+    seen_revisions: Vec<u64>,
 }
 
 /// Makes a linearizable history.
-pub fn linearizable_history(rng: &mut Rng, shape: Shape) -> History {
-    let mut maker = HistoryMaker {
+pub fn linearizable_history(rng: &mut Rng, shape: HistoryShape) -> History {
+    let mut generator = HistoryGenerator {
         history: History::default(),
         store: Store::default(),
-        past: vec![(Index(0), Store::default())],
-        index: Index(0),
+        past_states: vec![(Index(0), Store::default())],
+        applied_index: Index(0),
         now: 0,
-        abandoned: Vec::new(),
-        revisions: vec![2],
+        abandoned_writes: Vec::new(),
+        seen_revisions: vec![2],
     };
-    let mut clients: Vec<Option<Client>> = (0..shape.clients).map(|_| None).collect();
-    let mut begun = 0;
-    while begun < shape.operations || clients.iter().any(Option::is_some) {
-        maker.now += rng.below(3) as u64;
-        if !maker.abandoned.is_empty() && rng.one_in(8) {
-            let at = rng.below(maker.abandoned.len());
-            let mut late = maker.abandoned.swap_remove(at);
-            maker.take_effect(rng, &mut late);
+    let mut clients: Vec<Option<OpenRequest>> = (0..shape.clients).map(|_| None).collect();
+    let mut begun_count = 0;
+    while begun_count < shape.operations || clients.iter().any(Option::is_some) {
+        generator.now += rng.below(3) as u64;
+        if !generator.abandoned_writes.is_empty() && rng.one_in(8) {
+            let position = rng.below(generator.abandoned_writes.len());
+            let mut late_write = generator.abandoned_writes.swap_remove(position);
+            generator.execute(rng, &mut late_write);
         }
-        let number = rng.below(clients.len());
-        match clients[number].take() {
-            None if begun < shape.operations => {
-                let request = maker.request(rng, shape, begun);
-                let id = maker.history.begin(Time(maker.now), number as u32, request.clone());
-                clients[number] = Some(Client { id, request, effect: None });
-                begun += 1;
+        let client_index = rng.below(clients.len());
+        match clients[client_index].take() {
+            None if begun_count < shape.operations => {
+                let request = generator.random_request(rng, shape, begun_count);
+                let id = generator.history.begin(
+                    Time(generator.now),
+                    client_index as u32,
+                    request.clone(),
+                );
+                clients[client_index] = Some(OpenRequest { id, request, effect: None });
+                begun_count += 1;
             }
             None => {}
-            Some(client) if client.effect.is_none() && rng.one_in(shape.operations_per_refusal) => {
+            Some(open_request)
+                if open_request.effect.is_none() && rng.one_in(shape.operations_per_refusal) =>
+            {
                 let ending = Ending::Failed { outcome: Some(Outcome::NotApplied) };
-                maker.history.end(Time(maker.now), client.id, ending);
+                generator.history.end(Time(generator.now), open_request.id, ending);
             }
-            Some(client) if rng.one_in(shape.operations_per_lost_answer) => {
-                // Half of the lost answers are not recorded as failures: those requests stay open
-                // in the history.
+            Some(open_request) if rng.one_in(shape.operations_per_lost_answer) => {
+                // Record half of the lost answers as failures. The other requests stay open in the
+                // history.
                 if rng.one_in(2) {
-                    maker.history.end(Time(maker.now), client.id, Ending::LOST);
+                    generator.history.end(
+                        Time(generator.now),
+                        open_request.id,
+                        Ending::ANSWER_LOST,
+                    );
                 }
-                if client.effect.is_none() && client.request.is_write() {
-                    maker.abandoned.push(client);
+                if open_request.effect.is_none() && open_request.request.is_write() {
+                    generator.abandoned_writes.push(open_request);
                 }
             }
-            Some(mut client) => match client.effect.take() {
+            Some(mut open_request) => match open_request.effect.take() {
                 None => {
-                    maker.take_effect(rng, &mut client);
-                    clients[number] = Some(client);
+                    generator.execute(rng, &mut open_request);
+                    clients[client_index] = Some(open_request);
                 }
-                Some((answer, at)) => {
-                    maker.revisions.extend(revision_of(&answer));
-                    let ending = Ending::Answered { answer, at: at.into() };
-                    maker.history.end(Time(maker.now), client.id, ending);
+                Some((answer, index)) => {
+                    generator.seen_revisions.extend(revision_of(&answer));
+                    let ending = Ending::Answered { answer, at: index.into() };
+                    generator.history.end(Time(generator.now), open_request.id, ending);
                 }
             },
         }
     }
-    maker.history
+    generator.history
 }
 
-impl HistoryMaker {
-    fn request(&mut self, rng: &mut Rng, shape: Shape, number: usize) -> Request {
+impl HistoryGenerator {
+    fn random_request(
+        &mut self,
+        rng: &mut Rng,
+        shape: HistoryShape,
+        operation_number: usize,
+    ) -> Request {
         let key = Bytes::from(format!("k{}", rng.below(shape.keys)));
         if rng.one_in(shape.operations_per_list_or_stale_read) {
             let level = match rng.one_in(2) {
@@ -143,7 +158,7 @@ impl HistoryMaker {
             }
             let after = rng.one_in(2).then(|| key.clone());
             let shapes = [ListShape::Items, ListShape::Keys, ListShape::Count];
-            let shape = shapes[rng.below(3)];
+            let list_shape = shapes[rng.below(3)];
             let start = if rng.one_in(2) { key } else { Bytes::new() };
             let prefix = ["", "k", "k1", "x"][rng.below(4)];
             let limit = 1 + rng.below(4) as u32;
@@ -151,99 +166,113 @@ impl HistoryMaker {
             let end = Bytes::from(if prefix.is_empty() { "k3" } else { "" });
             let range =
                 KeyRange { start, end }.intersection(KeyRange::with_prefix(prefix.as_bytes()));
-            let query = ListQuery { range, reverse, after, limit, shape };
+            let query = ListQuery { range, reverse, after, limit, shape: list_shape };
             return Request::List { query, revision: None, level };
         }
         match rng.below(10) {
-            0..4 if shape.operations_per_transaction.is_some_and(|n| rng.one_in(n)) => {
-                self.transaction(rng, shape, key, number).into_request()
+            0..4 if shape.reads_per_transaction.is_some_and(|n| rng.one_in(n)) => {
+                self.random_transaction(rng, shape, key, operation_number).into_request()
             }
             0..4 => Request::Get { key, revision: None, level: ReadLevel::Linearizable },
             4..8 => {
                 // Most values are written only once.
-                let value = if rng.one_in(8) { 7 } else { 100 + number };
+                let value = if rng.one_in(8) { 7 } else { 100 + operation_number };
                 let value = Bytes::from(format!("v{value}"));
-                Request::Put { key, value, condition: self.condition(rng) }
+                Request::Put { key, value, condition: self.random_condition(rng) }
             }
-            _ => Request::Delete { key, condition: self.condition(rng) },
+            _ => Request::Delete { key, condition: self.random_condition(rng) },
         }
     }
 
     /// A transaction over two keys or a range.
-    fn transaction(&self, rng: &mut Rng, shape: Shape, key: Bytes, number: usize) -> Command {
-        let other = Bytes::from(format!("k{}", rng.below(shape.keys)));
-        let test = if rng.one_in(2) { Test::EXISTS } else { Test::ABSENT };
-        let compares = vec![Compare { keys: Keys::One(other.clone()), test }];
-        let value = Bytes::from(format!("t{number}"));
-        let delete = match rng.one_in(4) {
-            true => Keys::Range(KeyRange::with_prefix(&other)),
-            false => Keys::One(other),
+    fn random_transaction(
+        &self,
+        rng: &mut Rng,
+        shape: HistoryShape,
+        key: Bytes,
+        operation_number: usize,
+    ) -> Command {
+        let other_key = Bytes::from(format!("k{}", rng.below(shape.keys)));
+        let predicate = if rng.one_in(2) { Predicate::EXISTS } else { Predicate::ABSENT };
+        let compares = vec![Compare { keys: KeyOrRange::One(other_key.clone()), predicate }];
+        let value = Bytes::from(format!("t{operation_number}"));
+        let keys_to_delete = match rng.one_in(4) {
+            true => KeyOrRange::Range(KeyRange::with_prefix(&other_key)),
+            false => KeyOrRange::One(other_key),
         };
         let reads = vec![Operation::Get(key.clone())];
         let then = match rng.below(3) {
             0 => reads.clone(),
-            1 => vec![Operation::Delete(delete), Operation::Put { key, value }],
+            1 => vec![Operation::Delete(keys_to_delete), Operation::Put { key, value }],
             _ => vec![Operation::Put { key: key.clone(), value }, Operation::Get(key)],
         };
         Command { compares, then, otherwise: reads }
     }
 
-    fn condition(&mut self, rng: &mut Rng) -> Condition {
-        let recent = self.revisions.len() - 1 - rng.below(self.revisions.len().min(4));
-        let seen = self.revisions[recent];
+    fn random_condition(&mut self, rng: &mut Rng) -> Condition {
+        let recent_position =
+            self.seen_revisions.len() - 1 - rng.below(self.seen_revisions.len().min(4));
+        let seen_revision = self.seen_revisions[recent_position];
         match rng.below(10) {
             0 => Condition { if_match: Some(RevisionMatch::Any), ..Condition::default() },
             1 => Condition { if_none_match: Some(RevisionMatch::Any), ..Condition::default() },
             2 => {
-                let wanted = RevisionMatch::Revisions(vec![seen, self.store.revision()]);
-                Condition { if_match: Some(wanted), ..Condition::default() }
+                let revisions =
+                    RevisionMatch::Revisions(vec![seen_revision, self.store.revision()]);
+                Condition { if_match: Some(revisions), ..Condition::default() }
             }
             3 => {
-                let wanted = RevisionMatch::Revisions(vec![seen]);
-                Condition { if_none_match: Some(wanted), ..Condition::default() }
+                let revisions = RevisionMatch::Revisions(vec![seen_revision]);
+                Condition { if_none_match: Some(revisions), ..Condition::default() }
             }
             4 => Condition {
                 if_match: Some(RevisionMatch::Revisions(vec![self.store.revision()])),
-                if_none_match: Some(RevisionMatch::Revisions(vec![seen])),
+                if_none_match: Some(RevisionMatch::Revisions(vec![seen_revision])),
                 retry_key: None,
             },
             _ => Condition::default(),
         }
     }
 
-    fn take_effect(&mut self, rng: &mut Rng, client: &mut Client) {
-        let command = match &client.request {
+    fn execute(&mut self, rng: &mut Rng, open_request: &mut OpenRequest) {
+        let command = match &open_request.request {
             Request::Transaction { command, only_reads: false, .. } => Some(command.clone()),
             request => Command::encode_request(request),
         };
         if let Some(command) = command {
             // Sometimes skip an index, as a log entry that is not a command would.
-            self.index = Index(self.index.0 + 1 + u64::from(rng.one_in(10)));
+            self.applied_index = Index(self.applied_index.0 + 1 + u64::from(rng.one_in(10)));
             let reply = self.store.apply(&command);
-            self.history.record_applied(Time(self.now), self.index.into(), Term(1), &command);
-            self.past.push((self.index, self.store.clone()));
-            let answer = answer_of(&client.request, reply).expect("the store refuses nothing here");
-            client.effect = Some((answer, self.index));
+            self.history.record_applied(
+                Time(self.now),
+                self.applied_index.into(),
+                Term(1),
+                &command,
+            );
+            self.past_states.push((self.applied_index, self.store.clone()));
+            let answer =
+                answer_of(&open_request.request, reply).expect("the store refuses nothing here");
+            open_request.effect = Some((answer, self.applied_index));
             return;
         }
-        let (at, store) = match &client.request {
+        let (index, store) = match &open_request.request {
             Request::Get { level: ReadLevel::Stale { .. }, .. }
             | Request::List { level: ReadLevel::Stale { .. }, .. } => {
-                &self.past[rng.below(self.past.len())]
+                &self.past_states[rng.below(self.past_states.len())]
             }
-            _ => self.past.last().unwrap(),
+            _ => self.past_states.last().unwrap(),
         };
-        let answer = match &client.request {
+        let answer = match &open_request.request {
             Request::Get { key, .. } => {
                 Answer::Got { record: store.get(key).unwrap(), revision: store.revision() }
             }
             Request::List { query, .. } => Answer::Listed(store.list(query)),
             Request::Transaction { command, .. } => {
                 let reply = store.clone().apply(command);
-                answer_of(&client.request, reply).expect("the store refuses nothing here")
+                answer_of(&open_request.request, reply).expect("the store refuses nothing here")
             }
-            _ => unreachable!("a read"),
+            _ => unreachable!("writes were handled above"),
         };
-        client.effect = Some((answer, *at));
+        open_request.effect = Some((answer, *index));
     }
 }

@@ -131,8 +131,8 @@ pub struct MirrorArgs {
     /// Only keys that start with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// At the start, delete the keys of the other cluster that this one does not have; with
-    /// --prefix, only those that start with it
+    /// At the start, delete each key in the destination that the source does not have. With
+    /// --prefix, keys outside the prefix are kept
     #[arg(long)]
     pub delete: bool,
     /// The token for the other cluster, if it requires one. Prefer KV_DEST_TOKEN, because other
@@ -234,8 +234,8 @@ pub struct RecoverArgs {
     /// The new directory [default: the most up-to-date DIR with `.recovered` appended]
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// Continue even if something answers at these addresses of old members, because other programs
-    /// now use them
+    /// Do not check that the old members at these addresses are stopped. Use this if an unrelated
+    /// program now listens at such an address
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub ignore: Vec<String>,
     /// The encryption key of the old directories, which is also used for the new directory.

@@ -74,7 +74,7 @@ const EXAMPLES: &[(&str, &str)] = &[
 ];
 
 /// Appends each entry of `EXAMPLES` to the help of its subcommand.
-pub fn add(mut command: Command) -> Command {
+pub fn add_to_help(mut command: Command) -> Command {
     for (path, example) in EXAMPLES {
         let names: Vec<&str> = path.split(' ').collect();
         command = with_example(command, &names, example);
@@ -99,14 +99,14 @@ mod tests {
 
     #[test]
     fn every_command_has_an_example() {
-        fn check(parent: &Command) {
+        fn check_subcommands(parent: &Command) {
             for command in parent.get_subcommands() {
                 let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
                 assert!(help.contains("Example"), "{} {}", parent.get_name(), command.get_name());
-                check(command);
+                check_subcommands(command);
             }
         }
-        check(&add(Args::command()));
+        check_subcommands(&add_to_help(Args::command()));
     }
 
     #[test]

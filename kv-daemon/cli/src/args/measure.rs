@@ -1,4 +1,5 @@
-//! The arguments of `kv bench` and `kv carp distribution`.
+//! The arguments of two commands that measure: `kv bench` (throughput and latency) and
+//! `kv carp distribution` (how evenly CARP, the hashing scheme, spreads keys over clusters).
 
 use std::path::PathBuf;
 

@@ -1,4 +1,8 @@
-//! The arguments of `kv carp`.
+//! The arguments of `kv carp`, the commands that show and change the shard map.
+//!
+//! Each key belongs to a *slot*, and the shard map assigns each slot to one of its *members*, which
+//! are whole clusters. CARP is the Cache Array Routing Protocol; "the draft" is its Internet-Draft
+//! of 1998.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +18,7 @@ use super::DistributionArgs;
 pub enum CarpCommand {
     /// Show the members of the shard map and how many slots they own
     Show(ShowArgs),
-    /// Show which cluster owns a key, and which clusters come next in the ranking for its slot
+    /// Show the slot of a key, the cluster that owns the slot, and the best candidates to own it
     Route(RouteArgs),
     /// Add an empty running cluster, and move its share of the slots to it
     Add {
@@ -99,7 +103,7 @@ pub struct ShowArgs {
     /// Where to read the shard map from.
     #[command(flatten)]
     pub map: MapFile,
-    /// Also draw the owner and the target of each slot into this file
+    /// Also draw the current and the planned owner of each slot into this file
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
 }
@@ -163,7 +167,7 @@ pub struct MovesArgs {
     pub watch: bool,
     /// How to follow the moves.
     #[command(flatten)]
-    pub follow: FollowOptions,
+    pub progress: ProgressOptions,
 }
 
 /// The options of the commands that decide where slots go.
@@ -180,12 +184,12 @@ pub struct ChangeOptions {
     pub no_wait: bool,
     /// How to follow the moves.
     #[command(flatten)]
-    pub follow: FollowOptions,
+    pub progress: ProgressOptions,
 }
 
 /// The options of the commands that wait for slots to move and show the progress.
 #[derive(Debug, Parser)]
-pub struct FollowOptions {
+pub struct ProgressOptions {
     /// Stop waiting, with exit code 8, if nothing has moved for this long
     #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = parse_duration)]
     pub stall_timeout: Duration,
@@ -267,7 +271,7 @@ pub struct MemberSpec {
     pub urls: Vec<ServerUrl>,
 }
 
-/// A name with a weight, such as `a=2`. The CARP draft calls the weight a load factor.
+/// A member's name and weight, such as `a=2`. The CARP draft calls the weight a load factor.
 #[derive(Clone, Debug)]
 pub struct WeightSpec {
     /// The name of the cluster.
@@ -294,13 +298,13 @@ pub enum DraftCommand {
         #[arg(required = true)]
         keys: Vec<String>,
         /// A member [default load factor: 1]
-        #[arg(long = "member", value_name = "NAME[=LOAD]", required = true, value_parser = parse_load_spec)]
+        #[arg(long = "member", value_name = "NAME[=LOAD]", required = true, value_parser = parse_load_factor_spec)]
         members: Vec<WeightSpec>,
     },
     /// Print the members in the draft's text format, the Proxy Array Membership Table
     Table {
         /// A member, named by host and port [default load factor: 1]
-        #[arg(long = "member", value_name = "HOST:PORT[=LOAD]", required = true, value_parser = parse_load_spec)]
+        #[arg(long = "member", value_name = "HOST:PORT[=LOAD]", required = true, value_parser = parse_load_factor_spec)]
         members: Vec<WeightSpec>,
         /// The name of the proxy array
         #[arg(long, default_value = "kv")]
@@ -332,7 +336,8 @@ fn parse_weight_spec(text: &str) -> Result<WeightSpec, String> {
     Ok(WeightSpec { name: name.to_owned(), weight })
 }
 
-fn parse_load_spec(text: &str) -> Result<WeightSpec, String> {
+/// Parses `NAME=N`, or a bare `NAME`, which gets the weight 1.
+fn parse_load_factor_spec(text: &str) -> Result<WeightSpec, String> {
     match text.contains('=') {
         true => parse_weight_spec(text),
         false => Ok(WeightSpec { name: text.to_owned(), weight: 1 }),
@@ -348,8 +353,8 @@ mod tests {
         let spec = parse_member_spec("a=http://127.0.0.1:8001,127.0.0.1:8002").unwrap();
         assert_eq!((spec.name.as_str(), spec.urls.len()), ("a", 2));
         assert!(parse_member_spec("a").is_err() && parse_member_spec("a=").is_err());
-        assert_eq!(parse_load_spec("a:80=3").unwrap().weight, 3);
-        assert_eq!(parse_load_spec("a:80").unwrap().weight, 1);
+        assert_eq!(parse_load_factor_spec("a:80=3").unwrap().weight, 3);
+        assert_eq!(parse_load_factor_spec("a:80").unwrap().weight, 1);
         assert!(parse_weight_spec("a").is_err() && parse_weight_spec("a=-1").is_err());
     }
 }

@@ -3,7 +3,7 @@
 //! Requests bypass the client library, so that the benchmark measures the server and not the
 //! client. Each request is serialized once, and only the digits of its key are overwritten before
 //! each send. Only the necessary parts of an answer are parsed. There are no redirects to follow:
-//! if a key has moved, the server forwards the request.
+//! if a key has moved to another cluster, the server forwards the request.
 
 use std::io;
 
@@ -17,11 +17,11 @@ const KEY_DIGITS: usize = 10;
 /// The maximum length of an answer's head (the HTTP status line and headers).
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// A prepared request to one server, for any key.
-pub struct Request {
+/// A serialized request to one server. The digits of its key are filled in before each send.
+pub struct PreparedRequest {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which the digits of the key begin.
-    digits_at: usize,
+    key_digits_offset: usize,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Answer {
     pub status: u16,
     /// The error type from the server's JSON error body, for example `no-leader`; empty if there is
     /// none.
-    pub problem: String,
+    pub problem_type: String,
 }
 
 pub struct Connection {
@@ -37,41 +37,63 @@ pub struct Connection {
     buffer: Vec<u8>,
 }
 
-/// The key with this number, which must be below 10^10.
-pub fn key(prefix: &str, number: u64) -> Vec<u8> {
+/// The key that consists of `prefix` and `number` as ten digits. `number` must be below 10^10.
+pub fn numbered_key(prefix: &str, number: u64) -> Vec<u8> {
     let mut key = [prefix.as_bytes(), &[0; KEY_DIGITS]].concat();
     write_digits(number, &mut key[prefix.len()..]);
     key
 }
 
-impl Request {
+impl PreparedRequest {
     /// A request that writes `value` to a key. `prefix` goes into the URL without escaping.
-    pub fn put(server: &ServerUrl, token: Option<&str>, prefix: &str, value: &[u8]) -> Request {
-        let headers = format!("{}Content-Length: {}\r\n", authorization(token), value.len());
-        Request::new(format!("PUT /kv/{prefix}"), server, "", &headers, value)
+    pub fn put(
+        server: &ServerUrl,
+        token: Option<&str>,
+        prefix: &str,
+        value: &[u8],
+    ) -> PreparedRequest {
+        let headers = format!("{}Content-Length: {}\r\n", authorization_header(token), value.len());
+        PreparedRequest::new(format!("PUT /kv/{prefix}"), server, "", &headers, value)
     }
 
     /// A request that reads a key; `query` is empty or starts with `?`.
-    pub fn get(server: &ServerUrl, token: Option<&str>, prefix: &str, query: &str) -> Request {
-        Request::new(format!("GET /kv/{prefix}"), server, query, &authorization(token), b"")
+    pub fn get(
+        server: &ServerUrl,
+        token: Option<&str>,
+        prefix: &str,
+        query: &str,
+    ) -> PreparedRequest {
+        PreparedRequest::new(
+            format!("GET /kv/{prefix}"),
+            server,
+            query,
+            &authorization_header(token),
+            b"",
+        )
     }
 
-    /// `start` is everything before the digits of the key.
-    fn new(start: String, server: &ServerUrl, query: &str, headers: &str, body: &[u8]) -> Request {
-        let mut bytes = start.into_bytes();
-        let digits_at = bytes.len();
+    /// `bytes_before_digits` is everything before the digits of the key.
+    fn new(
+        bytes_before_digits: String,
+        server: &ServerUrl,
+        query: &str,
+        headers: &str,
+        body: &[u8],
+    ) -> PreparedRequest {
+        let mut bytes = bytes_before_digits.into_bytes();
+        let key_digits_offset = bytes.len();
         bytes.extend_from_slice(&[b'0'; KEY_DIGITS]);
         let host = server.authority();
-        let rest = format!("{query} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
-        bytes.extend_from_slice(rest.as_bytes());
+        let rest_of_head = format!("{query} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
+        bytes.extend_from_slice(rest_of_head.as_bytes());
         bytes.extend_from_slice(body);
-        Request { bytes, digits_at }
+        PreparedRequest { bytes, key_digits_offset }
     }
 
     /// The bytes of the request for the key with this number.
-    pub fn for_key(&mut self, number: u64) -> &[u8] {
-        let digits = self.digits_at..self.digits_at + KEY_DIGITS;
-        write_digits(number, &mut self.bytes[digits]);
+    pub fn bytes_for_key(&mut self, key_number: u64) -> &[u8] {
+        let digit_range = self.key_digits_offset..self.key_digits_offset + KEY_DIGITS;
+        write_digits(key_number, &mut self.bytes[digit_range]);
         &self.bytes
     }
 }
@@ -91,13 +113,13 @@ impl Connection {
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            if let Some(head_length) = head_length(&self.buffer)? {
+            if let Some(head_length) = find_head_length(&self.buffer)? {
                 return self.read_body(head_length).await;
             }
         }
     }
 
-    /// Parses the head and reads the body.
+    /// Parses the head, which is already in the buffer, and reads the body.
     async fn read_body(&mut self, head_length: usize) -> io::Result<Answer> {
         let head = Head::parse(&self.buffer[..head_length])?;
         while self.buffer.len() < head_length + head.body_length {
@@ -105,10 +127,14 @@ impl Connection {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+        // 404 is the normal answer for a key that does not exist.
         let is_problem = 400 <= head.status && head.status != 404;
-        let problem =
-            if is_problem { problem_type(&self.buffer[head_length..]) } else { String::new() };
-        Ok(Answer { status: head.status, problem })
+        let problem_type = if is_problem {
+            parse_problem_type(&self.buffer[head_length..])
+        } else {
+            String::new()
+        };
+        Ok(Answer { status: head.status, problem_type })
     }
 }
 
@@ -121,40 +147,47 @@ struct Head {
 
 impl Head {
     fn parse(head: &[u8]) -> io::Result<Head> {
-        let status =
-            head.get(9..12).and_then(parse_number).ok_or_else(|| invalid("no HTTP status"))?;
+        // The status code follows `HTTP/1.1 `.
+        let status = head
+            .get(9..12)
+            .and_then(parse_number)
+            .ok_or_else(|| invalid_data_error("no HTTP status"))?;
         let mut body_length = None;
         for line in head.split(|byte| *byte == b'\n').skip(1) {
             let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
             let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
             if name.eq_ignore_ascii_case(b"content-length") {
-                body_length =
-                    Some(parse_number(value).ok_or_else(|| invalid("invalid Content-Length"))?);
+                body_length = Some(
+                    parse_number(value)
+                        .ok_or_else(|| invalid_data_error("invalid Content-Length"))?,
+                );
             }
         }
         let has_no_body = status == 204 || status == 304;
         let body_length = if has_no_body { Some(0) } else { body_length };
-        let body_length = body_length.ok_or_else(|| invalid("no Content-Length"))?;
-        let status = u16::try_from(status).map_err(|_| invalid("no HTTP status"))?;
+        let body_length = body_length.ok_or_else(|| invalid_data_error("no Content-Length"))?;
+        let status = u16::try_from(status).map_err(|_| invalid_data_error("no HTTP status"))?;
         Ok(Head { status, body_length })
     }
 }
 
-fn authorization(token: Option<&str>) -> String {
+fn authorization_header(token: Option<&str>) -> String {
     token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default()
 }
 
 /// The length of the head; `None` if it is not complete yet.
-fn head_length(buffer: &[u8]) -> io::Result<Option<usize>> {
-    match buffer.windows(4).position(|four| four == b"\r\n\r\n") {
+fn find_head_length(buffer: &[u8]) -> io::Result<Option<usize>> {
+    match buffer.windows(4).position(|window| window == b"\r\n\r\n") {
         Some(at) => Ok(Some(at + 4)),
-        None if HEAD_BYTES_MAX < buffer.len() => Err(invalid("the HTTP headers are too long")),
+        None if HEAD_BYTES_MAX < buffer.len() => {
+            Err(invalid_data_error("the HTTP headers are too long"))
+        }
         None => Ok(None),
     }
 }
 
 /// The `type` field of a JSON error body, without the prefix `urn:kv:`; empty if there is none.
-fn problem_type(body: &[u8]) -> String {
+fn parse_problem_type(body: &[u8]) -> String {
     let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let r#type = parsed.as_ref().and_then(|problem| problem["type"].as_str());
     r#type.map_or_else(String::new, |text| text.trim_start_matches("urn:kv:").to_owned())
@@ -171,8 +204,8 @@ fn write_digits(mut number: u64, digits: &mut [u8]) {
     }
 }
 
-fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn invalid_data_error(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -182,41 +215,42 @@ mod tests {
     #[test]
     fn only_the_key_of_a_prepared_request_changes() {
         let server: ServerUrl = "127.0.0.1:8001".parse().unwrap();
-        let mut put = Request::put(&server, None, "bench/", b"blue");
-        let text = |number: u64| {
+        let mut put = PreparedRequest::put(&server, None, "bench/", b"blue");
+        let expected_put = |number: u64| {
             format!(
                 "PUT /kv/bench/{number:010} HTTP/1.1\r\nHost: 127.0.0.1:8001\r\nContent-Length: \
                  4\r\n\r\nblue"
             )
         };
-        assert_eq!(put.for_key(17), text(17).as_bytes());
-        assert_eq!(put.for_key(9_999_999_999), text(9_999_999_999).as_bytes());
-        assert_eq!(key("bench/", 17), b"bench/0000000017");
-        let mut get = Request::get(&server, None, "bench/", "?consistency=stale");
-        let text = get.for_key(3);
-        assert!(text.starts_with(b"GET /kv/bench/0000000003?consistency=stale HTTP/1.1\r\n"));
-        assert!(text.ends_with(b"\r\n\r\n"));
+        assert_eq!(put.bytes_for_key(17), expected_put(17).as_bytes());
+        assert_eq!(put.bytes_for_key(9_999_999_999), expected_put(9_999_999_999).as_bytes());
+        assert_eq!(numbered_key("bench/", 17), b"bench/0000000017");
+        let mut get = PreparedRequest::get(&server, None, "bench/", "?consistency=stale");
+        let get_bytes = get.bytes_for_key(3);
+        assert!(get_bytes.starts_with(b"GET /kv/bench/0000000003?consistency=stale HTTP/1.1\r\n"));
+        assert!(get_bytes.ends_with(b"\r\n\r\n"));
     }
 
     #[test]
     fn the_lengths_of_head_and_body_are_parsed() {
-        let head = |text: &str| Head::parse(text.as_bytes()).map_err(|error| error.to_string());
-        let ok = Head { status: 200, body_length: 12 };
-        assert_eq!(head("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n"), Ok(ok));
-        let none = Head { status: 204, body_length: 0 };
-        assert_eq!(head("HTTP/1.1 204 No Content\r\nETag: \"1\"\r\n\r\n"), Ok(none));
-        assert!(head("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").is_err());
-        assert!(head("SSH-2.0-OpenSSH\r\n\r\n").is_err());
-        assert!(head("\r\n\r\n").is_err());
+        let parse_head =
+            |text: &str| Head::parse(text.as_bytes()).map_err(|error| error.to_string());
+        let with_body = Head { status: 200, body_length: 12 };
+        assert_eq!(parse_head("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n"), Ok(with_body));
+        let without_body = Head { status: 204, body_length: 0 };
+        assert_eq!(parse_head("HTTP/1.1 204 No Content\r\nETag: \"1\"\r\n\r\n"), Ok(without_body));
+        assert!(parse_head("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").is_err());
+        assert!(parse_head("SSH-2.0-OpenSSH\r\n\r\n").is_err());
+        assert!(parse_head("\r\n\r\n").is_err());
 
-        assert_eq!(head_length(b"HTTP/1.1 200 OK\r\n\r").unwrap(), None);
-        assert_eq!(head_length(b"HTTP/1.1 200 OK\r\n\r\nbody").unwrap(), Some(19));
-        assert!(head_length(&[b'x'; HEAD_BYTES_MAX + 1]).is_err());
+        assert_eq!(find_head_length(b"HTTP/1.1 200 OK\r\n\r").unwrap(), None);
+        assert_eq!(find_head_length(b"HTTP/1.1 200 OK\r\n\r\nbody").unwrap(), Some(19));
+        assert!(find_head_length(&[b'x'; HEAD_BYTES_MAX + 1]).is_err());
     }
 
     #[test]
-    fn a_problem_has_the_name_that_the_server_gives() {
-        assert_eq!(problem_type(br#"{"type":"urn:kv:no-leader","status":503}"#), "no-leader");
-        assert_eq!(problem_type(b"<html>"), "");
+    fn the_problem_type_is_parsed_from_the_error_body() {
+        assert_eq!(parse_problem_type(br#"{"type":"urn:kv:no-leader","status":503}"#), "no-leader");
+        assert_eq!(parse_problem_type(b"<html>"), "");
     }
 }

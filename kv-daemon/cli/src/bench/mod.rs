@@ -1,9 +1,9 @@
 //! `kv bench`: measures how fast the servers answer.
 //!
-//! `workload` runs the clients, `schedule` decides when their requests start (back to back, or at a
-//! fixed rate), `connection` sends the requests, and `results` collects latencies and errors. The
-//! program also measures its own processor time, because it competes for the processors with any
-//! servers on the same machine.
+//! `workload` runs the clients, `schedule` decides when their requests start (back to back in a
+//! "closed loop", or at a fixed rate in an "open loop"), `connection` sends the requests, and
+//! `results` collects latencies and errors. The program also measures its own processor time,
+//! because it competes for the processors with any servers on the same machine.
 
 mod connection;
 mod results;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_client::pool::Call;
+use kv_client::pool::HttpRequest;
 use kv_service::request::ReadLevel;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
@@ -27,63 +27,67 @@ use self::schedule::Schedule;
 use self::workload::{Targets, Workload};
 use crate::args::{BenchArgs, Format};
 use crate::exit::{CliError, NO_SERVER};
-use crate::output::{self, Table, counted};
+use crate::output::{self, Table, count_with_noun};
 use crate::session::Session;
 
 /// Before a benchmark with reads, every key is written once. At least this many clients do that,
-/// so that it does not take long.
+/// so that the benchmark can start soon.
 const FILL_CLIENTS_MIN: usize = 64;
 
-/// The keys of `kv bench` begin with this.
+/// All keys that `kv bench` uses begin with this prefix.
 const KEY_PREFIX: &str = "bench/";
 
 /// How often the progress line is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often the shard map is fetched, so that requests follow slots that move.
+/// How often the shard map is fetched. The map says which cluster owns which keys, and that can
+/// change during a run.
 const MAP_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
-    let targets = Arc::new(targets(session).await?);
-    let clients = args.clients as usize;
+    let targets = Arc::new(fetch_targets(session).await?);
+    let client_count = args.clients as usize;
     if 0.0 < args.read_ratio && !args.no_fill {
         let workload =
             workload_of(session, &args, &targets, Schedule::once_per_key(args.keys), 0.0);
-        let fill_run = run(session, workload, FILL_CLIENTS_MIN.max(clients)).await?;
+        let fill_run = run_workload(session, workload, FILL_CLIENTS_MIN.max(client_count)).await?;
         require_success(&fill_run.results)?;
-        let (written, took) = (fill_run.results.writes.count(), short_duration(fill_run.took));
-        session.note(match fill_run.results.failures() {
-            0 => format!("wrote {written} keys in {took}"),
-            failed => format!("wrote {written} keys in {took}; {failed} writes failed"),
+        let (written_count, took) =
+            (fill_run.results.writes.count(), format_duration(fill_run.elapsed));
+        session.print_note(match fill_run.results.error_count() {
+            0 => format!("wrote {written_count} keys in {took}"),
+            failure_count => {
+                format!("wrote {written_count} keys in {took}; {failure_count} writes failed")
+            }
         });
     }
     let duration = Duration::from_secs_f64(args.seconds);
     let schedule = match args.rate {
-        Some(rate) => Schedule::open(rate, duration),
-        None => Schedule::closed(duration),
+        Some(rate) => Schedule::open_loop(rate, duration),
+        None => Schedule::closed_loop(duration),
     };
     let workload = workload_of(session, &args, &targets, schedule, args.read_ratio);
-    let before = request_count_and_seconds(session).await;
-    let finished_run = run(session, workload, clients).await?;
+    let totals_before = request_count_and_seconds(session).await;
+    let finished_run = run_workload(session, workload, client_count).await?;
     require_success(&finished_run.results)?;
-    if let (Some(before), Some(after)) = (before, request_count_and_seconds(session).await)
+    if let (Some(before), Some(after)) = (totals_before, request_count_and_seconds(session).await)
         && before.0 < after.0
     {
         let (count, seconds) = (after.0 - before.0, after.1 - before.1);
-        let mean = short_duration(Duration::from_secs_f64((seconds / count).max(0.0)));
-        session.note(format!(
+        let mean = format_duration(Duration::from_secs_f64((seconds / count).max(0.0)));
+        session.print_note(format!(
             "the servers needed {mean} per request on average, excluding network time"
         ));
     }
-    session.note(format!(
+    session.print_note(format!(
         "{}, {}, {} of {}, {}, values of {}, {}",
-        counted(args.clients, "client"),
+        count_with_noun(args.clients, "client"),
         args.rate.map_or("closed loop".to_owned(), |rate| format!("{rate} requests/s")),
-        counted(targets.server_count(), "server"),
-        counted(targets.cluster_count(), "cluster"),
-        counted(args.keys, "key"),
-        counted(args.size, "byte"),
-        short_duration(finished_run.took)
+        count_with_noun(targets.server_count(), "server"),
+        count_with_noun(targets.cluster_count(), "cluster"),
+        count_with_noun(args.keys, "key"),
+        count_with_noun(args.size, "byte"),
+        format_duration(finished_run.elapsed)
     ));
     match session.format {
         _ if args.json => print_json(&args, &finished_run)?,
@@ -93,39 +97,40 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes keys with this prefix as fast as possible. Returns the writes per second, and the time
-/// within which 99 % of them were answered.
+/// Writes keys that begin with `key_prefix` as fast as possible. Returns the writes per second, and
+/// the 99th percentile of their latency.
 pub async fn measure_writes(
     session: &Session,
     args: &BenchArgs,
     key_prefix: &'static str,
 ) -> Result<(f64, Duration), CliError> {
-    let targets = Arc::new(targets(session).await?);
-    let schedule = Schedule::closed(Duration::from_secs_f64(args.seconds));
+    let targets = Arc::new(fetch_targets(session).await?);
+    let schedule = Schedule::closed_loop(Duration::from_secs_f64(args.seconds));
     let workload = workload_of(session, args, &targets, schedule, 0.0);
     let workload = Workload { key_prefix, ..workload };
-    let Run { results, took, .. } = run(session, workload, args.clients as usize).await?;
+    let FinishedRun { results, elapsed, .. } =
+        run_workload(session, workload, args.clients as usize).await?;
     require_success(&results)?;
-    Ok((per_second(results.writes.count(), took), results.writes.quantile(0.99)))
+    Ok((per_second(results.writes.count(), elapsed), results.writes.quantile(0.99)))
 }
 
 /// The result of a run.
-struct Run {
+struct FinishedRun {
     results: Results,
-    took: Duration,
+    elapsed: Duration,
     /// Requests that were due but never started, because no client was free.
-    not_started: u64,
-    /// The processor time of this program.
-    cpu: Duration,
+    not_started_count: u64,
+    /// The processor time that this program used during the run.
+    cpu_time: Duration,
 }
 
-impl Run {
-    fn requests(&self) -> u64 {
-        self.results.reads.count() + self.results.writes.count() + self.results.failures()
+impl FinishedRun {
+    fn request_count(&self) -> u64 {
+        self.results.reads.count() + self.results.writes.count() + self.results.error_count()
     }
 
     fn cpu_micros_per_request(&self) -> f64 {
-        self.cpu.as_secs_f64() * 1e6 / self.requests().max(1) as f64
+        self.cpu_time.as_secs_f64() * 1e6 / self.request_count().max(1) as f64
     }
 }
 
@@ -134,20 +139,22 @@ impl Run {
 /// if any server does not send its metrics: the caller subtracts the results of two calls, so both
 /// must cover the same servers.
 async fn request_count_and_seconds(session: &Session) -> Option<(f64, f64)> {
-    const METRIC: &str = "kv_http_request_duration_seconds_";
+    const METRIC_PREFIX: &str = "kv_http_request_duration_seconds_";
     let servers = &session.client.settings().servers;
-    let metrics =
-        join_all(servers.iter().map(|it| session.client.request_from(it, Call::get("/metrics"))));
+    let replies = join_all(
+        servers.iter().map(|it| session.client.request_to_server(it, HttpRequest::get("/metrics"))),
+    );
     let (mut count, mut seconds) = (0.0, 0.0);
-    for reply in metrics.await {
+    for reply in replies.await {
         let text = reply.ok().filter(|reply| reply.status.is_success())?.body;
         for line in String::from_utf8_lossy(&text).lines() {
             let value = line.rsplit_once(' ').and_then(|(_, value)| value.parse::<f64>().ok());
-            let Some(kind) = line.strip_prefix(METRIC).filter(|it| it.contains("\"/kv/{key}\""))
+            let Some(name_suffix) =
+                line.strip_prefix(METRIC_PREFIX).filter(|it| it.contains("\"/kv/{key}\""))
             else {
                 continue;
             };
-            match kind {
+            match name_suffix {
                 kind if kind.starts_with("count") => count += value.unwrap_or(0.0),
                 kind if kind.starts_with("sum") => seconds += value.unwrap_or(0.0),
                 _ => {}
@@ -159,7 +166,7 @@ async fn request_count_and_seconds(session: &Session) -> Option<(f64, f64)> {
 
 /// The servers to send requests to: the clusters in the shard map if there is one, otherwise the
 /// configured servers.
-async fn targets(session: &Session) -> Result<Targets, CliError> {
+async fn fetch_targets(session: &Session) -> Result<Targets, CliError> {
     match session.client.shard_map().await? {
         Some(map) => Targets::sharded(map).map_err(CliError::other),
         None => Ok(Targets::single(session.client.settings().servers.clone())),
@@ -179,37 +186,41 @@ fn workload_of(
         targets: watch::Sender::new(Arc::clone(targets)),
         schedule,
         key_prefix: KEY_PREFIX,
-        keys: args.keys,
+        key_count: args.keys,
         read_ratio,
         // Printable characters, so that people can look at a value.
-        value: (0..args.size).map(|at| b'a' + (at % 26) as u8).collect(),
+        value: (0..args.size).map(|index| b'a' + (index % 26) as u8).collect(),
         read_query: match session.read_level {
             ReadLevel::Linearizable => "",
             ReadLevel::Stale { .. } => "?consistency=stale",
         },
         timeout: session.client.settings().timeout,
-        succeeded: AtomicU64::new(0),
-        failed: AtomicU64::new(0),
+        success_count: AtomicU64::new(0),
+        failure_count: AtomicU64::new(0),
     }
 }
 
 /// Runs the clients until the schedule ends or the user presses Ctrl-C.
-async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Run, CliError> {
+async fn run_workload(
+    session: &Session,
+    workload: Workload,
+    client_count: usize,
+) -> Result<FinishedRun, CliError> {
     let workload = Arc::new(workload);
-    let (begin, cpu) = (Instant::now(), cpu_time());
-    let driver = tokio::task::spawn_blocking({
+    let (started_at, cpu_time_before) = (Instant::now(), cpu_time());
+    let scheduler = tokio::task::spawn_blocking({
         let workload = Arc::clone(&workload);
-        move || workload.schedule.drive()
+        move || workload.schedule.release_due_requests()
     });
-    let tasks: Vec<_> = (0..clients)
+    let tasks: Vec<_> = (0..client_count)
         .map(|number| tokio::spawn(workload::run_client(Arc::clone(&workload), number)))
         .collect();
-    let progress = show_progress(session, &workload, begin);
+    let progress = show_progress(session, &workload, started_at);
     let all_results = async {
         let mut results = Results::default();
         for task in tasks {
-            let failed = |error| CliError::other(format!("a benchmark client failed: {error}"));
-            results.add(task.await.map_err(failed)?);
+            let join_error = |error| CliError::other(format!("a benchmark client failed: {error}"));
+            results.merge(task.await.map_err(join_error)?);
         }
         Ok::<Results, CliError>(results)
     };
@@ -218,14 +229,14 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
         never = progress => match never {},
         never = follow_shard_map(session, &workload) => match never {},
     };
-    let took = begin.elapsed();
+    let elapsed = started_at.elapsed();
     session.show_progress("");
-    driver.await.map_err(|error| CliError::other(format!("the scheduler failed: {error}")))?;
-    Ok(Run {
+    scheduler.await.map_err(|error| CliError::other(format!("the scheduler failed: {error}")))?;
+    Ok(FinishedRun {
         results,
-        took,
-        not_started: workload.schedule.not_started(),
-        cpu: cpu_time().saturating_sub(cpu),
+        elapsed,
+        not_started_count: workload.schedule.not_started_count(),
+        cpu_time: cpu_time().saturating_sub(cpu_time_before),
     })
 }
 
@@ -243,25 +254,25 @@ async fn follow_shard_map(session: &Session, workload: &Workload) -> std::conver
     }
 }
 
-/// Updates the progress line; Ctrl-C stops the schedule.
+/// Updates the progress line regularly. Also stops the schedule when the user presses Ctrl-C.
 async fn show_progress(
     session: &Session,
     workload: &Workload,
-    begin: Instant,
+    started_at: Instant,
 ) -> std::convert::Infallible {
-    let (mut succeeded_before, mut last_update_at) = (0, begin);
+    let (mut succeeded_before, mut last_update_at) = (0, started_at);
     loop {
         tokio::select! {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             // Requests in progress are still answered and counted.
             Ok(()) = tokio::signal::ctrl_c() => workload.schedule.stop(),
         }
-        let (succeeded, now) = (workload.succeeded.load(Ordering::Relaxed), Instant::now());
+        let (succeeded, now) = (workload.success_count.load(Ordering::Relaxed), Instant::now());
         let rate = per_second(succeeded - succeeded_before, now - last_update_at);
-        let failed = workload.failed.load(Ordering::Relaxed);
+        let failed = workload.failure_count.load(Ordering::Relaxed);
         session.show_progress(&format!(
             "{:.1} s  {rate:.0} requests/s  {succeeded} succeeded  {failed} failed",
-            begin.elapsed().as_secs_f64()
+            started_at.elapsed().as_secs_f64()
         ));
         (succeeded_before, last_update_at) = (succeeded, now);
     }
@@ -277,7 +288,12 @@ fn require_success(results: &Results) -> Result<(), CliError> {
     Err(CliError::new(NO_SERVER, format!("no request succeeded: {}", kinds.join(", "))))
 }
 
-fn print_table(session: &Session, format: Format, finished_run: &Run) -> Result<(), CliError> {
+fn print_table(
+    session: &Session,
+    format: Format,
+    finished_run: &FinishedRun,
+) -> Result<(), CliError> {
+    // A leading `>` aligns the column to the right.
     let mut table = Table::new(&[
         "",
         ">requests",
@@ -293,71 +309,71 @@ fn print_table(session: &Session, format: Format, finished_run: &Run) -> Result<
     for (name, latencies) in
         [("writes", &finished_run.results.writes), ("reads", &finished_run.results.reads)]
     {
-        all.add(latencies);
+        all.merge(latencies);
         if 0 < latencies.count() {
-            table.row(columns(name, latencies, finished_run.took));
+            table.add_row(latency_row(name, latencies, finished_run.elapsed));
         }
     }
     if 0 < finished_run.results.writes.count().min(finished_run.results.reads.count()) {
-        table.row(columns("all", &all, finished_run.took));
+        table.add_row(latency_row("all", &all, finished_run.elapsed));
     }
     let mut out = output::stdout();
-    table.show(format, &mut out)?;
+    table.write_as(format, &mut out)?;
     out.flush()?;
     for (kind, count) in &finished_run.results.errors {
-        session.note(format!("failed: {count} {kind}"));
+        session.print_note(format!("failed: {count} {kind}"));
     }
-    if 0 < finished_run.results.missing {
-        session.note(format!("{} reads found no value", finished_run.results.missing));
+    if 0 < finished_run.results.read_misses {
+        session.print_note(format!("{} reads found no value", finished_run.results.read_misses));
     }
-    if 0 < finished_run.not_started {
+    if 0 < finished_run.not_started_count {
         let advice = "use more --clients or a lower --rate";
-        session.note(format!(
+        session.print_note(format!(
             "{} requests were not started because no client was free; {advice}",
-            finished_run.not_started
+            finished_run.not_started_count
         ));
     }
-    session.note(format!(
+    session.print_note(format!(
         "kv itself used {:.1} us of processor time per request",
         finished_run.cpu_micros_per_request()
     ));
     Ok(())
 }
 
-fn columns(name: &str, latencies: &Latencies, took: Duration) -> [String; 9] {
+fn latency_row(name: &str, latencies: &Latencies, elapsed: Duration) -> [String; 9] {
     [
         name.to_owned(),
         latencies.count().to_string(),
-        format!("{:.0}", per_second(latencies.count(), took)),
-        short_duration(latencies.mean()),
-        short_duration(latencies.quantile(0.5)),
-        short_duration(latencies.quantile(0.9)),
-        short_duration(latencies.quantile(0.99)),
-        short_duration(latencies.quantile(0.999)),
-        short_duration(latencies.max()),
+        format!("{:.0}", per_second(latencies.count(), elapsed)),
+        format_duration(latencies.mean()),
+        format_duration(latencies.quantile(0.5)),
+        format_duration(latencies.quantile(0.9)),
+        format_duration(latencies.quantile(0.99)),
+        format_duration(latencies.quantile(0.999)),
+        format_duration(latencies.max()),
     ]
 }
 
-fn print_json(args: &BenchArgs, finished_run: &Run) -> Result<(), CliError> {
+fn print_json(args: &BenchArgs, finished_run: &FinishedRun) -> Result<(), CliError> {
     output::print_json(&json!({
         "clients": args.clients,
         "size": args.size,
         "keys": args.keys,
         "read_ratio": args.read_ratio,
         "rate": args.rate,
-        "seconds": finished_run.took.as_secs_f64(),
-        "writes": finished_run.results.writes.to_json(finished_run.took),
-        "reads": finished_run.results.reads.to_json(finished_run.took),
-        "missing": finished_run.results.missing,
+        "seconds": finished_run.elapsed.as_secs_f64(),
+        "writes": finished_run.results.writes.to_json(finished_run.elapsed),
+        "reads": finished_run.results.reads.to_json(finished_run.elapsed),
+        "missing": finished_run.results.read_misses,
         "errors": finished_run.results.errors,
-        "not_started": finished_run.not_started,
+        "not_started": finished_run.not_started_count,
         "cpu_us_per_request": finished_run.cpu_micros_per_request(),
     }))?;
     Ok(())
 }
 
 /// Formats a duration with up to three significant digits and a unit, such as `1.24 ms`.
-fn short_duration(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     let micros = duration.as_secs_f64() * 1e6;
     let (number, unit) = match micros {
         ..1e3 => (micros, "us"),
@@ -392,7 +408,7 @@ mod tests {
             (2_000_000, "2.00 s"),
         ];
         for (micros, text) in rows {
-            assert_eq!(short_duration(Duration::from_micros(micros)), text);
+            assert_eq!(format_duration(Duration::from_micros(micros)), text);
         }
     }
 }

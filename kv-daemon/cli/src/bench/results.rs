@@ -14,7 +14,7 @@ pub struct Results {
     /// Latencies of reads.
     pub reads: Latencies,
     /// Reads that found no value. They are counted in `reads` too.
-    pub missing: u64,
+    pub read_misses: u64,
     /// The number of failed requests by kind of error: a server error such as `no-leader`, or a
     /// connection failure such as `timeout`.
     pub errors: BTreeMap<String, u64>,
@@ -34,8 +34,8 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    pub fn record(&mut self, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub fn record(&mut self, latency: Duration) {
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         // Latencies above one hour are recorded as one hour.
         let micros = micros.clamp(1, 3_600_000_000);
         self.histogram.record(micros).expect("a growing histogram accepts every value");
@@ -45,7 +45,7 @@ impl Latencies {
         self.histogram.len()
     }
 
-    /// The latency that this share (0 to 1) of the requests did not exceed.
+    /// The latency that the given `share` (0 to 1) of the requests did not exceed.
     pub fn quantile(&self, share: f64) -> Duration {
         Duration::from_micros(self.histogram.value_at_quantile(share))
     }
@@ -58,16 +58,16 @@ impl Latencies {
         Duration::from_micros(self.histogram.max())
     }
 
-    pub fn add(&mut self, other: &Latencies) {
+    pub fn merge(&mut self, other: &Latencies) {
         self.histogram.add(&other.histogram).expect("a growing histogram accepts every value");
     }
 
-    /// A JSON summary with stable field names. `took` is the duration of the run.
-    pub fn to_json(&self, took: Duration) -> Value {
+    /// A JSON summary with stable field names. `run_duration` is used to compute the request rate.
+    pub fn to_json(&self, run_duration: Duration) -> Value {
         let micros = |duration: Duration| duration.as_micros() as u64;
         json!({
             "requests": self.count(),
-            "per_second": per_second(self.count(), took).round(),
+            "per_second": per_second(self.count(), run_duration).round(),
             "mean_us": micros(self.mean()),
             "p50_us": micros(self.quantile(0.5)),
             "p90_us": micros(self.quantile(0.9)),
@@ -79,27 +79,27 @@ impl Latencies {
 }
 
 impl Results {
-    pub fn add_failure(&mut self, kind: String) {
+    pub fn record_error(&mut self, kind: String) {
         *self.errors.entry(kind).or_default() += 1;
     }
 
-    pub fn failures(&self) -> u64 {
+    pub fn error_count(&self) -> u64 {
         self.errors.values().sum()
     }
 
-    pub fn add(&mut self, other: Results) {
-        self.writes.add(&other.writes);
-        self.reads.add(&other.reads);
-        self.missing += other.missing;
+    pub fn merge(&mut self, other: Results) {
+        self.writes.merge(&other.writes);
+        self.reads.merge(&other.reads);
+        self.read_misses += other.read_misses;
         for (kind, count) in other.errors {
             *self.errors.entry(kind).or_default() += count;
         }
     }
 }
 
-/// The rate for this many requests in this time; 0 if the time is 0.
-pub fn per_second(count: u64, took: Duration) -> f64 {
-    if took.is_zero() { 0.0 } else { count as f64 / took.as_secs_f64() }
+/// `count` divided by `duration` in seconds; 0 if `duration` is zero.
+pub fn per_second(count: u64, duration: Duration) -> f64 {
+    if duration.is_zero() { 0.0 } else { count as f64 / duration.as_secs_f64() }
 }
 
 #[cfg(test)]
@@ -107,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_have_three_correct_digits_even_after_adding() {
+    fn quantiles_have_three_correct_digits_even_after_merging() {
         let (mut even, mut odd) = (Latencies::default(), Latencies::default());
         for micros in 1..=10_000u64 {
-            let times = if micros % 2 == 0 { &mut even } else { &mut odd };
-            times.record(Duration::from_micros(micros));
+            let latencies = if micros % 2 == 0 { &mut even } else { &mut odd };
+            latencies.record(Duration::from_micros(micros));
         }
-        even.add(&odd);
+        even.merge(&odd);
         assert_eq!(even.count(), 10_000);
         for (share, expected) in [(0.5, 5_000.0), (0.9, 9_000.0), (0.999, 9_990.0)] {
             let micros = even.quantile(share).as_micros() as f64;
@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_added_by_kind() {
-        let (mut all, mut one) = (Results::default(), Results::default());
-        one.add_failure("busy".into());
-        one.add_failure("busy".into());
-        all.add_failure("no-leader".into());
-        all.add(one);
-        assert_eq!(all.failures(), 3);
-        assert_eq!(all.errors["busy"], 2);
+    fn errors_are_merged_by_kind() {
+        let (mut total, mut one_client) = (Results::default(), Results::default());
+        one_client.record_error("busy".into());
+        one_client.record_error("busy".into());
+        total.record_error("no-leader".into());
+        total.merge(one_client);
+        assert_eq!(total.error_count(), 3);
+        assert_eq!(total.errors["busy"], 2);
         assert_eq!(per_second(10, Duration::from_secs(4)), 2.5);
         assert_eq!(per_second(10, Duration::ZERO), 0.0);
     }

@@ -5,7 +5,7 @@
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use carp::{Member, MemberId, ShardMap, SlotBits};
+use carp::{ClusterName, Member, ShardMap, SlotBits};
 use kv_client::ServerUrl;
 use serde::{Deserialize, Serialize};
 
@@ -14,10 +14,10 @@ use crate::exit::CliError;
 /// The first port to try. By default, `kv` sends its requests to this port.
 const FIRST_PORT: u16 = 8001;
 
-/// If any port of a range is in use, the next range to try starts this much higher.
+/// The distance between the first ports of the ranges that are tried: 8001, 8011, 8021 and so on.
 const PORT_STEP: u16 = 10;
 /// How many port ranges are tried.
-const ATTEMPTS_MAX: u16 = 100;
+const PORT_RANGES_MAX: u16 = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
@@ -48,23 +48,25 @@ impl Node {
 }
 
 impl Layout {
-    /// `clusters` (1 to 26) with `nodes` (1 to 9) each, on consecutive ports starting at `base`.
-    pub fn new(clusters: u16, nodes: u16, base: u16) -> Layout {
-        let cluster = |at: u16| {
-            let name = char::from(b'a' + u8::try_from(at).expect("at most 26 clusters"));
-            let node = |number: u16| Node {
-                name: format!("{name}{}", number + 1),
-                port: base + at * nodes + number,
+    /// A layout of 1 to 26 clusters with 1 to 9 nodes each. The nodes get consecutive ports.
+    pub fn new(cluster_count: u16, nodes_per_cluster: u16, first_port: u16) -> Layout {
+        let cluster = |cluster_index: u16| {
+            let name = char::from(b'a' + u8::try_from(cluster_index).expect("at most 26 clusters"));
+            let node = |node_index: u16| Node {
+                name: format!("{name}{}", node_index + 1),
+                port: first_port + cluster_index * nodes_per_cluster + node_index,
             };
-            Cluster { name: name.to_string(), nodes: (0..nodes).map(node).collect() }
+            Cluster { name: name.to_string(), nodes: (0..nodes_per_cluster).map(node).collect() }
         };
-        Layout { clusters: (0..clusters).map(cluster).collect() }
+        Layout { clusters: (0..cluster_count).map(cluster).collect() }
     }
 
     /// Like [`Layout::new`], on the first free range of ports from 8001 on.
-    pub fn on_free_ports(clusters: u16, nodes: u16) -> Result<Layout, CliError> {
-        (0..ATTEMPTS_MAX)
-            .map(|step| Layout::new(clusters, nodes, FIRST_PORT + step * PORT_STEP))
+    pub fn on_free_ports(cluster_count: u16, nodes_per_cluster: u16) -> Result<Layout, CliError> {
+        (0..PORT_RANGES_MAX)
+            .map(|attempt| {
+                Layout::new(cluster_count, nodes_per_cluster, FIRST_PORT + attempt * PORT_STEP)
+            })
             .find(|layout| layout.first_port_in_use().is_none())
             .ok_or_else(|| {
                 CliError::other("no free ports were found; choose some with --port-base")
@@ -98,8 +100,8 @@ impl Layout {
             return None;
         }
         let members = self.clusters.iter().map(|cluster| {
-            let id = MemberId::new(cluster.name.as_str()).expect("a letter is a valid name");
-            // A shard map has at most 8 URLs for each member, which is enough to reach the cluster.
+            let id = ClusterName::new(cluster.name.as_str()).expect("a letter is a valid name");
+            // A shard map allows only 8 URLs for each cluster, so a ninth node is left out.
             let urls = cluster.nodes.iter().take(carp::shard_map::URLS_MAX);
             Member::new(id, urls.map(|node| node.url().to_string()).collect())
         });
@@ -108,11 +110,11 @@ impl Layout {
     }
 
     /// The command line arguments of a node.
-    pub fn arguments(&self, cluster: &Cluster, node: &Node, dir: &Path) -> Vec<String> {
-        let text = |path: PathBuf| path.display().to_string();
+    pub fn serve_arguments(&self, cluster: &Cluster, node: &Node, dir: &Path) -> Vec<String> {
+        let path_text = |path: PathBuf| path.display().to_string();
         let mut arguments = vec!["serve".to_owned(), "--id".to_owned(), node.name.clone()];
         arguments.extend(["--port".to_owned(), node.port.to_string()]);
-        arguments.extend(["--data-dir".to_owned(), text(dir.join(&node.name))]);
+        arguments.extend(["--data-dir".to_owned(), path_text(dir.join(&node.name))]);
         let peers = cluster.nodes.iter().filter(|other| *other != node);
         let peers: Vec<String> = peers.map(|other| format!("127.0.0.1:{}", other.port)).collect();
         if !peers.is_empty() {
@@ -120,14 +122,14 @@ impl Layout {
         }
         if 1 < self.clusters.len() {
             arguments.extend(["--cluster-name".to_owned(), cluster.name.clone()]);
-            arguments.extend(["--carp".to_owned(), text(dir.join(MAP_FILE))]);
+            arguments.extend(["--carp".to_owned(), path_text(dir.join(SHARD_MAP_FILE))]);
         }
         arguments
     }
 }
 
 /// The file with the shard map, in the directory of `kv dev`.
-pub const MAP_FILE: &str = "carp.json";
+pub const SHARD_MAP_FILE: &str = "carp.json";
 
 #[cfg(test)]
 mod tests {
@@ -147,15 +149,15 @@ mod tests {
     fn a_node_gets_its_peers_and_the_shard_map() {
         let layout = Layout::new(2, 2, 8001);
         let (cluster, node) = layout.nodes().nth(2).unwrap();
-        let arguments = layout.arguments(cluster, node, Path::new("/d")).join(" ");
+        let arguments = layout.serve_arguments(cluster, node, Path::new("/d")).join(" ");
         assert_eq!(
             arguments,
             "serve --id b1 --port 8003 --data-dir /d/b1 --peers 127.0.0.1:8004 \
              --cluster-name b --carp /d/carp.json"
         );
-        let alone = Layout::new(1, 1, 8001);
-        let (cluster, node) = alone.nodes().next().unwrap();
-        let arguments = alone.arguments(cluster, node, Path::new("/d")).join(" ");
+        let single_node = Layout::new(1, 1, 8001);
+        let (cluster, node) = single_node.nodes().next().unwrap();
+        let arguments = single_node.serve_arguments(cluster, node, Path::new("/d")).join(" ");
         assert_eq!(arguments, "serve --id a1 --port 8001 --data-dir /d/a1");
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! All files of the clusters are in one directory: a data directory for each node, `carp.json` (the
 //! initial shard map, if there are several clusters), `log` (the output of all nodes), and
-//! `dev.json` (ports and processes). The nodes run this same executable, as `kv serve`, so they
-//! always have the same build. They stop when the `kv dev up` that started them ends, even if it is
-//! killed.
+//! `dev.json` (ports and processes). Each node runs the current executable as `kv serve`, so the
+//! nodes and `kv dev` always come from the same build. The nodes stop when the `kv dev up` process
+//! that started them (the supervisor) ends, even if that process is killed.
 
 mod certificates;
 mod down;
@@ -35,10 +35,15 @@ pub async fn run(session: &Session, command: DevCommand) -> Result<(), CliError>
     }
 }
 
-/// The nodes of the clusters that are running in the default directory; empty if there are none.
-pub fn running_nodes() -> Vec<ServerUrl> {
+/// The URLs of the nodes that `kv dev up` is running in the default directory, if any.
+pub fn running_node_urls() -> Vec<ServerUrl> {
     // Ignore an unreadable `dev.json`: the `kv dev` commands report that error.
     let state = State::load(Path::new(DEV_DIR)).ok().flatten();
-    let running = state.filter(|state| state.supervisor.as_ref().is_some_and(Process::is_running));
-    running.iter().flat_map(|state| state.layout.nodes()).map(|(_, node)| node.url()).collect()
+    let running_state =
+        state.filter(|state| state.supervisor.as_ref().is_some_and(Process::is_running));
+    running_state
+        .iter()
+        .flat_map(|state| state.layout.nodes())
+        .map(|(_, node)| node.url())
+        .collect()
 }

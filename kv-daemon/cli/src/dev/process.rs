@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub pid: u32,
-    /// When it was started, as reported by the system. No two processes have the same id and start
-    /// time.
+    /// The start time of the process, as reported by the system. No two processes have both the
+    /// same id and the same start time.
     started: String,
 }
 
@@ -45,24 +45,25 @@ impl Process {
     }
 }
 
-/// The start time of a process; `None` if it has ended, even if its parent has not waited for it
-/// yet.
+/// The start time of a process; `None` if the process has ended, even if it is still a zombie.
+/// Linux reports the time in clock ticks since boot, and the same value can occur again after a
+/// reboot. The result therefore also contains the boot id, which is different for every boot.
 fn start_time(pid: u32) -> Option<String> {
     let Ok(boot_id) = fs::read_to_string("/proc/sys/kernel/random/boot_id") else {
-        return start_time_by_ps(pid);
+        return start_time_from_ps(pid);
     };
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The program name in parentheses may contain anything. After it come the state and, 19 fields
-    // later, the start time.
+    // The program name in parentheses may contain spaces and parentheses, so split after the last
+    // `)`. Then field 0 is the state (Z is zombie, X is dead), and field 19 is the start time.
     let (_, fields) = stat.rsplit_once(") ")?;
     let fields: Vec<&str> = fields.split(' ').collect();
     let has_ended = matches!(fields.first(), Some(&"Z" | &"X"));
-    let ticks = fields.get(19).filter(|_| !has_ended)?;
-    Some(format!("{} {ticks}", boot_id.trim()))
+    let start_ticks = fields.get(19).filter(|_| !has_ended)?;
+    Some(format!("{} {start_ticks}", boot_id.trim()))
 }
 
 /// Gets the start time from `ps`, for systems without `/proc`.
-fn start_time_by_ps(pid: u32) -> Option<String> {
+fn start_time_from_ps(pid: u32) -> Option<String> {
     let columns = ["-o", "state=", "-o", "lstart="];
     let output = Command::new("ps").args(columns).args(["-p", &pid.to_string()]).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
@@ -82,15 +83,15 @@ mod tests {
     fn a_process_is_identified_by_its_start_time() {
         let me = Process::find(std::process::id()).unwrap();
         assert!(me.is_running());
-        let another = Process { started: "long ago".to_owned(), ..me };
-        assert!(!another.is_running());
+        let same_pid_process = Process { started: "long ago".to_owned(), ..me };
+        assert!(!same_pid_process.is_running());
         // This must do nothing: a signal would kill the test process, which has the same id.
-        another.kill();
+        same_pid_process.kill();
     }
 
     #[test]
     fn an_ended_process_has_no_start_time_even_before_it_is_waited_for() {
-        let check = |start_time: fn(u32) -> Option<String>| {
+        let check_with = |start_time: fn(u32) -> Option<String>| {
             let mut child = Command::new("sleep").arg("600").stdin(Stdio::null()).spawn().unwrap();
             assert!(start_time(child.id()).is_some());
             child.kill().unwrap();
@@ -99,10 +100,10 @@ mod tests {
             assert_eq!(start_time(child.id()), None);
             child.wait().unwrap();
         };
-        check(start_time);
+        check_with(start_time);
         // A small Linux system may have no `ps`, and does not need it.
         if Command::new("ps").output().is_ok() {
-            check(start_time_by_ps);
+            check_with(start_time_from_ps);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `dev.json`: the layout and the running processes of a `kv dev` directory. The file is always
-//! replaced as a whole.
+//! `dev.json`: the layout and the running processes of the local clusters that `kv dev` manages in
+//! one directory. The file is replaced atomically, so a reader never sees a half-written file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,11 +12,11 @@ use super::layout::Layout;
 use super::process::Process;
 use crate::exit::CliError;
 
-const FILE: &str = "dev.json";
+const FILE_NAME: &str = "dev.json";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct State {
-    /// The clusters and their ports. They are kept when the clusters are stopped.
+    /// The clusters and their ports. The layout stays in the file when the clusters are stopped.
     pub layout: Layout,
     /// The `kv dev up` process that started the nodes.
     pub supervisor: Option<Process>,
@@ -27,14 +27,14 @@ pub struct State {
 }
 
 impl State {
-    /// The state without running processes.
+    /// A state in which no process is running.
     pub fn new(layout: Layout) -> State {
         State { layout, supervisor: None, nodes: BTreeMap::new(), ready: false }
     }
 
-    /// Reads the state of a directory; `None` if it has none.
+    /// Reads `dev.json` in `dir`. Returns `None` if the file does not exist.
     pub fn load(dir: &Path) -> Result<Option<State>, CliError> {
-        let path = dir.join(FILE);
+        let path = dir.join(FILE_NAME);
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -44,14 +44,14 @@ impl State {
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), CliError> {
-        let (path, new) = (dir.join(FILE), dir.join("dev.json.new"));
+        let (path, temp_path) = (dir.join(FILE_NAME), dir.join("dev.json.new"));
         let text = serde_json::to_vec_pretty(self).expect("strings and numbers always serialize");
-        let written = fs::write(&new, text).and_then(|()| fs::rename(&new, &path));
-        written.map_err(|error| CliError::file(&path, error))
+        let result = fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path));
+        result.map_err(|error| CliError::file(&path, error))
     }
 
     /// The processes that are still running, by name, with `kv dev up` first.
-    pub fn running(&self) -> Vec<(&str, &Process)> {
+    pub fn running_processes(&self) -> Vec<(&str, &Process)> {
         let supervisor = self.supervisor.iter().map(|process| ("kv dev up", process));
         let nodes = self.nodes.iter().map(|(name, process)| (name.as_str(), process));
         supervisor.chain(nodes).filter(|(_, process)| process.is_running()).collect()

@@ -4,10 +4,10 @@ use std::io::Write;
 use std::path::Path;
 
 use kv_client::ServerUrl;
-use kv_client::pool::Call;
+use kv_client::pool::HttpRequest;
 use serde_json::json;
 
-use super::layout::{Layout, MAP_FILE};
+use super::layout::{Layout, SHARD_MAP_FILE};
 use super::state::State;
 use crate::args::Format;
 use crate::exit::{CliError, NO_SERVER, UNHEALTHY};
@@ -24,7 +24,7 @@ pub async fn status(session: &Session, dir: &Path) -> Result<(), CliError> {
     };
     let mut table = Table::new(&["cluster", "node", "url", ">process", "state"]);
     let mut nodes_json = Vec::new();
-    let (mut running_count, mut ready_count, mut total) = (0, 0, 0);
+    let (mut running_count, mut ready_count, mut node_count) = (0, 0, 0);
     for (cluster, node) in state.layout.nodes() {
         let process = state.nodes.get(&node.name).filter(|process| process.is_running());
         let state_name = match process {
@@ -32,11 +32,11 @@ pub async fn status(session: &Session, dir: &Path) -> Result<(), CliError> {
             Some(_) if is_ready(session, &node.url()).await => "ready",
             Some(_) => "not ready",
         };
-        total += 1;
+        node_count += 1;
         running_count += usize::from(process.is_some());
         ready_count += usize::from(state_name == "ready");
         let pid = process.map(|process| process.pid);
-        table.row([
+        table.add_row([
             cluster.name.clone(),
             node.name.clone(),
             node.url().to_string(),
@@ -51,26 +51,29 @@ pub async fn status(session: &Session, dir: &Path) -> Result<(), CliError> {
     output::print_data(session.format, &table, &json!({ "nodes": nodes_json }))?;
     match (running_count, ready_count) {
         (0, _) => Err(CliError::new(NO_SERVER, "no node is running; start them with kv dev up")),
-        (_, ready_count) if ready_count == total => Ok(()),
-        _ => Err(CliError::new(UNHEALTHY, format!("{ready_count} of {total} nodes are ready"))),
+        (_, ready_count) if ready_count == node_count => Ok(()),
+        _ => {
+            Err(CliError::new(UNHEALTHY, format!("{ready_count} of {node_count} nodes are ready")))
+        }
     }
 }
 
 /// Prints where the nodes listen, and which commands to try next.
-pub fn print_ready(session: &Session, dir: &Path, layout: &Layout) -> Result<(), CliError> {
+pub fn print_ready_message(session: &Session, dir: &Path, layout: &Layout) -> Result<(), CliError> {
     let mut table = Table::new(&["cluster", "node", "url", "data"]);
     for (cluster, node) in layout.nodes() {
-        let data = dir.join(&node.name).display().to_string();
-        table.row([cluster.name.clone(), node.name.clone(), node.url().to_string(), data]);
+        let data_dir = dir.join(&node.name).display().to_string();
+        table.add_row([cluster.name.clone(), node.name.clone(), node.url().to_string(), data_dir]);
     }
     let mut out = output::stdout();
     match session.format {
-        // Programs that need JSON can read dev.json.
-        Format::Json | Format::Plain => table.show(Format::Plain, &mut out)?,
-        Format::Table => table.show(Format::Table, &mut out)?,
+        // This message has no JSON form: programs that need JSON can read `dev.json` in `dir`.
+        Format::Json | Format::Plain => table.write_as(Format::Plain, &mut out)?,
+        Format::Table => table.write_as(Format::Table, &mut out)?,
     }
     out.flush()?;
     let port = layout.first_port();
+    // The suggested commands need `-p` only if the port is not the default one.
     let port = if port == 8001 { String::new() } else { format!(" -p {port}") };
     let mut hints = format!(
         "\nThe clusters are ready. Try in another terminal:\n    kv{port} put color blue\n    \
@@ -80,19 +83,19 @@ pub fn print_ready(session: &Session, dir: &Path, layout: &Layout) -> Result<(),
         hints += &format!(
             "    kv{port} carp show\n    kv{port} carp weight a 2\n\
              The initial shard map is in {}.\n",
-            dir.join(MAP_FILE).display()
+            dir.join(SHARD_MAP_FILE).display()
         );
     }
     hints += &format!(
         "The log of all nodes is in {}. To stop them, press Ctrl-C or run kv dev down.",
         dir.join("log").display()
     );
-    session.note(hints);
+    session.print_note(hints);
     Ok(())
 }
 
 /// Whether a node accepts requests.
 pub async fn is_ready(session: &Session, server: &ServerUrl) -> bool {
-    let reply = session.client.request_from(server, Call::get("/readyz")).await;
+    let reply = session.client.request_to_server(server, HttpRequest::get("/readyz")).await;
     reply.is_ok_and(|reply| reply.status.is_success())
 }

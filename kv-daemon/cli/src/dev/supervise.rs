@@ -1,5 +1,5 @@
-//! Starts and stops the nodes as child processes, and writes their output to one log, each line
-//! with the name of its node.
+//! Starts and stops the nodes of `kv dev` as child processes, and writes their output to one log.
+//! Each line of the log begins with the name of its node.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -13,7 +13,7 @@ use super::process::Process;
 use crate::exit::CliError;
 use crate::serve::STOP_AT_EOF_VARIABLE;
 
-/// How long nodes may take to stop before they are killed. A normal shutdown takes at most 5 s.
+/// Nodes that have not stopped after this time are killed. A normal shutdown takes at most 5 s.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often to check whether processes have become ready or have ended.
@@ -34,8 +34,8 @@ impl Log {
         Ok(Log { file: Arc::new(Mutex::new(file)), also_to_stderr })
     }
 
-    pub fn write_line(&self, name: &str, text: &str) {
-        let line = format!("{name:3} | {text}\n");
+    pub fn write_line(&self, node_name: &str, text: &str) {
+        let line = format!("{node_name:3} | {text}\n");
         // The nodes keep running even if the log cannot be written.
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = file.write_all(line.as_bytes());
@@ -45,12 +45,12 @@ impl Log {
     }
 
     /// Copies the output of a node to the log, on a thread of its own.
-    fn copy_from(&self, name: &str, from: impl Read + Send + 'static) {
-        let (log, name) = (self.clone(), name.to_owned());
+    fn copy_from(&self, node_name: &str, output: impl Read + Send + 'static) {
+        let (log, name) = (self.clone(), node_name.to_owned());
         std::thread::spawn(move || {
-            let mut lines = BufReader::new(from);
+            let mut reader = BufReader::new(output);
             let mut line = Vec::new();
-            while lines.read_until(b'\n', &mut line).is_ok_and(|read| 0 < read) {
+            while reader.read_until(b'\n', &mut line).is_ok_and(|bytes_read| 0 < bytes_read) {
                 log.write_line(&name, String::from_utf8_lossy(&line).trim_end());
                 line.clear();
             }
@@ -85,7 +85,7 @@ pub fn start_node(
         command.env_remove(name);
     }
     command
-        .args(layout.arguments(cluster, node, dir))
+        .args(layout.serve_arguments(cluster, node, dir))
         .env(STOP_AT_EOF_VARIABLE, "1")
         // This process keeps the other end of the pipe open. When this process exits, the node
         // reads EOF and stops.
@@ -95,9 +95,9 @@ pub fn start_node(
         // Ctrl-C should reach only this process, which then stops the nodes.
         .process_group(0);
     let mut child = command.spawn().map_err(start_error)?;
-    if let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) {
-        log.copy_from(&node.name, out);
-        log.copy_from(&node.name, err);
+    if let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) {
+        log.copy_from(&node.name, stdout);
+        log.copy_from(&node.name, stderr);
     }
     let process = Process::find(child.id());
     let process = process.ok_or_else(|| start_error(io::Error::other("it exited immediately")))?;
@@ -121,12 +121,16 @@ impl StartedNode {
 }
 
 /// Sends SIGTERM to all nodes, and SIGKILL to those still running after [`STOP_TIMEOUT`] or when
-/// `kill_now` completes.
-pub async fn stop_nodes(nodes: &mut [StartedNode], log: &Log, kill_now: impl Future<Output = ()>) {
+/// `kill_signal` completes.
+pub async fn stop_nodes(
+    nodes: &mut [StartedNode],
+    log: &Log,
+    kill_signal: impl Future<Output = ()>,
+) {
     for node in nodes.iter().filter(|node| node.is_running()) {
         node.process.terminate();
     }
-    let all_ended = async {
+    let wait_for_exits = async {
         let deadline = Instant::now() + STOP_TIMEOUT;
         while nodes.iter().any(StartedNode::is_running) && Instant::now() < deadline {
             for node in nodes.iter_mut() {
@@ -138,8 +142,8 @@ pub async fn stop_nodes(nodes: &mut [StartedNode], log: &Log, kill_now: impl Fut
         }
     };
     tokio::select! {
-        () = all_ended => {}
-        () = kill_now => {}
+        () = wait_for_exits => {}
+        () = kill_signal => {}
     }
     for node in nodes.iter_mut().filter(|node| node.is_running()) {
         log.write_line("dev", &format!("{} was still running and was killed", node.name));

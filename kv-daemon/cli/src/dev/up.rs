@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kv_client::ServerUrl;
-use kv_client::pool::Call;
+use kv_client::pool::HttpRequest;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::layout::{Layout, MAP_FILE};
+use super::layout::{Layout, SHARD_MAP_FILE};
 use super::process::Process;
 use super::state::State;
 use super::status;
@@ -24,8 +24,8 @@ use crate::shard_map;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn up(session: &Session, args: &UpArgs) -> Result<(), CliError> {
-    let created = fs::create_dir_all(&args.dir).and_then(|()| args.dir.canonicalize());
-    let dir = created.map_err(|error| CliError::file(&args.dir, error))?;
+    let canonical_dir = fs::create_dir_all(&args.dir).and_then(|()| args.dir.canonicalize());
+    let dir = canonical_dir.map_err(|error| CliError::file(&args.dir, error))?;
     let state = State::new(choose_layout(args, &dir)?);
     if args.detach {
         return start_detached(session, args, &dir, &state.layout).await;
@@ -37,18 +37,21 @@ pub async fn up(session: &Session, args: &UpArgs) -> Result<(), CliError> {
 /// arguments if none is saved.
 fn choose_layout(args: &UpArgs, dir: &Path) -> Result<Layout, CliError> {
     let Some(state) = State::load(dir)? else {
-        let (clusters, nodes) = (args.clusters.unwrap_or(1), args.nodes.unwrap_or(3));
+        let (cluster_count, nodes_per_cluster) =
+            (args.clusters.unwrap_or(1), args.nodes.unwrap_or(3));
         return match args.port_base {
-            Some(base) if u32::from(base) + u32::from(clusters * nodes) <= 65536 => {
-                Ok(Layout::new(clusters, nodes, base))
+            Some(base)
+                if u32::from(base) + u32::from(cluster_count * nodes_per_cluster) <= 65536 =>
+            {
+                Ok(Layout::new(cluster_count, nodes_per_cluster, base))
             }
             Some(base) => Err(CliError::usage(format!(
                 "--port-base {base} is too high: the last port would be above 65535"
             ))),
-            None => Layout::on_free_ports(clusters, nodes),
+            None => Layout::on_free_ports(cluster_count, nodes_per_cluster),
         };
     };
-    if let Some((name, process)) = state.running().first() {
+    if let Some((name, process)) = state.running_processes().first() {
         return Err(CliError::other(format!(
             "the clusters in {} are already running ({name}, process {}); see kv dev status and kv dev down",
             dir.display(),
@@ -56,14 +59,16 @@ fn choose_layout(args: &UpArgs, dir: &Path) -> Result<Layout, CliError> {
         )));
     }
     let layout = state.layout;
-    let (clusters, nodes) = (layout.clusters.len(), layout.nodes_per_cluster());
-    let base = layout.first_port();
-    let is_same =
+    let (cluster_count, nodes_per_cluster) = (layout.clusters.len(), layout.nodes_per_cluster());
+    let port_base = layout.first_port();
+    let is_unset_or_equal =
         |wanted: Option<u16>, actual: usize| wanted.is_none_or(|it| usize::from(it) == actual);
-    if is_same(args.clusters, clusters) && is_same(args.nodes, nodes) {
-        if args.port_base.is_some_and(|wanted| wanted != base) {
+    if is_unset_or_equal(args.clusters, cluster_count)
+        && is_unset_or_equal(args.nodes, nodes_per_cluster)
+    {
+        if args.port_base.is_some_and(|wanted| wanted != port_base) {
             return Err(CliError::usage(format!(
-                "the nodes in {} already have ports, starting at {base}: omit --port-base, or use another \
+                "the nodes in {} already have ports, starting at {port_base}: omit --port-base, or use another \
                  --dir",
                 dir.display()
             )));
@@ -71,13 +76,13 @@ fn choose_layout(args: &UpArgs, dir: &Path) -> Result<Layout, CliError> {
         return Ok(layout);
     }
     Err(CliError::usage(format!(
-        "{} already has {clusters} clusters of {nodes} nodes: omit --clusters and -n to start them \
+        "{} already has {cluster_count} clusters of {nodes_per_cluster} nodes: omit --clusters and -n to start them \
          again, or use another --dir",
         dir.display()
     )))
 }
 
-/// Starts the nodes and watches them until this process is asked to stop.
+/// Starts the nodes and watches them until this process is asked to stop or all nodes have exited.
 async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<(), CliError> {
     if let Some(port) = state.layout.first_port_in_use() {
         return Err(CliError::other(format!(
@@ -85,12 +90,12 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
              --dir with --port-base"
         )));
     }
-    let map_file = dir.join(MAP_FILE);
+    let map_file = dir.join(SHARD_MAP_FILE);
     if let Some(map) = state.layout.shard_map().filter(|_| !map_file.exists()) {
         fs::write(&map_file, shard_map::pretty_json(&map))
             .map_err(|error| CliError::file(&map_file, error))?;
     }
-    let mut signals = Signals::new()?;
+    let mut signals = StopSignals::new()?;
     let log = Log::new(dir, !session.quiet)?;
     let mut nodes = Vec::new();
     for (cluster, node) in state.layout.nodes() {
@@ -104,7 +109,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
         wait_until_ready(session, &state.layout, &mut nodes, &log).await?;
         state.ready = true;
         state.save(dir)?;
-        status::print_ready(session, dir, &state.layout)?;
+        status::print_ready_message(session, dir, &state.layout)?;
         while nodes.iter().any(StartedNode::is_running) {
             tokio::time::sleep(POLL_INTERVAL).await;
             log_exited_nodes(&mut nodes, &log);
@@ -118,7 +123,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
     log.write_line("dev", "stopping");
     stop_nodes(&mut nodes, &log, signals.next()).await;
     State::new(state.layout).save(dir)?;
-    session.note("stopped; the data is kept, and the next kv dev up will reuse it");
+    session.print_note("stopped; the data is kept, and the next kv dev up will reuse it");
     result
 }
 
@@ -146,23 +151,24 @@ async fn wait_until_ready(
     Ok(())
 }
 
-/// Whether a node accepts requests and, if there are several clusters, has their shard map.
-async fn is_ready_with_map(session: &Session, server: &ServerUrl, clusters: usize) -> bool {
+/// Whether a node accepts requests. If there are several clusters, the node must also have the
+/// shard map, which says which cluster owns which keys.
+async fn is_ready_with_map(session: &Session, server: &ServerUrl, cluster_count: usize) -> bool {
     let has_map = async || {
-        let reply = session.client.request_from(server, Call::get("/carp")).await;
+        let reply = session.client.request_to_server(server, HttpRequest::get("/carp")).await;
         reply.is_ok_and(|reply| reply.status.is_success())
     };
-    status::is_ready(session, server).await && (clusters < 2 || has_map().await)
+    status::is_ready(session, server).await && (cluster_count < 2 || has_map().await)
 }
 
 /// Logs which nodes have ended since the last call. Returns the message about the last of them.
 fn log_exited_nodes(nodes: &mut [StartedNode], log: &Log) -> Option<String> {
-    let mut last = None;
+    let mut last_message = None;
     for message in nodes.iter_mut().filter_map(StartedNode::poll_exit) {
         log.write_line("dev", &message);
-        last = Some(message);
+        last_message = Some(message);
     }
-    last
+    last_message
 }
 
 /// `--detach`: runs `kv dev up` as a background process. Returns when the nodes are ready.
@@ -189,36 +195,36 @@ async fn start_detached(
     let mut child = command.spawn().map_err(start_error)?;
     loop {
         if let Some(status) = child.try_wait().map_err(start_error)? {
-            let why = fs::read_to_string(&error_file).unwrap_or_default();
-            let why = why.trim().trim_start_matches("kv: ");
-            return Err(CliError::other(format!("{why} ({status})")));
+            let stderr = fs::read_to_string(&error_file).unwrap_or_default();
+            let reason = stderr.trim().trim_start_matches("kv: ");
+            return Err(CliError::other(format!("{reason} ({status})")));
         }
         let state = State::load(dir)?;
-        let ready = state.is_some_and(|state| {
+        let is_ready = state.is_some_and(|state| {
             let is_our_child = state.supervisor.as_ref().is_some_and(|it| it.pid == child.id());
             is_our_child && state.ready
         });
-        if ready {
-            return status::print_ready(session, &args.dir, layout);
+        if is_ready {
+            return status::print_ready_message(session, &args.dir, layout);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// SIGTERM and Ctrl-C.
-struct Signals {
+/// Listens for the signals that ask this process to stop: SIGTERM and SIGINT (Ctrl-C).
+struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Signals {
-    fn new() -> Result<Signals, CliError> {
-        let catch = |kind| {
+impl StopSignals {
+    fn new() -> Result<StopSignals, CliError> {
+        let listen_for = |kind| {
             signal(kind).map_err(|error| CliError::other(format!("cannot handle signals: {error}")))
         };
-        Ok(Signals {
-            interrupt: catch(SignalKind::interrupt())?,
-            terminate: catch(SignalKind::terminate())?,
+        Ok(StopSignals {
+            interrupt: listen_for(SignalKind::interrupt())?,
+            terminate: listen_for(SignalKind::terminate())?,
         })
     }
 

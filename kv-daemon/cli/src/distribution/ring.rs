@@ -1,6 +1,6 @@
-//! Consistent hashing, to compare its key distribution with that of the shard map. Each member has
-//! many points on a ring of hashes, and a key belongs to the member whose point comes next after
-//! the key's hash. Many memcached clients work like this (ketama).
+//! Consistent hashing, to compare its key distribution with that of the shard map. Each member
+//! (cluster) has many points on a ring of hashes, and a key belongs to the member whose point comes
+//! next after the key's hash. Many memcached clients use this scheme, under the name ketama.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,14 +15,14 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// `members` are names and weights.
+    /// Builds a ring from the name and the weight of each member.
     pub fn new(members: &[(&str, u64)]) -> Ring {
-        let all_points = POINTS_PER_MEMBER * members.len() as u64;
-        let all_weights: u64 = members.iter().map(|(_, weight)| weight).sum();
+        let total_points = POINTS_PER_MEMBER * members.len() as u64;
+        let total_weight: u64 = members.iter().map(|(_, weight)| weight).sum();
         let mut points = BTreeMap::new();
         for (index, (name, weight)) in members.iter().enumerate() {
-            let count = (all_points * weight / all_weights).max(1);
-            points.extend((0..count).map(|point| (hash(&(name, point)), index)));
+            let point_count = (total_points * weight / total_weight).max(1);
+            points.extend((0..point_count).map(|point| (hash(&(name, point)), index)));
         }
         Ring { points }
     }
@@ -45,16 +45,17 @@ fn hash(value: &impl Hash) -> u64 {
 mod tests {
     use super::*;
 
-    /// Regression: the ring used to have 160 points per unit of weight, which took gigabytes.
+    /// Regression: the ring used to have 160 points per unit of weight, so large weights took
+    /// gigabytes of memory.
     #[test]
     fn large_weights_need_no_more_points_than_small_ones() {
-        let points = |weights: [u64; 2]| {
+        let count_points = |weights: [u64; 2]| {
             let ring = Ring::new(&[("a", weights[0]), ("b", weights[1])]);
-            let of_b = ring.points.values().filter(|index| **index == 1).count();
-            (ring.points.len(), of_b)
+            let points_of_b = ring.points.values().filter(|index| **index == 1).count();
+            (ring.points.len(), points_of_b)
         };
-        assert_eq!(points([1, 1]), (320, 160));
-        assert_eq!(points([3_000_000, 1_000_000]), (320, 80));
-        assert_eq!(points([1_000_000, 1]), (320, 1));
+        assert_eq!(count_points([1, 1]), (320, 160));
+        assert_eq!(count_points([3_000_000, 1_000_000]), (320, 80));
+        assert_eq!(count_points([1_000_000, 1]), (320, 1));
     }
 }

@@ -1,7 +1,8 @@
-//! The commands that change the live shard map. Those that decide where slots go (`add`, `drain`,
-//! `remove`, `weight`, `forget`, `cancel`, `apply`) all take the same steps: show a preview, ask
-//! for confirmation, make the change, and show the progress until the slots have moved. `pause`,
-//! `resume` and `limit` act at once.
+//! The commands that change the live shard map, which assigns slots (groups of keys) to its members
+//! (clusters). The commands `add`, `drain`, `remove`, `weight`, `forget`, `cancel` and `apply`
+//! decide where slots go. They all take the same steps: show a preview, ask for confirmation, make
+//! the change, and show the progress until the slots have moved. The commands `pause`, `resume` and
+//! `limit` act at once.
 
 use carp::{Member, ShardMap};
 use kv_client::json::shard_map::PlannedChange;
@@ -13,63 +14,64 @@ use super::{moves, preview};
 use crate::args::{ApplyArgs, ChangeCommand, ChangeOptions, ForgetArgs, Format};
 use crate::cluster::ask_until_success;
 use crate::exit::{CliError, UNHEALTHY};
-use crate::output::{self, counted};
+use crate::output::{self, count_with_noun};
 use crate::session::Session;
 
 /// `kv carp add`, `drain`, `remove` and `weight`.
-pub async fn members(
+pub async fn change_members(
     session: &Session,
     command: ChangeCommand,
     options: &ChangeOptions,
 ) -> Result<(), CliError> {
-    let change = super::change_of(command)?;
+    let change = super::parse_change(command)?;
     let plan = session.client.plan_change(&change).await?;
     let make_change =
         async || Ok(session.client.change_shard_map(&MapChange::Members(change)).await?);
     confirm_and_apply(session, options, &plan, None, make_change).await
 }
 
-/// `kv carp forget`.
+/// `kv carp forget`: removes a lost cluster from the map without moving its keys.
 pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError> {
-    let id = super::member_id(&args.name)?;
+    let id = super::parse_cluster_name(&args.name)?;
     if !args.accept_data_loss && !args.options.dry_run {
         return Err(CliError::usage(format!(
             "all keys of {id} would be lost. If the cluster still works, use kv carp drain; if \
              some of its data is left, use kv recover; otherwise add --accept-data-loss"
         )));
     }
-    let before = super::load(session, None).await?;
+    let before = super::load_map(session, None).await?;
     let mut after = before.clone();
-    after.forget(&id).map_err(super::plan_error)?;
-    let lost_slots = counted(before.diff(&after).len(), "slot");
+    after.forget_member(&id).map_err(super::plan_error)?;
+    let lost_slots = count_with_noun(before.diff(&after).len(), "slot");
     let warning = format!("the keys in the {lost_slots} of {id} will be lost");
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.change_shard_map(&MapChange::Forget(id)).await?);
     confirm_and_apply(session, &args.options, &plan, Some(warning), make_change).await
 }
 
-/// `kv carp cancel`.
+/// `kv carp cancel`: cancels the planned moves.
 pub async fn cancel(session: &Session, options: &ChangeOptions) -> Result<(), CliError> {
-    let before = super::load(session, None).await?;
+    let before = super::load_map(session, None).await?;
     let mut after = before.clone();
     after.cancel_moves();
-    let cancelled_slots = counted(before.slots_left(), "slot");
+    let cancelled_slots = count_with_noun(before.slots_to_move(), "slot");
     let warning = format!("the planned moves of {cancelled_slots} will be cancelled");
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.change_shard_map(&MapChange::Cancel).await?);
     confirm_and_apply(session, options, &plan, Some(warning), make_change).await
 }
 
-/// `kv carp apply`.
+/// `kv carp apply`: installs a shard map from a file.
 pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> {
     let before = session.client.shard_map().await?;
-    let after = super::read_file(&args.file, before.as_ref())?;
+    let after = super::read_map_file(&args.file, before.as_ref())?;
     let make_change = async || {
         let installed = session.client.set_shard_map(&after).await?;
-        // Clusters without a map do not know each other, so each needs its own copy.
+        // Clusters normally fetch a new map from each other. But before the first map they do not
+        // know each other, so this command sends the first map to every cluster.
         if before.is_none() {
             for member in after.members() {
-                send_first_map(session, member, &after).await?;
+                send_initial_map(session, member, &after).await?;
             }
         }
         Ok(installed)
@@ -81,26 +83,26 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
 /// `kv carp pause`.
 pub async fn pause(session: &Session) -> Result<(), CliError> {
     let success_message = "moves are paused; continue them with kv carp resume";
-    set_pace(session, &MapChange::Pause, success_message).await
+    change_move_pace(session, &MapChange::Pause, success_message).await
 }
 
 /// `kv carp resume`.
 pub async fn resume(session: &Session) -> Result<(), CliError> {
     let success_message = "moves continue; follow them with kv carp moves --watch";
-    set_pace(session, &MapChange::Resume, success_message).await
+    change_move_pace(session, &MapChange::Resume, success_message).await
 }
 
-/// `kv carp limit`.
-pub async fn limit(session: &Session, bytes_per_s: u64) -> Result<(), CliError> {
+/// `kv carp limit`: limits the speed of the moves. 0 removes the limit.
+pub async fn set_speed_limit(session: &Session, bytes_per_s: u64) -> Result<(), CliError> {
     let success_message = match bytes_per_s {
         0 => "slots move without a speed limit".to_owned(),
         _ => format!("each cluster sends at most {} per second", format_size(bytes_per_s)),
     };
-    set_pace(session, &MapChange::Limit(bytes_per_s), &success_message).await
+    change_move_pace(session, &MapChange::LimitCopyRate(bytes_per_s), &success_message).await
 }
 
-/// Pauses, resumes or throttles the moves, then prints the message `success_message`.
-async fn set_pace(
+/// Pauses, resumes or throttles the moves, then prints `success_message`.
+async fn change_move_pace(
     session: &Session,
     change: &MapChange,
     success_message: &str,
@@ -109,12 +111,12 @@ async fn set_pace(
     if session.format == Format::Json {
         output::print_json(&json!({ "epoch": epoch, "changed": changed }))?;
     }
-    session.note(success_message);
+    session.print_note(success_message);
     Ok(())
 }
 
-/// Shows the plan and the warning, asks for confirmation, calls `make_change` to make the change,
-/// and follows the moves.
+/// Shows the plan and the warning, asks for confirmation, calls `make_change`,
+/// and shows the progress of the moves.
 async fn confirm_and_apply(
     session: &Session,
     options: &ChangeOptions,
@@ -122,18 +124,18 @@ async fn confirm_and_apply(
     warning: Option<String>,
     make_change: impl AsyncFnOnce() -> Result<InstalledMap, CliError>,
 ) -> Result<(), CliError> {
-    let is_json = options.follow.json || session.format == Format::Json;
+    let is_json = options.progress.json || session.format == Format::Json;
     if !is_json {
         preview::show(session, plan)?;
     }
     if let Some(warning) = warning {
-        session.note(warning);
+        session.print_note(warning);
     }
     if options.dry_run {
         if is_json {
             output::print_json(&json!({ "plan": plan, "changed": false }))?;
         }
-        session.note("nothing was changed");
+        session.print_note("nothing was changed");
         return Ok(());
     }
     if !options.yes && !preview::ask_to_confirm("Make this change?")? {
@@ -144,30 +146,32 @@ async fn confirm_and_apply(
         output::print_json(&json!({ "plan": plan, "changed": changed, "epoch": epoch }))?;
     }
     if options.no_wait {
-        session.note(format!(
+        session.print_note(format!(
             "epoch {epoch} is committed; follow the moves with kv carp moves --watch"
         ));
         return Ok(());
     }
-    moves::follow(session, epoch, options.follow.stall_timeout).await.map(drop)
+    moves::show_progress_until_finished(session, epoch, options.progress.stall_timeout)
+        .await
+        .map(drop)
 }
 
 /// Sends the initial map to a member, trying its nodes in turn. Sending a map twice does no harm.
-async fn send_first_map(
+async fn send_initial_map(
     session: &Session,
     member: &Member,
     map: &ShardMap,
 ) -> Result<(), CliError> {
-    let servers = super::servers(member);
-    let sent = ask_until_success(&servers, async |server| {
+    let servers = super::server_urls(member);
+    let send_attempts = ask_until_success(&servers, async |server| {
         match session.client.set_shard_map_at(server, map).await {
             Ok(_) => Ok(Ok(())),
             // The outer `Ok` stops `ask_until_success`: the other nodes would refuse the map too.
-            Err(refused @ Error::InvalidRequest(_)) => Ok(Err(refused.to_string())),
+            Err(refusal @ Error::InvalidRequest(_)) => Ok(Err(refusal.to_string())),
             Err(error) => Err(error.to_string()),
         }
     });
-    sent.await.and_then(|accepted| accepted).map_err(|why| {
+    send_attempts.await.and_then(|send_result| send_result).map_err(|why| {
         let id = &member.id;
         CliError::new(UNHEALTHY, format!("{id} does not have the shard map yet: {why}"))
     })

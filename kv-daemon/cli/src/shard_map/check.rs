@@ -1,64 +1,71 @@
 //! `kv carp check`: asks every node of every cluster for its shard map, and compares the maps.
-//! Exits with code 8 if they differ or if a node does not answer. While slots move, the map changes
-//! all the time, so an older map is accepted if it has the same plan: the same members, and the
-//! same final owner for each slot.
+//! Exits with [`UNHEALTHY`] if the maps differ or if a node does not answer.
+//!
+//! While slots (groups of keys) move between clusters, the map and its epoch (version) change all
+//! the time. So an older map is accepted if it has the same plan as the newest map. Two maps have
+//! the same plan if they list the same members (clusters) and the same final owner for each slot.
 
 use carp::ShardMap;
 use futures_util::future::join_all;
 use kv_client::ServerUrl;
-use kv_client::pool::Call;
+use kv_client::pool::HttpRequest;
 use serde_json::json;
 
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table};
 use crate::session::Session;
 
-const SAME_PLAN: &str = "same plan; slots are moving";
+const SAME_PLAN_TEXT: &str = "same plan; slots are moving";
 
 pub async fn check(session: &Session) -> Result<(), CliError> {
-    let newest = super::load(session, None).await?;
-    let nodes: Vec<(String, ServerUrl)> = newest
+    let first_fetched_map = super::load_map(session, None).await?;
+    let nodes: Vec<(String, ServerUrl)> = first_fetched_map
         .members()
         .iter()
-        .flat_map(|member| super::servers(member).into_iter().map(|it| (member.id.to_string(), it)))
+        .flat_map(|member| {
+            super::server_urls(member).into_iter().map(|it| (member.id.to_string(), it))
+        })
         .collect();
     let node_maps = join_all(nodes.iter().map(|(_, server)| fetch_map(session, server))).await;
     // A node may have a newer map than the one fetched first. Compare every node's map with the
     // newest of them.
-    let newest = node_maps
-        .iter()
-        .flatten()
-        .fold(&newest, |newest, copy| if newest.epoch() < copy.epoch() { copy } else { newest });
+    let newest = node_maps.iter().flatten().fold(&first_fetched_map, |newest, node_map| {
+        if newest.epoch() < node_map.epoch() { node_map } else { newest }
+    });
 
     let mut table = Table::new(&["cluster", "server", ">epoch", "shard map"]);
     let mut nodes_json = Vec::new();
     let mut mismatch_count = 0;
-    for ((cluster, server), copy) in nodes.iter().zip(&node_maps) {
-        let result = match copy {
-            Ok(copy) if copy == newest => "same".to_owned(),
-            Ok(copy) if copy.epoch() == newest.epoch() => "differs, with the same epoch".to_owned(),
-            Ok(copy) if has_same_plan(copy, newest) => SAME_PLAN.to_owned(),
-            Ok(copy) => format!("outdated; {} slots have moved since", copy.diff(newest).len()),
+    for ((cluster, server), fetch_result) in nodes.iter().zip(&node_maps) {
+        let verdict = match fetch_result {
+            Ok(node_map) if node_map == newest => "same".to_owned(),
+            Ok(node_map) if node_map.epoch() == newest.epoch() => {
+                "differs, with the same epoch".to_owned()
+            }
+            Ok(node_map) if has_same_plan(node_map, newest) => SAME_PLAN_TEXT.to_owned(),
+            Ok(node_map) => {
+                format!("outdated; {} slots have moved since", node_map.diff(newest).len())
+            }
             Err(why) => why.clone(),
         };
-        let agrees = result == "same" || result == SAME_PLAN;
+        let agrees = verdict == "same" || verdict == SAME_PLAN_TEXT;
         mismatch_count += usize::from(!agrees);
-        let epoch = copy.as_ref().ok().map(ShardMap::epoch);
+        let epoch = fetch_result.as_ref().ok().map(ShardMap::epoch);
         nodes_json.push(json!({
             "cluster": cluster, "server": server.to_string(), "epoch": epoch, "agrees": agrees,
-            "result": result,
+            "result": verdict,
         }));
         let epoch = epoch.map_or("-".to_owned(), |epoch| epoch.to_string());
-        table.row([cluster.clone(), server.to_string(), epoch, result]);
+        table.add_row([cluster.clone(), server.to_string(), epoch, verdict]);
     }
     let document =
         json!({ "epoch": newest.epoch(), "agree": mismatch_count == 0, "nodes": nodes_json });
     output::print_data(session.format, &table, &document)?;
     if mismatch_count == 0 {
-        session.note(format!(
+        session.print_note(format!(
             "all {} nodes have the {} of epoch {}",
             nodes.len(),
-            if newest.slots_left() == 0 { "shard map" } else { "plan" },
+            if newest.slots_to_move() == 0 { "shard map" } else { "plan" },
             newest.epoch()
         ));
         return Ok(());
@@ -74,14 +81,14 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
 
 /// Whether slots are moving, and both maps have the same members and the same final owner for each
 /// slot.
-fn has_same_plan(copy: &ShardMap, newest: &ShardMap) -> bool {
-    newest.slots_left() != 0
-        && copy.members() == newest.members()
-        && newest.slots().all().all(|slot| copy.target(slot) == newest.target(slot))
+fn has_same_plan(node_map: &ShardMap, newest: &ShardMap) -> bool {
+    newest.slots_to_move() != 0
+        && node_map.members() == newest.members()
+        && newest.slot_bits().all_slots().all(|slot| node_map.target(slot) == newest.target(slot))
 }
 
 async fn fetch_map(session: &Session, server: &ServerUrl) -> Result<ShardMap, String> {
-    let reply = session.client.request_from(server, Call::get("/carp")).await;
+    let reply = session.client.request_to_server(server, HttpRequest::get("/carp")).await;
     let reply = reply.map_err(|error| error.to_string())?;
     match reply.status.as_u16() {
         200 => ShardMap::from_json(&reply.body).map_err(|error| error.to_string()),

@@ -12,14 +12,15 @@ use crate::exit::CliError;
 use crate::output::{self, Table, escaped};
 use crate::session::Session;
 
-/// How long readers may use the membership table, in seconds.
-const TTL_S: u32 = 600;
+/// How many seconds a client may cache the membership table, the draft's text format for a list of
+/// members.
+const TABLE_TTL_S: u32 = 600;
 
 pub fn run(session: &Session, command: DraftCommand) -> Result<(), CliError> {
     match command {
         DraftCommand::Hash { keys, members } => print_hashes(session, &keys, &members),
         DraftCommand::Route { keys, members } => print_routes(session, &keys, &members),
-        DraftCommand::Table { members, name } => print_table(&members, &name),
+        DraftCommand::Table { members, name } => print_membership_table(&members, &name),
     }
 }
 
@@ -29,21 +30,27 @@ fn print_hashes(session: &Session, keys: &[String], members: &[String]) -> Resul
     let hex = |hash: u32| format!("{hash:08x}");
     for key in keys {
         let key_hash = draft::key_hash(key.as_bytes());
-        let shown = escaped(key.as_bytes());
+        let escaped_key = escaped(key.as_bytes());
         if members.is_empty() {
             hashes.push(json!({ "key": key, "key_hash": hex(key_hash) }));
-            table.row([shown, hex(key_hash), String::new(), String::new(), String::new()]);
+            table.add_row([
+                escaped_key,
+                hex(key_hash),
+                String::new(),
+                String::new(),
+                String::new(),
+            ]);
             continue;
         }
         for member in members {
             let member_hash = draft::member_hash(member);
-            let combined = draft::combine(key_hash, member_hash);
+            let combined = draft::combined_hash(key_hash, member_hash);
             hashes.push(json!({
                 "key": key, "key_hash": hex(key_hash), "member": member,
                 "member_hash": hex(member_hash), "combined": hex(combined),
             }));
-            let (member, shown) = (member.clone(), shown.clone());
-            table.row([shown, hex(key_hash), member, hex(member_hash), hex(combined)]);
+            let (member, escaped_key) = (member.clone(), escaped_key.clone());
+            table.add_row([escaped_key, hex(key_hash), member, hex(member_hash), hex(combined)]);
         }
     }
     output::print_data(session.format, &table, &json!({ "hashes": hashes }))?;
@@ -55,20 +62,21 @@ fn print_routes(
     keys: &[String],
     members: &[WeightSpec],
 ) -> Result<(), CliError> {
-    let loads: Vec<(&str, u32)> =
+    let load_factors: Vec<(&str, u32)> =
         members.iter().map(|member| (member.name.as_str(), member.weight)).collect();
-    let draft = ProxyArray::new(&loads).map_err(|error| CliError::usage(error.to_string()))?;
+    let proxy_array =
+        ProxyArray::new(&load_factors).map_err(|error| CliError::usage(error.to_string()))?;
     let mut table = Table::new(&["key", ">rank", "member", ">multiplier", ">score"]);
     let mut routes = Vec::new();
     for key in keys {
         let key_hash = draft::key_hash(key.as_bytes());
-        let ranked: Vec<Value> = draft
+        let ranked_members: Vec<Value> = proxy_array
             .rank(key.as_bytes())
             .into_iter()
             .zip(1..)
             .map(|(member, rank)| {
                 let score = member.score(key_hash);
-                table.row([
+                table.add_row([
                     escaped(key.as_bytes()),
                     rank.to_string(),
                     member.name.clone(),
@@ -78,39 +86,39 @@ fn print_routes(
                 json!({ "member": member.name, "multiplier": member.multiplier, "score": score })
             })
             .collect();
-        routes.push(json!({ "key": key, "members": ranked }));
+        routes.push(json!({ "key": key, "members": ranked_members }));
     }
     output::print_data(session.format, &table, &json!({ "routes": routes }))?;
     Ok(())
 }
 
-fn print_table(members: &[WeightSpec], name: &str) -> Result<(), CliError> {
-    let mut lines = Vec::new();
+fn print_membership_table(members: &[WeightSpec], array_name: &str) -> Result<(), CliError> {
+    let mut table_members = Vec::new();
     for WeightSpec { name, weight } in members {
-        let form_error = || CliError::usage(format!("--member {name}: use the form HOST:PORT"));
-        let (host, port) = name.rsplit_once(':').ok_or_else(form_error)?;
-        lines.push(TableMember {
+        let format_error = || CliError::usage(format!("--member {name}: use the form HOST:PORT"));
+        let (host, port) = name.rsplit_once(':').ok_or_else(format_error)?;
+        table_members.push(TableMember {
             name: name.clone(),
             address: host.to_owned(),
-            port: port.parse().map_err(|_| form_error())?,
+            port: port.parse().map_err(|_| format_error())?,
             table_url: format!("http://{name}/carp.txt"),
             agent: concat!("kv/", env!("CARGO_PKG_VERSION")).to_owned(),
             state_time_s: 0,
-            up: true,
+            is_up: true,
             load_factor: *weight,
             cache_mb: 0,
         });
     }
     let table = MembershipTable {
-        enabled: true,
+        is_enabled: true,
         config_id: 1,
-        array_name: name.to_owned(),
-        list_ttl_s: TTL_S,
-        members: lines,
+        array_name: array_name.to_owned(),
+        list_ttl_s: TABLE_TTL_S,
+        members: table_members,
     };
-    let invalid = |error: draft::TableError| CliError::usage(error.to_string());
+    let to_usage_error = |error: draft::TableError| CliError::usage(error.to_string());
     let mut out = output::stdout();
-    out.write_all(table.to_text().map_err(invalid)?.as_bytes())?;
+    out.write_all(table.to_text().map_err(to_usage_error)?.as_bytes())?;
     out.flush()?;
     Ok(())
 }

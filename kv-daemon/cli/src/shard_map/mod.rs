@@ -18,7 +18,7 @@ pub use new::pretty_json;
 
 use std::path::Path;
 
-use carp::{Change, Member, MemberId, PlanError, ShardMap};
+use carp::{Change, ClusterName, Member, PlanError, ShardMap};
 use kv_client::ServerUrl;
 
 use crate::args::{CarpCommand, ChangeCommand};
@@ -32,21 +32,21 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
         CarpCommand::Route(args) => route::route(session, &args).await,
         CarpCommand::Plan(args) => plan::plan(session, args).await,
         CarpCommand::Add { member, options } => {
-            change::members(session, ChangeCommand::Add(member), &options).await
+            change::change_members(session, ChangeCommand::Add(member), &options).await
         }
         CarpCommand::Drain { member, options } => {
-            change::members(session, ChangeCommand::Drain(member), &options).await
+            change::change_members(session, ChangeCommand::Drain(member), &options).await
         }
         CarpCommand::Remove { member, options } => {
-            change::members(session, ChangeCommand::Remove(member), &options).await
+            change::change_members(session, ChangeCommand::Remove(member), &options).await
         }
         CarpCommand::Weight { member, options } => {
-            change::members(session, ChangeCommand::Weight(member), &options).await
+            change::change_members(session, ChangeCommand::Weight(member), &options).await
         }
         CarpCommand::Forget(args) => change::forget(session, &args).await,
         CarpCommand::Apply(args) => change::apply(session, &args).await,
         CarpCommand::Moves(args) => moves::moves(session, &args).await,
-        CarpCommand::Limit { bytes_per_s } => change::limit(session, bytes_per_s).await,
+        CarpCommand::Limit { bytes_per_s } => change::set_speed_limit(session, bytes_per_s).await,
         CarpCommand::Pause => change::pause(session).await,
         CarpCommand::Resume => change::resume(session).await,
         CarpCommand::Cancel(options) => change::cancel(session, &options).await,
@@ -59,17 +59,19 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
 }
 
 /// Reads the shard map from a file, or fetches it from the servers.
-async fn load(session: &Session, file: Option<&Path>) -> Result<ShardMap, CliError> {
+async fn load_map(session: &Session, file: Option<&Path>) -> Result<ShardMap, CliError> {
     if let Some(path) = file {
-        return read_file(path, None);
+        return read_map_file(path, None);
     }
-    let no_map = "there is no shard map: the servers are a single cluster, which owns every key";
-    session.client.shard_map().await?.ok_or_else(|| CliError::other(no_map))
+    let no_map_message =
+        "there is no shard map: the servers are a single cluster, which owns every key";
+    session.client.shard_map().await?.ok_or_else(|| CliError::other(no_map_message))
 }
 
 /// Reads a shard map from a file; `-` is standard input. If the file lists only members, this
-/// function assigns the slots, moving as few as possible compared with `current_map`.
-pub fn read_file(path: &Path, current_map: Option<&ShardMap>) -> Result<ShardMap, CliError> {
+/// function assigns the slots to them. As many slots as possible then keep the owner that they have
+/// in `current_map`.
+pub fn read_map_file(path: &Path, current_map: Option<&ShardMap>) -> Result<ShardMap, CliError> {
     let file = if path.as_os_str() == "-" { Path::new("/dev/stdin") } else { path };
     let text = std::fs::read(file).map_err(|error| CliError::file(path, error))?;
     let map = match current_map {
@@ -82,31 +84,36 @@ pub fn read_file(path: &Path, current_map: Option<&ShardMap>) -> Result<ShardMap
 /// Writes a file, and tells the user where it is. `what` describes the contents.
 fn write_file(session: &Session, what: &str, path: &Path, text: &str) -> Result<(), CliError> {
     std::fs::write(path, text).map_err(|error| CliError::file(path, error))?;
-    session.note(format!("{what} is in {}", path.display()));
+    session.print_note(format!("{what} is in {}", path.display()));
     Ok(())
 }
 
-/// Maps each slot to its owner's index in `names`; `None` if some owner is not in `names`.
-pub fn slot_owners(map: &ShardMap, names: &[&str]) -> Option<Vec<usize>> {
-    let index = |slot| {
+/// For each slot, returns the index of the slot's owner in `member_names`. Returns `None` if some
+/// owner is not in `member_names`.
+pub fn slot_owner_indexes(map: &ShardMap, member_names: &[&str]) -> Option<Vec<usize>> {
+    let owner_index = |slot| {
         let owner = map.owner(slot)?.id.as_str();
-        names.iter().position(|name| *name == owner)
+        member_names.iter().position(|name| *name == owner)
     };
-    map.slots().all().map(index).collect()
+    map.slot_bits().all_slots().map(owner_index).collect()
 }
 
-/// The servers of a member.
-pub fn servers(member: &Member) -> Vec<ServerUrl> {
+/// The URLs of a member's servers. Invalid URLs are skipped.
+pub fn server_urls(member: &Member) -> Vec<ServerUrl> {
     member.urls.iter().filter_map(|url| url.parse().ok()).collect()
 }
 
 /// Converts command line arguments to a change of the map's members.
-fn change_of(command: ChangeCommand) -> Result<Change, CliError> {
+fn parse_change(command: ChangeCommand) -> Result<Change, CliError> {
     Ok(match command {
-        ChangeCommand::Add(new) => Change::Add(member(&new.name, &new.urls, new.weight)?),
-        ChangeCommand::Drain(member) => Change::Drain(member_id(&member.name)?),
-        ChangeCommand::Remove(member) => Change::Remove(member_id(&member.name)?),
-        ChangeCommand::Weight(member) => Change::Weight(member_id(&member.name)?, member.weight),
+        ChangeCommand::Add(new_member) => {
+            Change::Add(build_member(&new_member.name, &new_member.urls, new_member.weight)?)
+        }
+        ChangeCommand::Drain(member) => Change::Drain(parse_cluster_name(&member.name)?),
+        ChangeCommand::Remove(member) => Change::Remove(parse_cluster_name(&member.name)?),
+        ChangeCommand::Weight(member) => {
+            Change::Weight(parse_cluster_name(&member.name)?, member.weight)
+        }
     })
 }
 
@@ -114,8 +121,8 @@ fn plan_error(error: PlanError) -> CliError {
     CliError::other(format!("this change is not possible: {error}"))
 }
 
-fn member_id(name: &str) -> Result<MemberId, CliError> {
-    MemberId::new(name).ok_or_else(|| {
+fn parse_cluster_name(name: &str) -> Result<ClusterName, CliError> {
+    ClusterName::new(name).ok_or_else(|| {
         CliError::usage(format!(
             "`{name}` is not a valid name; use 1 to 128 of the characters a-z A-Z 0-9 . - _ :"
         ))
@@ -123,8 +130,9 @@ fn member_id(name: &str) -> Result<MemberId, CliError> {
 }
 
 /// Builds a member from command line arguments.
-fn member(name: &str, urls: &[ServerUrl], weight: u32) -> Result<Member, CliError> {
-    let mut member = Member::new(member_id(name)?, urls.iter().map(ServerUrl::to_string).collect());
+fn build_member(name: &str, urls: &[ServerUrl], weight: u32) -> Result<Member, CliError> {
+    let mut member =
+        Member::new(parse_cluster_name(name)?, urls.iter().map(ServerUrl::to_string).collect());
     member.weight = weight;
     member.validate().map_err(|error| CliError::usage(error.to_string()))?;
     Ok(member)

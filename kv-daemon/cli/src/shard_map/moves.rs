@@ -1,5 +1,6 @@
-//! `kv carp moves`: shows the progress of slot moves, either once or until all moves are done. It
-//! only observes: the clusters move the slots whether or not anybody is watching.
+//! `kv carp moves`: shows the progress of slot moves, either once or until all moves are done. A
+//! slot is a group of keys, and the shard map assigns each slot to a cluster. The command only
+//! observes: the clusters move the slots whether or not anybody is watching.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -28,40 +29,41 @@ const MOVES_HINT: &str = "the moves continue in the background unless they are p
 /// `kv carp moves`. Exits with code 8 if a cluster does not answer or reports a problem.
 pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> {
     let progress = match args.watch {
-        true => follow(session, 0, args.follow.stall_timeout).await?,
+        true => show_progress_until_finished(session, 0, args.progress.stall_timeout).await?,
         false => session.client.moves().await?,
     };
     let mut out = output::stdout();
-    match if args.follow.json { Format::Json } else { session.format } {
+    match if args.progress.json { Format::Json } else { session.format } {
         Format::Json => output::print_json(&progress)?,
         Format::Table if !progress.moves.is_empty() => {
             cluster_table(&progress).write_columns(&mut out)?;
             writeln!(out)?;
             preview::move_table(&progress.moves).write_columns(&mut out)?;
         }
-        format => cluster_table(&progress).show(format, &mut out)?,
+        format => cluster_table(&progress).write_as(format, &mut out)?,
     }
     out.flush()?;
     if !args.watch {
-        session.note(summary(&progress));
+        session.print_note(summary(&progress));
     }
-    let problems = problems(&progress);
+    let problems = problem_messages(&progress);
     match problems.is_empty() {
         true => Ok(()),
         false => Err(CliError::new(UNHEALTHY, Vec::from_iter(problems).join("; "))),
     }
 }
 
-/// Shows a progress bar until no slot is left to move, and all clusters have the same map with an
-/// epoch of at least `epoch`. Fails after Ctrl-C, or if nothing has moved for `stall_timeout`.
-pub async fn follow(
+/// Shows a progress bar until no slot is left to move, and all clusters have the same map with at
+/// least the epoch (version number) `epoch_min`. Fails after Ctrl-C, or if nothing has moved for
+/// `stall_timeout`.
+pub async fn show_progress_until_finished(
     session: &Session,
-    epoch: u64,
+    epoch_min: u64,
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let result = tokio::select! {
-        result = poll_until_finished(session, epoch, stall_timeout) => result,
+        result = poll_until_finished(session, epoch_min, stall_timeout) => result,
         _ = interrupt.recv() => {
             Err(CliError::new(INTERRUPTED, format!("interrupted; {MOVES_HINT}")))
         }
@@ -72,29 +74,31 @@ pub async fn follow(
 
 async fn poll_until_finished(
     session: &Session,
-    epoch: u64,
+    epoch_min: u64,
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
-    let (begin, mut meter) = (Instant::now(), ProgressMeter::default());
+    let (started_at, mut meter) = (Instant::now(), ProgressMeter::default());
     let (mut shown_problems, mut next_log_at) = (BTreeSet::new(), Duration::ZERO);
     loop {
         let answer = session.client.moves().await;
-        let elapsed_time = begin.elapsed();
+        let elapsed_time = started_at.elapsed();
         let problems = match answer {
-            // This node does not have the changed map yet.
-            Ok(progress) if progress.epoch < epoch => BTreeSet::new(),
-            Err(Error::InvalidRequest(problem)) if problem.kind == "no-map" && epoch != 0 => {
+            // The next two arms keep waiting: the node that answered has an older map, or no map.
+            Ok(progress) if progress.epoch < epoch_min => BTreeSet::new(),
+            Err(Error::InvalidRequest(problem)) if problem.kind == "no-map" && epoch_min != 0 => {
                 BTreeSet::new()
             }
             Ok(progress) => {
-                meter.add(elapsed_time, &progress);
+                meter.add_report(elapsed_time, &progress);
                 if progress.is_finished() && slot_counts_match_map(session, &progress).await {
                     session.show_progress("");
-                    let (epoch, moved) = (progress.epoch, meter.summary(elapsed_time));
-                    session.note(format!("{moved}epoch {epoch} is in force in every cluster"));
+                    let (epoch, moved_summary) = (progress.epoch, meter.summary(elapsed_time));
+                    session.print_note(format!(
+                        "{moved_summary}epoch {epoch} is in force in every cluster"
+                    ));
                     return Ok(progress);
                 }
-                problems(&progress)
+                problem_messages(&progress)
             }
             Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_))) => {
                 BTreeSet::from([error.to_string()])
@@ -103,28 +107,32 @@ async fn poll_until_finished(
         };
         for problem in problems.difference(&shown_problems) {
             session.show_progress("");
-            session.note(problem);
+            session.print_note(problem);
         }
         shown_problems = problems;
         if session.shows_progress() {
-            session.show_progress(&meter.line());
+            session.show_progress(&meter.progress_line());
         } else if next_log_at <= elapsed_time {
-            session.note(meter.line());
+            session.print_note(meter.progress_line());
             next_log_at = elapsed_time + LOG_INTERVAL;
         }
         if stall_timeout < elapsed_time - meter.last_progress_at() {
             let reasons: String = shown_problems.iter().map(|it| format!("{it}; ")).collect();
-            let paused = if meter.is_paused() { "moves are paused; " } else { "" };
-            let what = format!("no progress for {stall_timeout:?}: {paused}{reasons}{MOVES_HINT}");
-            return Err(CliError::new(UNHEALTHY, what));
+            let paused_note = if meter.is_paused() { "moves are paused; " } else { "" };
+            let message =
+                format!("no progress for {stall_timeout:?}: {paused_note}{reasons}{MOVES_HINT}");
+            return Err(CliError::new(UNHEALTHY, message));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether each cluster serves as many slots as the map says. The counts can differ after a
-/// cancellation: slots that moved just before the cancellation still have to move back. Those slots
-/// start to move back only after the map has recorded their first move.
+/// Whether each cluster serves as many slots as the map says.
+///
+/// This check keeps the command from reporting success too early after `kv carp cancel`. Example:
+/// a slot moves from cluster A to B, and the operator cancels before the map has recorded that
+/// move. The map still names A as the owner and plans no move, so everything looks finished. But B
+/// serves the slot. The slot starts to move back to A only when the map has recorded the move to B.
 async fn slot_counts_match_map(session: &Session, progress: &MovesProgress) -> bool {
     let Ok(Some(map)) = session.client.shard_map().await else { return false };
     let serves_its_slots = |(member, slots): (&carp::Member, usize)| {
@@ -135,19 +143,19 @@ async fn slot_counts_match_map(session: &Session, progress: &MovesProgress) -> b
 }
 
 /// One message for each problem that holds up the moves.
-fn problems(progress: &MovesProgress) -> BTreeSet<String> {
-    let problem = |cluster: &ClusterProgress| match cluster {
+fn problem_messages(progress: &MovesProgress) -> BTreeSet<String> {
+    let message_of = |cluster: &ClusterProgress| match cluster {
         ClusterProgress::Failed { id, error } => Some(format!("{id} does not answer: {error}")),
         ClusterProgress::Answered(ClusterReport { id, problem, .. }) => {
             problem.as_ref().map(|problem| format!("{id}: {problem}"))
         }
     };
-    progress.clusters.iter().filter_map(problem).collect()
+    progress.clusters.iter().filter_map(message_of).collect()
 }
 
 fn summary(progress: &MovesProgress) -> String {
     let MovesProgress { epoch, slots_left, slots_planned, .. } = progress;
-    let left = match slots_left {
+    let slots_left_text = match slots_left {
         0 => "no slot has to move".to_owned(),
         _ => format!("{slots_left} of {slots_planned} slots still have to move"),
     };
@@ -155,8 +163,8 @@ fn summary(progress: &MovesProgress) -> String {
         0 => "no speed limit".to_owned(),
         limit => format!("limit {} per second", format_size(limit)),
     };
-    let paused = if progress.paused { "; moves are paused" } else { "" };
-    format!("epoch {epoch}: {left}; {limit}{paused}")
+    let paused_note = if progress.paused { "; moves are paused" } else { "" };
+    format!("epoch {epoch}: {slots_left_text}; {limit}{paused_note}")
 }
 
 fn cluster_table(progress: &MovesProgress) -> Table {
@@ -164,16 +172,17 @@ fn cluster_table(progress: &MovesProgress) -> Table {
     for cluster in &progress.clusters {
         let (id, numbers, activity) = match cluster {
             ClusterProgress::Failed { id, .. } => (id, [None; 4], "no answer".to_owned()),
-            ClusterProgress::Answered(it) => {
-                let numbers = [it.epoch, it.slots_serving as u64, it.keys, it.imported_keys];
-                let activity = it.import.as_ref().map_or("idle".to_owned(), |import| {
+            ClusterProgress::Answered(report) => {
+                let numbers =
+                    [report.epoch, report.slots_serving as u64, report.keys, report.imported_keys];
+                let activity = report.import.as_ref().map_or("idle".to_owned(), |import| {
                     format!("{} slots from {}: {}", import.slots, import.from, import.state)
                 });
-                (&it.id, numbers.map(Some), activity)
+                (&report.id, numbers.map(Some), activity)
             }
         };
         let numbers = numbers.map(|it| it.map_or("-".to_owned(), |number| number.to_string()));
-        table.row([id.to_string()].into_iter().chain(numbers).chain([activity]));
+        table.add_row([id.to_string()].into_iter().chain(numbers).chain([activity]));
     }
     table
 }

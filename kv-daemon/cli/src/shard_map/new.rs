@@ -1,4 +1,5 @@
-//! `kv carp new`: prints a new shard map, for the flag `--carp` of the servers.
+//! `kv carp new`: prints a new shard map, which says which cluster owns which keys. Servers load
+//! such a map with their flag `--carp`.
 
 use std::io::Write;
 
@@ -11,17 +12,21 @@ use crate::output;
 pub fn new(args: NewArgs) -> Result<(), CliError> {
     let mut members = Vec::new();
     for spec in &args.members {
-        let weight = args.weights.iter().find(|weight| weight.name == spec.name);
-        members.push(super::member(&spec.name, &spec.urls, weight.map_or(1, |it| it.weight))?);
+        let weight_spec = args.weights.iter().find(|weight| weight.name == spec.name);
+        members.push(super::build_member(
+            &spec.name,
+            &spec.urls,
+            weight_spec.map_or(1, |it| it.weight),
+        )?);
     }
-    if let Some(weight) = args
+    if let Some(unmatched_weight) = args
         .weights
         .iter()
         .find(|weight| args.members.iter().all(|member| member.name != weight.name))
     {
         return Err(CliError::usage(format!(
             "--weight {}: there is no --member with this name",
-            weight.name
+            unmatched_weight.name
         )));
     }
     let map = ShardMap::with_members(&args.name, SlotBits::DEFAULT, 0, members)

@@ -1,6 +1,7 @@
 //! `kv carp plan`: shows which slots (groups of keys) would move if a cluster were added, drained,
 //! removed or given another weight. The plan is computed locally, so it also works on a map in a
-//! file. The clusters keep their shard map; `--out` writes the changed map to a file.
+//! file. The command never changes the shard map of the running clusters, but `--out` writes the
+//! changed map to a file.
 
 use kv_client::json::shard_map::PlannedChange;
 
@@ -11,23 +12,28 @@ use crate::output;
 use crate::session::Session;
 
 pub async fn plan(session: &Session, args: PlanArgs) -> Result<(), CliError> {
-    let before = super::load(session, args.map.as_deref()).await?;
-    let plan = before.plan(super::change_of(args.change)?).map_err(super::plan_error)?;
-    let mut after = before.clone();
-    after.start_plan(&plan).map_err(super::plan_error)?;
-    let planned = PlannedChange::between(Some(&before), &after);
+    let current_map = super::load_map(session, args.map.as_deref()).await?;
+    let plan = current_map.plan(super::parse_change(args.change)?).map_err(super::plan_error)?;
+    let mut changed_map = current_map.clone();
+    changed_map.start_plan(&plan).map_err(super::plan_error)?;
+    let planned_change = PlannedChange::between(Some(&current_map), &changed_map);
     match session.format {
-        Format::Json => output::print_json(&planned)?,
+        Format::Json => output::print_json(&planned_change)?,
         Format::Plain | Format::Table => {
-            preview::show(session, &planned)?;
-            session.note("nothing was changed");
+            preview::show(session, &planned_change)?;
+            session.print_note("nothing was changed");
         }
     }
     if let Some(path) = &args.out {
-        super::write_file(session, "the changed shard map", path, &super::pretty_json(&after))?;
+        super::write_file(
+            session,
+            "the changed shard map",
+            path,
+            &super::pretty_json(&changed_map),
+        )?;
     }
     if let Some(path) = &args.svg {
-        super::write_file(session, "the chart", path, &charts::flow(&planned))?;
+        super::write_file(session, "the chart", path, &charts::move_diagram(&planned_change))?;
     }
     Ok(())
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Streaming;
-use crate::classify::Access;
+use super::StreamingCall;
+use crate::classify::RequestKind;
 use crate::{
-    Client, Deleted, Error, Item, ListOptions, ListPage, Precondition, Problem, Put, PutOptions,
-    ServerUrl,
+    Client, DeleteResult, Error, Item, ListOptions, ListPage, Precondition, Problem, PutOptions,
+    PutResult, ServerUrl,
 };
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::encoding::Message;
@@ -25,7 +25,7 @@ use kv_proto::{
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Expiry, ReadLevel, Record};
 
-/// The pause before the next round, once all servers have failed.
+/// After all servers have failed, the client pauses for this long before it tries them again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn put(
@@ -33,20 +33,28 @@ pub async fn put(
     key: &[u8],
     value: Bytes,
     options: PutOptions,
-) -> Result<Put, Error> {
+) -> Result<PutResult, Error> {
     let lease = match options.expiry {
         Expiry::Never => 0,
         Expiry::WithLease { id } => id as i64,
         Expiry::After { ttl_ms } => {
             let grant = LeaseGrantRequest { ttl: ttl_ms.div_ceil(1000) as i64, id: 0 };
-            call::<LeaseGrantResponse>(client, "Lease/LeaseGrant", &grant, Access::Write).await?.id
+            call_with_retries::<LeaseGrantResponse>(
+                client,
+                "Lease/LeaseGrant",
+                &grant,
+                RequestKind::Write,
+            )
+            .await?
+            .id
         }
     };
     let key = Bytes::copy_from_slice(key);
     let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() });
-    let (_, after) = write(client, key, options.precondition, put).await?;
-    let Record { mod_revision: revision, version, .. } = after.ok_or_else(unexpected_response)?;
-    Ok(Put { revision, version, created: version == 1 })
+    let (_, new_record) = conditional_write(client, key, options.precondition, put).await?;
+    let Record { mod_revision: revision, version, .. } =
+        new_record.ok_or_else(unexpected_response)?;
+    Ok(PutResult { revision, version, created: version == 1 })
 }
 
 pub async fn get(client: &Client, key: &[u8], level: ReadLevel) -> Result<Option<Record>, Error> {
@@ -55,32 +63,36 @@ pub async fn get(client: &Client, key: &[u8], level: ReadLevel) -> Result<Option
         serializable: is_serializable(level),
         ..Default::default()
     };
-    let mut response: RangeResponse = call(client, "KV/Range", &request, Access::Read).await?;
-    Ok(response.kvs.pop().map(|it| item(it).record))
+    let mut response: RangeResponse =
+        call_with_retries(client, "KV/Range", &request, RequestKind::Read).await?;
+    Ok(response.kvs.pop().map(|it| item_of(it).record))
 }
 
 pub async fn delete(
     client: &Client,
     key: &[u8],
     precondition: Precondition,
-) -> Result<Deleted, Error> {
+) -> Result<DeleteResult, Error> {
     let key = Bytes::copy_from_slice(key);
     let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
-    match write(client, key, precondition, Op::RequestDeleteRange(delete)).await? {
-        (Response::ResponseDeleteRange(response), _) => Ok(deleted(response)),
+    match conditional_write(client, key, precondition, Op::RequestDeleteRange(delete)).await? {
+        (Response::ResponseDeleteRange(response), _) => Ok(delete_result_of(response)),
         _ => Err(unexpected_response()),
     }
 }
 
-pub async fn delete_prefix(client: &Client, prefix: &[u8]) -> Result<Deleted, Error> {
-    // Do not apply `encode_bound` to the start: an empty prefix must stay empty, so that the server
-    // refuses it instead of deleting every key.
+pub async fn delete_prefix(client: &Client, prefix: &[u8]) -> Result<DeleteResult, Error> {
+    // An empty prefix must be sent as an empty start key, which the server refuses. `encode_bound`
+    // would turn that start into "unbounded", and the server would delete every key.
     let KeyRange { start: key, end } = KeyRange::with_prefix(prefix);
     let request = DeleteRangeRequest { key, range_end: encode_bound(end), prev_kv: false };
-    call(client, "KV/DeleteRange", &request, Access::Write).await.map(deleted)
+    call_with_retries(client, "KV/DeleteRange", &request, RequestKind::Write)
+        .await
+        .map(delete_result_of)
 }
 
-/// Reads the page that follows the key `after`, as of `revision` (by default the current revision).
+/// Reads one page of a listing. `after` is the last key of the previous page, if there was one.
+/// The keys are read as of `revision`; `None` means the current revision.
 pub async fn list(
     client: &Client,
     options: &ListOptions,
@@ -106,57 +118,64 @@ pub async fn list(
         serializable: is_serializable(options.level),
         ..Default::default()
     };
-    let RangeResponse { header, kvs, more, .. } =
-        call(client, "KV/Range", &request, Access::Read).await?;
+    let RangeResponse { header, kvs, more: has_more, .. } =
+        call_with_retries(client, "KV/Range", &request, RequestKind::Read).await?;
     let revision = revision.or(Some(revision_of(header)));
-    Ok(ListPage { items: kvs.into_iter().map(item).collect(), more, revision })
+    Ok(ListPage { items: kvs.into_iter().map(item_of).collect(), has_more, revision })
 }
 
-/// Executes an operation if the precondition holds. Returns its response, and the key's record
-/// (without the value) after the operation.
-async fn write(
+/// Executes an operation if the precondition holds. Returns the operation's response, and the key's
+/// record (without the value) after the operation.
+async fn conditional_write(
     client: &Client,
     key: Bytes,
     precondition: Precondition,
     operation: Op,
 ) -> Result<(Response, Option<Record>), Error> {
-    let compare = |result: CompareResult, revision: u64| Compare {
+    let compare_revision = |result: CompareResult, revision: u64| Compare {
         key: key.clone(),
         result: result.into(),
         target: CompareTarget::Mod.into(),
         target_union: Some(TargetUnion::ModRevision(revision as i64)),
         ..Default::default()
     };
-    let exists = compare(CompareResult::Greater, 0);
-    let compare = match precondition {
+    // In etcd's API, a key that does not exist has revision 0.
+    let exists = compare_revision(CompareResult::Greater, 0);
+    let conditions = match precondition {
         Precondition::Always => Vec::new(),
-        Precondition::Absent => vec![compare(CompareResult::Equal, 0)],
+        Precondition::Absent => vec![compare_revision(CompareResult::Equal, 0)],
         Precondition::Exists => vec![exists],
-        Precondition::AtRevision(revision) => vec![exists, compare(CompareResult::Equal, revision)],
+        Precondition::AtRevision(revision) => {
+            vec![exists, compare_revision(CompareResult::Equal, revision)]
+        }
     };
     let read = Op::RequestRange(RangeRequest { key, keys_only: true, ..Default::default() });
     let [operation, read] = [operation, read].map(|it| RequestOp { request: Some(it) });
-    let request =
-        TxnRequest { compare, success: vec![operation, read.clone()], failure: vec![read] };
-    let response: TxnResponse = call(client, "KV/Txn", &request, Access::Write).await?;
+    let request = TxnRequest {
+        compare: conditions,
+        success: vec![operation, read.clone()],
+        failure: vec![read],
+    };
+    let response: TxnResponse =
+        call_with_retries(client, "KV/Txn", &request, RequestKind::Write).await?;
     let mut responses = response.responses.into_iter().filter_map(|it| it.response);
-    let Some(Response::ResponseRange(mut read)) = responses.next_back() else {
+    let Some(Response::ResponseRange(mut read_response)) = responses.next_back() else {
         return Err(unexpected_response());
     };
-    let record = read.kvs.pop().map(|it| item(it).record);
+    let record = read_response.kvs.pop().map(|it| item_of(it).record);
     match response.succeeded {
         true => Ok((responses.next().ok_or_else(unexpected_response)?, record)),
-        false => Err(Error::ConditionFailed { current: record.map(|it| it.mod_revision) }),
+        false => Err(Error::ConditionFailed { current_revision: record.map(|it| it.mod_revision) }),
     }
 }
 
-/// Tries the servers in turn until the timeout. A write is repeated only if it is known that it was
-/// not applied.
-async fn call<R: Message>(
+/// Tries the servers in turn until the timeout. A write is repeated only if the previous attempt
+/// was certainly not applied.
+async fn call_with_retries<R: Message>(
     client: &Client,
     method: &str,
     request: &impl Message,
-    access: Access,
+    request_kind: RequestKind,
 ) -> Result<R, Error> {
     let deadline = Instant::now() + client.settings().timeout;
     // With several servers, give each at most half of the timeout, so that one hung server leaves
@@ -166,7 +185,8 @@ async fn call<R: Message>(
     loop {
         for server in &client.settings().servers {
             let attempt_deadline = deadline.min(Instant::now() + time_per_server);
-            let stream = match timeout_at(attempt_deadline, open(client, server, method)).await {
+            let stream = match timeout_at(attempt_deadline, open_call(client, server, method)).await
+            {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
                     last_error = format!("{server}: {error}");
@@ -174,14 +194,15 @@ async fn call<R: Message>(
                 }
                 Err(_) => continue,
             };
-            // A write that times out cannot be sent to another server, so it gets all the time that
-            // is left.
-            let attempt_deadline = if access == Access::Read { attempt_deadline } else { deadline };
+            // A write that times out may have been applied, and must not be sent to another server.
+            // So a write gets all the time that is left.
+            let attempt_deadline =
+                if request_kind == RequestKind::Read { attempt_deadline } else { deadline };
             let result = match timeout_at(attempt_deadline, stream.exchange(request)).await {
-                Ok(result) => result.map_err(|status| error_of(status, access)),
+                Ok(result) => result.map_err(|status| error_of(status, request_kind)),
                 Err(_) => {
-                    client.inner.channels.lock().await.remove(server);
-                    Err(error_of(Status::TIMED_OUT, access))
+                    client.inner.grpc_channels.lock().await.remove(server);
+                    Err(error_of(Status::TIMED_OUT, request_kind))
                 }
             };
             match result {
@@ -196,23 +217,28 @@ async fn call<R: Message>(
     }
 }
 
-/// Begins a call on the cached connection to this server, or on a new connection if that fails.
-async fn open(client: &Client, server: &ServerUrl, method: &str) -> Result<Streaming, String> {
-    let cached = client.inner.channels.lock().await.get(server).cloned();
+/// Begins a call on the cached connection to `server`. If there is none, or it is closed, opens a
+/// new connection and caches it.
+async fn open_call(
+    client: &Client,
+    server: &ServerUrl,
+    method: &str,
+) -> Result<StreamingCall, String> {
+    let cached = client.inner.grpc_channels.lock().await.get(server).cloned();
     if let Some(channel) = cached
         && let Ok(stream) = channel.open(method).await
     {
         return Ok(stream);
     }
     let channel = client.channel(server).await?;
-    client.inner.channels.lock().await.insert(server.clone(), channel.clone());
+    client.inner.grpc_channels.lock().await.insert(server.clone(), channel.clone());
     channel.open(method).await.map_err(|status| status.message.into_owned())
 }
 
-fn error_of(status: Status, access: Access) -> Error {
+fn error_of(status: Status, request_kind: RequestKind) -> Error {
     let problem = Problem { title: status.message.to_string(), ..Problem::default() };
     let is_not_applied =
-        access == Access::Read || [Status::NO_LEADER, Status::STOPPED].contains(&status);
+        request_kind == RequestKind::Read || [Status::NO_LEADER, Status::STOPPED].contains(&status);
     match status.code {
         _ if status == Status::TOO_LARGE => Error::TooLarge(problem),
         _ if status == Status::NO_TOKEN => Error::Denied(Problem {
@@ -231,8 +257,8 @@ fn error_of(status: Status, access: Access) -> Error {
     }
 }
 
-/// Whether to request a stale read, which etcd calls "serializable". etcd's API has no `max_stale`,
-/// so a read with that limit is sent as linearizable.
+/// Whether to request a stale read, which etcd calls "serializable". etcd's API cannot limit how
+/// stale a read is, so a read with `max_stale` is sent as linearizable, which satisfies any limit.
 fn is_serializable(level: ReadLevel) -> bool {
     level == ReadLevel::Stale { max_stale: None }
 }
@@ -242,7 +268,7 @@ fn encode_bound(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key }
 }
 
-fn item(pair: KeyValue) -> Item {
+fn item_of(pair: KeyValue) -> Item {
     let record = Record {
         value: pair.value,
         create_revision: pair.create_revision as u64,
@@ -253,8 +279,8 @@ fn item(pair: KeyValue) -> Item {
     Item { key: pair.key, record }
 }
 
-fn deleted(response: DeleteRangeResponse) -> Deleted {
-    Deleted { deleted: response.deleted as u64, revision: revision_of(response.header) }
+fn delete_result_of(response: DeleteRangeResponse) -> DeleteResult {
+    DeleteResult { deleted: response.deleted as u64, revision: revision_of(response.header) }
 }
 
 fn revision_of(header: Option<ResponseHeader>) -> u64 {

@@ -1,5 +1,5 @@
-//! A gRPC connection to a node or to etcd. Also has the gRPC headers that client and server share.
-//! The `keys` module sends the requests of a [`Client`] over this connection.
+//! A gRPC connection to a node or to etcd. The `keys` module sends the requests of a [`Client`]
+//! over this connection. This file also defines the gRPC headers that client and server share.
 
 pub(crate) mod keys;
 mod unvectored;
@@ -18,9 +18,9 @@ use kv_service::params::percent_decode;
 use kv_service::request::VALUE_BYTES_MAX;
 
 /// The content type of requests and responses.
-pub static GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-static STATUS: HeaderName = HeaderName::from_static("grpc-status");
-static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+pub static GRPC_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
+static STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
+static MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
 
 /// The HTTP/2 flow control windows: how many unread bytes the server may send, per stream and per
 /// connection.
@@ -39,12 +39,13 @@ pub struct Channel {
 
 /// A call with any number of requests and responses. Dropping this value cancels the call.
 #[derive(Debug)]
-pub struct Streaming {
+pub struct StreamingCall {
     requests: SendStream<Bytes>,
     /// Resolves when the response headers arrive.
-    head: ResponseFuture,
-    /// `None` until the headers have arrived.
+    response_head: ResponseFuture,
+    /// The body with the response messages; `None` until the headers have arrived.
     responses: Option<RecvStream>,
+    /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
 }
 
@@ -60,18 +61,19 @@ impl Client {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .handshake(Unvectored(stream));
         let (sender, mut connection) = handshake.await.map_err(|error| error.to_string())?;
-        let mut pings = connection.ping_pong().expect("`ping_pong` is called only once");
-        // This task ends when the channel and its calls are dropped, or the server closes the
+        let mut ping_pong = connection.ping_pong().expect("`ping_pong` is called only once");
+        // This task ends when the channel and its calls are dropped, or when the server closes the
         // connection.
         tokio::spawn(connection);
-        // Ping first to detect a hung server, which still accepts connections. A write sent to such
-        // a server would have an unknown outcome.
-        pings
+        // Check with a ping that the server responds. An open connection does not prove that,
+        // because the kernel accepts connections even for a server that hangs. If the client sent a
+        // write to such a server, the client could not know whether the write takes effect.
+        ping_pong
             .ping(Ping::opaque())
             .await
             .map_err(|error| format!("the server does not speak gRPC, or requires TLS: {error}"))?;
         let mut metadata = HeaderMap::from_iter([
-            (CONTENT_TYPE, GRPC.clone()),
+            (CONTENT_TYPE, GRPC_CONTENT_TYPE.clone()),
             (TE, HeaderValue::from_static("trailers")),
         ]);
         if let Some(Ok(mut token)) = self.settings().token.as_deref().map(HeaderValue::from_str) {
@@ -98,39 +100,44 @@ impl Channel {
     /// Begins a call.
     ///
     /// # Errors
-    /// The connection is closed. Nothing was sent.
-    pub async fn open(&self, method: &str) -> Result<Streaming, Status> {
+    /// Fails if the connection is closed. In that case nothing was sent.
+    pub async fn open(&self, method: &str) -> Result<StreamingCall, Status> {
         let request = Request::post(format!("{}/etcdserverpb.{method}", self.server)).body(());
         let mut request = request.map_err(Status::invalid)?;
         request.headers_mut().clone_from(&self.metadata);
         let mut sender = self.sender.clone().ready().await.map_err(connection_error)?;
-        let (head, requests) = sender.send_request(request, false).map_err(connection_error)?;
-        Ok(Streaming { requests, head, responses: None, buffer: BytesMut::new() })
+        let (response_head, requests) =
+            sender.send_request(request, false).map_err(connection_error)?;
+        Ok(StreamingCall { requests, response_head, responses: None, buffer: BytesMut::new() })
     }
 }
 
-impl Streaming {
-    /// Sends a request. If the call has failed, [`receive`](Streaming::receive) says why.
+impl StreamingCall {
+    /// Sends a request. If the call has failed, [`receive`](StreamingCall::receive) says why.
     pub fn send(&mut self, request: &impl Message) {
         self.send_bytes(Encoding::Grpc.encode(request).into(), false);
     }
 
-    /// Sends requests that are already encoded. `are_last` closes the request stream after them.
-    pub fn send_bytes(&mut self, frames: Bytes, are_last: bool) {
-        let _ = self.requests.send_data(frames, are_last);
+    /// Sends requests that are already encoded. `is_end_of_stream` closes the request stream after
+    /// them.
+    pub fn send_bytes(&mut self, frames: Bytes, is_end_of_stream: bool) {
+        let _ = self.requests.send_data(frames, is_end_of_stream);
     }
 
     /// The next response; `None` if the call has ended without an error.
     ///
     /// # Errors
-    /// As [`Channel::call`].
+    /// The same errors as [`Channel::call`].
     pub async fn receive<R: Message>(&mut self) -> Result<Option<R>, Status> {
         let responses = match &mut self.responses {
             Some(responses) => responses,
-            none => {
-                let (head, body) = (&mut self.head).await.map_err(connection_error)?.into_parts();
-                let responses = none.insert(body);
-                if head.headers.contains_key(&STATUS) {
+            no_responses_yet => {
+                let (head, body) =
+                    (&mut self.response_head).await.map_err(connection_error)?.into_parts();
+                let responses = no_responses_yet.insert(body);
+                // A call that ends without a response has its status in the headers, not the
+                // trailers.
+                if head.headers.contains_key(&STATUS_HEADER) {
                     return read_status(&head.headers).map(|()| None);
                 }
                 responses
@@ -156,6 +163,7 @@ impl Streaming {
         let response = self.receive().await?;
         let response =
             response.ok_or(Status::new(Code::Internal, "the server sent no response"))?;
+        // Continue reading until the call ends, because its final status may still be an error.
         self.receive::<R>().await?;
         Ok(response)
     }
@@ -168,7 +176,7 @@ fn connection_error(error: h2::Error) -> Status {
 /// Adds the status of a call to its trailers (the final headers).
 pub fn insert_status(headers: &mut HeaderMap, result: Result<(), Status>) {
     let Err(Status { code, message }) = result else {
-        headers.insert(&STATUS, HeaderValue::from_static("0"));
+        headers.insert(&STATUS_HEADER, HeaderValue::from_static("0"));
         return;
     };
     let escape = |byte: u8| match byte {
@@ -176,16 +184,16 @@ pub fn insert_status(headers: &mut HeaderMap, result: Result<(), Status>) {
         _ => format!("%{byte:02X}"),
     };
     let message: String = message.bytes().map(escape).collect();
-    headers.insert(&STATUS, HeaderValue::from(code as u16));
-    headers.insert(&MESSAGE, message.parse().expect("the escaped message is visible ASCII"));
+    headers.insert(&STATUS_HEADER, HeaderValue::from(code as u16));
+    headers.insert(&MESSAGE_HEADER, message.parse().expect("the escaped message is visible ASCII"));
 }
 
 fn read_status(headers: &HeaderMap) -> Result<(), Status> {
-    let number = headers.get(&STATUS).and_then(|it| it.to_str().ok()?.parse::<u16>().ok());
+    let number = headers.get(&STATUS_HEADER).and_then(|it| it.to_str().ok()?.parse::<u16>().ok());
     let code = number.map_or(Code::Unknown, Code::from);
     if code == Code::Ok {
         return Ok(());
     }
-    let message = headers.get(&MESSAGE).and_then(|it| percent_decode(it.as_bytes(), false));
+    let message = headers.get(&MESSAGE_HEADER).and_then(|it| percent_decode(it.as_bytes(), false));
     Err(Status::new(code, String::from_utf8_lossy(&message.unwrap_or_default()).into_owned()))
 }

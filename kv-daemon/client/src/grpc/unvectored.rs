@@ -1,4 +1,4 @@
-//! Lets h2 write many short messages with one system call.
+//! Lets h2, the HTTP/2 library, write many short messages with one system call.
 
 use std::io;
 use std::pin::Pin;
@@ -6,8 +6,11 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A socket without vectored writes. With vectored writes, h2 makes a separate system call for each
-/// message of 256 bytes or more. Without them, h2 collects messages of up to 1 KiB in its buffer.
+/// Wraps a socket and hides its support for vectored writes (several buffers in one write).
+///
+/// h2 copies short messages into one buffer and writes them together, but it makes a separate
+/// system call for each longer message. If the socket supports vectored writes, "short" means less
+/// than 256 bytes. Otherwise the limit is 1 KiB, so more messages share a system call.
 #[derive(Debug)]
 pub struct Unvectored<S>(pub S);
 

@@ -17,7 +17,8 @@ pub struct GrantRequest {
     pub id: u64,
 }
 
-/// The JSON form of a lease in a response. Each key is `{"key":...}` or `{"key_b64":...}`.
+/// The JSON form of a lease in a response. [`LeaseInfo`] describes the fields. Each element of
+/// `keys` is `{"key":...}` with the key as text, or `{"key_b64":...}` with the key in base64.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LeaseJson {
     id: u64,
@@ -30,12 +31,12 @@ pub struct LeaseJson {
 impl From<LeaseInfo> for LeaseJson {
     fn from(lease: LeaseInfo) -> LeaseJson {
         let LeaseInfo { id, ttl_ms, left_ms, keys, key_count } = lease;
-        let key = |key: &bytes::Bytes| {
+        let encode_key = |key: &bytes::Bytes| {
             let mut fields = Map::new();
             insert_bytes(&mut fields, "key", key);
             fields
         };
-        LeaseJson { id, ttl_ms, left_ms, keys: keys.iter().map(key).collect(), key_count }
+        LeaseJson { id, ttl_ms, left_ms, keys: keys.iter().map(encode_key).collect(), key_count }
     }
 }
 
@@ -44,11 +45,11 @@ impl LeaseJson {
     pub(crate) fn parse(json: &[u8]) -> Result<LeaseInfo, String> {
         let received: LeaseJson = serde_json::from_slice(json).map_err(|why| why.to_string())?;
         let LeaseJson { id, ttl_ms, left_ms, keys, key_count } = received;
-        let key = |fields: &Map<String, Value>| {
-            let text = |name| fields.get(name).and_then(Value::as_str);
-            decode_bytes(text("key"), text("key_b64")).ok_or("a key is missing")
+        let decode_key = |fields: &Map<String, Value>| {
+            let text_field = |name| fields.get(name).and_then(Value::as_str);
+            decode_bytes(text_field("key"), text_field("key_b64")).ok_or("a key is missing")
         };
-        let keys = keys.iter().map(key).collect::<Result<_, _>>()?;
+        let keys = keys.iter().map(decode_key).collect::<Result<_, _>>()?;
         Ok(LeaseInfo { id, ttl_ms, left_ms, keys, key_count })
     }
 }

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// The body of `POST /cluster/nodes`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AddRequest {
-    /// `host:port` at which the node runs.
+pub struct AddMemberRequest {
+    /// The address of the node to add, as `host:port`.
     pub address: String,
     /// The node's name or node id. If given, it must match the node that answers at `address`.
     #[serde(alias = "node_id")]
@@ -19,18 +19,18 @@ pub struct AddRequest {
 /// The body of `PATCH /cluster/nodes/{id}`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct UpdateRequest {
+pub struct UpdateMemberRequest {
     /// The member's new address. The node must answer there.
     pub address: Option<String>,
-    /// `true`: a read replica becomes a voter.
+    /// If `true`, a read replica (a member that does not vote) is promoted to a voter.
     pub voter: Option<bool>,
 }
 
 /// The body of `POST /cluster/leader`.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TransferRequest {
-    /// The name or node id of the new leader; `None`: the most up-to-date follower.
+pub struct TransferLeaderRequest {
+    /// The name or node id of the new leader. If `None`, the most up-to-date follower is chosen.
     pub id: Option<String>,
 }
 

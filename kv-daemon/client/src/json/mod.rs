@@ -15,22 +15,22 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use carp::MemberId;
-use kv_service::request::{Event, KEY_BYTES_MAX, ListShape, Listed, Record};
+use carp::ClusterName;
+use kv_service::request::{Event, KEY_BYTES_MAX, ListResult, ListShape, Record};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::{Map, Value};
 
-/// How the values of keys are written in JSON. It does not affect the keys themselves.
+/// How stored values are written in JSON. Keys are not affected: a UTF-8 key is always text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueEncoding {
     /// `value` is text. A value that is not UTF-8 is written as base64 in `value_b64` instead.
     Text,
-    /// `value` is always base64. The paths below `/api/v1` use this form.
+    /// `value` is always base64. The HTTP paths under `/api/v1` use this form.
     Base64,
 }
 
-/// A record as JSON: `key`, `value`, `revision`, `create_revision`, `version`, and `lease` if it
-/// has one.
+/// A record (a key's value and metadata) as JSON: `key`, `value`, `revision`, `create_revision`,
+/// `version`, and `lease` if the key has a lease.
 #[derive(Clone, Copy, Debug)]
 pub struct ItemJson<'a> {
     /// The record's key; `None` omits it, for a receiver that already knows the key.
@@ -46,15 +46,15 @@ pub struct ItemJson<'a> {
 /// A page of a list as JSON: `items`, `next`, `count`, `revision`, `cluster`.
 #[derive(Clone, Copy, Debug)]
 pub struct PageJson<'a> {
-    /// The page.
-    pub listed: &'a Listed,
+    /// The store's result for this page of the list.
+    pub list_result: &'a ListResult,
     /// The cluster that these keys come from. Set only if the shard map has several clusters.
-    pub cluster: Option<&'a MemberId>,
+    pub cluster: Option<&'a ClusterName>,
     /// How values are written.
     pub encoding: ValueEncoding,
 }
 
-/// A change as JSON: `key`, `value`, `revision`, `create_revision`, `version`, `lease` and
+/// A change of a key as JSON: `key`, `value`, `revision`, `create_revision`, `version`, `lease` and
 /// `previous`. A delete has only `key`, `revision` and `previous`.
 #[derive(Clone, Copy, Debug)]
 pub struct EventJson<'a> {
@@ -138,7 +138,7 @@ fn serialize_bytes_entry<M: SerializeMap>(
 impl<'a> Serialize for PageJson<'a> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        let Listed { shape, items, next, count, revision, .. } = self.listed;
+        let ListResult { shape, items, next, count, revision, .. } = self.list_result;
         if *shape != ListShape::Count {
             let with_value = *shape == ListShape::Items;
             let item = |(key, record): &'a (Bytes, Record)| ItemJson {
@@ -167,9 +167,10 @@ pub fn insert_bytes(fields: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
-/// The cursor (the `next` field) of a page that ends with this key.
-pub fn encode_cursor(last: &[u8]) -> String {
-    URL_SAFE_NO_PAD.encode(last)
+/// The cursor (the `next` field) of a page that ends with this key. A client sends the cursor back
+/// to get the following page.
+pub fn encode_cursor(last_key: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(last_key)
 }
 
 /// The key that a page's cursor (its `next` field) encodes; `None` if the cursor is invalid.
@@ -196,7 +197,7 @@ pub(crate) struct ReceivedItem {
 /// wrong.
 pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
     #[derive(Deserialize)]
-    struct Received<'a> {
+    struct KeyAndValueFields<'a> {
         #[serde(borrow)]
         key: Option<Cow<'a, str>>,
         #[serde(borrow)]
@@ -206,8 +207,9 @@ pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
         #[serde(borrow)]
         value_b64: Option<Cow<'a, str>>,
     }
-    let received: Received<'_> = serde_json::from_str(json).map_err(|why| why.to_string())?;
-    let Received { key, key_b64, value, value_b64 } = received;
+    let received: KeyAndValueFields<'_> =
+        serde_json::from_str(json).map_err(|why| why.to_string())?;
+    let KeyAndValueFields { key, key_b64, value, value_b64 } = received;
     let key = decode_bytes(key.as_deref(), key_b64.as_deref());
     let value = decode_bytes(value.as_deref(), value_b64.as_deref());
     Ok((
@@ -220,16 +222,16 @@ pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
 /// that carried it.
 pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
     #[derive(Deserialize)]
-    struct Received {
+    struct PreviousField {
         previous: Option<ReceivedItem>,
     }
     #[derive(Deserialize)]
-    struct Key {
+    struct KeyFields {
         key: Option<String>,
         key_b64: Option<String>,
     }
     let id = id.parse().ok()?;
-    let Received { previous } = serde_json::from_str(json).ok()?;
+    let PreviousField { previous } = serde_json::from_str(json).ok()?;
     let previous = match previous {
         Some(item) => Some(item.into_record()?),
         None => None,
@@ -238,7 +240,7 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
         let (key, record) = serde_json::from_str::<ReceivedItem>(json).ok()?.decode()?;
         return Some(Event { id, key, record: Some(record), previous });
     }
-    let Key { key, key_b64 } = serde_json::from_str(json).ok()?;
+    let KeyFields { key, key_b64 } = serde_json::from_str(json).ok()?;
     let key = decode_bytes(key.as_deref(), key_b64.as_deref())?;
     Some(Event { id, key, record: None, previous })
 }
@@ -264,6 +266,7 @@ impl ReceivedItem {
 
     /// The record, or `None` if the value is not valid base64. A missing value becomes empty.
     pub fn into_record(self) -> Option<Record> {
+        // If both fields are missing, the empty base64 text decodes to an empty value.
         let base64 = self.value_b64.as_deref().unwrap_or_default();
         Some(Record {
             value: decode_bytes(self.value.as_deref(), Some(base64))?,
@@ -304,7 +307,8 @@ mod tests {
                 let event = Event { id, key: key.clone(), record: record.clone(), previous };
                 let record = event.record.as_ref();
                 let event = Event {
-                    // The revision of an event is that of its record.
+                    // The JSON has only one `revision`, so the record must have the same revision
+                    // as the event.
                     record: record.map(|it| Record { mod_revision: 9, ..it.clone() }),
                     ..event
                 };
@@ -332,8 +336,13 @@ mod tests {
         ];
         let json = |shape| {
             let (items, next) = (items.clone(), Some("z".into()));
-            let listed = Listed { shape, items, count: 2, next, revision: 9, slots_digest: 0 };
-            let page = PageJson { listed: &listed, cluster: None, encoding: ValueEncoding::Text };
+            let list_result =
+                ListResult { shape, items, count: 2, next, revision: 9, slots_digest: 0 };
+            let page = PageJson {
+                list_result: &list_result,
+                cluster: None,
+                encoding: ValueEncoding::Text,
+            };
             serde_json::to_string(&page).unwrap()
         };
         let text = json(ListShape::Items);

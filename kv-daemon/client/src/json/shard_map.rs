@@ -1,8 +1,9 @@
 //! The JSON that describes a planned change of the shard map, and the progress of the resulting
-//! moves.
+//! moves. The shard map assigns each slot (a group of keys) to a member, which is a whole cluster.
+//! The epoch is the version number of the map.
 
 use carp::plan::{MemberComparison, Move, compare_members};
-use carp::{MemberId, ShardMap};
+use carp::{ClusterName, ShardMap};
 use serde::{Deserialize, Serialize};
 
 /// What a change of the shard map would do (`POST /carp/plan`).
@@ -14,9 +15,9 @@ pub struct PlannedChange {
     pub epoch_after: u64,
     /// The total number of slots.
     pub slots: usize,
-    /// The number of slots that move.
+    /// The number of slots that would have to move.
     pub moved: usize,
-    /// The members, including one that the change removes.
+    /// Each member before and after the change. A member that the change removes is listed too.
     pub members: Vec<MemberComparison>,
     /// How many slots move, for each pair of source and destination.
     pub moves: Vec<PlannedMove>,
@@ -25,10 +26,10 @@ pub struct PlannedChange {
 /// Slots that have to move from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMove {
-    /// The member that owns them.
-    pub from: MemberId,
-    /// The member that gets them.
-    pub to: MemberId,
+    /// The member that owns the slots now.
+    pub from: ClusterName,
+    /// The member that gets the slots.
+    pub to: ClusterName,
     /// The number of slots.
     pub slots: usize,
 }
@@ -61,7 +62,7 @@ pub enum ClusterProgress {
     /// The cluster has not answered.
     Failed {
         /// Its name.
-        id: MemberId,
+        id: ClusterName,
         /// Why there is no answer.
         error: String,
     },
@@ -72,7 +73,7 @@ pub enum ClusterProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterReport {
     /// Its name.
-    pub id: MemberId,
+    pub id: ClusterName,
     /// The epoch of its map.
     pub epoch: u64,
     /// The number of slots that it serves.
@@ -84,7 +85,7 @@ pub struct ClusterReport {
     /// The number of bytes that it has ever copied from other clusters.
     pub imported_bytes: u64,
     /// The move to this cluster that is in progress.
-    pub import: Option<OpenImport>,
+    pub import: Option<ImportInProgress>,
     /// Why the last move to this cluster failed. Set only while the cluster is still waiting for
     /// slots.
     pub problem: Option<String>,
@@ -92,9 +93,9 @@ pub struct ClusterReport {
 
 /// A move that is in progress, as its destination sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenImport {
+pub struct ImportInProgress {
     /// The source.
-    pub from: MemberId,
+    pub from: ClusterName,
     /// The number of slots.
     pub slots: usize,
     /// `copying` or `ready`.
@@ -107,8 +108,8 @@ impl PlannedChange {
         PlannedChange {
             epoch: before.map(|map| map.epoch().0),
             epoch_after: after.epoch().0,
-            slots: after.slots().count(),
-            moved: after.slots_left(),
+            slots: after.slot_bits().slot_count(),
+            moved: after.slots_to_move(),
             members: compare_members(before, after),
             moves: after.moves().iter().map(PlannedMove::from).collect(),
         }
@@ -130,7 +131,8 @@ impl MovesProgress {
         })
     }
 
-    /// Whether no slot is left to move, and every cluster has confirmed that it has this map.
+    /// Whether no slot is left to move, and every cluster has reported that it has the newest map
+    /// and no import in progress.
     pub fn is_finished(&self) -> bool {
         let is_idle =
             |report: &&ClusterReport| report.epoch == self.epoch && report.import.is_none();

@@ -1,4 +1,5 @@
-//! Transactions as JSON. Their results are in [`transaction_result`](super::transaction_result).
+//! Converts transactions (the store's [`Command`]) to and from JSON. The JSON of their results is
+//! in [`transaction_result`](super::transaction_result).
 //!
 //! ```json
 //! {
@@ -16,7 +17,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Expiry, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape};
-use kv_service::store::command::{Command, Compare, Field, Keys, Operation, Relation, Test};
+use kv_service::store::command::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+};
 use kv_service::units::parse_duration;
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -26,11 +29,11 @@ use super::{ValueEncoding, decode_cursor, encode_cursor, insert_bytes};
 
 /// Parses a transaction whose values are text. The error says what is wrong and where.
 pub fn parse(json: &[u8]) -> Result<Command, String> {
-    parse_with(json, ValueEncoding::Text)
+    parse_with_encoding(json, ValueEncoding::Text)
 }
 
 /// Like [`parse`], for a transaction whose values have the given encoding.
-pub fn parse_with(json: &[u8], encoding: ValueEncoding) -> Result<Command, String> {
+pub fn parse_with_encoding(json: &[u8], encoding: ValueEncoding) -> Result<Command, String> {
     let command = match encoding {
         ValueEncoding::Text => {
             serde_json::from_slice::<TransactionFields<false>>(json).map(Command::from)
@@ -43,7 +46,7 @@ pub fn parse_with(json: &[u8], encoding: ValueEncoding) -> Result<Command, Strin
 }
 
 /// The top-level fields of a transaction. `BASE64` says whether the `value` fields inside it are
-/// base64. It is a const generic because a derived `Deserialize` cannot be given an argument.
+/// base64. `BASE64` is a const generic because a derived `Deserialize` takes no arguments.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TransactionFields<const BASE64: bool> {
@@ -60,13 +63,13 @@ struct ParsedOperation<const BASE64: bool>(Operation);
 
 impl<const BASE64: bool> From<TransactionFields<BASE64>> for Command {
     fn from(fields: TransactionFields<BASE64>) -> Command {
-        let operations = |list: Vec<ParsedOperation<BASE64>>| {
+        let unwrap_operations = |list: Vec<ParsedOperation<BASE64>>| {
             list.into_iter().map(|ParsedOperation(it)| it).collect()
         };
         Command {
             compares: fields.compare.into_iter().map(|ParsedCompare(it)| it).collect(),
-            then: operations(fields.success),
-            otherwise: operations(fields.failure),
+            then: unwrap_operations(fields.success),
+            otherwise: unwrap_operations(fields.failure),
         }
     }
 }
@@ -82,7 +85,7 @@ impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(rename_all = "snake_case")]
-        enum Named<'a, const BASE64: bool> {
+        enum TaggedOperation<'a, const BASE64: bool> {
             #[serde(borrow)]
             Put(Box<Fields<'a>>),
             #[serde(borrow)]
@@ -95,13 +98,15 @@ impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
             Expire(Box<Fields<'a>>),
             Transaction(TransactionFields<BASE64>),
         }
-        let operation = match Named::<BASE64>::deserialize(deserializer)? {
-            Named::Put(fields) => fields.into_put(BASE64),
-            Named::Delete(fields) => fields.into_delete(),
-            Named::Get(fields) => fields.into_get(),
-            Named::List(fields) => fields.into_list(),
-            Named::Expire(fields) => fields.into_expire(),
-            Named::Transaction(inner) => Ok(Operation::Transaction(Box::new(inner.into()))),
+        let operation = match TaggedOperation::<BASE64>::deserialize(deserializer)? {
+            TaggedOperation::Put(fields) => fields.into_put(BASE64),
+            TaggedOperation::Delete(fields) => fields.into_delete(),
+            TaggedOperation::Get(fields) => fields.into_get(),
+            TaggedOperation::List(fields) => fields.into_list(),
+            TaggedOperation::Expire(fields) => fields.into_expire(),
+            TaggedOperation::Transaction(inner) => {
+                Ok(Operation::Transaction(Box::new(inner.into())))
+            }
         };
         operation.map(ParsedOperation).map_err(D::Error::custom)
     }
@@ -109,7 +114,7 @@ impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
 
 /// Every field that an operation or a compare (a condition of the transaction) can have. Each
 /// `into_*` method takes the fields that it uses, and `reject_unused_fields` rejects any that
-/// remain.
+/// remain. A `_b64` field is the base64 alternative to the field without that suffix.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Fields<'a> {
@@ -137,7 +142,9 @@ struct Fields<'a> {
     op: Option<CompareOp>,
     limit: Option<u32>,
     reverse: Option<bool>,
+    /// Whether a list returns only keys, without values.
     keys: Option<bool>,
+    /// Whether a list returns only the number of keys.
     count: Option<bool>,
     #[serde(borrow)]
     cursor: Option<Text<'a>>,
@@ -198,10 +205,11 @@ impl<'a> Fields<'a> {
     }
 
     fn into_delete(mut self: Box<Self>) -> Result<Operation, String> {
-        let keys = self.take_keys("delete")?;
+        let keys = self.take_key_or_range("delete")?;
         self.reject_unused_fields("delete")?;
-        // An empty prefix must not delete everything.
-        if keys == Keys::Range(KeyRange::default()) {
+        // The default range covers all keys. Refuse it, so that an accidentally empty prefix does
+        // not delete everything.
+        if keys == KeyOrRange::Range(KeyRange::default()) {
             return Err(
                 "a delete needs a `key`, or a `prefix`, `start` or `end` that is not empty".into(),
             );
@@ -263,14 +271,16 @@ impl<'a> Fields<'a> {
             Some(CompareOp::Less) => Relation::Less,
         };
         let field = match self.target.take() {
-            Some(Target::Version) => Some(Field::Version),
-            Some(Target::CreateRevision) => Some(Field::CreateRevision),
-            Some(Target::Revision) => Some(Field::ModRevision),
-            Some(Target::Lease) => Some(Field::Lease),
+            Some(Target::Version) => Some(RecordField::Version),
+            Some(Target::CreateRevision) => Some(RecordField::CreateRevision),
+            Some(Target::Revision) => Some(RecordField::ModRevision),
+            Some(Target::Lease) => Some(RecordField::Lease),
             Some(Target::Value) | None => None,
         };
-        let test = match (field, self.value.take()) {
-            (Some(field), Some(Scalar::Number(number))) => Test::Number(field, relation, number),
+        let predicate = match (field, self.value.take()) {
+            (Some(field), Some(Scalar::Number(number))) => {
+                Predicate::Number(field, relation, number)
+            }
             (Some(_), _) => return Err("this `target` must be compared with a number".to_owned()),
             (None, Some(Scalar::Number(_))) => {
                 return Err(
@@ -285,12 +295,12 @@ impl<'a> Fields<'a> {
                     Scalar::Number(_) => None,
                 });
                 let value = decode_value(text, self.value_b64.take(), is_base64)?;
-                Test::Value(relation, value.ok_or("a compare needs a `value`")?)
+                Predicate::Value(relation, value.ok_or("a compare needs a `value`")?)
             }
         };
-        let keys = self.take_keys("compare")?;
+        let keys = self.take_key_or_range("compare")?;
         self.reject_unused_fields("compare")?;
-        Ok(Compare { keys, test })
+        Ok(Compare { keys, predicate })
     }
 
     fn take_key(&mut self) -> Result<Option<Bytes>, String> {
@@ -307,7 +317,7 @@ impl<'a> Fields<'a> {
         let start = decode_field("start", self.start.take(), self.start_b64.take())?;
         let end = decode_field("end", self.end.take(), self.end_b64.take())?;
         let given_bounds = [&prefix, &start, &end].into_iter().flatten();
-        if given_bounds.clone().any(|limit| KEY_BYTES_MAX < limit.len()) {
+        if given_bounds.clone().any(|bound| KEY_BYTES_MAX < bound.len()) {
             return Err(format!("a range bound must be at most {KEY_BYTES_MAX} bytes long"));
         }
         if given_bounds.count() == 0 {
@@ -317,17 +327,19 @@ impl<'a> Fields<'a> {
         Ok(Some(range.intersection(KeyRange::with_prefix(&prefix.unwrap_or_default()))))
     }
 
-    fn take_keys(&mut self, name: &str) -> Result<Keys, String> {
+    fn take_key_or_range(&mut self, item_kind: &str) -> Result<KeyOrRange, String> {
         match (self.take_key()?, self.take_range()?) {
-            (Some(key), None) => Ok(Keys::One(key)),
-            (None, Some(range)) => Ok(Keys::Range(range)),
-            (None, None) => Err(format!("a {name} needs a `key`, `prefix`, `start` or `end`")),
+            (Some(key), None) => Ok(KeyOrRange::One(key)),
+            (None, Some(range)) => Ok(KeyOrRange::Range(range)),
+            (None, None) => Err(format!("a {item_kind} needs a `key`, `prefix`, `start` or `end`")),
             (Some(_), Some(_)) => Err("give a `key` or a range, not both".to_owned()),
         }
     }
 
-    /// Fails if a field is still set, because the operation or compare `name` does not use it.
-    fn reject_unused_fields(&self, name: &str) -> Result<(), String> {
+    /// Fails if any field is still set. The caller has taken all fields that it uses, so a
+    /// remaining field is a mistake, such as `limit` in a put. `item_kind`, such as "put", is for
+    /// the error message.
+    fn reject_unused_fields(&self, item_kind: &str) -> Result<(), String> {
         let unused_fields = [
             ("key", self.key.is_some() || self.key_b64.is_some()),
             ("prefix", self.prefix.is_some() || self.prefix_b64.is_some()),
@@ -345,7 +357,7 @@ impl<'a> Fields<'a> {
             ("lease", self.lease.is_some()),
         ];
         match unused_fields.iter().find(|(_, is_set)| *is_set) {
-            Some((field, _)) => Err(format!("`{field}` is not a field of a {name}")),
+            Some((field, _)) => Err(format!("`{field}` is not a field of a {item_kind}")),
             None => Ok(()),
         }
     }
@@ -414,38 +426,39 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 
 /// Converts a transaction to the JSON that [`parse`] reads.
 ///
-/// `None` if the transaction uses something that the JSON format cannot express:
-/// `Test::RevisionAmong`, `Test::RevisionNotAmong`, `Operation::Query` or `Operation::Rewrite`.
+/// Returns `None` if the transaction uses something that the JSON format cannot express:
+/// `Predicate::RevisionAmong`, `Predicate::RevisionNotAmong`, `Operation::Query` or
+/// `Operation::PutKeepingExpiry`.
 pub fn to_json(command: &Command) -> Option<Value> {
     let compares: Vec<Value> = command.compares.iter().map(compare_json).collect::<Option<_>>()?;
-    let operations =
+    let operations_json =
         |list: &[Operation]| list.iter().map(operation_json).collect::<Option<Vec<_>>>();
     Some(json!({
         "compare": compares,
-        "success": operations(&command.then)?,
-        "failure": operations(&command.otherwise)?,
+        "success": operations_json(&command.then)?,
+        "failure": operations_json(&command.otherwise)?,
     }))
 }
 
 fn compare_json(compare: &Compare) -> Option<Value> {
-    let mut fields = keys_fields(&compare.keys);
-    let relation = match &compare.test {
-        Test::Number(field, relation, number) => {
+    let mut fields = key_selector_fields(&compare.keys);
+    let relation = match &compare.predicate {
+        Predicate::Number(field, relation, number) => {
             let target = match field {
-                Field::Version => "version",
-                Field::CreateRevision => "create_revision",
-                Field::ModRevision => "revision",
-                Field::Lease => "lease",
+                RecordField::Version => "version",
+                RecordField::CreateRevision => "create_revision",
+                RecordField::ModRevision => "revision",
+                RecordField::Lease => "lease",
             };
             fields.insert("target".to_owned(), target.into());
             fields.insert("value".to_owned(), (*number).into());
             relation
         }
-        Test::Value(relation, value) => {
+        Predicate::Value(relation, value) => {
             insert_bytes(&mut fields, "value", value);
             relation
         }
-        Test::RevisionAmong(_) | Test::RevisionNotAmong(_) => return None,
+        Predicate::RevisionAmong(_) | Predicate::RevisionNotAmong(_) => return None,
     };
     let op = match relation {
         Relation::Equal => "=",
@@ -460,14 +473,14 @@ fn compare_json(compare: &Compare) -> Option<Value> {
 fn operation_json(operation: &Operation) -> Option<Value> {
     Some(match operation {
         Operation::Put { key, value } => {
-            let mut fields = keys_fields(&Keys::One(key.clone()));
+            let mut fields = key_selector_fields(&KeyOrRange::One(key.clone()));
             insert_bytes(&mut fields, "value", value);
             json!({ "put": fields })
         }
-        Operation::Delete(keys) => json!({ "delete": keys_fields(keys) }),
-        Operation::Get(key) => json!({ "get": keys_fields(&Keys::One(key.clone())) }),
+        Operation::Delete(keys) => json!({ "delete": key_selector_fields(keys) }),
+        Operation::Get(key) => json!({ "get": key_selector_fields(&KeyOrRange::One(key.clone())) }),
         Operation::List(query) => {
-            let mut fields = keys_fields(&Keys::Range(query.range.clone()));
+            let mut fields = key_selector_fields(&KeyOrRange::Range(query.range.clone()));
             fields.insert("limit".to_owned(), query.limit.into());
             fields.insert("reverse".to_owned(), query.reverse.into());
             fields.insert("keys".to_owned(), (query.shape == ListShape::Keys).into());
@@ -478,7 +491,7 @@ fn operation_json(operation: &Operation) -> Option<Value> {
             json!({ "list": fields })
         }
         Operation::Expire { key, expiry } => {
-            let mut fields = keys_fields(&Keys::One(key.clone()));
+            let mut fields = key_selector_fields(&KeyOrRange::One(key.clone()));
             match expiry {
                 Expiry::Never => {}
                 Expiry::After { ttl_ms } => {
@@ -489,15 +502,15 @@ fn operation_json(operation: &Operation) -> Option<Value> {
             json!({ "expire": fields })
         }
         Operation::Transaction(inner) => json!({ "transaction": to_json(inner)? }),
-        Operation::Query(_) | Operation::Rewrite { .. } => return None,
+        Operation::Query(_) | Operation::PutKeepingExpiry { .. } => return None,
     })
 }
 
-fn keys_fields(keys: &Keys) -> Map<String, Value> {
+fn key_selector_fields(keys: &KeyOrRange) -> Map<String, Value> {
     let mut fields = Map::new();
     match keys {
-        Keys::One(key) => insert_bytes(&mut fields, "key", key),
-        Keys::Range(range) => {
+        KeyOrRange::One(key) => insert_bytes(&mut fields, "key", key),
+        KeyOrRange::Range(range) => {
             insert_bytes(&mut fields, "start", &range.start);
             insert_bytes(&mut fields, "end", &range.end);
         }
@@ -509,7 +522,7 @@ fn keys_fields(keys: &Keys) -> Map<String, Value> {
 mod tests {
     use super::*;
 
-    fn text(text: &'static str) -> Bytes {
+    fn bytes(text: &'static str) -> Bytes {
         Bytes::from_static(text.as_bytes())
     }
 
@@ -526,32 +539,32 @@ mod tests {
         }"#;
         let command = parse(json).unwrap();
         let list = ListQuery {
-            range: KeyRange { start: text("a"), end: Bytes::new() },
+            range: KeyRange { start: bytes("a"), end: Bytes::new() },
             limit: 1000,
             shape: ListShape::Keys,
             ..ListQuery::default()
         };
         let inner = Command { then: vec![Operation::List(Box::new(list))], ..Command::default() };
         let compares = vec![
-            Compare { keys: Keys::One(text("a")), test: Test::ABSENT },
+            Compare { keys: KeyOrRange::One(bytes("a")), predicate: Predicate::ABSENT },
             Compare {
-                keys: Keys::Range(KeyRange::with_prefix(b"b/")),
-                test: Test::Number(Field::ModRevision, Relation::Less, 7),
+                keys: KeyOrRange::Range(KeyRange::with_prefix(b"b/")),
+                predicate: Predicate::Number(RecordField::ModRevision, Relation::Less, 7),
             },
             Compare {
-                keys: Keys::One(text("c")),
-                test: Test::Value(Relation::Equal, text("x\ny")),
+                keys: KeyOrRange::One(bytes("c")),
+                predicate: Predicate::Value(Relation::Equal, bytes("x\ny")),
             },
         ];
         let then = vec![
-            Operation::Put { key: Bytes::from_static(b"\xff"), value: text("1") },
-            Operation::Delete(Keys::Range(KeyRange::with_prefix(b"old/"))),
+            Operation::Put { key: Bytes::from_static(b"\xff"), value: bytes("1") },
+            Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"old/"))),
             Operation::Transaction(Box::new(inner)),
         ];
         let otherwise = vec![
-            Operation::Get(text("a")),
-            Operation::Expire { key: text("a"), expiry: Expiry::After { ttl_ms: 30_000 } },
-            Operation::Expire { key: text("a"), expiry: Expiry::WithLease { id: 7 } },
+            Operation::Get(bytes("a")),
+            Operation::Expire { key: bytes("a"), expiry: Expiry::After { ttl_ms: 30_000 } },
+            Operation::Expire { key: bytes("a"), expiry: Expiry::WithLease { id: 7 } },
         ];
         assert_eq!(command, Command { compares, then, otherwise });
         assert_eq!(parse(to_json(&command).unwrap().to_string().as_bytes()), Ok(command));
@@ -560,7 +573,7 @@ mod tests {
 
     #[test]
     fn an_invalid_transaction_is_refused_with_a_reason() {
-        for (json, why) in [
+        for (json, expected_error) in [
             ("", "EOF"),
             ("7", "invalid type"),
             (r#"{"succes":[]}"#, "unknown field `succes`"),
@@ -584,10 +597,10 @@ mod tests {
             (r#"{"compare":[{"key":"a"}]}"#, "needs a `value`"),
             (r#"{"compare":[{"key":"a","value":-1}]}"#, "a string or a whole number"),
         ] {
-            let refused = parse(json.as_bytes()).expect_err(json);
-            assert!(refused.contains(why), "{json}: {refused}");
+            let error = parse(json.as_bytes()).expect_err(json);
+            assert!(error.contains(expected_error), "{json}: {error}");
         }
-        let deep = "{\"success\":[{\"transaction\":".repeat(1000);
-        assert!(parse(deep.as_bytes()).unwrap_err().contains("recursion limit"));
+        let deeply_nested = "{\"success\":[{\"transaction\":".repeat(1000);
+        assert!(parse(deeply_nested.as_bytes()).unwrap_err().contains("recursion limit"));
     }
 }

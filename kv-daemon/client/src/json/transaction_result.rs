@@ -5,8 +5,8 @@
 //! {"succeeded": true, "revision": 7, "results": [{"put": {"created": true, "version": 1}}, ...]}
 //! ```
 
-use kv_service::request::{ListShape, Listed, OperationResult, TransactionResult};
-use kv_service::store::command::DEPTH_MAX;
+use kv_service::request::{ListResult, ListShape, OperationResult, TransactionResult};
+use kv_service::store::command::NESTING_DEPTH_MAX;
 use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
@@ -15,28 +15,31 @@ use super::{ItemJson, PageJson, ReceivedItem, ReceivedPage, ValueEncoding, decod
 
 /// The result of a transaction as JSON, with its values in the given encoding.
 #[derive(Clone, Copy, Debug)]
-pub struct ResultJson<'a>(pub &'a TransactionResult, pub ValueEncoding);
+pub struct TransactionResultJson<'a>(pub &'a TransactionResult, pub ValueEncoding);
 
-impl Serialize for ResultJson<'_> {
+impl Serialize for TransactionResultJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let TransactionResult { succeeded, revision, operations } = self.0;
         let mut map = serializer.serialize_map(Some(3))?;
         map.serialize_entry("succeeded", succeeded)?;
         map.serialize_entry("revision", revision)?;
-        map.serialize_entry("results", &ResultList(operations, DEPTH_MAX, self.1))?;
+        map.serialize_entry("results", &ResultList(operations, NESTING_DEPTH_MAX, self.1))?;
         map.end()
     }
 }
 
-/// Serializes the results of one transaction. The slice is flat: the entry of a nested transaction
-/// is followed by the results of its operations. The `usize` is the remaining nesting depth,
-/// including this level.
+/// Serializes the results of one transaction. The `usize` is the number of nesting levels that are
+/// still allowed, including this level.
+///
+/// The slice is flat, but the JSON is nested. In the slice, the results of a nested transaction
+/// follow its own entry. For example, in `[Transaction { result_count: 1, .. }, Put, Got]`, `Put`
+/// belongs to the nested transaction and `Got` to the outer one.
 struct ResultList<'a>(&'a [OperationResult], usize, ValueEncoding);
 
 impl Serialize for ResultList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut list = serializer.serialize_seq(None)?;
-        let ResultList(mut remaining, depth, encoding) = *self;
+        let ResultList(mut remaining, levels_left, encoding) = *self;
         while let Some((result, rest)) = remaining.split_first() {
             remaining = rest;
             match result {
@@ -56,23 +59,26 @@ impl Serialize for ResultList<'_> {
                     });
                     list.serialize_element(&SingleField("get", item))?;
                 }
-                OperationResult::Listed(listed) => {
-                    let page = PageJson { listed, cluster: None, encoding };
+                OperationResult::Listed(list_result) => {
+                    let page = PageJson { list_result, cluster: None, encoding };
                     list.serialize_element(&SingleField("list", page))?;
                 }
                 OperationResult::ExpirySet { found } => {
                     list.serialize_element(&json!({ "expire": { "found": found } }))?;
                 }
                 OperationResult::Transaction { succeeded, result_count } => {
-                    // Do not trust the count or the depth: the results might come from another
-                    // node.
-                    let nested_count =
-                        if depth == 1 { 0 } else { remaining.len().min(*result_count as usize) };
+                    // The results might come from another node and be malformed. Limit the count
+                    // and the depth, so that bad results cannot cause a panic or a stack overflow.
+                    let nested_count = if levels_left == 1 {
+                        0
+                    } else {
+                        remaining.len().min(*result_count as usize)
+                    };
                     let (nested, rest) = remaining.split_at(nested_count);
                     remaining = rest;
                     list.serialize_element(&SingleField(
                         "transaction",
-                        NestedResult(*succeeded, ResultList(nested, depth - 1, encoding)),
+                        NestedResult(*succeeded, ResultList(nested, levels_left - 1, encoding)),
                     ))?;
                 }
             }
@@ -104,34 +110,37 @@ impl Serialize for NestedResult<'_> {
     }
 }
 
-/// Parses the result of a transaction, as [`ResultJson`] writes it.
+/// Parses the result of a transaction, as [`TransactionResultJson`] writes it.
 pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
     #[derive(Deserialize)]
     struct ReceivedTransaction {
         succeeded: bool,
         revision: u64,
-        results: Vec<Received>,
+        results: Vec<ReceivedResult>,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "snake_case")]
-    enum Received {
+    enum ReceivedResult {
         Put { created: bool, version: u64 },
         Delete { deleted: u64 },
         Get(Option<ReceivedItem>),
         Expire { found: bool },
         List(ReceivedPage),
-        Transaction { succeeded: bool, results: Vec<Received> },
+        Transaction { succeeded: bool, results: Vec<ReceivedResult> },
     }
-    fn push_flattened(received: Received, all: &mut Vec<OperationResult>) -> Result<(), String> {
-        all.push(match received {
-            Received::Put { created, version } => OperationResult::Put { created, version },
-            Received::Delete { deleted } => OperationResult::Deleted { deleted },
-            Received::Expire { found } => OperationResult::ExpirySet { found },
-            Received::Get(item) => {
+    fn push_flattened(
+        received: ReceivedResult,
+        flat_results: &mut Vec<OperationResult>,
+    ) -> Result<(), String> {
+        flat_results.push(match received {
+            ReceivedResult::Put { created, version } => OperationResult::Put { created, version },
+            ReceivedResult::Delete { deleted } => OperationResult::Deleted { deleted },
+            ReceivedResult::Expire { found } => OperationResult::ExpirySet { found },
+            ReceivedResult::Get(item) => {
                 let record = item.map(|it| it.into_record().ok_or("a value is not valid base64"));
                 OperationResult::Got(record.transpose()?)
             }
-            Received::List(ReceivedPage { items, next, count, revision, .. }) => {
+            ReceivedResult::List(ReceivedPage { items, next, count, revision, .. }) => {
                 let items: Option<Vec<_>> = items.into_iter().map(ReceivedItem::decode).collect();
                 let items = items.ok_or("a list item has no key")?;
                 let next = match next {
@@ -141,15 +150,16 @@ pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
                     None => None,
                 };
                 let shape = ListShape::default();
-                let listed = Listed { shape, items, next, count, revision, slots_digest: 0 };
+                let listed = ListResult { shape, items, next, count, revision, slots_digest: 0 };
                 OperationResult::Listed(Box::new(listed))
             }
-            Received::Transaction { succeeded, results } => {
-                let at = all.len();
-                all.push(OperationResult::Transaction { succeeded, result_count: 0 });
-                results.into_iter().try_for_each(|nested| push_flattened(nested, all))?;
-                let result_count = (all.len() - at - 1) as u32;
-                all[at] = OperationResult::Transaction { succeeded, result_count };
+            ReceivedResult::Transaction { succeeded, results } => {
+                let transaction_index = flat_results.len();
+                flat_results.push(OperationResult::Transaction { succeeded, result_count: 0 });
+                results.into_iter().try_for_each(|nested| push_flattened(nested, flat_results))?;
+                let result_count = (flat_results.len() - transaction_index - 1) as u32;
+                flat_results[transaction_index] =
+                    OperationResult::Transaction { succeeded, result_count };
                 return Ok(());
             }
         });
@@ -184,8 +194,11 @@ mod tests {
     fn results_have_the_names_of_their_operations() {
         let record =
             Record { value: text("v"), create_revision: 1, mod_revision: 2, version: 3, lease: 0 };
-        let listed =
-            Listed { items: vec![(text("k"), record.clone())], count: 1, ..Listed::default() };
+        let listed = ListResult {
+            items: vec![(text("k"), record.clone())],
+            count: 1,
+            ..ListResult::default()
+        };
         let result = TransactionResult {
             succeeded: true,
             revision: 9,
@@ -198,7 +211,8 @@ mod tests {
                 OperationResult::Listed(Box::new(listed)),
             ],
         };
-        let json = serde_json::to_string(&ResultJson(&result, ValueEncoding::Text)).unwrap();
+        let json =
+            serde_json::to_string(&TransactionResultJson(&result, ValueEncoding::Text)).unwrap();
         let expected = r#"{"succeeded":true,"revision":9,"results":[
             {"put":{"created":true,"version":1}},
             {"transaction":{"succeeded":false,"results":[{"delete":{"deleted":2}},

@@ -1,14 +1,16 @@
-//! Splits the body of a watch into server-sent events. This module does not interpret the events.
+//! Splits the HTTP response body of a watch into server-sent events (SSE). This module does not
+//! interpret the events.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-use super::Ended;
+use super::EndReason;
 use crate::error::{Error, Problem};
 
-/// The size limit for one event, in bytes. An event that carries a value of the largest possible
-/// size exceeds this limit and cannot be received.
+/// The size limit for one event: 1 GiB. A larger event ends the watch with an error. This can
+/// happen if the server is configured to allow values of about 1 GiB, because an event is larger
+/// than the value that it carries.
 const EVENT_BYTES_MAX: usize = 1 << 30;
 
 /// A server-sent event.
@@ -25,19 +27,19 @@ pub(super) struct MessageReader {
     buffer: BytesMut,
     /// How many bytes at the start of `buffer` are known to contain no newline.
     searched_bytes: usize,
-    message: Message,
+    partial_message: Message,
 }
 
 impl MessageReader {
     /// Reads the next event; `None` at the end of the body.
-    pub async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, Ended> {
+    pub async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, EndReason> {
         loop {
-            if let Some(message) = self.take() {
+            if let Some(message) = self.take_message() {
                 return Ok(Some(message));
             }
             match body.frame().await {
                 None => return Ok(None),
-                Some(Err(error)) => return Err(Ended::Retry(error.to_string())),
+                Some(Err(error)) => return Err(EndReason::Retry(error.to_string())),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.push(&data)?;
@@ -47,10 +49,10 @@ impl MessageReader {
         }
     }
 
-    fn push(&mut self, data: &Bytes) -> Result<(), Ended> {
+    fn push(&mut self, data: &Bytes) -> Result<(), EndReason> {
         if EVENT_BYTES_MAX < self.buffer.len() + data.len() {
             // Every server would send the same event again, so a retry cannot help.
-            return Err(Ended::Fatal(Error::TooLarge(Problem {
+            return Err(EndReason::Fatal(Error::TooLarge(Problem {
                 title: "an event is too large".to_owned(),
                 detail: "Read the keys again, and begin a new watch after that read.".to_owned(),
                 ..Problem::default()
@@ -61,7 +63,7 @@ impl MessageReader {
     }
 
     /// The next event, if it is complete.
-    fn take(&mut self) -> Option<Message> {
+    fn take_message(&mut self) -> Option<Message> {
         while let Some(end) =
             self.buffer[self.searched_bytes..].iter().position(|byte| *byte == b'\n')
         {
@@ -71,8 +73,9 @@ impl MessageReader {
             let line = String::from_utf8_lossy(&line);
             let line = line.trim_end_matches('\r');
             if line.is_empty() {
-                let message = std::mem::take(&mut self.message);
-                // A comment also ends with an empty line, but is not an event.
+                let message = std::mem::take(&mut self.partial_message);
+                // An empty line ends an event, but it also follows a comment such as `: hello`.
+                // After a comment the message is empty, and there is no event to return.
                 if message != Message::default() {
                     return Some(message);
                 }
@@ -81,12 +84,14 @@ impl MessageReader {
             let (name, value) = line.split_once(':').unwrap_or((line, ""));
             let value = value.strip_prefix(' ').unwrap_or(value);
             match name {
-                "id" => value.clone_into(&mut self.message.id),
-                "event" => value.clone_into(&mut self.message.kind),
-                "data" if self.message.data.is_empty() => value.clone_into(&mut self.message.data),
+                "id" => value.clone_into(&mut self.partial_message.id),
+                "event" => value.clone_into(&mut self.partial_message.kind),
+                "data" if self.partial_message.data.is_empty() => {
+                    value.clone_into(&mut self.partial_message.data)
+                }
                 "data" => {
-                    self.message.data.push('\n');
-                    self.message.data.push_str(value);
+                    self.partial_message.data.push('\n');
+                    self.partial_message.data.push_str(value);
                 }
                 _ => {}
             }
@@ -101,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_read_wherever_the_stream_is_cut() {
+    fn events_are_parsed_for_every_chunk_size() {
         let text = ": hello\n\nid: 7.0\nevent: put\ndata: {\"a\":1}\n\n\
                     event:x\r\ndata:1\r\ndata: 2\r\n\r\n";
         let message = |id: &str, kind: &str, data: &str| Message {
@@ -110,14 +115,14 @@ mod tests {
             data: data.to_owned(),
         };
         let expected = [message("7.0", "put", "{\"a\":1}"), message("", "x", "1\n2")];
-        for size in 1..text.len() {
-            let mut messages = MessageReader::default();
+        for chunk_bytes in 1..text.len() {
+            let mut reader = MessageReader::default();
             let mut received = Vec::new();
-            for part in text.as_bytes().chunks(size) {
-                messages.push(&Bytes::copy_from_slice(part)).unwrap();
-                received.extend(std::iter::from_fn(|| messages.take()));
+            for part in text.as_bytes().chunks(chunk_bytes) {
+                reader.push(&Bytes::copy_from_slice(part)).unwrap();
+                received.extend(std::iter::from_fn(|| reader.take_message()));
             }
-            assert_eq!(received, expected, "parts of {size} bytes");
+            assert_eq!(received, expected, "parts of {chunk_bytes} bytes");
         }
     }
 
@@ -127,7 +132,7 @@ mod tests {
     fn an_event_that_is_too_large_ends_the_watch() {
         // These zeros are never read, so they take no real memory.
         let data = Bytes::from(vec![0; EVENT_BYTES_MAX + 1]);
-        let ended = MessageReader::default().push(&data);
-        assert!(matches!(ended, Err(Ended::Fatal(Error::TooLarge(_)))), "{ended:?}");
+        let result = MessageReader::default().push(&data);
+        assert!(matches!(result, Err(EndReason::Fatal(Error::TooLarge(_)))), "{result:?}");
     }
 }

@@ -1,9 +1,14 @@
 //! Follows the changes of keys. A watch survives restarts and changes of the leader: it reconnects
 //! to any server of the cluster and continues after the last event that it has received.
 //!
-//! A watch also survives when slots (groups of keys) move to another cluster. A watch of one key,
-//! or of keys with the same hash tag `{tag}`, continues at the new owner. A watch of a range has a
-//! connection to each cluster, and opens one to each cluster that is added.
+//! Several clusters can share the keys. The shard map lists these clusters (its members), and says
+//! which of them owns each slot (group of keys). A watch also survives the move of a slot to
+//! another cluster:
+//!
+//! - A *slot watch* follows one key, or keys that share a slot because they contain the same hash
+//!   tag, such as `{tag}`. After a move, the watch continues at the slot's new owner.
+//! - A *range watch* follows any other range. It has a connection to each cluster, and opens one to
+//!   each cluster that is added.
 
 mod messages;
 
@@ -11,7 +16,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use carp::{Member, MemberId, Moved, ShardMap};
+use carp::{ClusterName, Member, Moved, ShardMap};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
@@ -22,12 +27,12 @@ use tokio::sync::mpsc;
 
 use self::messages::MessageReader;
 use crate::Client;
-use crate::classify::problem;
+use crate::classify::problem_from_response;
 use crate::error::Error;
 use crate::headers::{CLUSTER, REVISION};
 use crate::json::parse_event;
-use crate::pool::{Call, ExchangeError, Reply};
-use crate::retry::{backoff, random};
+use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
+use crate::retry::{backoff, random_u64};
 use crate::route_cache::Servers;
 use crate::url::{ServerUrl, push_param};
 
@@ -36,7 +41,7 @@ use crate::url::{ServerUrl, push_param};
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 
 /// A position before all changes of a cluster. If a cluster joins the shard map while a watch runs,
-/// the watch resumes after this position there, so that it misses none of that cluster's changes.
+/// the watch reads that cluster from this position on, so that it misses none of its changes.
 const BEFORE_FIRST_REVISION: &str = "0";
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -46,25 +51,27 @@ static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 pub struct WatchOptions {
     /// The keys.
     pub range: KeyRange,
-    /// Begin with the change at this position, or the first one after it; `None`: begin with the
-    /// next change. To miss nothing after a read, pass the revision of the read plus one. Use this
-    /// only for keys of a single cluster, because each cluster has its own revisions.
+    /// Begin with the change at this position, or the first one after it. With `None`, begin with
+    /// the next change. To miss nothing after a read, pass the revision of the read plus one. Set
+    /// this field only for keys of a single cluster, because each cluster has its own revisions.
     pub from: Option<EventId>,
-    /// Include the record before each change.
+    /// Whether each event includes the record that the key had before the change.
     pub with_previous: bool,
 }
 
-/// A running watch. Dropping it ends it.
+/// A running watch. The watch ends when this value is dropped.
 #[derive(Debug)]
 pub struct Watcher {
     events: mpsc::Receiver<Result<Event, Error>>,
 }
 
 impl Client {
-    /// Begins to follow changes. If several clusters share a shard map, and the keys can be in any
-    /// of them, the events of all clusters are merged. Events are then ordered only within each
-    /// cluster. Even the events of one key can then arrive out of order while the key moves, but
-    /// their revisions always reflect the true order.
+    /// Begins to follow changes.
+    ///
+    /// If the range spans several clusters, the watch merges the events of these clusters. The
+    /// events of one cluster arrive in order, but events of different clusters can arrive in any
+    /// order. So if a key moves to another cluster, a newer change of the key can arrive before an
+    /// older one. The newer change always has the higher revision.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
@@ -77,28 +84,28 @@ impl Client {
             resume_after: options.from.map(|first| id_before(first).to_string()),
             has_received_message: false,
             departure: Departure::default(),
-            events: sender.clone(),
+            event_sender: sender.clone(),
         };
         if let Some(key) = routing_key(&options.range) {
-            // Called only to fetch the shard map, which `route` needs.
+            // `is_sharded` is called for its side effect: it fetches the shard map for `route`.
             self.is_sharded().await;
             new_watch(routes.route(key).servers, Scope::Slot { slot_epoch: 0 }).spawn();
             return Watcher { events };
         }
-        // Fetch the current members first. A member that is discovered later is treated as newly
-        // added, and is watched from its first revision.
+        // Fetch the shard map first, to learn which clusters exist now. A cluster that is
+        // discovered later counts as newly added, and is watched from its first revision.
         let deadline = Instant::now() + self.settings().timeout;
         let has_checked_shard_map =
             self.settings().use_shard_map && self.fetch_map(deadline).await.is_ok();
         let scope = Scope::Range {
             cluster: None,
             has_checked_shard_map,
-            watched: WatchedClusters::default(),
+            watched_clusters: WatchedClusters::default(),
         };
-        let first = new_watch(routes.all_servers(), scope);
+        let initial_watch = new_watch(routes.all_servers(), scope);
         match routes.members().as_slice() {
-            [] => first.spawn(),
-            members => first.watch_members(members, first.resume_after.as_deref()),
+            [] => initial_watch.spawn(),
+            members => initial_watch.watch_members(members, initial_watch.resume_after.as_deref()),
         }
         Watcher { events }
     }
@@ -108,11 +115,13 @@ impl Watcher {
     /// Waits for the next event.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no server was reachable for the duration of the client's timeout;
-    /// the watch keeps trying. Any other error ends the watch of one cluster. After the watches of
-    /// all clusters have ended, `next` returns `None`. [`Error::Compacted`] means that events may
-    /// be missing. That error is also returned if a cluster leaves the shard map and shuts down
-    /// before the watch has received all events of that cluster.
+    /// - [`Error::Unavailable`]: no server was reachable for the duration of the client's timeout.
+    ///   The watch keeps trying.
+    /// - [`Error::Compacted`]: events may be missing. Either the cluster no longer has them, or the
+    ///   cluster left the shard map and shut down before the watch had received all of them.
+    ///
+    /// Every error except `Unavailable` ends the watch of one cluster. After the watches of all
+    /// clusters have ended, `next` returns `None`.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         self.events.recv().await
     }
@@ -124,30 +133,32 @@ struct ClusterWatch {
     options: WatchOptions,
     servers: Arc<Servers>,
     scope: Scope,
-    /// The position to resume after (`Last-Event-ID`): the last id received or, before the first
-    /// event, the position just before the start of the watch.
+    /// The position after which the next connection continues (the `Last-Event-ID` header). This is
+    /// the id of the last message received. Until a message arrives, it is the position just before
+    /// the start of the watch.
     resume_after: Option<String>,
     /// Whether the current connection has delivered a message, even if only a progress report.
     has_received_message: bool,
     departure: Departure,
-    events: mpsc::Sender<Result<Event, Error>>,
+    event_sender: mpsc::Sender<Result<Event, Error>>,
 }
 
 /// Which keys a [`ClusterWatch`] follows.
 enum Scope {
-    /// The keys of one slot, wherever that slot is.
+    /// The keys of one slot, in whichever cluster owns the slot.
     Slot {
-        /// The slot's epoch (its ownership version) in the last redirect that was followed; 0
-        /// before the first redirect.
+        /// The slot's epoch (a number that grows when the slot gets a new owner) in the last
+        /// redirect that the watch followed; 0 before the first redirect. A redirect is outdated
+        /// unless it has a higher epoch.
         slot_epoch: u32,
     },
-    /// The keys of a range that one cluster has.
+    /// The part of a range that one cluster owns.
     Range {
-        /// The name of the cluster; `None` as long as it has no shard map.
-        cluster: Option<MemberId>,
+        /// The name of the cluster; `None` until the watch has received a shard map.
+        cluster: Option<ClusterName>,
         /// False until a server has said whether there is a shard map.
         has_checked_shard_map: bool,
-        watched: WatchedClusters,
+        watched_clusters: WatchedClusters,
     },
 }
 
@@ -157,24 +168,25 @@ enum Scope {
 struct Departure {
     /// Whether the cluster itself has said that it is no longer a member.
     has_left: bool,
-    /// Whether a server has closed the stream normally. A server does that only after sending all
-    /// its events. This flag is reset whenever the cluster reports that it is still a member.
-    has_sent_all: bool,
+    /// Set when a server closes the stream normally, which a server does only after sending all its
+    /// events. Cleared when the cluster reports that it is still a member, because the keys of a
+    /// member can still change.
+    has_sent_all_events: bool,
 }
 
 /// The clusters that a watch of a range follows. Every `ClusterWatch` of the watch shares this set.
 #[derive(Clone, Default)]
-struct WatchedClusters(Arc<Mutex<HashSet<MemberId>>>);
+struct WatchedClusters(Arc<Mutex<HashSet<ClusterName>>>);
 
 impl WatchedClusters {
-    fn lock(&self) -> MutexGuard<'_, HashSet<MemberId>> {
+    fn lock(&self) -> MutexGuard<'_, HashSet<ClusterName>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Why a connection has ended.
 #[derive(Debug)]
-enum Ended {
+enum EndReason {
     /// Try the next server.
     Retry(String),
     /// The server says that another cluster owns the keys.
@@ -186,10 +198,10 @@ enum Ended {
 impl ClusterWatch {
     /// Runs the watch in the background, until it fails or the [`Watcher`] is dropped.
     fn spawn(self) {
-        let events = self.events.clone();
+        let event_sender = self.event_sender.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = events.closed() => {}
+                () = event_sender.closed() => {}
                 () = self.run() => {}
             }
         });
@@ -199,100 +211,108 @@ impl ClusterWatch {
         let timeout = self.client.settings().timeout;
         let (mut attempt, mut failing_since) = (0, Instant::now());
         loop {
-            let index = self.servers.index(attempt);
-            let server = self.servers.list()[index].clone();
-            let ended = self.receive_from(&server).await;
+            let index = self.servers.index_for_attempt(attempt);
+            let server_url = self.servers.list()[index].clone();
+            let end_reason = self.receive_from(&server_url).await;
             if std::mem::take(&mut self.has_received_message) {
                 self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
             }
-            let error = match ended {
-                Ended::Moved(moved) if self.move_to(&moved) => {
+            let error = match end_reason {
+                EndReason::Moved(moved) if self.follow_redirect(&moved) => {
                     attempt = 0;
                     continue;
                 }
                 // An outdated redirect: the server does not know yet that its own cluster now owns
                 // the slot.
-                Ended::Moved(moved) => {
-                    Error::Unavailable(format!("{server}: outdated redirect to {}", moved.owner))
-                }
-                Ended::Fatal(error) => {
-                    let _ = self.events.send(Err(error)).await;
+                EndReason::Moved(moved) => Error::Unavailable(format!(
+                    "{server_url}: outdated redirect to {}",
+                    moved.owner
+                )),
+                EndReason::Fatal(error) => {
+                    let _ = self.event_sender.send(Err(error)).await;
                     return;
                 }
-                Ended::Retry(why) => Error::Unavailable(format!("{server}: {why}")),
+                EndReason::Retry(why) => Error::Unavailable(format!("{server_url}: {why}")),
             };
             attempt += 1;
-            // Check whether the cluster has left the shard map only after all servers of the
-            // cluster have failed. As long as one server answers, the cluster might still have
-            // events that the watch has not received.
+            // After all servers of the cluster have failed, check whether the cluster has left the
+            // shard map. Do not check earlier: a server that still answers might have events that
+            // the watch has not received.
             if attempt % self.servers.list().len() == 0
                 && 1 < attempt
-                && !self.sync_with_map().await
+                && !self.adjust_to_shard_map().await
             {
                 return;
             }
             if timeout < failing_since.elapsed() {
                 failing_since = Instant::now();
-                let _ = self.events.send(Err(error)).await;
+                let _ = self.event_sender.send(Err(error)).await;
             }
             let rounds = (attempt / self.servers.list().len()) as u32;
-            tokio::time::sleep(backoff(rounds, random())).await;
+            tokio::time::sleep(backoff(rounds, random_u64())).await;
         }
     }
 
     /// Receives events from one server until the connection ends.
-    async fn receive_from(&mut self, server: &ServerUrl) -> Ended {
-        let mut call = Call::get("/watch");
-        push_param(&mut call.target, "start", &self.options.range.start);
-        push_param(&mut call.target, "end", &self.options.range.end);
+    async fn receive_from(&mut self, server_url: &ServerUrl) -> EndReason {
+        let mut request = HttpRequest::get("/watch");
+        push_param(&mut request.path_and_query, "start", &self.options.range.start);
+        push_param(&mut request.path_and_query, "end", &self.options.range.end);
         if self.options.with_previous {
-            push_param(&mut call.target, "prev", b"true");
+            push_param(&mut request.path_and_query, "prev", b"true");
         }
         if let Some(id) = self.resume_after.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
-            call.headers.insert(&LAST_EVENT_ID, id);
+            request.headers.insert(&LAST_EVENT_ID, id);
         }
         let deadline = Instant::now() + self.client.settings().timeout;
-        let (head, mut body) = match self.client.inner.pool.stream(server, &call, deadline).await {
-            Ok(response) => response.into_parts(),
-            Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
-                return Ended::Retry(why);
-            }
-        };
+        let (head, mut body) =
+            match self.client.inner.pool.open_response_stream(server_url, &request, deadline).await
+            {
+                Ok(response) => response.into_parts(),
+                Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
+                    return EndReason::Retry(why);
+                }
+            };
         if head.status != StatusCode::OK {
             let body = http_body_util::Limited::new(body, 1 << 20).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            return classify_refusal(&Reply { status: head.status, headers: head.headers, body });
+            return classify_refusal(&HttpResponse {
+                status: head.status,
+                headers: head.headers,
+                body,
+            });
         }
         if self.resume_after.is_none() {
-            let begin = head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
-            self.resume_after = begin.map(str::to_owned);
+            let start_revision =
+                head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
+            self.resume_after = start_revision.map(str::to_owned);
         }
-        if let Err(why) = self.watch_new_members(server, deadline).await {
-            return Ended::Retry(why);
+        if let Err(why) = self.watch_new_members(server_url, deadline).await {
+            return EndReason::Retry(why);
         }
         let mut messages = MessageReader::default();
         loop {
             let message = match tokio::time::timeout(SILENCE_MAX, messages.next(&mut body)).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) => {
-                    self.departure.has_sent_all = true;
-                    return Ended::Retry("the server ended the watch".to_owned());
+                    self.departure.has_sent_all_events = true;
+                    return EndReason::Retry("the server ended the watch".to_owned());
                 }
-                Ok(Err(ended)) => return ended,
-                Err(_) => return Ended::Retry("the server was silent for too long".to_owned()),
+                Ok(Err(end_reason)) => return end_reason,
+                Err(_) => return EndReason::Retry("the server was silent for too long".to_owned()),
             };
             self.has_received_message = true;
             match &*message.kind {
                 "put" | "delete" => {
                     let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {
                         let why = "an event cannot be parsed".to_owned();
-                        return Ended::Fatal(Error::InvalidAnswer(why));
+                        return EndReason::Fatal(Error::InvalidAnswer(why));
                     };
-                    let _ = self.events.send(Ok(event)).await;
+                    let _ = self.event_sender.send(Ok(event)).await;
                 }
                 "compacted" => {
-                    return Ended::Fatal(Error::Compacted);
+                    return EndReason::Fatal(Error::Compacted);
                 }
                 _ => {}
             }
@@ -306,7 +326,7 @@ impl ClusterWatch {
     }
 
     /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
-    fn move_to(&mut self, moved: &Moved) -> bool {
+    fn follow_redirect(&mut self, moved: &Moved) -> bool {
         let Scope::Slot { slot_epoch } = &mut self.scope else { return false };
         let servers = Servers::from_urls(&moved.urls).filter(|_| *slot_epoch < moved.slot_epoch);
         let Some(servers) = servers else { return false };
@@ -317,7 +337,7 @@ impl ClusterWatch {
     /// Adjusts the watch to the newest shard map. Called when no server of the cluster has
     /// answered. Returns false if this part of the watch should end, because its cluster has left
     /// the map.
-    async fn sync_with_map(&mut self) -> bool {
+    async fn adjust_to_shard_map(&mut self) -> bool {
         let settings = self.client.settings();
         if !settings.use_shard_map {
             return true;
@@ -327,12 +347,12 @@ impl ClusterWatch {
         let members = routes.members();
         match (&self.scope, routing_key(&self.options.range)) {
             _ if members.is_empty() => {}
-            (Scope::Range { cluster: Some(cluster), watched, .. }, _) => {
+            (Scope::Range { cluster: Some(cluster), watched_clusters, .. }, _) => {
                 self.watch_members(&members, Some(BEFORE_FIRST_REVISION));
                 let Some(member) = members.iter().find(|member| member.id == *cluster) else {
-                    watched.lock().remove(cluster);
-                    if !(self.departure.has_left && self.departure.has_sent_all) {
-                        let _ = self.events.send(Err(Error::Compacted)).await;
+                    watched_clusters.lock().remove(cluster);
+                    if !(self.departure.has_left && self.departure.has_sent_all_events) {
+                        let _ = self.event_sender.send(Err(Error::Compacted)).await;
                     }
                     return false;
                 };
@@ -344,7 +364,7 @@ impl ClusterWatch {
             // keep waiting for the old cluster, because only that cluster has the changes from
             // before the move.
             (Scope::Slot { .. }, Some(key))
-                if !members.iter().any(|member| self.servers.have_urls(&member.urls)) =>
+                if !members.iter().any(|member| self.servers.matches_urls(&member.urls)) =>
             {
                 self.servers = routes.route(key).servers;
             }
@@ -353,56 +373,67 @@ impl ClusterWatch {
         true
     }
 
-    /// Fetches the shard map from `server`, and extends a range watch to every cluster (member) in
-    /// that map. Calling this after each connect is enough to find every new member, because a
-    /// server ends range watches whenever the members change.
+    /// Fetches the shard map from `server_url`, and extends a range watch to every cluster in that
+    /// map.
+    ///
+    /// The watch calls this method each time it connects, and needs no polling in between. When a
+    /// cluster joins or leaves the map, the servers close the connections of all range watches, so
+    /// the watch reconnects and sees the new map.
     async fn watch_new_members(
         &mut self,
-        server: &ServerUrl,
+        server_url: &ServerUrl,
         deadline: Instant,
     ) -> Result<(), String> {
-        let Scope::Range { cluster, has_checked_shard_map, watched } = &mut self.scope else {
+        let Scope::Range { cluster, has_checked_shard_map, watched_clusters } = &mut self.scope
+        else {
             return Ok(());
         };
         if !self.client.settings().use_shard_map {
             return Ok(());
         }
-        let reply = match self.client.exchange(server, &Call::get("/carp"), deadline).await {
-            Ok(reply) if reply.status.is_server_error() => return Err(problem(&reply).to_string()),
-            Ok(reply) => reply,
-            Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
-                return Err(why);
-            }
-        };
+        let reply =
+            match self.client.exchange(server_url, &HttpRequest::get("/carp"), deadline).await {
+                Ok(reply) if reply.status.is_server_error() => {
+                    return Err(problem_from_response(&reply).to_string());
+                }
+                Ok(reply) => reply,
+                Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
+                    return Err(why);
+                }
+            };
+        // The clusters in the first map that the watch fetches are watched from the requested
+        // position. A cluster that appears in a later map was added while the watch ran, so that
+        // cluster is watched from its first revision.
         let resume_after = match std::mem::replace(has_checked_shard_map, true) {
             true => Some(BEFORE_FIRST_REVISION.to_owned()),
             false => self.options.from.map(|first| id_before(first).to_string()),
         };
         let Ok(map) = ShardMap::from_json(&reply.body) else { return Ok(()) };
         if cluster.is_none() {
-            *cluster = reply.header(&CLUSTER).and_then(MemberId::new);
-            watched.lock().extend(cluster.clone());
-            // The servers that the client was given may belong to several clusters.
+            *cluster = reply.header(&CLUSTER).and_then(ClusterName::new);
+            watched_clusters.lock().extend(cluster.clone());
+            // From now on, use only this cluster's servers. The servers that the client was given
+            // may belong to several clusters.
             let member = cluster.as_ref().and_then(|cluster| map.member(cluster));
             if let Some(servers) = member.and_then(|member| Servers::from_urls(&member.urls)) {
                 self.servers = Arc::new(servers);
             }
         }
         self.departure.has_left = cluster.as_ref().is_some_and(|it| map.member(it).is_none());
-        self.departure.has_sent_all &= self.departure.has_left;
-        // The client keeps its own map if that is newer.
+        self.departure.has_sent_all_events &= self.departure.has_left;
+        // `update_map` ignores `map` if the client already has a newer one.
         let routes = &self.client.inner.routes;
-        let _ = routes.update(map);
+        let _ = routes.update_map(map);
         self.watch_members(&routes.members(), resume_after.as_deref());
         Ok(())
     }
 
     /// Begins to watch the range in each of these members that is not watched yet.
     fn watch_members(&self, members: &[Member], resume_after: Option<&str>) {
-        let Scope::Range { watched, .. } = &self.scope else { return };
+        let Scope::Range { watched_clusters, .. } = &self.scope else { return };
         for member in members {
             let Some(servers) = Servers::from_urls(&member.urls) else { continue };
-            if watched.lock().insert(member.id.clone()) {
+            if watched_clusters.lock().insert(member.id.clone()) {
                 let watch = ClusterWatch {
                     client: self.client.clone(),
                     options: self.options.clone(),
@@ -410,12 +441,12 @@ impl ClusterWatch {
                     scope: Scope::Range {
                         cluster: Some(member.id.clone()),
                         has_checked_shard_map: true,
-                        watched: watched.clone(),
+                        watched_clusters: watched_clusters.clone(),
                     },
                     resume_after: resume_after.map(str::to_owned),
                     has_received_message: false,
                     departure: Departure::default(),
-                    events: self.events.clone(),
+                    event_sender: self.event_sender.clone(),
                 };
                 watch.spawn();
             }
@@ -423,29 +454,29 @@ impl ClusterWatch {
     }
 }
 
-/// The position right before this one.
-fn id_before(first: EventId) -> EventId {
-    match first.number.checked_sub(1) {
-        Some(number) => EventId { number, ..first },
-        None => EventId { revision: first.revision.saturating_sub(1), number: u32::MAX },
+/// The position right before the given one.
+fn id_before(id: EventId) -> EventId {
+    match id.number.checked_sub(1) {
+        Some(number) => EventId { number, ..id },
+        None => EventId { revision: id.revision.saturating_sub(1), number: u32::MAX },
     }
 }
 
 /// Parses the JSON of a redirect into the reason why the connection has ended.
-fn parse_redirect(redirect: &[u8]) -> Ended {
-    match Moved::from_json(redirect) {
-        Some(moved) => Ended::Moved(moved),
-        None => Ended::Fatal(Error::InvalidAnswer("a redirect cannot be parsed".to_owned())),
+fn parse_redirect(json: &[u8]) -> EndReason {
+    match Moved::from_json(json) {
+        Some(moved) => EndReason::Moved(moved),
+        None => EndReason::Fatal(Error::InvalidAnswer("a redirect cannot be parsed".to_owned())),
     }
 }
 
-fn classify_refusal(reply: &Reply) -> Ended {
-    let problem = problem(reply);
+fn classify_refusal(reply: &HttpResponse) -> EndReason {
+    let problem = problem_from_response(reply);
     match reply.status.as_u16() {
-        410 => Ended::Fatal(Error::Compacted),
-        401 | 403 => Ended::Fatal(Error::Denied(problem)),
+        410 => EndReason::Fatal(Error::Compacted),
+        401 | 403 => EndReason::Fatal(Error::Denied(problem)),
         421 => parse_redirect(&reply.body),
-        400..=499 => Ended::Fatal(Error::InvalidRequest(problem)),
-        _ => Ended::Retry(problem.to_string()),
+        400..=499 => EndReason::Fatal(Error::InvalidRequest(problem)),
+        _ => EndReason::Retry(problem.to_string()),
     }
 }

@@ -1,6 +1,6 @@
-//! `kv` under another name. Unless `--server` or `KV_SERVER` is given, it connects to the local
-//! server on port 8081.
+//! The command-line client `kv` under another name. Unless `--server` or `KV_SERVER` is given, it
+//! connects to the local server on port 8081.
 
 fn main() -> std::process::ExitCode {
-    kv_daemon::program::command_line(8081)
+    kv_daemon::program::run_cli(8081)
 }

@@ -1,4 +1,4 @@
-//! `kv-daemon` under another name.
+//! The server `kv-daemon` under the name `kvstore-server`, for scripts that use that name.
 
 fn main() {
     let code = kv_daemon::program::serve(std::env::args_os(), std::future::pending());

@@ -1,9 +1,9 @@
-//! The interface between a [`Call`](super::Call) and its driver (the server or the simulator). With
-//! each step the driver passes in the node's state. The call returns a [`Step`], and the driver
-//! reports the result of that step as the next [`Input`].
+//! The interface between a [`Call`](super::Call), which handles one request without doing IO, and
+//! its driver (the server or the simulator). The driver passes in the node's state, and the call
+//! returns a [`Step`]. The driver executes that step and reports its result as the next [`Input`].
 
 use bytes::Bytes;
-use carp::{MemberId, Ownership};
+use carp::{ClusterName, Ownership};
 use raft_core::consensus::event::ReadRefusal;
 use raft_core::proposals;
 use raft_core::types::{Index, NodeId, Term, Time};
@@ -14,9 +14,8 @@ use crate::store::command::Reply;
 /// The limits that each node sets for itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest value, in bytes. Default: 64 MiB.
-    /// [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX) is the upper limit, whatever this field
-    /// says.
+    /// The largest value that the node accepts, in bytes. Default: 64 MiB. A value is never allowed
+    /// to exceed [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX), even if this is set higher.
     pub value_bytes_max: u64,
 }
 
@@ -28,26 +27,28 @@ impl Default for Limits {
 
 /// What a call needs to know about its node at each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct View<'a> {
+pub struct LocalView<'a> {
     /// This node.
     pub me: NodeId,
     /// The leader, as far as this node knows. This can be the node itself.
     pub leader: Option<NodeId>,
     /// The current term, if this node is the leader and has committed an entry in that term.
     pub leader_term: Option<Term>,
-    /// When this node last heard from the leader; on the leader, when it last heard from a quorum.
+    /// The time at which this node last heard from the leader. On the leader itself, the time at
+    /// which it last heard from a quorum.
     pub last_leader_contact: Option<Time>,
     /// The requests that the node can serve now.
     pub phase: Phase,
     /// The slots (groups of keys) that this cluster owns, as far as this node has applied the log.
-    /// `None`: all keys, because the cluster has no shard map.
+    /// `None` if the cluster has no shard map, and therefore owns all keys.
     pub ownership: Option<&'a Ownership>,
 }
 
 /// Which requests a node can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// All requests except stale reads: the node is still restoring its state.
+    /// The node is still restoring its store. It serves all requests except stale reads, because a
+    /// stale read uses that store directly, without asking the leader.
     Restoring,
     /// All requests.
     Serving,
@@ -68,7 +69,7 @@ pub enum Step {
     /// call has ended. Otherwise the result is [`Input::WrongCluster`].
     Read,
     /// Send [`Call::request`](super::Call::request) to the leader, with the call's deadline and
-    /// `hops`. If the leader changes meanwhile, stop waiting for the answer shortly afterwards.
+    /// `hops`. If the leader changes meanwhile, wait only a short time longer for the answer.
     /// Result: [`Input::Forwarded`].
     Forward {
         /// The leader.
@@ -82,7 +83,7 @@ pub enum Step {
     /// the previous URL. Result: [`Input::Forwarded`].
     ForwardToCluster {
         /// The cluster that owns the key.
-        cluster: MemberId,
+        cluster: ClusterName,
         /// The URLs of its nodes; may be empty.
         urls: Vec<String>,
         /// How many times the request has been forwarded, including this time. The receiver needs
@@ -90,10 +91,10 @@ pub enum Step {
         hops: u8,
     },
     /// Wait before the next attempt, for example for a leader or for a key to finish moving. Stop
-    /// waiting when the leader differs from the one in this step's [`View`], or at the time
-    /// `until`. Result in both cases: [`Input::Waited`].
+    /// waiting at the time `until`, or as soon as the leader differs from the one that the call
+    /// last saw in its [`LocalView`]. Result in both cases: [`Input::Waited`].
     WaitToRetry {
-        /// When to stop waiting.
+        /// The time at which to stop waiting.
         until: Time,
     },
     /// Return this answer. The call has ended.
@@ -116,7 +117,7 @@ pub enum Input {
     /// Result of [`Step::Read`]: the key belongs to another cluster.
     WrongCluster,
     /// Result of [`Step::Forward`] and [`Step::ForwardToCluster`].
-    Forwarded(Forwarded),
+    Forwarded(ForwardResult),
     /// Result of [`Step::WaitToRetry`].
     Waited,
     /// The call's deadline passed before the step had a result. A result that arrives later is
@@ -126,12 +127,12 @@ pub enum Input {
 
 /// The result of sending a request to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Forwarded {
+pub enum ForwardResult {
     /// The other node answered.
     Answered(Result<Answer, Failure>),
     /// No byte of the request was sent.
     NothingSent,
-    /// Part of the request was sent, but there is no answer: the connection failed, or another node
-    /// leads now. A write may have been applied.
-    Broken,
+    /// Some or all of the request was sent, but there is no answer: the connection failed, or the
+    /// leader has changed. A write may have been applied.
+    Unanswered,
 }

@@ -1,21 +1,23 @@
 //! How a node serves one request, without IO.
 //!
-//! A [`Call`] says what to do next ([`Step`]). The program that drives it (the server with sockets
-//! and timers, or the simulator) does that and reports the result ([`Input`]). All rules that
-//! decide what a client may be told are here:
+//! A [`Call`] says what to do next ([`Step`]). Its *driver* (the server with sockets and timers, or
+//! the simulator) carries out the step and reports the result ([`Input`]). This module has all the
+//! rules that decide what a client may be told:
 //!
 //! - A write is sent again only if the earlier attempt was certainly not applied. If the attempt
 //!   might have been applied, the call ends with the outcome `unknown`.
-//! - The outcome is `not_applied` only if nothing was proposed or sent, or if Raft or the node that
-//!   got the forwarded request reported that outcome.
+//! - The call reports the outcome `not_applied` in only two cases: it has not proposed or forwarded
+//!   the write, or the receiver of the write (Raft or another node) has reported `not_applied`.
 //! - A read changes nothing, so it is safe to retry until its deadline, and a failed read reports
 //!   no outcome. Any node can serve a linearizable read: the node waits until its store has every
-//!   acknowledged write (a read barrier), and then reads that store. Only requests that renew or
-//!   show a lease are forwarded to the leader, which alone knows how much time a lease has left.
+//!   acknowledged write (a read barrier), and then reads that store. The exceptions are requests
+//!   that renew or show a lease: they are forwarded to the leader, because only the leader knows
+//!   how much time a lease has left.
 //! - A request for a key that another cluster owns is forwarded to that cluster. A client that
-//!   keeps its own shard map is told the owner instead. The shard map of this node may be outdated,
-//!   so the store checks ownership again. If the key's slot (group of keys) is just being handed
-//!   over to another cluster, the request waits.
+//!   keeps its own shard map (the table of which cluster owns which keys) is told the owner
+//!   instead. The shard map of this node may be outdated, so the store checks ownership again when
+//!   it executes the request. While the key's slot (group of keys) is being handed over to another
+//!   cluster (a *move*), the request waits.
 //! - A request waits for a leader for at most [`LEADER_WAIT_MAX`], and never past its deadline. It
 //!   is forwarded at most [`HOPS_MAX`] times.
 //!
@@ -38,28 +40,28 @@ mod interface;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::MemberId;
+use carp::ClusterName;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{self, UnknownCause};
 use raft_core::types::{Index, Term, Time};
 
-pub use self::interface::{Forwarded, Input, Limits, Phase, Step, View};
+pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 use crate::destination::{Arrival, Destination, destination};
 use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
     Request, TransactionResult, VALUE_BYTES_MAX,
 };
 use crate::sharding::{ShardAnswer, ShardRequest};
-use crate::store::answers::{KeepValues, encode_with_retry_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
 use crate::store::command::{Command, Reply, encode_compact};
 use crate::store::moves::MoveCommand;
 use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, LeaseCommand, Store};
 
-/// The maximum number of times that a request is forwarded between nodes. A smaller value fails
-/// more requests while the leader changes. A larger one lets two nodes that each believe the other
-/// leads send a request back and forth for longer.
+/// The maximum number of times that a request is forwarded between nodes. While the leader changes,
+/// two nodes may each take the other for the leader, and send a request back and forth. This limit
+/// ends such a loop. With a smaller limit, more requests would fail during a change of leader.
 pub const HOPS_MAX: u8 = 3;
 
 /// How long a request waits for a leader before it fails. With a shorter wait, clients get errors
@@ -72,7 +74,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The pause before a retry while the key is being handed over to another cluster, which takes a
 /// few commits. After [`MOVE_PAUSES_MAX`] such pauses, [`RETRY_PAUSE`] is used instead.
-const MOVE_PAUSE: Duration = Duration::from_millis(2);
+const MOVE_RETRY_PAUSE: Duration = Duration::from_millis(2);
 const MOVE_PAUSES_MAX: u8 = 50;
 
 /// The state of one request while a node serves it.
@@ -84,15 +86,16 @@ pub struct Call {
     /// How often the call has waited for a move, up to [`MOVE_PAUSES_MAX`].
     move_pause_count: u8,
     limits: Limits,
-    /// The epoch of the client's own shard map, if it keeps one.
+    /// The epoch (version number) of the client's own shard map, if the client keeps one.
     client_epoch: Option<u64>,
     /// The other cluster that the request was last forwarded to; `None` if it went to the leader of
     /// this cluster.
-    target_cluster: Option<MemberId>,
+    target_cluster: Option<ClusterName>,
     stage: Stage,
-    /// This node's term as leader when the read barrier began; `None` if it was not the leader.
+    /// This node's term as leader when the read barrier began; `None` if this node did not lead.
     barrier_term: Option<Term>,
-    /// When to give up waiting for a leader or for another cluster. Set when the first wait begins.
+    /// The time at which the call gives up waiting for a leader, a move or another cluster. `None`
+    /// until the first wait.
     wait_deadline: Option<Time>,
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
@@ -129,8 +132,8 @@ impl Call {
         }
     }
 
-    /// Sets the epoch of the client's own shard map. If such a client asks for a key of another
-    /// cluster, it is redirected to the owner instead of having its request forwarded.
+    /// Sets the epoch of the client's own shard map. If a client with a shard map asks for a key of
+    /// another cluster, the call redirects the client to the owner instead of forwarding.
     pub fn with_client_epoch(self, client_epoch: Option<u64>) -> Call {
         Call { client_epoch, ..self }
     }
@@ -150,19 +153,19 @@ impl Call {
         self.deadline
     }
 
-    /// Takes the result of the last step and returns the next one. `view` is the current state of
+    /// Takes the result of the last step and returns the next step. `view` is the current state of
     /// the node.
     ///
     /// # Panics
     /// If `input` is not a result of the last step, or if the call has already returned its answer.
-    pub fn step(&mut self, now: Time, view: &View<'_>, input: Input) -> Step {
+    pub fn step(&mut self, now: Time, view: &LocalView<'_>, input: Input) -> Step {
         match (self.stage, input) {
             (Stage::New, Input::Begin) => match self.validate() {
                 Ok(()) => self.attempt(now, view),
                 Err(reason) => self.fail(reason, Outcome::NotApplied),
             },
-            (Stage::Proposing, Input::Proposed(proposed)) => {
-                self.on_proposal_outcome(now, view, proposed)
+            (Stage::Proposing, Input::Proposed(outcome)) => {
+                self.on_proposal_outcome(now, view, outcome)
             }
             (Stage::Proposing, Input::QuotaReached) => {
                 self.fail(Reason::Quota, Outcome::NotApplied)
@@ -186,20 +189,20 @@ impl Call {
         }
     }
 
-    /// Reads the answer from the store of this node, after [`Step::Read`]. `None` if the key
-    /// belongs to another cluster, which the driver reports as [`Input::WrongCluster`].
+    /// Reads the answer from the store of this node, after [`Step::Read`]. Returns `None` if the
+    /// key belongs to another cluster. The driver must then pass [`Input::WrongCluster`] to `step`.
     pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
         match &self.request {
             Request::Lease { action, key, .. } => {
-                let is_served = || key.as_ref().is_none_or(|key| store.get(key).is_ok());
+                let owns_key = || key.as_ref().is_none_or(|key| store.get(key).is_ok());
                 // The lease might move to another cluster while it is read, so ownership is checked
                 // afterwards too.
-                let answer = is_served().then(|| self.read_lease(action, now, store))?;
-                is_served().then_some(answer.map_err(Failure::without_outcome))
+                let answer = owns_key().then(|| self.read_lease(action, now, store))?;
+                owns_key().then_some(answer.map_err(Failure::from_reason))
             }
             Request::Shard(request) => {
                 let answer = request.read(&store.view());
-                Some(answer.map(Answer::Shard).map_err(Failure::without_outcome))
+                Some(answer.map(Answer::Shard).map_err(Failure::from_reason))
             }
             Request::Get { key, revision: None, .. } => {
                 let (record, revision) = store.get(key).ok()?;
@@ -212,17 +215,16 @@ impl Call {
             | Request::List { revision: Some(revision), .. } => {
                 let store = store.view();
                 if let Request::Get { key, .. } = &self.request {
+                    // This only checks that this cluster owns the key.
                     store.get(key).ok()?;
                 }
-                Some(self.read_at(&store, *revision).map_err(Failure::without_outcome))
+                Some(self.read_at_revision(&store, *revision).map_err(Failure::from_reason))
             }
             // The transaction only reads, so it can run on a copy-on-write clone of the store.
             Request::Transaction { command, only_reads: true, .. } => {
                 match store.view().apply(command) {
                     Reply::WrongCluster(_) => None,
-                    reply => {
-                        Some(answer_of(&self.request, reply).map_err(Failure::without_outcome))
-                    }
+                    reply => Some(answer_of(&self.request, reply).map_err(Failure::from_reason)),
                 }
             }
             Request::Put { .. }
@@ -239,7 +241,7 @@ impl Call {
         now: Time,
         store: &SharedStore,
     ) -> Result<Answer, Reason> {
-        let (id, renew) = match action {
+        let (id, should_renew) = match action {
             LeaseAction::Renew { id } => (*id, true),
             LeaseAction::Show { id } => (*id, false),
             LeaseAction::List { after } => {
@@ -251,11 +253,14 @@ impl Call {
             }
         };
         let term = self.barrier_term.unwrap_or_default();
-        store.lease(id, now, term, renew).map(Answer::Lease).ok_or(Reason::NoLease { id })
+        store
+            .show_or_renew_lease(id, now, term, should_renew)
+            .map(Answer::Lease)
+            .ok_or(Reason::NoLease { id })
     }
 
     /// The answer from the state at an older revision.
-    fn read_at(&self, store: &Store, revision: u64) -> Result<Answer, Reason> {
+    fn read_at_revision(&self, store: &Store, revision: u64) -> Result<Answer, Reason> {
         if store.revision() < revision {
             return Err(Reason::FutureRevision { current: store.revision() });
         }
@@ -266,7 +271,8 @@ impl Call {
             Request::List { query, .. } => store.list_at(query, revision).map(Answer::Listed),
             _ => unreachable!("only a get or a list has a revision"),
         };
-        answer.map_err(|Compacted { oldest }| Reason::Compacted { oldest })
+        answer
+            .map_err(|Compacted { oldest_revision }| Reason::Compacted { oldest: oldest_revision })
     }
 
     /// Refuses an invalid or oversized request before anything is sent. The leader would refuse it
@@ -274,7 +280,7 @@ impl Call {
     fn validate(&self) -> Result<(), Reason> {
         self.request.validate().map_err(Reason::invalid)?;
         let bytes_max = self.limits.value_bytes_max.min(VALUE_BYTES_MAX);
-        let largest_value = match &self.request {
+        let largest_value_bytes = match &self.request {
             Request::Put { value, .. } => value.len(),
             Request::Transaction { command, only_reads, .. } => {
                 let decoded =
@@ -285,19 +291,19 @@ impl Call {
                         "the request's read-only flag does not match its operations",
                     ));
                 }
-                decoded.largest_value()
+                decoded.largest_value_bytes()
             }
             _ => 0,
         };
-        match bytes_max < largest_value as u64 {
+        match bytes_max < largest_value_bytes as u64 {
             true => Err(Reason::TooLarge { bytes_max }),
             false => Ok(()),
         }
     }
 
-    /// Chooses the first step, for a new call or for a retry. No earlier attempt is still in
-    /// flight, and none was applied.
-    fn attempt(&mut self, now: Time, view: &View<'_>) -> Step {
+    /// Chooses the first step of a new call or of a retry. The caller must ensure that every
+    /// earlier attempt has ended without being applied.
+    fn attempt(&mut self, now: Time, view: &LocalView<'_>) -> Step {
         if self.deadline <= now {
             return self.fail(Reason::Deadline, Outcome::NotApplied);
         }
@@ -314,12 +320,12 @@ impl Call {
             Some(Destination::Redirect(moved)) => {
                 return self.fail(Reason::Moved(moved), Outcome::NotApplied);
             }
-            Some(Destination::Forward { to: cluster, urls }) => {
+            Some(Destination::Forward { cluster, urls }) => {
                 let target = Some(cluster.clone());
                 return self.forward(target, |hops| Step::ForwardToCluster { cluster, urls, hops });
             }
             Some(Destination::Moving) => return self.wait_for_move(now),
-            Some(Destination::Nowhere(reason)) => return self.fail(reason, Outcome::NotApplied),
+            Some(Destination::Refuse(reason)) => return self.fail(reason, Outcome::NotApplied),
         }
         if let ReadLevel::Stale { max_stale } = self.request.read_level() {
             return self.read_stale(now, view, max_stale);
@@ -340,14 +346,14 @@ impl Call {
             return self.forward(None, |hops| Step::Forward { to: leader, hops });
         }
         self.stage = Stage::Proposing;
-        Step::Propose(self.command())
+        Step::Propose(self.encode_command())
     }
 
-    fn command(&self) -> Bytes {
+    fn encode_command(&self) -> Bytes {
         let command = match &self.request {
-            Request::SetMap { cluster, text } => {
-                let (cluster, text) = (cluster.clone(), text.clone());
-                SetMap { cluster, text }.encode()
+            Request::SetMap { cluster, map_json: text } => {
+                let (cluster, map_json) = (cluster.clone(), text.clone());
+                SetMap { cluster, map_json }.encode()
             }
             Request::Shard(request) => match &**request {
                 ShardRequest::Export(id, step) => {
@@ -369,43 +375,48 @@ impl Call {
             }
         };
         match self.request.retry_key() {
-            Some(retry_key) => encode_with_retry_key(retry_key, &command, KeepValues::Yes),
+            Some(retry_key) => encode_with_retry_key(retry_key, &command, ValuesInAnswer::Keep),
             None => command,
         }
     }
 
-    fn read_stale(&mut self, now: Time, view: &View<'_>, max_stale: Option<Duration>) -> Step {
+    fn read_stale(&mut self, now: Time, view: &LocalView<'_>, max_stale: Option<Duration>) -> Step {
         if view.phase == Phase::Restoring {
             return self.fail(Reason::Restoring, Outcome::NotApplied);
         }
-        let last_contact = view.last_leader_contact.map(|contact| now.since(contact));
-        let is_fresh = max_stale.is_none_or(|max| last_contact.is_some_and(|it| it <= max));
+        let time_since_contact = view.last_leader_contact.map(|contact| now.since(contact));
+        let is_fresh = max_stale.is_none_or(|max| time_since_contact.is_some_and(|it| it <= max));
         if !is_fresh {
-            return self.fail(Reason::TooStale { last_contact }, Outcome::NotApplied);
+            return self
+                .fail(Reason::TooStale { last_contact: time_since_contact }, Outcome::NotApplied);
         }
         self.stage = Stage::Reading;
         Step::Read
     }
 
     /// Forwards the request to another cluster, or to the leader of this one if `cluster` is
-    /// `None`. `step` builds the step to return, given the new hop count.
-    fn forward(&mut self, cluster: Option<MemberId>, step: impl FnOnce(u8) -> Step) -> Step {
+    /// `None`. `make_step` builds the step to return, given the new hop count.
+    fn forward(
+        &mut self,
+        cluster: Option<ClusterName>,
+        make_step: impl FnOnce(u8) -> Step,
+    ) -> Step {
         if HOPS_MAX <= self.hops {
             return self.fail(Reason::TooManyHops, Outcome::NotApplied);
         }
         self.target_cluster = cluster;
         self.stage = Stage::Forwarding;
-        step(self.hops + 1)
+        make_step(self.hops + 1)
     }
 
     fn on_proposal_outcome(
         &mut self,
         now: Time,
-        view: &View<'_>,
+        view: &LocalView<'_>,
         outcome: proposals::Outcome<Reply>,
     ) -> Step {
         match outcome {
-            // The slot moved after the command was proposed. `view` has its new owner.
+            // The key's slot moved after the command was proposed. `view` shows the new owner.
             proposals::Outcome::Applied {
                 reply: Reply::WrongCluster(WrongCluster::Elsewhere),
                 ..
@@ -420,8 +431,8 @@ impl Call {
                 self.fail(Reason::LeaderLost, Outcome::NotApplied)
             }
             proposals::Outcome::NotApplied => {
-                // A leader has been found since the last wait, so restart the time limit for
-                // waiting.
+                // The command got into a leader's log, so any earlier wait for a leader has
+                // succeeded. The next wait gets the full time limit again.
                 self.wait_deadline = None;
                 self.attempt(now, view)
             }
@@ -436,11 +447,11 @@ impl Call {
         }
     }
 
-    /// The command was refused before it entered the log.
+    /// Handles a command that Raft refused to add to the log.
     fn on_proposal_refused(
         &mut self,
         now: Time,
-        view: &View<'_>,
+        view: &LocalView<'_>,
         refusal: ProposalRefusal,
     ) -> Step {
         let reason = match refusal {
@@ -462,12 +473,12 @@ impl Call {
     fn on_barrier_result(
         &mut self,
         now: Time,
-        view: &View<'_>,
+        view: &LocalView<'_>,
         result: Result<Index, ReadRefusal>,
     ) -> Step {
         let reason = match result {
-            // Leadership changed during the barrier, so another leader may have confirmed the
-            // barrier. Only the current leader may serve this request: start over.
+            // Only the leader may serve this request. This node has lost its leadership, or has
+            // been elected again, since the barrier began. So start over.
             Ok(_)
                 if self.request.is_leader_only_read() && view.leader_term != self.barrier_term =>
             {
@@ -487,40 +498,49 @@ impl Call {
         self.fail(reason, Outcome::NotApplied)
     }
 
-    fn on_forward_result(&mut self, now: Time, view: &View<'_>, result: Forwarded) -> Step {
+    fn on_forward_result(
+        &mut self,
+        now: Time,
+        view: &LocalView<'_>,
+        result: ForwardResult,
+    ) -> Step {
         match result {
-            Forwarded::Broken if self.request.is_write() => {
+            ForwardResult::Unanswered if self.request.is_write() => {
                 let is_past_deadline = self.deadline <= now;
                 let reason = if is_past_deadline { Reason::Deadline } else { Reason::LeaderLost };
                 self.fail(reason, Outcome::Unknown)
             }
             // Nothing was sent, or the request is a read, so it is safe to send the request again.
-            Forwarded::NothingSent | Forwarded::Broken => match self.target_cluster.clone() {
-                Some(cluster) => self.retry_later(now, Reason::Unreachable { cluster }),
-                None => self.wait_for_leader(now, view),
-            },
-            Forwarded::Answered(Ok(answer)) if is_answer_to(&self.request, &answer) => {
+            ForwardResult::NothingSent | ForwardResult::Unanswered => {
+                match self.target_cluster.clone() {
+                    Some(cluster) => {
+                        self.wait_for_other_cluster(now, Reason::Unreachable { cluster })
+                    }
+                    None => self.wait_for_leader(now, view),
+                }
+            }
+            ForwardResult::Answered(Ok(answer)) if is_answer_to(&self.request, &answer) => {
                 self.finish(Ok(answer))
             }
             // The other node may have applied the write, but its answer does not belong to this
             // request.
-            Forwarded::Answered(Ok(_)) => self.fail(
+            ForwardResult::Answered(Ok(_)) => self.fail(
                 Reason::invalid("the answer of the other node does not match the request"),
                 Outcome::Unknown,
             ),
-            Forwarded::Answered(Err(failure)) => {
+            ForwardResult::Answered(Err(failure)) => {
                 // If the other node did not report the outcome of a write, the outcome is unknown.
                 let default_outcome = match self.request.is_write() {
                     true => Outcome::Unknown,
                     false => Outcome::NotApplied,
                 };
                 let outcome = failure.outcome.unwrap_or(default_outcome);
-                // Only the first node retries. If every node on the way retried, the attempts would
-                // multiply.
+                // Only the node that got the request from the client retries. If every forwarding
+                // node retried, the attempts would multiply.
                 let may_retry = outcome == Outcome::NotApplied && self.hops == 0;
                 if may_retry && another_node_may_accept(&failure.reason) {
                     return match self.target_cluster {
-                        Some(_) => self.retry_later(now, failure.reason),
+                        Some(_) => self.wait_for_other_cluster(now, failure.reason),
                         None => self.wait_for_leader(now, view),
                     };
                 }
@@ -530,7 +550,7 @@ impl Call {
     }
 
     /// Waits for a leader and then retries. No earlier attempt is still in flight.
-    fn wait_for_leader(&mut self, now: Time, view: &View<'_>) -> Step {
+    fn wait_for_leader(&mut self, now: Time, view: &LocalView<'_>) -> Step {
         // If `view` still shows a leader, that node has just refused the request or was
         // unreachable. Retry after a short pause.
         let pause = if view.leader.is_some() { RETRY_PAUSE } else { LEADER_WAIT_MAX };
@@ -540,19 +560,19 @@ impl Call {
     /// Pauses so that the handover of the key's slot can finish, and then retries.
     fn wait_for_move(&mut self, now: Time) -> Step {
         if self.move_pause_count == MOVE_PAUSES_MAX {
-            return self.retry_later(now, Reason::Moving);
+            return self.wait_for_other_cluster(now, Reason::Moving);
         }
         self.move_pause_count += 1;
-        self.wait(now, MOVE_PAUSE, Reason::Moving)
+        self.wait(now, MOVE_RETRY_PAUSE, Reason::Moving)
     }
 
     /// Retries after a short pause, because another cluster is unreachable or slow.
-    fn retry_later(&mut self, now: Time, reason: Reason) -> Step {
+    fn wait_for_other_cluster(&mut self, now: Time, reason: Reason) -> Step {
         self.wait(now, RETRY_PAUSE, reason)
     }
 
-    /// Waits for `pause` and then retries. Once [`LEADER_WAIT_MAX`] has passed since the call first
-    /// waited, fails with `reason` instead.
+    /// Waits for `pause` and then retries. If [`LEADER_WAIT_MAX`] has passed since the call first
+    /// waited, the call fails with `reason` instead.
     fn wait(&mut self, now: Time, pause: Duration, reason: Reason) -> Step {
         let wait_deadline = self.deadline.min(now + LEADER_WAIT_MAX);
         let wait_deadline = *self.wait_deadline.get_or_insert(wait_deadline);
@@ -564,7 +584,7 @@ impl Call {
         Step::WaitToRetry { until: wait_deadline.min(now + pause) }
     }
 
-    fn on_wait_over(&mut self, now: Time, view: &View<'_>) -> Step {
+    fn on_wait_over(&mut self, now: Time, view: &LocalView<'_>) -> Step {
         if self.deadline <= now {
             return self.fail(self.wait_reason.clone(), Outcome::NotApplied);
         }
@@ -599,7 +619,7 @@ fn another_node_may_accept(reason: &Reason) -> bool {
             | Reason::ShuttingDown
             | Reason::Forming
             | Reason::Restoring
-            | Reason::MemberOfOtherCluster { .. }
+            | Reason::ExpectedByOtherCluster { .. }
             | Reason::Removed { .. }
     )
 }
@@ -628,20 +648,22 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::WrongCluster(WrongCluster::Elsewhere | WrongCluster::Frozen) => {
             unreachable!("the caller retries after these replies")
         }
-        Reply::Export(state) => Ok(Answer::Shard(ShardAnswer::Export(state))),
+        Reply::ExportStep(state) => Ok(Answer::Shard(ShardAnswer::Export(state))),
         Reply::MapSet { epoch, changed } => Ok(Answer::MapSet { epoch: epoch.0, changed }),
         Reply::MapRefused(why) => Err(Reason::MapRefused { why: why.to_string() }),
         Reply::Compacted { oldest } => Ok(Answer::Compacted { oldest }),
-        Reply::AnswersForgotten | Reply::Checkpoint | Reply::Import { .. } => {
+        Reply::AnswersForgotten | Reply::Checkpoint | Reply::ImportStep { .. } => {
             unreachable!("no client request produces this reply")
         }
     }
 }
 
-/// Converts the result of a transaction to the answer for `request`. `None` if the result does not
-/// fit the request. The store has then replied with the answer that it kept for a different write
-/// with the same retry key (idempotency key). The store compares hashes of the two commands to
-/// prevent that, so it takes a hash collision.
+/// Converts the result of a transaction to the answer for `request`. Returns `None` if the result
+/// does not fit the request, for example the result of a delete for a put.
+///
+/// Such a mismatch needs a hash collision. The store saves the result of each write that has a
+/// retry key (idempotency key). If a later write has the same retry key and the same command hash,
+/// the store takes that write for a retry, and replies with the saved result.
 fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option<Answer> {
     let TransactionResult { succeeded, revision, operations } = &result;
     Some(match (request, *succeeded, &operations[..]) {

@@ -2,17 +2,27 @@
 //! without IO. The data is copied from the source cluster in chunks called pieces. The leader calls
 //! [`Importer::step`], carries out the [`Step`], and passes the result to the next call.
 //!
-//! The next step depends on the store and on the source's last answer. The importer itself
-//! remembers only what it needs to limit the speed of copying. So a new leader continues where the
-//! old one stopped, and late or repeated proposals of a deposed leader do no harm.
+//! The progress of a move is kept in the replicated store, and the next step depends on that
+//! progress and on the source's last answer. The importer's own fields mostly serve to limit the
+//! speed of copying. So a new leader continues where the old one stopped, and late or repeated
+//! proposals of a deposed leader do no harm.
+//!
+//! An operator controls the copying through the shard map's *pace* ([`ShardMap::pace`]), which
+//! holds the speed limit and says whether copying is paused.
+//!
+//! The diagram shows one move; this cluster is the destination. An `ImportPiece` command stores a
+//! piece, but this cluster does not serve the piece's keys yet.
+//!
+//! After the last piece the import is *ready*. The source then *releases* the slots (gives them
+//! up), and `Activate` makes this cluster serve them.
 //!
 //! ```text
 //!  destination's log      asks the source         source's log
 //!  Import
 //!                         Export(Begin)   ----->  notes the keys that change
-//!  Stage, Stage ...  <--  Piece, Piece ...
+//!  ImportPiece ...   <--  Piece ...
 //!                         Export(Freeze)  ----->  writes wait          -.
-//!  Stage (ready)     <--  Piece                                         |  the pause
+//!  ImportPiece       <--  Piece (the last one)                          |  writes are blocked
 //!                         Export(Release) ----->  the slots are gone    |
 //!  Activate          <--  "released"                                   -'
 //! ```
@@ -26,7 +36,7 @@ use raft_core::types::Time;
 
 use super::{ShardAnswer, ShardRequest};
 use crate::store::Store;
-use crate::store::moves::{Cursor, ExportStep, ImportProblem, MoveCommand};
+use crate::store::moves::{Cursor, ExportStep, ImportError, MoveCommand};
 
 /// How long to wait when there is nothing to do, or after a request or proposal has failed.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
@@ -39,23 +49,26 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// few changes are left to send.
 const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// After this many catch-up pieces (keys that changed during the copy), the slots are frozen even
-/// if the source has more to send. Otherwise a move would never end if its keys change faster than
-/// they are copied. If sending the remainder takes too long, the source cancels the move.
+/// A catch-up piece holds keys that changed after the initial copy began. After this many catch-up
+/// pieces, the slots are frozen even if the source has more to send. Without this limit, a move
+/// whose keys change faster than they are copied would never end. If sending the remaining changes
+/// takes too long, the source cancels the move.
 const CATCH_UP_PIECES_MAX: u32 = 200;
 
-/// If the shard map sets a speed limit, the importer pauses between pieces, so that the source
-/// spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on them. On busy clusters each piece takes
-/// longer, so the pauses between pieces grow too, and copying slows down.
+/// Leaves the source time for its clients. If the shard map sets a speed limit, the importer pauses
+/// between pieces, so that the source spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on pieces.
+/// For example, a piece that took 10 ms is followed by a pause of 30 ms. On busy clusters each
+/// piece takes longer, so the pauses grow too, and copying slows down.
 const DUTY_CYCLE_DIVISOR: u32 = 4;
 
-/// The pause after a piece is proportional to how long the piece took, but that time counts only up
-/// to this limit. A slower piece was probably delayed by an election, not by load.
+/// The pause after a piece is proportional to how long the piece took. A piece that took longer
+/// than this limit is treated as if it had taken exactly this long, because it was probably delayed
+/// by an election, not by load.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// The batch sizes for moving slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sizes {
+pub struct BatchSizes {
     /// How many slots move together. A larger value freezes more keys at once. A smaller value
     /// takes longer in total, because each move scans all keys of the source.
     pub slots_per_move: usize,
@@ -63,9 +76,9 @@ pub struct Sizes {
     pub piece_bytes: u32,
 }
 
-impl Default for Sizes {
-    fn default() -> Sizes {
-        Sizes { slots_per_move: 256, piece_bytes: 256 << 10 }
+impl Default for BatchSizes {
+    fn default() -> BatchSizes {
+        BatchSizes { slots_per_move: 256, piece_bytes: 256 << 10 }
     }
 }
 
@@ -92,35 +105,37 @@ pub enum Input {
     /// The step has failed, or its result is unknown.
     Failed,
     /// This cluster cannot accept the command, and trying again would not help.
-    Refused(ImportProblem),
+    Refused(ImportError),
 }
 
 /// Decides the next step of the moves to this cluster.
 #[derive(Debug, Default)]
 pub struct Importer {
-    sizes: Sizes,
+    sizes: BatchSizes,
     /// The move that the last step belonged to, and what that step was.
-    last: Option<(MoveId, LastStep)>,
-    /// When the source was last asked for anything.
-    asked_at: Time,
-    /// When this cluster last committed a piece (a `Stage` command).
-    staged_at: Option<Time>,
-    /// How many catch-up pieces were requested since the move began or was last frozen.
-    catch_up_pieces: u32,
-    /// When the source was asked to freeze the slots of the current move.
-    frozen_at: Option<Time>,
+    last_step: Option<(MoveId, LastStep)>,
+    /// The time of the last request to the source.
+    last_asked_at: Time,
+    /// The time at which this cluster last committed a piece (an `ImportPiece` command).
+    last_piece_committed_at: Option<Time>,
+    /// How many catch-up pieces were requested; see [`CATCH_UP_PIECES_MAX`]. The count restarts at
+    /// 0 for each move, and whenever the importer asks the source to freeze the slots.
+    catch_up_piece_count: u32,
+    /// The time of the first request to freeze the slots of the current move.
+    freeze_requested_at: Option<Time>,
     /// See [`Importer::take_freeze_duration`].
     freeze_duration: Option<Duration>,
-    /// The store's count of failed moves at the last check.
+    /// The store's count of failed moves when the importer last read it. If the store's count has
+    /// changed since, another move has failed.
     failed_move_count: u64,
-    /// The bytes fetched in excess of the speed limit, and when that number was last updated.
-    debt: (u64, Time),
+    /// The bytes fetched in excess of the speed limit, and the time of that number's last update.
+    rate_limit_debt: (u64, Time),
 }
 
-/// The kind of the previous step, where it affects how the next input is interpreted.
+/// The kind of the previous step. The importer needs it to interpret that step's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastStep {
-    Stage,
+    ImportPiece,
     Release,
     Activate,
     Other,
@@ -128,7 +143,7 @@ enum LastStep {
 
 impl Importer {
     /// An importer for a node that has become the leader.
-    pub fn new(sizes: Sizes) -> Importer {
+    pub fn new(sizes: BatchSizes) -> Importer {
         Importer { sizes, ..Importer::default() }
     }
 
@@ -137,52 +152,52 @@ impl Importer {
     pub fn step(&mut self, now: Time, store: &Store, input: Input) -> Step {
         let step = self.next_step(now, store, input);
         if let Step::Ask(..) = step {
-            self.asked_at = now;
+            self.last_asked_at = now;
         }
         step
     }
 
     fn next_step(&mut self, now: Time, store: &Store, input: Input) -> Step {
-        let last = self.last.take();
-        if let Some((_, LastStep::Activate)) = last {
+        let last_step = self.last_step.take();
+        if let Some((_, LastStep::Activate)) = last_step {
             self.freeze_duration =
-                self.frozen_at.filter(|_| input == Input::Done).map(|at| now.since(at));
+                self.freeze_requested_at.filter(|_| input == Input::Done).map(|at| now.since(at));
         }
-        if let (Some((_, LastStep::Stage)), Input::Done) = (&last, &input) {
-            self.staged_at = Some(now);
+        if let (Some((_, LastStep::ImportPiece)), Input::Done) = (&last_step, &input) {
+            self.last_piece_committed_at = Some(now);
         }
         let Some(ownership) = store.ownership() else { return Step::Wait(IDLE_PAUSE) };
         let Some(import) = ownership.import() else {
-            return self.begin(ownership, store, input);
+            return self.begin_next_move(ownership, store, input);
         };
         // The result of a step of an earlier move says nothing about this move.
-        let (input, last) = match last {
-            Some((id, last)) if id == import.id => (input, last),
+        let (input, last_step_kind) = match last_step {
+            Some((id, kind)) if id == import.id => (input, kind),
             _ => (Input::Done, LastStep::Other),
         };
-        self.last = Some((import.id.clone(), LastStep::Other));
-        let discard = |problem| propose(MoveCommand::Discard(import.id.clone(), problem));
+        self.last_step = Some((import.id.clone(), LastStep::Other));
+        let discard = |error| propose(MoveCommand::DiscardImport(import.id.clone(), error));
         match input {
             Input::Done if import.is_ready() => {
-                self.last = Some((import.id.clone(), LastStep::Release));
-                ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Release))
+                self.last_step = Some((import.id.clone(), LastStep::Release));
+                ask_source(ownership, import, |id| ShardRequest::Export(id, ExportStep::Release))
             }
-            Input::Done => self.copy(now, ownership, store, import),
+            Input::Done => self.next_copy_step(now, ownership, store, import),
             Input::Answered(ShardAnswer::Export(state)) => {
-                self.follow_source(ownership, store, import, state)
+                self.handle_export_state(ownership, store, import, state)
             }
             Input::Answered(ShardAnswer::Piece(piece)) => {
-                self.update_debt(now, speed_limit(ownership.shard_map(), import));
-                self.debt.0 += piece.len() as u64;
-                self.last = Some((import.id.clone(), LastStep::Stage));
-                propose(MoveCommand::Stage(import.id.clone(), piece))
+                self.pay_off_rate_limit_debt(now, speed_limit(ownership.shard_map(), import));
+                self.rate_limit_debt.0 += piece.len() as u64;
+                self.last_step = Some((import.id.clone(), LastStep::ImportPiece));
+                propose(MoveCommand::ImportPiece(import.id.clone(), piece))
             }
             // The source may have lost its quorum after it released the slots. Any node of the
             // source that has applied the release can still confirm it, so ask for the outcome.
-            Input::Failed if last == LastStep::Release => {
-                ask(ownership, import, ShardRequest::Outcome)
+            Input::Failed if last_step_kind == LastStep::Release => {
+                ask_source(ownership, import, ShardRequest::Outcome)
             }
-            Input::Refused(problem) if !import.is_ready() => discard(problem),
+            Input::Refused(error) if !import.is_ready() => discard(error),
             Input::Failed | Input::Refused(_) | Input::Answered(ShardAnswer::Report(_)) => {
                 Step::Wait(IDLE_PAUSE)
             }
@@ -196,39 +211,48 @@ impl Importer {
     }
 
     /// Begins the next move, if there is one.
-    fn begin(&mut self, ownership: &Ownership, store: &Store, input: Input) -> Step {
-        (self.frozen_at, self.catch_up_pieces) = (None, 0);
+    fn begin_next_move(&mut self, ownership: &Ownership, store: &Store, input: Input) -> Step {
+        (self.freeze_requested_at, self.catch_up_piece_count) = (None, 0);
         let totals = store.import_totals();
         if std::mem::replace(&mut self.failed_move_count, totals.failed) != totals.failed
-            && totals.problem.is_some()
+            && totals.last_failure.is_some()
         {
             return Step::Wait(FAILURE_PAUSE);
         }
         let may_begin = input == Input::Done && !ownership.shard_map().pace().paused;
         match may_begin.then(|| ownership.next_import(self.sizes.slots_per_move)).flatten() {
-            Some((id, slots)) => propose(MoveCommand::Import(id, slots)),
+            Some((id, slots)) => propose(MoveCommand::BeginImport(id, slots)),
             None => Step::Wait(IDLE_PAUSE),
         }
     }
 
     /// The next step of an import that is still copying data.
-    fn copy(&mut self, now: Time, ownership: &Ownership, store: &Store, import: &Import) -> Step {
+    fn next_copy_step(
+        &mut self,
+        now: Time,
+        ownership: &Ownership,
+        store: &Store,
+        import: &Import,
+    ) -> Step {
         let (map, progress) = (ownership.shard_map(), store.import_progress());
-        let has_recent_piece = self.staged_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
+        let has_recent_piece =
+            self.last_piece_committed_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
         if has_recent_piece
-            && (progress.is_up_to_date || CATCH_UP_PIECES_MAX <= self.catch_up_pieces)
+            && (progress.is_up_to_date || CATCH_UP_PIECES_MAX <= self.catch_up_piece_count)
         {
-            self.catch_up_pieces = 0;
-            self.frozen_at.get_or_insert(now);
-            return ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Freeze));
+            self.catch_up_piece_count = 0;
+            self.freeze_requested_at.get_or_insert(now);
+            return ask_source(ownership, import, |id| {
+                ShardRequest::Export(id, ExportStep::Freeze)
+            });
         }
         // Catch-up pieces are fetched without waiting, because otherwise the import might never
-        // catch up. Their bytes count towards the speed limit of the next move.
-        if progress.next.is_past_first_pass() {
-            self.catch_up_pieces = self.catch_up_pieces.saturating_add(1);
+        // catch up. Their bytes still add to `rate_limit_debt`, which delays the next move.
+        if progress.next.is_past_initial_copy() {
+            self.catch_up_piece_count = self.catch_up_piece_count.saturating_add(1);
         } else {
-            let wait = self.update_debt(now, speed_limit(map, import));
-            let wait = wait.max(self.pause_after_piece(now, map, import));
+            let wait = self.pay_off_rate_limit_debt(now, speed_limit(map, import));
+            let wait = wait.max(self.remaining_duty_cycle_pause(now, map, import));
             if map.pace().paused {
                 return Step::Wait(IDLE_PAUSE);
             }
@@ -238,51 +262,59 @@ impl Importer {
         }
         if progress.next == Cursor::default() {
             let begin = ExportStep::Begin { slots: import.slots.clone(), epoch: map.epoch() };
-            return ask(ownership, import, |id| ShardRequest::Export(id, begin));
+            return ask_source(ownership, import, |id| ShardRequest::Export(id, begin));
         }
         self.ask_for_piece(ownership, import, progress.next)
     }
 
-    /// The next step after the source has said how far the move has got.
-    fn follow_source(
+    /// The next step after the source has reported the state of its export (its side of the move).
+    /// `state` is `None` if the source does not know the move.
+    fn handle_export_state(
         &mut self,
         ownership: &Ownership,
         store: &Store,
         import: &Import,
         state: Option<ExportState>,
     ) -> Step {
-        let (id, next) = (import.id.clone(), store.import_progress().next);
-        let cancelled =
-            |id, reason| propose(MoveCommand::Discard(id, ImportProblem::Cancelled(reason)));
+        let (id, cursor) = (import.id.clone(), store.import_progress().next);
+        let discard_cancelled =
+            |id, reason| propose(MoveCommand::DiscardImport(id, ImportError::Cancelled(reason)));
         match (state, import.is_ready()) {
             (Some(ExportState::Released { revision }), true) => {
-                self.last = Some((id.clone(), LastStep::Activate));
-                propose(MoveCommand::Activate(id, revision))
+                self.last_step = Some((id.clone(), LastStep::Activate));
+                propose(MoveCommand::ActivateImport(id, revision))
             }
-            (Some(ExportState::Cancelled(reason)), _) => cancelled(id, reason),
+            (Some(ExportState::Cancelled(reason)), _) => discard_cancelled(id, reason),
             (Some(ExportState::Exporting | ExportState::Frozen), false) => {
-                self.ask_for_piece(ownership, import, next)
+                self.ask_for_piece(ownership, import, cursor)
             }
-            // The answer is from a node that lags behind.
+            // This cluster has asked for the release, but the answer does not show it yet: the node
+            // that answered lags behind.
             (Some(ExportState::Exporting | ExportState::Frozen) | None, true) => {
                 Step::Wait(IDLE_PAUSE)
             }
             // The source does not have the shard map with this move yet.
-            (None, false) if next == Cursor::default() => Step::Wait(IDLE_PAUSE),
-            // There are two possible causes. Either one of the clusters was restored from a backup,
-            // which makes this import useless. Or a newer leader of this cluster has already
-            // applied the last piece, which makes the import ready. In the second case `Discard`
-            // does nothing, because a ready import is discarded only after the source has cancelled
-            // it.
+            (None, false) if cursor == Cursor::default() => Step::Wait(IDLE_PAUSE),
+            // The source has released the slots or does not know the move, although this import is
+            // still copying.
+            //
+            // There are two possible causes. `DiscardImport` is right for both:
+            // - One of the clusters was restored from a backup, so this import is useless.
+            // - A newer leader of this cluster has already applied the last piece, so the import is
+            //   in fact ready. `DiscardImport` then does nothing, because a ready import is discarded
+            //   only after the source has cancelled it.
+            //
+            // No piece is damaged here. The reason `Corrupt` only means that the copy cannot be
+            // trusted to match the source's data.
             (Some(ExportState::Released { .. }) | None, false) => {
-                propose(MoveCommand::Discard(id, ImportProblem::Corrupt))
+                propose(MoveCommand::DiscardImport(id, ImportError::Corrupt))
             }
         }
     }
 
     fn ask_for_piece(&self, ownership: &Ownership, import: &Import, from: Cursor) -> Step {
         // Under a low speed limit, pieces are smaller, so that several are sent per second.
-        let limit = if from.is_past_first_pass() {
+        let limit = if from.is_past_initial_copy() {
             None
         } else {
             speed_limit(ownership.shard_map(), import)
@@ -290,30 +322,34 @@ impl Importer {
         let bytes_per_100_ms =
             limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
         let bytes_max = self.sizes.piece_bytes.min(bytes_per_100_ms);
-        ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
+        ask_source(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
     }
 
     /// The remaining pause after the last piece; see [`DUTY_CYCLE_DIVISOR`].
-    fn pause_after_piece(&self, now: Time, map: &ShardMap, import: &Import) -> Duration {
+    fn remaining_duty_cycle_pause(&self, now: Time, map: &ShardMap, import: &Import) -> Duration {
         let is_limited = map.pace().limit_bytes_per_s != 0;
-        let Some(staged_at) = self.staged_at.filter(|_| is_limited) else { return Duration::ZERO };
-        let piece_time = staged_at.since(self.asked_at).min(PIECE_TIME_MAX);
-        (staged_at + piece_time * (DUTY_CYCLE_DIVISOR * destination_count(map, import) - 1))
+        let Some(committed_at) = self.last_piece_committed_at.filter(|_| is_limited) else {
+            return Duration::ZERO;
+        };
+        let piece_time = committed_at.since(self.last_asked_at).min(PIECE_TIME_MAX);
+        // All destinations share the source's time. For example, with a divisor of 4 and two
+        // destinations, each gets 1/8 of the time, and so pauses for 7 times `piece_time`.
+        (committed_at + piece_time * (DUTY_CYCLE_DIVISOR * destination_count(map, import) - 1))
             .since(now)
     }
 
-    /// Reduces `debt` by the bytes that the speed limit has allowed since the last call. Returns
-    /// the time until `debt` reaches zero.
-    fn update_debt(&mut self, now: Time, bytes_per_s: Option<u64>) -> Duration {
+    /// Reduces `rate_limit_debt` by the bytes that the speed limit has allowed since the last call.
+    /// Returns the time until `rate_limit_debt` reaches zero.
+    fn pay_off_rate_limit_debt(&mut self, now: Time, bytes_per_s: Option<u64>) -> Duration {
         let Some(bytes_per_s) = bytes_per_s.map(u128::from) else {
-            self.debt = (0, now);
+            self.rate_limit_debt = (0, now);
             return Duration::ZERO;
         };
-        let (bytes, since) = self.debt;
-        let allowed = now.since(since).as_micros() * bytes_per_s / 1_000_000;
-        let left = u128::from(bytes).saturating_sub(allowed);
-        self.debt = (left as u64, now);
-        Duration::from_micros((left * 1_000_000).div_ceil(bytes_per_s) as u64)
+        let (debt_bytes, updated_at) = self.rate_limit_debt;
+        let allowed_bytes = now.since(updated_at).as_micros() * bytes_per_s / 1_000_000;
+        let remaining_bytes = u128::from(debt_bytes).saturating_sub(allowed_bytes);
+        self.rate_limit_debt = (remaining_bytes as u64, now);
+        Duration::from_micros((remaining_bytes * 1_000_000).div_ceil(bytes_per_s) as u64)
     }
 }
 
@@ -334,12 +370,12 @@ fn propose(command: MoveCommand) -> Step {
     Step::Propose(command.encode())
 }
 
-fn ask(
+fn ask_source(
     ownership: &Ownership,
     import: &Import,
-    request: impl FnOnce(MoveId) -> ShardRequest,
+    make_request: impl FnOnce(MoveId) -> ShardRequest,
 ) -> Step {
     let source = ownership.shard_map().member(&import.id.from);
     let source = source.expect("an import ends when its source is no longer a member");
-    Step::Ask(source.clone(), request(import.id.clone()))
+    Step::Ask(source.clone(), make_request(import.id.clone()))
 }

@@ -1,13 +1,14 @@
-//! How the leader of a cluster cooperates with the other clusters in its shard map, without IO:
+//! How the leader of a cluster cooperates with the other clusters in its shard map. This module
+//! does no IO.
 //!
-//! - It asks them for a [`Report`] from time to time, and follows the newest map
+//! - The leader periodically asks the other clusters for a [`Report`], and adopts the newest map
 //!   ([`Report::next_map`]). One of the clusters is the coordinator, whose leader also records
 //!   completed moves in a new map.
-//! - The leader's [`importer::Importer`] fetches the slots (groups of keys) that the map plans to
-//!   move to this cluster.
+//! - The leader's [`importer::Importer`] fetches the slots (groups of keys) that must move to
+//!   this cluster according to the map.
 //!
-//! A cluster acts only on what another cluster says about itself. Source and destination talk
-//! directly, so a move completes even if the coordinator is down.
+//! A cluster learns the state of another cluster only from that cluster itself. The source and the
+//! destination of a move talk directly, so the move completes even if the coordinator is down.
 
 pub mod importer;
 
@@ -15,15 +16,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::moves::{ExportState, Import, MoveId};
-use carp::{Epoch, MemberId, Ownership, ShardMap, Slot};
+use carp::{ClusterName, Epoch, Ownership, ShardMap, Slot};
 use serde::{Deserialize, Serialize};
 
 use crate::request::{ReadLevel, Reason, Request};
 use crate::store::Store;
 use crate::store::moves::{Cursor, ExportStep, ImportTotals};
 
-/// A node that has not heard from its leader for this long refuses to report, so that the other
-/// cluster asks a node with newer information.
+/// A node that has not heard from its leader for this long refuses to report. The cluster that
+/// wants the report then asks another node, which may have newer information.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The size limit for a piece (one chunk of a move's data) that a destination asks for. A piece
@@ -35,10 +36,11 @@ const PIECE_BYTES_MAX: u32 = 4 << 20;
 pub enum ShardRequest {
     /// Asks for a [`Report`]. Any node that has a leader answers from its own store.
     Report {
-        /// The report includes the map only if it is newer than this epoch.
-        known: Epoch,
+        /// The epoch (version) of the caller's map. The report includes a map only if it is newer.
+        known_epoch: Epoch,
     },
-    /// Asks the source of a move to take a step. The answer is [`ShardAnswer::Export`].
+    /// Asks the source of a move to take a step of its export (the source's side of the move). The
+    /// answer is [`ShardAnswer::Export`].
     Export(MoveId, ExportStep),
     /// Asks the source of a move for a piece of the data. If the move is not in progress, the
     /// answer is [`ShardAnswer::Export`].
@@ -50,8 +52,8 @@ pub enum ShardRequest {
         /// About how large the piece may be.
         bytes_max: u32,
     },
-    /// Asks how a move has ended. Even a node without a leader answers, because the result is
-    /// final. The answer is [`ShardAnswer::Export`].
+    /// Asks the source how a move has ended. Even a node without a leader answers, because the
+    /// outcome of an ended move never changes. The answer is [`ShardAnswer::Export`].
     Outcome(MoveId),
 }
 
@@ -62,7 +64,7 @@ pub enum ShardAnswer {
     Report(Option<Box<Report>>),
     /// The state of the move at its source; `None` if the source does not know the move.
     Export(Option<ExportState>),
-    /// A piece for [`MoveCommand::Stage`](crate::store::moves::MoveCommand::Stage).
+    /// A piece for [`MoveCommand::ImportPiece`](crate::store::moves::MoveCommand::ImportPiece).
     Piece(Bytes),
 }
 
@@ -70,14 +72,14 @@ pub enum ShardAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The name of the cluster.
-    pub cluster: MemberId,
+    pub cluster: ClusterName,
     /// The epoch of its shard map.
     pub epoch: Epoch,
     /// Its shard map as JSON, if the caller does not have it yet.
     pub map: Option<Bytes>,
     /// Slots that have moved to this cluster although its map still shows the old owner, each with
     /// its slot epoch (the version of its ownership); see [`Ownership::unpublished_own_slots`].
-    pub gained: Vec<(Slot, u32)>,
+    pub gained_slots: Vec<(Slot, u32)>,
     /// The number of slots that it serves.
     pub slots_serving: u64,
     /// The number of its keys, including those that are moving.
@@ -103,13 +105,15 @@ impl ShardRequest {
         }
     }
 
-    /// Answers a request that only reads. Reading a piece may visit all keys.
+    /// Answers a request that only reads. Reading a piece can be slow: it may visit all keys.
     ///
     /// # Errors
-    /// The request is a write.
+    /// Fails if the request is a write.
     pub fn read(&self, store: &Store) -> Result<ShardAnswer, Reason> {
         Ok(match self {
-            ShardRequest::Report { known } => ShardAnswer::Report(Report::of(store, *known)),
+            ShardRequest::Report { known_epoch } => {
+                ShardAnswer::Report(Report::of(store, *known_epoch))
+            }
             ShardRequest::Piece { id, from, bytes_max } => {
                 let piece = store.read_piece(id, from, PIECE_BYTES_MAX.min(*bytes_max) as usize);
                 piece
@@ -122,14 +126,14 @@ impl ShardRequest {
 }
 
 impl Report {
-    fn of(store: &Store, known: Epoch) -> Option<Box<Report>> {
+    fn of(store: &Store, known_epoch: Epoch) -> Option<Box<Report>> {
         let ownership = store.ownership()?;
         let map = ownership.shard_map();
         Some(Box::new(Report {
             cluster: ownership.cluster().clone(),
             epoch: map.epoch(),
-            map: (known < map.epoch()).then(|| map.to_json().into()),
-            gained: ownership.unpublished_own_slots(),
+            map: (known_epoch < map.epoch()).then(|| map.to_json().into()),
+            gained_slots: ownership.unpublished_own_slots(),
             slots_serving: ownership.slots_serving() as u64,
             keys: store.key_count(),
             import: ownership.import().cloned(),
@@ -142,27 +146,32 @@ impl Report {
         ShardMap::from_json(self.map.as_ref()?).ok()
     }
 
-    /// The map that a cluster should propose, given these reports from other members. That is the
-    /// newest reported map, if it is newer than the cluster's own. Otherwise the coordinator
-    /// proposes its own map, updated with the slots that have moved. `None` if the map is up to
-    /// date.
+    /// The map that this cluster should propose to its Raft log, given the reports of the other
+    /// clusters:
+    ///
+    /// - If a reported map is newer than this cluster's map: the newest reported map.
+    /// - Otherwise, on the coordinator: its own map, updated with slots that have moved.
+    /// - `None` if there is nothing to update.
     pub fn next_map(ownership: &Ownership, reports: &[Report]) -> Option<ShardMap> {
-        let ours = ownership.shard_map();
-        let with_map = reports.iter().filter(|it| it.map.is_some() && ours.epoch() < it.epoch);
-        if let Some(newest) = with_map.max_by_key(|report| report.epoch) {
+        let our_map = ownership.shard_map();
+        let with_newer_map =
+            reports.iter().filter(|it| it.map.is_some() && our_map.epoch() < it.epoch);
+        if let Some(newest) = with_newer_map.max_by_key(|report| report.epoch) {
             return newest.shard_map();
         }
-        if ours.coordinator().id != *ownership.cluster() {
+        if our_map.coordinator().id != *ownership.cluster() {
             return None;
         }
-        // Record the new slots of only one cluster per map, so that the epoch rises by exactly one.
-        // If a competing map was derived from the same epoch, both maps then have the same new
-        // epoch, and the store refuses the one that is applied second.
-        let own = (ownership.cluster(), &ownership.unpublished_own_slots());
-        let gained = reports.iter().map(|report| (&report.cluster, &report.gained)).chain([own]);
-        gained.filter(|(_, slots)| !slots.is_empty()).find_map(|(cluster, slots)| {
-            let mut next = ours.clone();
-            next.publish(cluster, slots).then_some(next)
+        // The new map must not overwrite a concurrent change of the map. So record the slots of
+        // only one cluster, which raises the epoch by exactly one. For example, this map and an
+        // operator's change are both derived from epoch 7. Both get epoch 8, and the store refuses
+        // whichever is applied second.
+        let own_gains = (ownership.cluster(), &ownership.unpublished_own_slots());
+        let gains_by_cluster =
+            reports.iter().map(|report| (&report.cluster, &report.gained_slots)).chain([own_gains]);
+        gains_by_cluster.filter(|(_, slots)| !slots.is_empty()).find_map(|(cluster, slots)| {
+            let mut next = our_map.clone();
+            next.record_gained_slots(cluster, slots).then_some(next)
         })
     }
 }

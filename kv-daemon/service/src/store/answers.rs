@@ -1,9 +1,9 @@
-//! Answers that are kept for retries. A client can give a write a retry key (an idempotency key).
-//! If the write comes again with the same key, it is not carried out again, and gets the same
-//! answer. So a client can repeat a write whose outcome is unknown.
+//! Answers that are saved for retries. A client can attach a retry key (an idempotency key) to a
+//! write. If the write comes again with the same key, it is not carried out again, and gets the
+//! same answer. So a client can repeat a write whose outcome is unknown.
 //!
-//! The answers are part of the replicated state, and the store looks for a kept answer before it
-//! checks anything else about a write. The leader proposes to forget the answers after
+//! The answers are part of the replicated state, and the store looks for a saved answer before it
+//! checks anything else about a write. The leader proposes to forget answers that are older than
 //! [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR). The store never forgets an answer early
 //! to make room: when full, it refuses new writes that have a retry key.
 //!
@@ -31,11 +31,11 @@ use crate::store::command::Reply;
 ///
 /// | bytes | field |
 /// |---|---|
-/// | 1 | the kind of command: 6, or 9 if the kept answer omits the values that the command reads |
+/// | 1 | the kind of command: 6, or 9 if the saved answer omits the values that the command reads |
 /// | varint, n | length of the retry key (1 to 128), the retry key |
 /// | n | the command |
-pub(crate) const WITH_RETRY_KEY: u8 = 6;
-pub(crate) const WITH_RETRY_KEY_NO_VALUES: u8 = 9;
+pub(crate) const WITH_RETRY_KEY_TAG: u8 = 6;
+pub(crate) const WITH_RETRY_KEY_NO_VALUES_TAG: u8 = 9;
 
 /// The first byte of the command that forgets answers.
 ///
@@ -43,45 +43,46 @@ pub(crate) const WITH_RETRY_KEY_NO_VALUES: u8 = 9;
 /// |---|---|
 /// | 1 | the kind of command: 7 |
 /// | varint | forget the answers to all log entries below this index |
-pub(crate) const FORGET_ANSWERS: u8 = 7;
+pub(crate) const FORGET_ANSWERS_TAG: u8 = 7;
 
 /// The memory limit for the answers: enough for about 200,000 typical answers.
-const BYTES_MAX: u64 = 64 << 20;
+const TOTAL_BYTES_MAX: u64 = 64 << 20;
 
 /// The memory overhead of an answer, in addition to its retry key and its results.
 const ANSWER_OVERHEAD_BYTES: u64 = 200;
 
-/// Answers that take at most this much memory are kept in encoded form; see [`Form`].
+/// Answers that take at most this much memory are kept in encoded form; see [`AnswerForm`].
 const ENCODED_BYTES_MAX: u64 = 4 << 10;
 
-/// The kept answers.
+/// All saved answers of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Answers {
+pub(crate) struct SavedAnswers {
     /// The answers, the oldest first.
     by_position: OrderedMap<AnswerPosition, PackedAnswer>,
     /// For each retry key: the log index of its answer.
     index_by_key: OrderedMap<RetryKey, u64>,
-    bytes: u64,
+    total_bytes: u64,
 }
 
-/// A [`KeptAnswer`] in the form in which it is held in memory, with its size.
+/// A [`SavedAnswer`] in the form in which it is held in memory, with its size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PackedAnswer {
-    /// The result of [`KeptAnswer::bytes`].
-    bytes: u64,
-    form: Form,
+    /// The result of [`SavedAnswer::memory_bytes`].
+    memory_bytes: u64,
+    form: AnswerForm,
 }
 
-/// How an answer is kept in memory. Both forms are shared, so copying a part of the map, or taking
-/// a snapshot, copies no results.
+/// How an answer is kept in memory. Both forms are behind an `Arc`, so cloning a part of
+/// `by_position` or taking a snapshot does not copy the answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Form {
-    /// The retry key and the answer, encoded as in a snapshot. Most answers are never used, but are
-    /// written to several snapshots, which then only have to copy these bytes.
+enum AnswerForm {
+    /// The retry key and the answer, encoded as in a snapshot. Most answers are never needed for a
+    /// retry, but are written to several snapshots. In this form, an answer can be copied to a
+    /// snapshot as it is.
     Encoded(Arc<[u8]>),
-    /// A large answer. It shares the values that it has read with the store, so neither the write
-    /// nor a retry copies them.
-    Decoded(Arc<KeptAnswer>),
+    /// A large answer. The values in it share their memory with the store, so neither the write nor
+    /// a retry copies those values.
+    Decoded(Arc<SavedAnswer>),
 }
 
 /// Up to 128 bytes that a client has chosen.
@@ -90,46 +91,50 @@ pub(crate) type RetryKey = Key;
 /// Sorts answers from oldest to newest: the log index, then the retry key.
 pub(crate) type AnswerPosition = (u64, RetryKey);
 
-/// The kept answer to one write that was carried out.
+/// The saved answer to one write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptAnswer {
-    /// The log index of the write or, for an answer copied from another cluster, of the entry that
-    /// imported it.
+pub(crate) struct SavedAnswer {
+    /// The log index of the write. For an answer copied from another cluster, this is the index of
+    /// the entry that imported the answer.
     index: u64,
     /// The XXH64 of the command, to detect a different command with the same retry key.
-    command: u64,
+    command_fingerprint: u64,
     /// The part of the write's first key that decides its slot; `None` if the write has no key.
     pub routing_key: Option<Key>,
-    reply: StoredReply,
+    reply: SavedReply,
 }
 
-/// The replies that are kept: those to commands that were carried out.
+/// The variants of [`Reply`] that can be saved: the replies to commands that were carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum StoredReply {
+enum SavedReply {
     Transaction(TransactionResult),
     Granted { id: u64, ttl_ms: u64 },
     LeasesEnded { deleted: u64, revision: u64 },
 }
 
-/// Answers as they are stored in a snapshot, or sent to another cluster.
-pub(crate) type StoredAnswers = Vec<(RetryKey, KeptAnswer)>;
+/// Saved answers as a plain list, which is written to a snapshot or sent to another cluster.
+pub(crate) type AnswerList = Vec<(RetryKey, SavedAnswer)>;
 
-/// Whether the kept answer includes the values that the write has read. For a put or delete the
-/// values are omitted: if the condition fails, the client only gets the revision.
+/// Whether the saved answer includes the values that the write has read. A conditional put or delete
+/// does not need them: if its condition fails, the client gets only the key's revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeepValues {
-    Yes,
-    No,
+pub(crate) enum ValuesInAnswer {
+    Keep,
+    Omit,
 }
 
 /// Adds a retry key to a command.
 pub(crate) fn encode_with_retry_key(
     retry_key: &Bytes,
     command: &Bytes,
-    values: KeepValues,
+    keep_values: ValuesInAnswer,
 ) -> Bytes {
     let mut out = Vec::with_capacity(3 + retry_key.len() + command.len());
-    out.put_u8(if values == KeepValues::Yes { WITH_RETRY_KEY } else { WITH_RETRY_KEY_NO_VALUES });
+    out.put_u8(if keep_values == ValuesInAnswer::Keep {
+        WITH_RETRY_KEY_TAG
+    } else {
+        WITH_RETRY_KEY_NO_VALUES_TAG
+    });
     put_varint(&mut out, retry_key.len() as u64);
     out.put_slice(retry_key);
     out.put_slice(command);
@@ -151,7 +156,7 @@ pub(crate) fn decode_with_retry_key(bytes: &Bytes) -> Result<(Bytes, Bytes), Mal
 
 /// Encodes the command that forgets the answers to entries below an index.
 pub(crate) fn encode_forget_answers(index: Index) -> Bytes {
-    let mut out = vec![FORGET_ANSWERS];
+    let mut out = vec![FORGET_ANSWERS_TAG];
     put_varint(&mut out, index.0);
     out.into()
 }
@@ -169,34 +174,38 @@ pub(crate) fn fingerprint(command: &[u8]) -> u64 {
     XxHash64::oneshot(0, command)
 }
 
-impl Answers {
-    /// Returns the kept reply if the command was already carried out, or a refusal if another
-    /// command used the retry key or there is no room. `None` means: execute the command. `command`
-    /// is the command's `fingerprint`.
-    pub fn find(&self, retry_key: &[u8], command: u64) -> Option<Reply> {
+impl SavedAnswers {
+    /// Decides whether a command with a retry key has to be executed. Returns:
+    ///
+    /// - the saved reply, if the command was already carried out;
+    /// - a refusal, if a different command used the key, or there is no room for another answer;
+    /// - `None`, if the caller should execute the command.
+    pub fn reply_or_refusal(&self, retry_key: &[u8], command_fingerprint: u64) -> Option<Reply> {
         let position =
             self.index_by_key.get(retry_key).map(|index| (*index, RetryKey::new(retry_key)));
         match position.and_then(|it| self.by_position.get(&it)).map(PackedAnswer::to_answer) {
-            Some(answered) if answered.command == command => Some(answered.reply.into()),
+            Some(answer) if answer.command_fingerprint == command_fingerprint => {
+                Some(answer.reply.into())
+            }
             Some(_) => Some(Reply::RetryKeyReused),
-            None if BYTES_MAX < self.bytes => Some(Reply::TooManyRetryKeys),
+            None if TOTAL_BYTES_MAX < self.total_bytes => Some(Reply::TooManyRetryKeys),
             None => None,
         }
     }
 
-    /// Keeps the reply to a command that was carried out. Unless `keeps_values` is set, the values
-    /// that its `Get` operations have read are left out.
-    pub fn keep(
+    /// Saves the reply to a command that was carried out. The values that the command's `Get`
+    /// operations have read are kept only if `keeps_values` is set.
+    pub fn save(
         &mut self,
         retry_key: &[u8],
-        command: u64,
+        command_fingerprint: u64,
         routing_key: Option<Key>,
         index: Index,
         reply: &Reply,
         keeps_values: bool,
     ) {
-        let Some(mut reply) = StoredReply::of(reply) else { return };
-        if let StoredReply::Transaction(result) = &mut reply
+        let Some(mut reply) = SavedReply::of(reply) else { return };
+        if let SavedReply::Transaction(result) = &mut reply
             && !keeps_values
         {
             for operation in &mut result.operations {
@@ -205,54 +214,56 @@ impl Answers {
                 }
             }
         }
-        let answered = KeptAnswer { index: index.0, command, routing_key, reply };
-        self.insert(RetryKey::new(retry_key), answered);
+        let answer = SavedAnswer { index: index.0, command_fingerprint, routing_key, reply };
+        self.insert(RetryKey::new(retry_key), answer);
     }
 
-    /// Keeps an answer that was copied from another cluster by the log entry at `index`. If this
-    /// cluster already has an answer for the retry key, it keeps its own answer. A retry then gets
-    /// that answer, or is refused as a different write. In both cases the write is not carried out
-    /// twice.
-    pub fn keep_imported(&mut self, key: RetryKey, answered: KeptAnswer, index: Index) {
+    /// Saves an answer that the log entry at `index` has copied from another cluster.
+    ///
+    /// If this cluster already has an answer for the retry key, the existing answer wins. That is
+    /// safe: a retry gets the existing answer if it is the same command, and a refusal otherwise.
+    /// So the write is never carried out twice.
+    pub fn save_imported(&mut self, key: RetryKey, imported_answer: SavedAnswer, index: Index) {
         let position = self.index_by_key.get(&key).map(|index| (*index, key.clone()));
-        let answered = match position.and_then(|it| self.by_position.remove(&it)) {
-            Some(own) => {
-                self.bytes -= own.bytes;
-                own.to_answer()
+        let answer = match position.and_then(|it| self.by_position.remove(&it)) {
+            Some(own_answer) => {
+                self.total_bytes -= own_answer.memory_bytes;
+                own_answer.to_answer()
             }
-            None => answered,
+            None => imported_answer,
         };
-        self.insert(key, KeptAnswer { index: index.0, ..answered });
+        self.insert(key, SavedAnswer { index: index.0, ..answer });
     }
 
-    /// Whether there is room for answers copied from other clusters. Such answers have a higher
-    /// limit than new ones, so that clients cannot block a move by using up the room.
+    /// Whether there is room for answers copied from other clusters. The memory limit is higher for
+    /// such answers than for new writes, so that clients cannot block a move by using up the room.
     pub fn has_room_for_imports(&self) -> bool {
-        self.bytes < 4 * BYTES_MAX
+        self.total_bytes < 4 * TOTAL_BYTES_MAX
     }
 
     /// The answers after `position` (all answers if it is `None`), the oldest first.
     pub fn after(
         &self,
         position: Option<&AnswerPosition>,
-    ) -> impl Iterator<Item = (&AnswerPosition, KeptAnswer)> {
-        let kept = self.by_position.range(position.map_or(Bound::Unbounded, Bound::Excluded));
-        kept.map(|(position, kept)| (position, kept.to_answer()))
+    ) -> impl Iterator<Item = (&AnswerPosition, SavedAnswer)> {
+        let packed_answers =
+            self.by_position.range(position.map_or(Bound::Unbounded, Bound::Excluded));
+        packed_answers.map(|(position, packed)| (position, packed.to_answer()))
     }
 
-    fn insert(&mut self, key: RetryKey, answered: KeptAnswer) {
-        let (index, kept) = (answered.index, PackedAnswer::new(&key, answered));
-        self.bytes += kept.bytes;
-        self.by_position.append((index, key.clone()), kept);
+    fn insert(&mut self, key: RetryKey, answer: SavedAnswer) {
+        let (index, packed) = (answer.index, PackedAnswer::new(&key, answer));
+        self.total_bytes += packed.memory_bytes;
+        self.by_position.append((index, key.clone()), packed);
         self.index_by_key.insert(key, index);
     }
 
     /// Forgets the answers to entries below an index.
-    pub fn forget(&mut self, below: Index) {
-        self.by_position.remove_first_while(|(index, key), kept| {
+    pub fn forget_below(&mut self, below: Index) {
+        self.by_position.remove_first_while(|(index, key), packed| {
             if *index < below.0 {
                 self.index_by_key.remove(key);
-                self.bytes -= kept.bytes;
+                self.total_bytes -= packed.memory_bytes;
             }
             *index < below.0
         });
@@ -264,33 +275,33 @@ impl Answers {
     }
 
     /// The log index of the oldest answer.
-    pub fn oldest(&self) -> Option<Index> {
+    pub fn oldest_index(&self) -> Option<Index> {
         self.by_position.first().map(|((index, _), _)| Index(*index))
     }
 
-    /// Appends the answers for a snapshot, encoded like [`StoredAnswers`].
+    /// Appends the answers for a snapshot, encoded like [`AnswerList`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         // bincode encodes a list as its length, followed by its items.
         codec::encode(&(self.by_position.len() as u64), out);
-        for ((_, key), kept) in &self.by_position {
-            match &kept.form {
-                Form::Encoded(bytes) => out.extend_from_slice(bytes),
-                Form::Decoded(answered) => codec::encode(&(key, answered), out),
+        for ((_, key), packed) in &self.by_position {
+            match &packed.form {
+                AnswerForm::Encoded(bytes) => out.extend_from_slice(bytes),
+                AnswerForm::Decoded(answer) => codec::encode(&(key, answer), out),
             }
         }
     }
 
     /// Rebuilds the answers from a snapshot, and validates them. The error says what is wrong with
     /// them.
-    pub fn restore(stored: StoredAnswers) -> Result<Answers, &'static str> {
-        let mut answers = Answers::default();
-        for (key, answered) in stored {
-            // Refuse duplicates: `bytes` would count both answers, but `forget` would subtract only
-            // one.
-            if !is_retry_key(&key) || answers.contains(key.as_bytes()) {
+    pub fn restore(answer_list: AnswerList) -> Result<SavedAnswers, &'static str> {
+        let mut answers = SavedAnswers::default();
+        for (key, answer) in answer_list {
+            // Refuse duplicates: the total size would count both answers, but forgetting them might
+            // subtract only one.
+            if !is_valid_retry_key(&key) || answers.contains(key.as_bytes()) {
                 return Err("a retry key is empty, too long or duplicated");
             }
-            answers.insert(key, answered);
+            answers.insert(key, answer);
         }
         Ok(answers)
     }
@@ -298,46 +309,46 @@ impl Answers {
 
 impl Store {
     /// The number of saved answers, and about how much memory they take.
-    pub fn answers_size(&self) -> (u64, u64) {
-        (self.answers.by_position.len() as u64, self.answers.bytes)
+    pub fn answer_count_and_bytes(&self) -> (u64, u64) {
+        (self.saved_answers.by_position.len() as u64, self.saved_answers.total_bytes)
     }
 }
 
 /// Whether a key has the length of a retry key.
-pub(crate) fn is_retry_key(key: &Key) -> bool {
+pub(crate) fn is_valid_retry_key(key: &Key) -> bool {
     (1..=RETRY_KEY_BYTES_MAX).contains(&key.as_bytes().len())
 }
 
 impl PackedAnswer {
-    fn new(key: &RetryKey, answered: KeptAnswer) -> PackedAnswer {
-        let bytes = answered.bytes(key);
-        if ENCODED_BYTES_MAX < bytes {
-            return PackedAnswer { bytes, form: Form::Decoded(Arc::new(answered)) };
+    fn new(key: &RetryKey, answer: SavedAnswer) -> PackedAnswer {
+        let memory_bytes = answer.memory_bytes(key);
+        if ENCODED_BYTES_MAX < memory_bytes {
+            return PackedAnswer { memory_bytes, form: AnswerForm::Decoded(Arc::new(answer)) };
         }
-        let mut encoded = Vec::with_capacity(bytes as usize);
-        codec::encode(&(key, answered), &mut encoded);
-        PackedAnswer { bytes, form: Form::Encoded(encoded.into()) }
+        let mut encoded = Vec::with_capacity(memory_bytes as usize);
+        codec::encode(&(key, answer), &mut encoded);
+        PackedAnswer { memory_bytes, form: AnswerForm::Encoded(encoded.into()) }
     }
 
-    fn to_answer(&self) -> KeptAnswer {
+    fn to_answer(&self) -> SavedAnswer {
         match &self.form {
-            Form::Encoded(bytes) => {
-                let decoded = codec::decode::<(RetryKey, KeptAnswer)>(bytes);
+            AnswerForm::Encoded(bytes) => {
+                let decoded = codec::decode::<(RetryKey, SavedAnswer)>(bytes);
                 decoded.expect("`PackedAnswer::new` has encoded these bytes").1
             }
-            Form::Decoded(answered) => KeptAnswer::clone(answered),
+            AnswerForm::Decoded(answer) => SavedAnswer::clone(answer),
         }
     }
 }
 
-impl KeptAnswer {
+impl SavedAnswer {
     /// About how much memory the answer takes.
-    pub fn bytes(&self, key: &RetryKey) -> u64 {
+    pub fn memory_bytes(&self, key: &RetryKey) -> u64 {
         let results = match &self.reply {
-            StoredReply::Transaction(result) => &result.operations[..],
-            StoredReply::Granted { .. } | StoredReply::LeasesEnded { .. } => &[],
+            SavedReply::Transaction(result) => &result.operations[..],
+            SavedReply::Granted { .. } | SavedReply::LeasesEnded { .. } => &[],
         };
-        let bytes = |result: &OperationResult| match result {
+        let payload_bytes = |result: &OperationResult| match result {
             OperationResult::Got(Some(record)) => record.value.len() as u64,
             OperationResult::Listed(listed) => {
                 listed.items.iter().map(|(key, it)| (key.len() + it.value.len()) as u64 + 100).sum()
@@ -345,35 +356,35 @@ impl KeptAnswer {
             _ => 0,
         };
         // 64 is the estimated overhead of a result, and 100 (above) that of a listed item.
-        let results: u64 = results.iter().map(|result| 64 + bytes(result)).sum();
-        let routing_key = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
-        // The retry key counts twice, because both maps of `Answers` hold it.
-        ANSWER_OVERHEAD_BYTES + (2 * key.as_bytes().len() + routing_key) as u64 + results
+        let results_bytes: u64 = results.iter().map(|result| 64 + payload_bytes(result)).sum();
+        let routing_key_bytes = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
+        // The retry key counts twice, because both maps of `SavedAnswers` hold it.
+        ANSWER_OVERHEAD_BYTES
+            + (2 * key.as_bytes().len() + routing_key_bytes) as u64
+            + results_bytes
     }
 }
 
-impl StoredReply {
-    fn of(reply: &Reply) -> Option<StoredReply> {
+impl SavedReply {
+    fn of(reply: &Reply) -> Option<SavedReply> {
         match reply {
-            Reply::Transaction(result) => Some(StoredReply::Transaction(result.clone())),
-            Reply::Granted { id, ttl_ms } => {
-                Some(StoredReply::Granted { id: *id, ttl_ms: *ttl_ms })
-            }
+            Reply::Transaction(result) => Some(SavedReply::Transaction(result.clone())),
+            Reply::Granted { id, ttl_ms } => Some(SavedReply::Granted { id: *id, ttl_ms: *ttl_ms }),
             Reply::LeasesEnded { deleted, revision } => {
-                Some(StoredReply::LeasesEnded { deleted: *deleted, revision: *revision })
+                Some(SavedReply::LeasesEnded { deleted: *deleted, revision: *revision })
             }
-            // The command was refused. No answer is kept, so a retry executes the command again.
+            // The command was refused. No answer is saved, so a retry executes the command again.
             _ => None,
         }
     }
 }
 
-impl From<StoredReply> for Reply {
-    fn from(reply: StoredReply) -> Reply {
+impl From<SavedReply> for Reply {
+    fn from(reply: SavedReply) -> Reply {
         match reply {
-            StoredReply::Transaction(result) => Reply::Transaction(result),
-            StoredReply::Granted { id, ttl_ms } => Reply::Granted { id, ttl_ms },
-            StoredReply::LeasesEnded { deleted, revision } => {
+            SavedReply::Transaction(result) => Reply::Transaction(result),
+            SavedReply::Granted { id, ttl_ms } => Reply::Granted { id, ttl_ms },
+            SavedReply::LeasesEnded { deleted, revision } => {
                 Reply::LeasesEnded { deleted, revision }
             }
         }

@@ -4,15 +4,15 @@
 //! The history is part of the replicated state, so it is identical on every node, even after a
 //! restart or after installing a snapshot. Applying a write only adds to the history. The leader
 //! proposes [compactions](Store::compact) when the history gets too large ([`crate::upkeep`]).
-//! Nodes do not compact on their own, because their limits may differ and their states would
-//! diverge.
+//! Nodes do not compact on their own: they may be configured with different size limits, so their
+//! states would diverge.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::Store;
 use super::ordered_map::{Builder, OrderedMap};
-use super::record::{Key, Stored};
+use super::record::{Key, StoredRecord};
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 
@@ -21,21 +21,22 @@ use crate::request::{Event, EventId};
 const CHANGE_OVERHEAD_BYTES: u64 = 196;
 
 /// How many changes one compaction forgets at most, unless a single transaction has more. The limit
-/// exists because a node sends no heartbeats while it compacts.
+/// keeps a compaction short, because a node sends no heartbeats while it compacts.
 const COMPACTED_CHANGES_MAX: usize = 100_000;
 
-/// The B-tree of the history has narrower nodes than the other maps. Changes are large, and a write
-/// has to copy the last leaf whenever a clone of the store shares that leaf.
+/// The B-tree of the history has smaller leaves than the store's other maps, so that a leaf is
+/// cheap to copy. That matters because each `Change` is large, and a write has to copy the last
+/// leaf whenever a clone of the store shares that leaf.
 const CHANGES_PER_LEAF: usize = 16;
 
-/// The changes of the revisions from `first` on.
+/// The changes of the revisions from `oldest_revision` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
     changes: OrderedMap<EventId, Change, CHANGES_PER_LEAF>,
     /// The id of the newest change.
-    last: EventId,
+    last_id: EventId,
     /// The oldest revision that can be read. Earlier changes are forgotten.
-    first: u64,
+    oldest_revision: u64,
     /// About how much memory the changes take.
     bytes: u64,
 }
@@ -45,26 +46,26 @@ pub(crate) struct History {
 pub(crate) struct Change {
     pub key: Key,
     /// The record after the change; `None` if the key was deleted.
-    pub after: Option<Stored>,
+    pub after: Option<StoredRecord>,
     /// The record before the change; `None` if the key did not exist.
-    pub before: Option<Stored>,
+    pub before: Option<StoredRecord>,
 }
 
-/// The history does not reach back to this position any more.
+/// An error: the history no longer reaches back to the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
     /// The oldest revision that can still be read.
-    pub oldest: u64,
+    pub oldest_revision: u64,
 }
 
 impl History {
     /// An empty history that begins at this revision.
-    pub fn starting_at(first: u64) -> History {
-        History { first, ..History::default() }
+    pub fn starting_at(oldest_revision: u64) -> History {
+        History { oldest_revision, ..History::default() }
     }
 
-    pub fn first(&self) -> u64 {
-        self.first
+    pub fn oldest_revision(&self) -> u64 {
+        self.oldest_revision
     }
 
     pub fn len(&self) -> usize {
@@ -78,19 +79,19 @@ impl History {
     /// Adds a change at this revision, which must not be lower than the revision of the last
     /// change.
     pub fn push(&mut self, revision: u64, change: Change) {
-        let is_same_revision = self.last.revision == revision && self.changes.len() != 0;
-        let number = if is_same_revision { self.last.number + 1 } else { 0 };
-        self.last = EventId { revision, number };
+        let is_same_revision = self.last_id.revision == revision && self.changes.len() != 0;
+        let number = if is_same_revision { self.last_id.number + 1 } else { 0 };
+        self.last_id = EventId { revision, number };
         self.bytes += change.bytes();
-        self.changes.append(self.last, change);
+        self.changes.append(self.last_id, change);
     }
 
     /// Sets the lease in the last change, if that change is a put of this key at this revision. A
     /// put with a lease is two operations (put, then expire). Without this method, the put's event
     /// would not show the lease.
     pub fn set_last_lease(&mut self, revision: u64, key: &[u8], lease: u64) {
-        if self.last.revision == revision
-            && let Some(change) = self.changes.get_mut(&self.last)
+        if self.last_id.revision == revision
+            && let Some(change) = self.changes.get_mut(&self.last_id)
             && change.key.as_bytes() == key
             && let Some(after) = &mut change.after
         {
@@ -99,72 +100,76 @@ impl History {
     }
 
     /// All changes from this id on.
-    pub fn from(&self, first: EventId) -> impl Iterator<Item = (&EventId, &Change)> {
-        self.changes.range(Bound::Included(&first))
+    pub fn changes_from(&self, start: EventId) -> impl Iterator<Item = (&EventId, &Change)> {
+        self.changes.range(Bound::Included(&start))
     }
 
     /// All changes before the id `end` (all changes if it is `None`), the newest first.
-    pub fn before(&self, end: Option<EventId>) -> impl Iterator<Item = (&EventId, &Change)> {
-        self.changes.range_down(end.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
+    pub fn changes_before(
+        &self,
+        end: Option<EventId>,
+    ) -> impl Iterator<Item = (&EventId, &Change)> {
+        self.changes.reverse_range(end.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
     /// Builds a history from `changes`, which must be ordered newest first.
-    pub fn restore(first: u64, changes: Vec<(EventId, Change)>) -> History {
-        let mut history = History::starting_at(first);
+    pub fn restore(oldest_revision: u64, changes: Vec<(EventId, Change)>) -> History {
+        let mut history = History::starting_at(oldest_revision);
         let mut map = Builder::new();
         for (id, change) in changes.into_iter().rev() {
-            history.last = id;
+            history.last_id = id;
             history.bytes += change.bytes();
             map.push(id, change);
         }
         History { changes: map.finish(), ..history }
     }
 
-    /// The revision to compact to in order to free `bytes` bytes, while dropping at most `count`
-    /// changes. `None` if that means dropping all changes. The changes of one revision are kept or
-    /// dropped together.
-    pub fn compaction_target(&self, mut bytes: u64, count: usize) -> Option<u64> {
-        let is_kept = |(at, (_, change)): &(usize, (&EventId, &Change))| {
-            let is_kept = bytes == 0 || *at == count;
-            bytes = bytes.saturating_sub(change.bytes());
+    /// Returns the oldest revision that a compaction should keep. This method skips the oldest
+    /// changes until they add up to `bytes_to_free` bytes or to `changes_max` changes. It returns
+    /// the revision of the next change, or `None` if no change is left. A compaction keeps all
+    /// changes of that revision, so it may free fewer bytes than requested.
+    pub fn compaction_target(&self, mut bytes_to_free: u64, changes_max: usize) -> Option<u64> {
+        let is_kept = |(index, (_, change)): &(usize, (&EventId, &Change))| {
+            let is_kept = bytes_to_free == 0 || *index == changes_max;
+            bytes_to_free = bytes_to_free.saturating_sub(change.bytes());
             is_kept
         };
         self.changes.iter().enumerate().find(is_kept).map(|(_, (id, _))| id.revision)
     }
 
-    fn compact(&mut self, mut first: u64) {
-        let mut forgotten = 0;
+    fn compact(&mut self, mut oldest_revision: u64) {
+        let mut forgotten_count = 0;
         self.changes.remove_first_while(|id, change| {
-            if first <= id.revision {
+            if oldest_revision <= id.revision {
                 return false;
             }
             self.bytes -= change.bytes();
-            forgotten += 1;
-            if forgotten == COMPACTED_CHANGES_MAX {
-                first = id.revision + 1;
+            forgotten_count += 1;
+            if forgotten_count == COMPACTED_CHANGES_MAX {
+                oldest_revision = id.revision + 1;
             }
             true
         });
-        self.first = first;
-        // The history can end up empty, because moving slots (groups of keys) between clusters
-        // raises the revision without changing any key.
+        self.oldest_revision = oldest_revision;
+        // The history can end up empty, because the newest revision may have no changes: moving
+        // slots (groups of keys) between clusters raises the revision without changing any key.
         if self.changes.len() == 0 {
-            self.last = EventId::default();
+            self.last_id = EventId::default();
         }
     }
 }
 
 impl Change {
     fn bytes(&self) -> u64 {
-        let old_value = self.before.as_ref().map_or(0, |before| before.value.len());
-        CHANGE_OVERHEAD_BYTES + (self.key.as_bytes().len() + old_value) as u64
+        let old_value_len = self.before.as_ref().map_or(0, |before| before.value.len());
+        CHANGE_OVERHEAD_BYTES + (self.key.as_bytes().len() + old_value_len) as u64
     }
 }
 
 impl Store {
     /// The oldest revision that can be read.
     pub fn oldest_revision(&self) -> u64 {
-        self.history.first()
+        self.history.oldest_revision()
     }
 
     /// The number of changes in the history, and about how much memory they take.
@@ -172,18 +177,22 @@ impl Store {
         (self.history.len() as u64, self.history.bytes())
     }
 
-    /// Forgets the changes before this revision, or the first [`COMPACTED_CHANGES_MAX`] of them.
+    /// Forgets the changes before this revision. If there are more than [`COMPACTED_CHANGES_MAX`]
+    /// of them, forgets only about that many, oldest first.
     pub(super) fn compact(&mut self, revision: u64) {
         let revision = revision.min(self.revision);
-        if self.history.first < revision {
+        if self.history.oldest_revision < revision {
             self.history.compact(revision);
-            self.moves.boundaries.forget_before(self.history.first);
+            self.moves.boundaries.forget_before(self.history.oldest_revision);
         }
     }
 
-    /// The changes to keys in `range`, starting at the id `from`. Looks at up to `visited_max`
-    /// changes. Returns the id to continue with; if no changes remain, the revision of that id is
+    /// Returns the changes to keys in `range` as events, starting at the id `from`. Also returns
+    /// the id to pass as `from` in the next call. If no changes remain, the revision of that id is
     /// above the store's revision.
+    ///
+    /// One call looks at up to `visited_max` changes, inside or outside `range`. It returns at most
+    /// `bytes_max` bytes of keys and values, unless the first event alone is larger.
     pub fn changes(
         &self,
         range: &KeyRange,
@@ -191,12 +200,12 @@ impl Store {
         visited_max: usize,
         bytes_max: usize,
     ) -> Result<(Vec<Event>, EventId), Compacted> {
-        if from.revision < self.history.first {
-            return Err(Compacted { oldest: self.history.first });
+        if from.revision < self.history.oldest_revision {
+            return Err(Compacted { oldest_revision: self.history.oldest_revision });
         }
         let (mut events, mut bytes) = (Vec::new(), 0);
-        for (visited, (id, change)) in self.history.from(from).enumerate() {
-            if visited == visited_max {
+        for (visited_count, (id, change)) in self.history.changes_from(from).enumerate() {
+            if visited_count == visited_max {
                 return Ok((events, *id));
             }
             if range.contains(change.key.as_bytes()) {
@@ -211,19 +220,19 @@ impl Store {
         Ok((events, from.max(EventId { revision: self.revision + 1, number: 0 })))
     }
 
-    /// Calls `visit` with the key of each change, for up to `count` changes starting at `from`.
+    /// Calls `visit` with the key of each change, for up to `visited_max` changes from `from` on.
     /// Returns the id to continue with, like [`changes`](Store::changes).
     pub fn visit_changes(
         &self,
         from: EventId,
-        count: usize,
+        visited_max: usize,
         mut visit: impl FnMut(&[u8]),
     ) -> Result<EventId, Compacted> {
-        if from.revision < self.history.first {
-            return Err(Compacted { oldest: self.history.first });
+        if from.revision < self.history.oldest_revision {
+            return Err(Compacted { oldest_revision: self.history.oldest_revision });
         }
-        for (visited, (id, change)) in self.history.from(from).enumerate() {
-            if visited == count {
+        for (visited_count, (id, change)) in self.history.changes_from(from).enumerate() {
+            if visited_count == visited_max {
                 return Ok(*id);
             }
             visit(change.key.as_bytes());
@@ -232,21 +241,24 @@ impl Store {
     }
 
     /// For each key in `range` that has changed since `revision`, returns its record at that
-    /// revision (`None` if it did not exist). Overlaying these on the current keys gives the old
-    /// state.
+    /// revision (`None` if it did not exist). All other keys in `range` have the same record now as
+    /// at `revision`.
     pub(super) fn old_records_at(
         &self,
         range: &KeyRange,
         revision: u64,
-    ) -> Result<BTreeMap<&Key, Option<&Stored>>, Compacted> {
-        let oldest = self.history.first.max(self.last_move_in(range));
-        if revision < oldest {
-            return Err(Compacted { oldest });
+    ) -> Result<BTreeMap<&Key, Option<&StoredRecord>>, Compacted> {
+        // The history does not record the keys that arrived or left in a move between clusters, so
+        // the records from before such a move cannot be reconstructed.
+        let oldest_revision = self.history.oldest_revision.max(self.last_move_revision_in(range));
+        if revision < oldest_revision {
+            return Err(Compacted { oldest_revision });
         }
         let mut old_records = BTreeMap::new();
-        for (_, change) in self.history.from(EventId { revision: revision + 1, number: 0 }) {
+        for (_, change) in self.history.changes_from(EventId { revision: revision + 1, number: 0 })
+        {
             if range.contains(change.key.as_bytes()) {
-                // The key's record at `revision` is the `before` of its first later change.
+                // The key's record at `revision` is the one that its first later change replaced.
                 old_records.entry(&change.key).or_insert(change.before.as_ref());
             }
         }
@@ -259,8 +271,8 @@ impl Change {
         Event {
             id,
             key: self.key.to_bytes(),
-            record: self.after.as_ref().map(Stored::to_record),
-            previous: self.before.as_ref().map(Stored::to_record),
+            record: self.after.as_ref().map(StoredRecord::to_record),
+            previous: self.before.as_ref().map(StoredRecord::to_record),
         }
     }
 }

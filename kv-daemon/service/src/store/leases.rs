@@ -1,10 +1,14 @@
-//! Leases. If nobody renews a lease in time, it ends, and its keys are deleted.
+//! Leases. A lease has a time to live, and keys can be attached to it. If nobody renews the lease
+//! in time, the lease ends, and its keys are deleted.
 //!
 //! The store knows which keys belong to which lease, but has no clock. The leader notices that a
-//! lease was not renewed, and proposes its end ([`crate::upkeep`]). Besides the id that clients
-//! see, each lease has an internal number that is never reused. The leader's proposals refer to
-//! leases by this number, so a late proposal cannot end a newer lease with the same id. A key with
-//! its own time to live gets a private lease without an id.
+//! lease was not renewed, and proposes a command that ends the lease ([`crate::upkeep`]).
+//!
+//! Clients know a lease by its *id*, and may reuse the id after the lease has ended. Each lease
+//! also has an *internal number*, which is never reused. The leader's proposals refer to leases by
+//! number, so a late proposal cannot end a newer lease with the same id.
+//!
+//! A key with its own time to live gets a *private lease*, which has id 0 and no other keys.
 //!
 //! If several clusters share the keys, the client supplies a key when it requests a lease. That key
 //! is the lease's routing key. The lease belongs to the slot (group of keys) of its routing key,
@@ -15,7 +19,7 @@ use std::ops::Bound;
 
 use bytes::{BufMut, Bytes};
 use carp::slots::hashed_part;
-use carp::{MemberId, SlotState};
+use carp::{ClusterName, SlotState};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Term;
 use serde::{Deserialize, Serialize};
@@ -31,24 +35,24 @@ use crate::store::ownership::{Access, WrongCluster, check_ownership};
 use crate::store::transaction::RANGE_KEYS_MAX;
 
 /// The first byte of a [`LeaseCommand`].
-pub(crate) const LEASES: u8 = 5;
+pub(crate) const LEASE_TAG: u8 = 5;
 
-/// About how much memory the leases and the names of their keys are allowed to take. Beyond this
+/// The approximate memory limit for the leases and their keys, not counting values. Beyond this
 /// limit, new leases are refused.
-const BYTES_MAX: u64 = 256 << 20;
+const TOTAL_BYTES_MAX: u64 = 256 << 20;
 
-/// The memory overhead of a lease, or of a key with a lease, in addition to the name of the key.
+/// The memory overhead of a lease, or of a key with a lease, in addition to the bytes of the key.
 const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
 /// The maximum number of keys of a lease. The limit exists because all these keys are deleted in
 /// one step when the lease ends.
-const KEYS_MAX: u64 = RANGE_KEYS_MAX as u64;
+const KEYS_PER_LEASE_MAX: u64 = RANGE_KEYS_MAX as u64;
 
 /// How many keys of a lease a [`LeaseInfo`] lists at most.
 const KEYS_LISTED_MAX: usize = 1000;
 
-/// A command about leases. In the encoding below, `int` is a LEB128 integer and `n` is a run of raw
-/// bytes.
+/// A command about leases. In the encoding below, `int` is a LEB128 integer and `n` is the raw
+/// bytes up to the end of the command.
 ///
 /// | bytes | field |
 /// |---|---|
@@ -56,7 +60,8 @@ const KEYS_LISTED_MAX: usize = 1000;
 /// | 1 | the action: 1 grant, 2 revoke, 3 end |
 /// | int, int, n | grant: id (0: the store chooses one), time to live in milliseconds, key |
 /// | int, n | revoke: id, key |
-/// | int, int, int each | end: the term of the leader, how many leases, their internal numbers |
+/// | int, int | end: the term of the leader, the count of leases |
+/// | one int per lease | end, continued: the internal number of the lease |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseCommand {
     /// Creates a lease.
@@ -82,7 +87,7 @@ pub enum LeaseCommand {
         /// entry has a different term, because a new leader restarts every lease's time to live.
         term: Term,
         /// The internal numbers (not the ids) of the leases.
-        numbers: Vec<u64>,
+        lease_numbers: Vec<u64>,
     },
 }
 
@@ -92,7 +97,8 @@ pub(crate) struct Lease {
     /// The id that clients see; 0 for the private lease of a key with its own time to live.
     pub id: u64,
     pub ttl_ms: u64,
-    /// The part of the routing key that decides its slot; `None` if the lease has no routing key.
+    /// The routing key, cut down to the part that is hashed to find its slot. `None` if the lease has
+    /// no routing key.
     pub routing_key: Option<Key>,
     /// How many keys are attached to the lease.
     #[serde(skip)]
@@ -103,18 +109,18 @@ pub(crate) struct Lease {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leases {
     /// All leases, by internal number.
-    all: OrderedMap<u64, Lease>,
+    by_number: OrderedMap<u64, Lease>,
     /// Maps the id of a lease to its internal number.
     number_by_id: OrderedMap<u64, u64>,
-    /// The keys of each lease, by the lease's internal number.
-    keys: OrderedMap<(u64, Key), ()>,
+    /// A set of pairs: the internal number of a lease, and a key that is attached to that lease.
+    attached_keys: OrderedMap<(u64, Key), ()>,
     /// Maps each key that has a lease to the internal number of that lease.
     number_by_key: OrderedMap<Key, u64>,
     /// The internal number of the newest lease.
     last_number: u64,
-    /// The last id that the store has chosen. The store never chooses an id twice: a client that
-    /// does not know yet that its lease has ended must not end the lease of another client.
-    last_id: u64,
+    /// The last id that the store has chosen. The store never chooses an id twice. Otherwise a
+    /// client that still uses the id of its expired lease could revoke the lease of another client.
+    last_generated_id: u64,
     /// The total length of all keys that have a lease (without their values), and of all routing
     /// keys.
     key_bytes: u64,
@@ -124,16 +130,16 @@ pub(crate) struct Leases {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct StoredLeases {
     last_number: u64,
-    last_id: u64,
+    last_generated_id: u64,
     all: Vec<(u64, Lease)>,
-    /// In the order of the keys.
+    /// Each key that has a lease, with the internal number of that lease. Sorted by key.
     keys: Vec<(Bytes, u64)>,
 }
 
 impl LeaseCommand {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![LEASES];
+        let mut out = vec![LEASE_TAG];
         match self {
             LeaseCommand::Grant { id, ttl_ms, key } => {
                 out.put_u8(1);
@@ -146,11 +152,11 @@ impl LeaseCommand {
                 put_varint(&mut out, *id);
                 out.put_slice(key);
             }
-            LeaseCommand::End { term, numbers } => {
+            LeaseCommand::End { term, lease_numbers } => {
                 out.put_u8(3);
                 put_varint(&mut out, term.0);
-                put_varint(&mut out, numbers.len() as u64);
-                numbers.iter().for_each(|number| put_varint(&mut out, *number));
+                put_varint(&mut out, lease_numbers.len() as u64);
+                lease_numbers.iter().for_each(|number| put_varint(&mut out, *number));
             }
         }
         out.into()
@@ -172,9 +178,9 @@ impl LeaseCommand {
             3 => {
                 let term = Term(reader.varint("term")?);
                 let count = reader.varint("number of leases")?;
-                let numbers =
+                let lease_numbers =
                     (0..count).map(|_| reader.varint("lease")).collect::<Result<_, _>>()?;
-                LeaseCommand::End { term, numbers }
+                LeaseCommand::End { term, lease_numbers }
             }
             action => {
                 return Err(reader.malformed(format_args!("action {action}, 1 to 3 are known")));
@@ -193,19 +199,19 @@ impl Lease {
 
 impl Leases {
     pub fn len(&self) -> usize {
-        self.all.len()
+        self.by_number.len()
     }
 
     /// Whether new leases are refused, including the private leases of keys with their own time to
     /// live.
     pub fn are_full(&self) -> bool {
-        let entries = self.all.len() + self.number_by_key.len();
-        BYTES_MAX < self.key_bytes + ENTRY_OVERHEAD_BYTES * entries as u64
+        let entry_count = self.by_number.len() + self.number_by_key.len();
+        TOTAL_BYTES_MAX < self.key_bytes + ENTRY_OVERHEAD_BYTES * entry_count as u64
     }
 
     /// The lease with this internal number.
     pub fn get(&self, number: u64) -> Option<&Lease> {
-        self.all.get(&number)
+        self.by_number.get(&number)
     }
 
     /// The internal number of the lease with this id.
@@ -213,16 +219,16 @@ impl Leases {
         self.number_by_id.get(&id).copied()
     }
 
-    /// Checks that these leases exist and have room for more keys. `ids` has one entry for each key
-    /// to attach: the id of that key's lease.
-    pub fn check(&self, ids: &[u64]) -> Result<(), Refusal> {
+    /// Checks that these leases exist and have room for more keys. `lease_ids` has one entry for
+    /// each key to attach. For example, `[7, 7, 9]` means two keys for lease 7 and one for lease 9.
+    pub fn check_attachable(&self, lease_ids: &[u64]) -> Result<(), Refusal> {
         let mut added_by_id: BTreeMap<u64, u64> = BTreeMap::new();
-        for id in ids {
+        for id in lease_ids {
             let lease = self.number_of(*id).and_then(|number| self.get(number));
             let lease = lease.ok_or(Refusal::NoLease { id: *id })?;
-            let added = added_by_id.entry(*id).or_default();
-            *added += 1;
-            if KEYS_MAX < lease.key_count + *added {
+            let added_keys = added_by_id.entry(*id).or_default();
+            *added_keys += 1;
+            if KEYS_PER_LEASE_MAX < lease.key_count + *added_keys {
                 return Err(Refusal::TooManyKeys);
             }
         }
@@ -231,23 +237,25 @@ impl Leases {
 
     /// Whether there has ever been a lease.
     pub fn were_ever_granted(&self) -> bool {
-        (self.last_number, self.last_id) != (0, 0)
+        (self.last_number, self.last_generated_id) != (0, 0)
     }
 
     /// The leases that were granted after the lease with this number, oldest first.
-    pub fn after(&self, number: u64) -> impl Iterator<Item = (&u64, &Lease)> {
-        self.all.range(Bound::Excluded(&number))
+    pub fn granted_after(&self, number: u64) -> impl Iterator<Item = (&u64, &Lease)> {
+        self.by_number.range(Bound::Excluded(&number))
     }
 
     /// The lease of a key.
     pub fn of_key(&self, key: &[u8]) -> Option<&Lease> {
-        self.all.get(self.number_by_key.get(key)?)
+        self.by_number.get(self.number_by_key.get(key)?)
     }
 
-    /// The leases that clients have granted, each with its internal number. Private leases, which
-    /// have no id, are left out.
+    /// The leases that clients have requested, each with its internal number. Private leases are
+    /// left out.
     pub fn client_leases(&self) -> impl Iterator<Item = (u64, &Lease)> {
-        self.number_by_id.iter().filter_map(|(_, number)| Some((*number, self.all.get(number)?)))
+        self.number_by_id
+            .iter()
+            .filter_map(|(_, number)| Some((*number, self.by_number.get(number)?)))
     }
 
     /// Adds a lease without keys, and returns its internal number.
@@ -257,68 +265,73 @@ impl Leases {
             self.number_by_id.insert(lease.id, self.last_number);
         }
         self.key_bytes += lease.routing_key_bytes();
-        self.all.insert(self.last_number, Lease { key_count: 0, ..lease });
+        self.by_number.insert(self.last_number, Lease { key_count: 0, ..lease });
         self.last_number
     }
 
     /// Gives a key that has no lease a time to live of its own.
-    pub fn grant_private(&mut self, key: &[u8], ttl_ms: u64) {
+    pub fn grant_key_ttl(&mut self, key: &[u8], ttl_ms: u64) {
         let number = self.grant(Lease { id: 0, ttl_ms, routing_key: None, key_count: 0 });
         self.attach(key, number);
     }
 
     /// Chooses an id that no lease has, and that was never chosen before. `cluster` is the name of
-    /// this cluster if it has a shard map. Each cluster derives its first id from its name, so that
-    /// a request that reaches the wrong cluster does not renew or end an unrelated lease with the
-    /// same id.
-    fn new_id(&mut self, cluster: Option<&MemberId>) -> u64 {
+    /// this cluster, or `None` without a shard map.
+    ///
+    /// Different clusters should choose different ids. Otherwise a request that reaches the wrong
+    /// cluster could renew or end an unrelated lease. So each cluster starts counting at a hash of
+    /// its name.
+    fn generate_id(&mut self, cluster: Option<&ClusterName>) -> u64 {
         let id_base = cluster.map_or(0, |name| {
             // Many JSON parsers keep only 53 bits of a number: use 20 bits for the hash and 32 for
             // the counter.
             (XxHash64::oneshot(0, name.as_str().as_bytes()) >> 44) << 32
         });
         // Skip ids that clients have chosen.
-        let free_id = (self.last_id.max(id_base) + 1..).find(|id| self.number_of(*id).is_none());
-        self.last_id = free_id.expect("the 2^64 ids never run out");
-        self.last_id
+        let free_id =
+            (self.last_generated_id.max(id_base) + 1..).find(|id| self.number_of(*id).is_none());
+        self.last_generated_id = free_id.expect("the 2^64 ids never run out");
+        self.last_generated_id
     }
 
     /// Detaches a key from its lease, because the key was written or deleted, or gets another
-    /// lease.
+    /// lease. A private lease is removed when its key is detached.
     pub fn detach(&mut self, key: &[u8]) {
         if self.number_by_key.len() == 0 {
             return;
         }
         let Some(number) = self.number_by_key.remove(key) else { return };
-        self.keys.remove(&(number, Key::new(key)));
+        self.attached_keys.remove(&(number, Key::new(key)));
         self.key_bytes -= key.len() as u64;
-        let lease = self.all.get_mut(&number).expect("the lease of a key is missing");
+        let lease = self.by_number.get_mut(&number).expect("the lease of a key is missing");
         lease.key_count -= 1;
         if lease.id == 0 {
-            self.all.remove(&number);
+            self.by_number.remove(&number);
         }
     }
 
-    /// Attaches a key that has no lease.
+    /// Attaches `key` to the lease with this internal number. The key must not have a lease yet.
     pub fn attach(&mut self, key: &[u8], number: u64) {
         self.key_bytes += key.len() as u64;
-        let lease = self.all.get_mut(&number).expect("cannot attach a key to a missing lease");
+        let lease =
+            self.by_number.get_mut(&number).expect("cannot attach a key to a missing lease");
         lease.key_count += 1;
-        self.keys.insert((number, Key::new(key)), ());
+        self.attached_keys.insert((number, Key::new(key)), ());
         self.number_by_key.insert(Key::new(key), number);
     }
 
     /// The keys of a lease, in order.
     pub fn keys(&self, number: u64) -> impl Iterator<Item = &Key> {
-        let keys = self.keys.range(Bound::Included(&(number, Key::new(b""))));
-        keys.take_while(move |((of, _), ())| *of == number).map(|((_, key), ())| key)
+        let keys = self.attached_keys.range(Bound::Included(&(number, Key::new(b""))));
+        keys.take_while(move |((key_lease_number, _), ())| *key_lease_number == number)
+            .map(|((_, key), ())| key)
     }
 
     /// Removes a lease. Its keys are detached, but not deleted.
     pub fn remove(&mut self, number: u64) {
         let keys: Vec<Key> = self.keys(number).cloned().collect();
         keys.iter().for_each(|key| self.detach(key.as_bytes()));
-        if let Some(lease) = self.all.remove(&number) {
+        if let Some(lease) = self.by_number.remove(&number) {
             self.number_by_id.remove(&lease.id);
             self.key_bytes -= lease.routing_key_bytes();
         }
@@ -327,8 +340,8 @@ impl Leases {
     pub fn to_stored(&self) -> StoredLeases {
         StoredLeases {
             last_number: self.last_number,
-            last_id: self.last_id,
-            all: self.all.iter().map(|(number, lease)| (*number, lease.clone())).collect(),
+            last_generated_id: self.last_generated_id,
+            all: self.by_number.iter().map(|(number, lease)| (*number, lease.clone())).collect(),
             keys: self
                 .number_by_key
                 .iter()
@@ -340,28 +353,29 @@ impl Leases {
     /// Rebuilds the leases from a snapshot, and validates them. The error says what is wrong with
     /// them.
     pub fn restore(stored: StoredLeases) -> Result<Leases, &'static str> {
-        let StoredLeases { last_number, last_id, .. } = stored;
-        if COUNTER_MAX < last_number.max(last_id) {
+        let StoredLeases { last_number, last_generated_id, .. } = stored;
+        if COUNTER_MAX < last_number.max(last_generated_id) {
             return Err("a lease counter is impossibly large");
         }
-        let mut leases = Leases { last_number, last_id, ..Leases::default() };
-        let mut last = 0;
+        let mut leases = Leases { last_number, last_generated_id, ..Leases::default() };
+        let mut previous_number = 0;
         for (number, lease) in stored.all {
-            if number <= last || stored.last_number < number {
+            if number <= previous_number || stored.last_number < number {
                 return Err("the numbers of the leases are not in order");
             }
-            last = number;
+            previous_number = number;
             if lease.id != 0 && leases.number_by_id.insert(lease.id, number).is_some() {
                 return Err("two leases have the same id");
             }
             leases.key_bytes += lease.routing_key_bytes();
-            leases.all.insert(number, lease);
+            leases.by_number.insert(number, lease);
         }
         for (key, number) in stored.keys {
-            let last = leases.number_by_key.range_down(Bound::Unbounded::<&[u8]>).next();
-            let is_in_order = last.is_none_or(|(last, _)| last.as_bytes() < &key[..]);
-            let is_valid = (1..=KEY_BYTES_MAX).contains(&key.len());
-            if !is_in_order || !is_valid {
+            let previous_entry =
+                leases.number_by_key.reverse_range(Bound::Unbounded::<&[u8]>).next();
+            let is_in_order = previous_entry.is_none_or(|(last, _)| last.as_bytes() < &key[..]);
+            let has_valid_length = (1..=KEY_BYTES_MAX).contains(&key.len());
+            if !is_in_order || !has_valid_length {
                 return Err("the keys with a lease are not valid or not in order");
             }
             let lease = leases.get(number).ok_or("a key has a lease that does not exist")?;
@@ -375,8 +389,8 @@ impl Leases {
 }
 
 impl Store {
-    /// Sets how long a key lives. Returns whether the key exists. The lease must exist.
-    /// `revision` is that of the transaction.
+    /// Sets how long a key lives. Returns whether the key exists. If `expiry` names a lease, that
+    /// lease must exist. `revision` is the revision of the transaction that makes this change.
     pub(super) fn set_expiry(&mut self, key: &[u8], expiry: Expiry, revision: u64) -> bool {
         let Some(stored) = self.map.get_mut(key) else { return false };
         stored.lease = match expiry {
@@ -387,10 +401,10 @@ impl Store {
         self.leases.detach(key);
         match expiry {
             Expiry::Never => {}
-            Expiry::After { ttl_ms } => self.leases.grant_private(key, ttl_ms),
+            Expiry::After { ttl_ms } => self.leases.grant_key_ttl(key, ttl_ms),
             Expiry::WithLease { id } => {
                 let number = self.leases.number_of(id);
-                self.leases.attach(key, number.expect("`Leases::check` has found the lease"));
+                self.leases.attach(key, number.expect("the caller has checked the lease"));
             }
         }
         true
@@ -414,7 +428,7 @@ impl Store {
                 if self.leases.are_full() {
                     return Reply::NoRoomForLeases;
                 }
-                let id = if id == 0 { self.leases.new_id(cluster) } else { id };
+                let id = if id == 0 { self.leases.generate_id(cluster) } else { id };
                 if self.moves.is_lease_arriving(id) {
                     return Reply::LeaseExists { id };
                 }
@@ -429,18 +443,22 @@ impl Store {
                 Some(number) => self.end_leases(&[number]),
                 None => Reply::NoLease { id },
             },
-            LeaseCommand::End { term, mut numbers } => {
-                // Moving leases are skipped. If the move is cancelled, the leader proposes their
-                // end again.
-                numbers.retain(|number| term == entry_term && !self.is_lease_moving(*number));
-                self.end_leases(&numbers)
+            LeaseCommand::End { term, mut lease_numbers } => {
+                // Skip all leases if the command is from another term (see `LeaseCommand::End`).
+                // Also skip leases that are moving to another cluster. If the move is cancelled,
+                // the leader proposes their end again.
+                lease_numbers.retain(|number| term == entry_term && !self.is_lease_moving(*number));
+                self.end_leases(&lease_numbers)
             }
         }
     }
 
-    /// Whether a lease must not change now, because its slot is frozen (closed to writes) for the
-    /// last steps of a move to another cluster. A private lease also counts as moving while this
-    /// cluster does not serve its key.
+    /// Whether a lease must not be changed now, because it is moving between clusters.
+    ///
+    /// - A client's lease is moving while the slot of its routing key is frozen. A slot is frozen
+    ///   (closed to writes) during the last steps of a move.
+    /// - A private lease is moving while the slot of its only key is frozen, or is not served by
+    ///   this cluster. For example, the key may have arrived in a move that is not finished yet.
     pub(super) fn is_lease_moving(&self, number: u64) -> bool {
         let Some((ownership, lease)) = self.ownership.as_ref().zip(self.leases.get(number)) else {
             return false;
@@ -451,26 +469,27 @@ impl Store {
                 .leases
                 .keys(number)
                 .map(state_of_key)
-                .any(|state| state == SlotState::Frozen || !state.is_served()),
+                .any(|state| state == SlotState::Frozen || !state.serves_reads()),
             _ => lease.routing_key.as_ref().map(state_of_key) == Some(SlotState::Frozen),
         }
     }
 
-    /// Deletes the keys of these leases in one step.
+    /// Removes these leases and deletes their keys, all in one revision. Keys that this cluster
+    /// does not serve are only detached.
     fn end_leases(&mut self, numbers: &[u64]) -> Reply {
-        let (revision, mut deleted) = (self.revision + 1, 0);
+        let (revision, mut deleted_count) = (self.revision + 1, 0);
         for number in numbers {
             let keys = self.leases.keys(*number).filter(|key| self.serves(key.as_bytes()));
             for key in Vec::from_iter(keys.cloned()) {
-                deleted += self.delete(key.as_bytes(), revision);
+                deleted_count += self.delete(key.as_bytes(), revision);
             }
             self.leases.remove(*number);
         }
-        Reply::LeasesEnded { deleted, revision: self.revision }
+        Reply::LeasesEnded { deleted: deleted_count, revision: self.revision }
     }
 
     /// What is known about a lease. `None` if it does not exist.
-    pub(crate) fn lease(&self, id: u64) -> Option<LeaseInfo> {
+    pub(crate) fn lease_info(&self, id: u64) -> Option<LeaseInfo> {
         let number = self.leases.number_of(id)?;
         let Lease { ttl_ms, key_count, .. } = *self.leases.get(number)?;
         let keys = self.leases.keys(number).take(KEYS_LISTED_MAX).map(Key::to_bytes).collect();

@@ -3,13 +3,13 @@
 //! to writes that clients may retry (`answers`).
 //!
 //! Clones of the map share their tree nodes, so cloning the store is cheap and gives a consistent
-//! view that blocks no writer: snapshots and lists read a clone. The result of [`Store::apply`]
-//! depends only on the store and the command, so replicas that apply the same log hold the same
-//! store. `apply` must not depend on a clock, on a per-node limit, or on where the command came
-//! from.
+//! view. Snapshots and lists read a clone, so they do not block writers. The result of
+//! [`Store::apply`] depends only on the store and the command, so replicas that apply the same log
+//! hold the same store. `apply` must not depend on a clock, on a per-node limit, or on where the
+//! command came from.
 //!
 //! Rules:
-//! - An empty store is at revision 1, because for clients of etcd 0 means "the current revision".
+//! - An empty store is at revision 1, because etcd clients use 0 to mean "the current revision".
 //! - Each transaction that writes or deletes keys raises the revision by one, and so does ending
 //!   leases that have keys. The revision stays the same if a transaction only sets when keys
 //!   expire, or deletes a key that does not exist.
@@ -17,11 +17,11 @@
 //!   states of a key have the same `mod_revision`, even if the key was deleted in between.
 //! - `1 <= create_revision <= mod_revision <= revision` and `1 <= version`.
 //! - If several clusters share a shard map, keys of other clusters are neither read nor written. A
-//!   write checks ownership when it is applied. A read checks ownership in the same view that it
-//!   reads from. While slots (groups of keys, see `carp`) move, the map also contains keys that
-//!   this cluster does not serve ([`moves`]). No read sees those keys, and their revisions can be
-//!   higher than the store's. The store's revision rises whenever the cluster starts or stops
-//!   serving slots.
+//!   write checks ownership when it is applied. A read checks ownership in the same clone that it
+//!   reads from. The store's revision rises whenever the cluster starts or stops serving slots
+//!   (groups of keys, see `carp`).
+//! - While slots move, the store also contains *hidden* keys, which this cluster does not serve
+//!   ([`moves`]). No read sees those keys, and their revisions can be higher than the store's.
 
 pub(crate) mod answers;
 mod codec;
@@ -48,21 +48,21 @@ use raft_core::state_machine::Malformed;
 use raft_core::types::{Index, LogPosition};
 
 use crate::key_range::KeyRange;
-use crate::request::{LIST_ITEMS_MAX, ListQuery, ListShape, Listed, Record};
+use crate::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, Record};
 use crate::store::answers::{
-    Answers, FORGET_ANSWERS, WITH_RETRY_KEY, WITH_RETRY_KEY_NO_VALUES, decode_forget_answers,
-    decode_with_retry_key, fingerprint,
+    FORGET_ANSWERS_TAG, SavedAnswers, WITH_RETRY_KEY_NO_VALUES_TAG, WITH_RETRY_KEY_TAG,
+    decode_forget_answers, decode_with_retry_key, fingerprint,
 };
-use crate::store::command::{COMPACT, Command, Reply, TRANSACTION, decode_compact};
+use crate::store::command::{COMPACT_TAG, Command, Reply, TRANSACTION_TAG, decode_compact};
 pub use crate::store::history::Compacted;
 use crate::store::history::History;
 pub use crate::store::leases::LeaseCommand;
-use crate::store::leases::{LEASES, Leases};
-use crate::store::moves::{MOVE, MoveCommand, Moves};
+use crate::store::leases::{LEASE_TAG, Leases};
+use crate::store::moves::{MOVE_TAG, MoveCommand, Moves};
 use crate::store::ordered_map::{Builder, OrderedMap};
 pub use crate::store::ownership::SlotLoad;
-use crate::store::ownership::{SET_MAP, SetMap, WrongCluster};
-use crate::store::record::{Key, Stored};
+use crate::store::ownership::{SET_MAP_TAG, SetMap, WrongCluster};
+use crate::store::record::{Key, StoredRecord};
 
 /// The maximum total size of the values in one page of a list, so that a page of large values does
 /// not take too much memory. The first item is included whatever its size.
@@ -74,7 +74,7 @@ const ITEM_OVERHEAD_BYTES: usize = 100;
 /// The replicated state. A clone is a view that does not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
-    pub(crate) map: OrderedMap<Key, Stored>,
+    pub(crate) map: OrderedMap<Key, StoredRecord>,
     pub(crate) revision: u64,
     /// The total size of all keys and values.
     pub(crate) bytes: u64,
@@ -82,7 +82,7 @@ pub struct Store {
     pub(crate) history: History,
     pub(crate) leases: Leases,
     /// The saved answers to writes with a retry key (an idempotency key chosen by the client).
-    pub(crate) answers: Answers,
+    pub(crate) saved_answers: SavedAnswers,
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
     /// What the store keeps about slots that move or have moved.
@@ -97,7 +97,7 @@ impl Default for Store {
             bytes: 0,
             history: History::default(),
             leases: Leases::default(),
-            answers: Answers::default(),
+            saved_answers: SavedAnswers::default(),
             ownership: None,
             moves: Moves::default(),
         }
@@ -107,9 +107,9 @@ impl Default for Store {
 /// A command of the log, decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogCommand {
-    /// A transaction, and the length of its encoding.
+    /// A transaction, and the length of the encoded command in bytes.
     Transaction(Command, usize),
-    /// Follow a shard map.
+    /// Set the shard map, which decides which keys this cluster owns.
     SetMap(SetMap),
     /// A step of moving slots from one cluster to another.
     Move(Box<MoveCommand>),
@@ -135,26 +135,28 @@ pub enum LogCommand {
 }
 
 /// [`LogCommand::Checkpoint`] is encoded as this single byte.
-const CHECKPOINT: u8 = 8;
+const CHECKPOINT_TAG: u8 = 8;
 
 impl LogCommand {
     /// Decodes a command.
     pub fn decode(bytes: &Bytes) -> Result<LogCommand, Malformed> {
         match bytes.first() {
-            Some(&SET_MAP) => SetMap::decode(bytes).map(LogCommand::SetMap),
-            Some(&MOVE) => MoveCommand::decode(bytes).map(|it| LogCommand::Move(Box::new(it))),
-            Some(&LEASES) => LeaseCommand::decode(bytes).map(LogCommand::Lease),
-            Some(&COMPACT) => decode_compact(bytes).map(LogCommand::Compact),
-            Some(&FORGET_ANSWERS) => decode_forget_answers(bytes).map(LogCommand::ForgetAnswers),
-            Some(&CHECKPOINT) if bytes.len() == 1 => Ok(LogCommand::Checkpoint),
-            Some(&kind @ (WITH_RETRY_KEY | WITH_RETRY_KEY_NO_VALUES)) => {
+            Some(&SET_MAP_TAG) => SetMap::decode(bytes).map(LogCommand::SetMap),
+            Some(&MOVE_TAG) => MoveCommand::decode(bytes).map(|it| LogCommand::Move(Box::new(it))),
+            Some(&LEASE_TAG) => LeaseCommand::decode(bytes).map(LogCommand::Lease),
+            Some(&COMPACT_TAG) => decode_compact(bytes).map(LogCommand::Compact),
+            Some(&FORGET_ANSWERS_TAG) => {
+                decode_forget_answers(bytes).map(LogCommand::ForgetAnswers)
+            }
+            Some(&CHECKPOINT_TAG) if bytes.len() == 1 => Ok(LogCommand::Checkpoint),
+            Some(&tag @ (WITH_RETRY_KEY_TAG | WITH_RETRY_KEY_NO_VALUES_TAG)) => {
                 let (retry_key, command) = decode_with_retry_key(bytes)?;
                 let fingerprint = fingerprint(&command);
                 let command = match command.first() {
-                    Some(&LEASES) => LogCommand::Lease(LeaseCommand::decode(&command)?),
+                    Some(&LEASE_TAG) => LogCommand::Lease(LeaseCommand::decode(&command)?),
                     _ => LogCommand::Transaction(Command::decode(&command)?, bytes.len()),
                 };
-                let (keeps_values, command) = (kind == WITH_RETRY_KEY, Box::new(command));
+                let (keeps_values, command) = (tag == WITH_RETRY_KEY_TAG, Box::new(command));
                 Ok(LogCommand::WithRetryKey { retry_key, fingerprint, keeps_values, command })
             }
             _ => Ok(LogCommand::Transaction(Command::decode(bytes)?, bytes.len())),
@@ -165,26 +167,30 @@ impl LogCommand {
     /// with a retry key, the kind of the wrapped command is checked.
     pub fn is_known(command: &Bytes) -> bool {
         let inner = match command.first() {
-            Some(&(WITH_RETRY_KEY | WITH_RETRY_KEY_NO_VALUES)) => {
+            Some(&(WITH_RETRY_KEY_TAG | WITH_RETRY_KEY_NO_VALUES_TAG)) => {
                 decode_with_retry_key(command).ok()
             }
             _ => None,
         };
         let command = inner.as_ref().map_or(command, |(_, inner)| inner);
-        command.first().is_none_or(|kind| matches!(*kind, SET_MAP | COMPACT..=TRANSACTION | MOVE))
+        // `COMPACT_TAG..=TRANSACTION_TAG` covers the kinds 4 to 10. An empty command is malformed
+        // in every version of the program, so it does not count as an unknown kind.
+        command.first().is_none_or(|kind| {
+            matches!(*kind, SET_MAP_TAG | COMPACT_TAG..=TRANSACTION_TAG | MOVE_TAG)
+        })
     }
 
     /// Encodes [`LogCommand::Checkpoint`].
     pub fn encode_checkpoint() -> Bytes {
-        Bytes::from_static(&[CHECKPOINT])
+        Bytes::from_static(&[CHECKPOINT_TAG])
     }
 
     /// Whether applying the command is certain to take at most about a millisecond.
-    pub fn is_short(&self) -> bool {
+    pub fn is_quick(&self) -> bool {
         match self {
-            LogCommand::Transaction(command, _) => command.is_short(),
-            LogCommand::WithRetryKey { command, .. } => command.is_short(),
-            LogCommand::Move(command) => command.is_short(),
+            LogCommand::Transaction(command, _) => command.is_quick(),
+            LogCommand::WithRetryKey { command, .. } => command.is_quick(),
+            LogCommand::Move(command) => command.is_quick(),
             LogCommand::SetMap(_)
             | LogCommand::Lease(_)
             | LogCommand::Compact(_)
@@ -193,8 +199,8 @@ impl LogCommand {
         }
     }
 
-    /// The key that decides which cluster keeps the answer to this command.
-    fn first_key(&self) -> Option<&[u8]> {
+    /// The command's first key. The cluster that owns this key saves the answer for retries.
+    fn routing_key(&self) -> Option<&[u8]> {
         match self {
             LogCommand::Transaction(command, _) => command.routing_keys().first().copied(),
             LogCommand::Lease(
@@ -214,41 +220,49 @@ impl Store {
         }
     }
 
-    /// Applies the command of the log entry at position `at`.
-    pub(crate) fn apply_at(&mut self, at: LogPosition, command: LogCommand) -> Reply {
+    /// Applies the command of the log entry at `position`.
+    pub(crate) fn apply_at(&mut self, position: LogPosition, command: LogCommand) -> Reply {
         let (command, length) = match command {
             LogCommand::Transaction(command, length) => (command, length),
             LogCommand::SetMap(command) => return self.set_map(command),
-            LogCommand::Move(command) => return self.apply_move(*command, at.index),
-            LogCommand::Lease(command) => return self.apply_lease(command, at.term),
+            LogCommand::Move(command) => return self.apply_move(*command, position.index),
+            LogCommand::Lease(command) => return self.apply_lease(command, position.term),
             LogCommand::WithRetryKey { retry_key, fingerprint, keeps_values, command } => {
-                if let Some(reply) = self.answers.find(&retry_key, fingerprint) {
+                if let Some(reply) = self.saved_answers.reply_or_refusal(&retry_key, fingerprint) {
                     return reply;
                 }
-                // The answer is kept by the cluster that owns the command's first key, so only that
-                // cluster knows whether the command was carried out.
-                let first_key = command.first_key().map(|key| Key::new(hashed_part(key)));
-                if first_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
+                // No saved answer was found. That proves that the command is new only if this
+                // cluster owns the command's first key, because the owner of that key keeps the
+                // answer. Any other cluster must refuse, or the command might run twice.
+                let routing_key = command.routing_key().map(|key| Key::new(hashed_part(key)));
+                if routing_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
                     return Reply::WrongCluster(WrongCluster::Elsewhere);
                 }
-                let reply = self.apply_at(at, *command);
-                let answers = &mut self.answers;
-                answers.keep(&retry_key, fingerprint, first_key, at.index, &reply, keeps_values);
+                let reply = self.apply_at(position, *command);
+                let answers = &mut self.saved_answers;
+                answers.save(
+                    &retry_key,
+                    fingerprint,
+                    routing_key,
+                    position.index,
+                    &reply,
+                    keeps_values,
+                );
                 return reply;
             }
             LogCommand::Compact(revision) => {
                 self.compact(revision);
                 return Reply::Compacted { oldest: self.oldest_revision() };
             }
-            LogCommand::ForgetAnswers(below) => {
-                self.answers.forget(below);
+            LogCommand::ForgetAnswers(below_index) => {
+                self.saved_answers.forget_below(below_index);
                 return Reply::AnswersForgotten;
             }
             LogCommand::Checkpoint => return Reply::Checkpoint,
         };
         // Check that this cluster owns the keys. The node that proposed the command has checked
         // that too, but a slot may have moved since.
-        match self.check_transaction(&command) {
+        match self.check_transaction_ownership(&command) {
             Ok(()) => self.execute(command, length),
             Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
         }
@@ -257,37 +271,37 @@ impl Store {
     /// Reads the record of a key. The value shares its buffer with the store.
     pub fn get(&self, key: &[u8]) -> Result<Option<Record>, WrongCluster> {
         match self.serves(key) {
-            true => Ok(self.map.get(key).map(Stored::to_record)),
+            true => Ok(self.map.get(key).map(StoredRecord::to_record)),
             false => Err(WrongCluster::Elsewhere),
         }
     }
 
     /// Reads the record that a key had at `revision`, which must not exceed the store's revision.
-    /// Visits all changes since then.
+    /// The time this takes grows with the number of changes since `revision`.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Result<Option<Record>, Compacted> {
         let range = KeyRange::of_key(key);
         let old_records = self.old_records_at(&range, revision)?;
         let stored = match old_records.into_values().next() {
-            Some(before) => before,
+            Some(old_record) => old_record,
             None => self.map.get(key),
         };
-        Ok(stored.map(Stored::to_record))
+        Ok(stored.map(StoredRecord::to_record))
     }
 
     /// Reads one page of the keys, in order. The work is bounded by the size of the page, except
     /// for [`ListShape::Count`], which visits all matching keys and ignores `limit` and `after`.
-    pub fn list(&self, query: &ListQuery) -> Listed {
+    pub fn list(&self, query: &ListQuery) -> ListResult {
         let counts_all_keys = query.shape == ListShape::Count && query.range == KeyRange::default();
         if counts_all_keys && !self.may_have_hidden_keys() {
             let (shape, count, revision) = (query.shape, self.key_count(), self.revision);
-            return Listed { shape, count, revision, ..Listed::default() };
+            return ListResult { shape, count, revision, ..ListResult::default() };
         }
-        page(query, self.revision, self.matching(query))
+        take_page(query, self.revision, self.matching_records(query))
     }
 
-    /// Reads one page as it was at `revision`, which must not exceed the store's revision. Visits
-    /// all changes since then.
-    pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<Listed, Compacted> {
+    /// Reads one page as it was at `revision`, which must not exceed the store's revision. The
+    /// time this takes grows with the number of changes since `revision`.
+    pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<ListResult, Compacted> {
         let old_records = self.old_records_at(&query.range, revision)?;
         let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
         let is_after_cursor = |key: &Key| match after {
@@ -295,18 +309,22 @@ impl Store {
             Some(after) => after < key.as_bytes(),
             None => true,
         };
-        let unchanged = self.matching(query).filter(|(key, _)| !old_records.contains_key(key));
-        let restored = old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
-        let restored = restored.filter(|(key, _)| is_after_cursor(key));
+        let unchanged_records =
+            self.matching_records(query).filter(|(key, _)| !old_records.contains_key(key));
+        let changed_records =
+            old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
+        let changed_records = changed_records.filter(|(key, _)| is_after_cursor(key));
         Ok(match query.reverse {
-            false => page(query, revision, merge(unchanged, restored, Key::lt)),
-            true => page(query, revision, merge(unchanged, restored.rev(), Key::gt)),
+            false => take_page(query, revision, merge(unchanged_records, changed_records, Key::lt)),
+            true => {
+                take_page(query, revision, merge(unchanged_records, changed_records.rev(), Key::gt))
+            }
         })
     }
 
     /// A store with the same history, revision and slots, but no keys. Only useful for watches.
     #[must_use]
-    pub fn only_history(&self) -> Store {
+    pub fn history_only(&self) -> Store {
         let (history, ownership) = (self.history.clone(), self.ownership.clone());
         let (revision, moves) = (self.revision, self.moves.clone());
         Store { history, revision, ownership, moves, ..Store::default() }
@@ -318,28 +336,31 @@ impl Store {
         Store { history: History::starting_at(self.revision), ..self.clone() }
     }
 
-    /// The same store without its history, and with all revisions raised by `by`, so that revisions
-    /// that clients still remember match no condition or watch. Visits all keys. The store's own
-    /// revision is raised by `by + 1`. The reason for the extra 1 is that a history must contain
-    /// every change made at its first revision. The new history is empty, so it must start at a
-    /// revision at which no key changed.
+    /// The same store without its history, and with all revisions raised by `amount`. This is for a
+    /// cluster that starts from a backup: clients may remember revisions from the old cluster, and
+    /// those must not match a revision of the new one. This method visits all keys.
+    ///
+    /// The store's own revision rises by at least `amount + 1`, so no key has changed at the new
+    /// revision. The new, empty history starts there. Without the extra 1, a watch from that
+    /// revision would expect the last change, which the history does not have.
     #[must_use]
-    pub fn with_revisions_raised(&self, by: u64) -> Store {
+    pub fn with_revisions_raised(&self, amount: u64) -> Store {
         let mut map = Builder::new();
         for (key, stored) in &self.map {
             let mut stored = stored.clone();
-            stored.create_revision += by;
-            stored.mod_revision += by;
+            stored.create_revision += amount;
+            stored.mod_revision += amount;
             map.push(key.clone(), stored);
         }
-        // Keys that are being imported may have higher revisions than the store.
-        let revision = self.revision.max(self.moves.source_revision) + by + 1;
+        // Keys that are moving here from another cluster carry that cluster's revisions, which may
+        // be higher than this store's. The new revision must be above those too.
+        let revision = self.revision.max(self.moves.source_revision_max) + amount + 1;
         let history = History::starting_at(revision);
         Store { map: map.finish(), revision, history, ..self.clone() }
     }
 
-    /// Counts the changes of the store; see the rules at the top of this file. The revision also
-    /// jumps when a new cluster [starts from old data](Store::with_revisions_raised).
+    /// The current revision; see the rules at the top of this file. The revision also jumps
+    /// ahead when a new cluster [starts from old data](Store::with_revisions_raised).
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -360,12 +381,12 @@ impl Store {
         snapshot::digest(self)
     }
 
-    /// The keys that the query selects, in the query's order, starting after `query.after`. A count
-    /// ignores `query.after`.
-    fn matching<'a>(
+    /// The keys that the query selects, in the query's order, starting after `query.after`. A query
+    /// for a count ignores `query.after`.
+    fn matching_records<'a>(
         &'a self,
         query: &'a ListQuery,
-    ) -> Box<dyn Iterator<Item = (&'a Key, &'a Stored)> + 'a> {
+    ) -> Box<dyn Iterator<Item = (&'a Key, &'a StoredRecord)> + 'a> {
         let range = &query.range;
         let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
         if !query.reverse {
@@ -375,50 +396,50 @@ impl Store {
             };
             let keys = self.map.range(from);
             let keys = keys.take_while(|(key, _)| range.ends_after(key.as_bytes()));
-            return Box::new(self.only_served(keys));
+            return Box::new(self.filter_served_keys(keys));
         }
         let end = Some(range.end.as_ref()).filter(|end| !end.is_empty());
         let from = end.into_iter().chain(after).min().map_or(Bound::Unbounded, Bound::Excluded);
-        let keys = self.map.range_down(from);
+        let keys = self.map.reverse_range(from);
         let keys = keys.take_while(|(key, _)| range.start.as_ref() <= key.as_bytes());
-        Box::new(self.only_served(keys))
+        Box::new(self.filter_served_keys(keys))
     }
 }
 
 /// Takes one page from the records that a query selects.
-fn page<'a>(
+fn take_page<'a>(
     query: &ListQuery,
     revision: u64,
-    records: impl Iterator<Item = (&'a Key, &'a Stored)>,
-) -> Listed {
-    let mut listed = Listed { shape: query.shape, revision, ..Listed::default() };
+    records: impl Iterator<Item = (&'a Key, &'a StoredRecord)>,
+) -> ListResult {
+    let mut page = ListResult { shape: query.shape, revision, ..ListResult::default() };
     if query.shape == ListShape::Count {
-        listed.count = records.count() as u64;
-        return listed;
+        page.count = records.count() as u64;
+        return page;
     }
     let items_max = query.limit.clamp(1, LIST_ITEMS_MAX) as usize;
-    let mut bytes = 0;
+    let mut value_bytes = 0;
     for (key, stored) in records {
-        let record = stored.to_item(query.shape);
+        let record = stored.to_list_item(query.shape);
         let is_full =
-            listed.items.len() == items_max || LIST_BYTES_MAX < bytes + record.value.len();
-        if is_full && let Some((last, _)) = listed.items.last() {
-            listed.next = Some(last.clone());
+            page.items.len() == items_max || LIST_BYTES_MAX < value_bytes + record.value.len();
+        if is_full && let Some((last_key, _)) = page.items.last() {
+            page.next = Some(last_key.clone());
             break;
         }
-        bytes += record.value.len();
-        listed.items.push((key.to_bytes(), record));
+        value_bytes += record.value.len();
+        page.items.push((key.to_bytes(), record));
     }
-    listed.count = listed.items.len() as u64;
-    listed
+    page.count = page.items.len() as u64;
+    page
 }
 
 /// Merges two sequences that have no key in common. Both must be sorted by `comes_first`.
 fn merge<'a>(
-    a: impl Iterator<Item = (&'a Key, &'a Stored)>,
-    b: impl Iterator<Item = (&'a Key, &'a Stored)>,
+    a: impl Iterator<Item = (&'a Key, &'a StoredRecord)>,
+    b: impl Iterator<Item = (&'a Key, &'a StoredRecord)>,
     comes_first: fn(&Key, &Key) -> bool,
-) -> impl Iterator<Item = (&'a Key, &'a Stored)> {
+) -> impl Iterator<Item = (&'a Key, &'a StoredRecord)> {
     let (mut a, mut b) = (a.peekable(), b.peekable());
     std::iter::from_fn(move || match (a.peek(), b.peek()) {
         (Some((key, _)), Some((other, _))) if comes_first(other, key) => b.next(),

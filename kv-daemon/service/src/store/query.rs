@@ -5,22 +5,22 @@ use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 
 use super::command::Refusal;
-use super::record::{Key, Stored};
+use super::record::{Key, StoredRecord};
 use super::{Compacted, ITEM_OVERHEAD_BYTES, Store, merge};
 use crate::key_range::KeyRange;
-use crate::request::{ListShape, Listed};
+use crate::request::{ListResult, ListShape};
 
 /// Which keys to read, and in which order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
     /// The keys to look at.
     pub range: KeyRange,
-    /// Read the state at this revision; `None`: the current one.
+    /// Read the state at this revision. `None` means the current revision.
     pub revision: Option<u64>,
     /// Only keys that were created at one of these revisions.
-    pub created: RangeInclusive<u64>,
+    pub create_revisions: RangeInclusive<u64>,
     /// Only keys that were last changed at one of these revisions.
-    pub modified: RangeInclusive<u64>,
+    pub mod_revisions: RangeInclusive<u64>,
     /// The field to sort by. Ties are in ascending order of their keys.
     pub sort_by: SortBy,
     /// Whether to sort in descending order.
@@ -46,7 +46,7 @@ pub enum SortBy {
     Value = 4,
 }
 
-type Item<'a> = (&'a Key, &'a Stored);
+type Item<'a> = (&'a Key, &'a StoredRecord);
 
 impl Query {
     /// All keys of a range with their current values, in ascending order.
@@ -54,8 +54,8 @@ impl Query {
         Query {
             range,
             revision: None,
-            created: 0..=u64::MAX,
-            modified: 0..=u64::MAX,
+            create_revisions: 0..=u64::MAX,
+            mod_revisions: 0..=u64::MAX,
             sort_by: SortBy::Key,
             reverse: false,
             limit: u64::MAX,
@@ -63,13 +63,13 @@ impl Query {
         }
     }
 
-    fn selects(&self, stored: &Stored) -> bool {
+    fn should_return(&self, stored: &StoredRecord) -> bool {
         self.shape != ListShape::Count
-            && self.created.contains(&stored.create_revision)
-            && self.modified.contains(&stored.mod_revision)
+            && self.create_revisions.contains(&stored.create_revision)
+            && self.mod_revisions.contains(&stored.mod_revision)
     }
 
-    fn order(&self, (key_a, a): &Item<'_>, (key_b, b): &Item<'_>) -> Ordering {
+    fn compare(&self, (key_a, a): &Item<'_>, (key_b, b): &Item<'_>) -> Ordering {
         let ascending = match self.sort_by {
             SortBy::Key => key_a.cmp(key_b),
             SortBy::Version => a.version.cmp(&b.version),
@@ -83,40 +83,42 @@ impl Query {
 
 impl Store {
     /// Executes a query. In the result, `count` is the number of all keys in the range (before
-    /// filtering), `revision` is the store's current revision, and `next` is set if the limit has
-    /// left out items.
+    /// filtering), `revision` is the store's current revision, and `next` is set if items were left
+    /// out because of the limit.
     ///
     /// # Errors
-    /// The revision is compacted or in the future, or the result has more than one item and is
-    /// larger than `bytes_max`.
-    pub fn query(&self, query: &Query, bytes_max: usize) -> Result<Listed, Refusal> {
+    /// - The revision is compacted or in the future.
+    /// - The result has more than one item and is larger than `bytes_max`.
+    pub fn query(&self, query: &Query, bytes_max: usize) -> Result<ListResult, Refusal> {
         let revision = query.revision.unwrap_or(self.revision);
         if self.revision < revision {
             return Err(Refusal::FutureRevision { current: self.revision });
         }
         let old_records = self.old_records_at(&query.range, revision);
-        let old_records =
-            old_records.map_err(|Compacted { oldest }| Refusal::Compacted { oldest })?;
+        let old_records = old_records.map_err(|Compacted { oldest_revision }| {
+            Refusal::Compacted { oldest: oldest_revision }
+        })?;
         let unchanged = self.range(&query.range).filter(|(key, _)| !old_records.contains_key(key));
-        let restored = old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
+        let changed_since_revision =
+            old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
 
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
         let needs_sorting = query.sort_by != SortBy::Key || query.reverse;
         let (mut selected, mut count) = (Vec::new(), 0);
-        for (key, stored) in merge(unchanged, restored, Key::lt) {
+        for (key, stored) in merge(unchanged, changed_since_revision, Key::lt) {
             count += 1;
-            // One item beyond the limit shows that there are more.
-            if query.selects(stored) && (needs_sorting || selected.len() <= limit) {
+            // Keep one item more than the limit, to find out whether the limit leaves items out.
+            if query.should_return(stored) && (needs_sorting || selected.len() <= limit) {
                 selected.push((key, stored));
             }
         }
         if needs_sorting {
-            selected.sort_by(|a, b| query.order(a, b));
+            selected.sort_by(|a, b| query.compare(a, b));
         }
 
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, stored) in selected.iter().take(limit) {
-            let record = stored.to_item(query.shape);
+            let record = stored.to_list_item(query.shape);
             bytes += ITEM_OVERHEAD_BYTES + key.as_bytes().len() + record.value.len();
             if bytes_max < bytes && !items.is_empty() {
                 return Err(Refusal::ResultsTooLarge);
@@ -124,7 +126,7 @@ impl Store {
             items.push((key.to_bytes(), record));
         }
         let next = items.last().filter(|_| limit < selected.len()).map(|(key, _)| key.clone());
-        Ok(Listed {
+        Ok(ListResult {
             shape: query.shape,
             items,
             count,

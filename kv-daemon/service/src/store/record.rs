@@ -1,9 +1,9 @@
 //! The representation of a key and its value in memory.
 //!
-//! A [`Key`] owns its bytes instead of being a slice of the log entry. The map keeps copies of keys
-//! in its inner nodes. If keys were slices, such a copy would keep a whole log entry in memory long
-//! after the key's value was replaced or deleted. Short keys are stored inline in the nodes of the
-//! map, so most keys need no allocation.
+//! The store keeps its keys in an ordered map, a tree whose inner nodes contain copies of keys. If
+//! a key were a slice of the log entry that wrote it, such a copy would keep the whole entry in
+//! memory long after the key's value was replaced or deleted. So a [`Key`] owns its bytes. Short
+//! keys are stored inline in the nodes of the map, so most keys need no allocation.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -17,12 +17,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::request::{ListShape, Record};
 
 /// The largest revision, version or internal lease number that is accepted from a snapshot or
-/// another cluster, so that incrementing these counters never overflows. No real store gets this
-/// far.
+/// another cluster. The limit leaves room to increment these counters without overflow. No real
+/// store reaches it.
 pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
 
-/// The longest key that is stored inline. With its length and the tag of [`Repr`], it takes 24
-/// bytes.
+/// The length of the longest key that is stored inline. With one byte for the length and one for
+/// the enum tag of [`Repr`], an inline key takes 24 bytes.
 const INLINE_BYTES_MAX: usize = 22;
 
 /// A key of the map. It takes 24 bytes and is ordered by its bytes.
@@ -37,7 +37,7 @@ enum Repr {
 
 /// The value and the revisions of a key in the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stored {
+pub(crate) struct StoredRecord {
     /// A slice of the log entry that wrote the value, or a separate buffer; see
     /// [`slice_or_copy_value`].
     pub value: Bytes,
@@ -69,7 +69,7 @@ impl Key {
     }
 }
 
-impl Stored {
+impl StoredRecord {
     /// Whether the record's revisions and version are valid for a store at `revision`.
     pub fn is_valid_at(&self, revision: u64) -> bool {
         1 <= self.create_revision
@@ -83,8 +83,8 @@ impl Stored {
         Record { value: self.value.clone(), ..self.to_record_without_value() }
     }
 
-    /// The record as an item of a list.
-    pub fn to_item(&self, shape: ListShape) -> Record {
+    /// The record for the answer to a list request. It has a value only if `shape` asks for values.
+    pub fn to_list_item(&self, shape: ListShape) -> Record {
         match shape {
             ListShape::Items => self.to_record(),
             ListShape::Keys | ListShape::Count => self.to_record_without_value(),
@@ -102,9 +102,10 @@ impl Stored {
     }
 }
 
-/// Returns the value as the store keeps it: as a slice of its command, or as a copy. A slice keeps
-/// the whole command in memory, so the value is copied unless the rest of the command is small: at
-/// most 96 bytes plus 1/16 of the value's length.
+/// Returns the buffer that the store should keep for `value`, which is a slice of a command in the
+/// log. Keeping the slice saves a copy, but holds the whole command in memory. So the slice is kept
+/// only if the rest of the command is small: at most 96 bytes plus 1/16 of the value's length.
+/// Otherwise the value is copied.
 pub(crate) fn slice_or_copy_value(value: Bytes, command_length: usize) -> Bytes {
     let overhead = command_length - value.len();
     if value.is_empty() {
@@ -142,7 +143,7 @@ impl Ord for Key {
     }
 }
 
-/// A key is encoded as one string of bytes. serde would encode a slice byte by byte.
+/// A key is encoded as one string of bytes. By default, serde would encode a slice byte by byte.
 impl Serialize for Key {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(self.as_bytes())
@@ -165,11 +166,11 @@ impl fmt::Debug for Key {
 mod tests {
     use super::*;
 
-    /// Guards the size of a map entry: every additional word costs 8 MB for a million keys.
+    /// A map entry must stay small: every additional 8 bytes cost 8 MB for a million keys.
     #[test]
     fn a_map_entry_takes_88_bytes() {
         assert_eq!(size_of::<Key>(), 24);
-        assert_eq!(size_of::<(Key, Stored)>(), 88);
+        assert_eq!(size_of::<(Key, StoredRecord)>(), 88);
     }
 
     #[test]
@@ -185,10 +186,16 @@ mod tests {
     #[test]
     fn a_value_is_copied_unless_it_is_most_of_its_command() {
         let command = Bytes::from(vec![7; 10_000]);
-        let shares = |value: &Bytes, kept: &Bytes| value.as_ptr() == kept.as_ptr();
-        let most = command.slice(100..);
-        assert!(shares(&most, &slice_or_copy_value(most.clone(), command.len())));
-        let little = command.slice(9_000..);
-        assert!(!shares(&little, &slice_or_copy_value(little.clone(), command.len())));
+        let shares_buffer = |value: &Bytes, kept: &Bytes| value.as_ptr() == kept.as_ptr();
+        let large_value = command.slice(100..);
+        assert!(shares_buffer(
+            &large_value,
+            &slice_or_copy_value(large_value.clone(), command.len())
+        ));
+        let small_value = command.slice(9_000..);
+        assert!(!shares_buffer(
+            &small_value,
+            &slice_or_copy_value(small_value.clone(), command.len())
+        ));
     }
 }

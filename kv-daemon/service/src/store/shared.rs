@@ -1,31 +1,32 @@
 //! The store as the state machine of a Raft node, shared with the threads that read it.
 //!
-//! One lock protects the store, and is held only briefly: to apply a short command, or to read a
-//! key or some changes. To read many keys, or to apply a command that takes longer, clone the store
-//! under the lock and use the clone (a "view").
+//! One lock protects the store, and is held only briefly: to apply a short command, or to read one
+//! key or a few past changes. To read many keys, or to apply a command that takes longer, clone the
+//! store under the lock and use the clone (a "view").
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use carp::Ownership;
-use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term, Time};
 
-use crate::request::{EventId, LeaseInfo, ListQuery, Listed, Record};
+use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record};
 use crate::store::command::Reply;
 use crate::store::ownership::WrongCluster;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store};
 use crate::upkeep::LeaderTimers;
 
-type Listener = Box<dyn Fn(Notice<'_>) + Send + Sync>;
+type Listener = Box<dyn Fn(StoreNotice<'_>) + Send + Sync>;
 
-/// A notification for the listener registered with `SharedStore::on_change`.
+/// A notification for the listener registered with `SharedStore::set_listener`.
 #[derive(Clone, Copy, Debug)]
-pub enum Notice<'a> {
+pub enum StoreNotice<'a> {
     /// The store may have changed.
     Changed,
-    /// The history is about to be compacted. Holds the store as it is before the compaction.
+    /// The history (the list of past changes) is about to be compacted. The field is the store as
+    /// it is before the compaction.
     Compacting(&'a Store),
 }
 
@@ -37,13 +38,13 @@ pub struct SharedStore {
     /// Called after each command that may have changed the store.
     listener: Arc<OnceLock<Listener>>,
     /// The log index of the last [`LogCommand::Checkpoint`] and the view of the store at that
-    /// index, for comparing replicas. Kept until `take_checkpoint` is called.
+    /// index, for comparing replicas. Kept until `remove_checkpoint` is called.
     checkpoint: Arc<Mutex<Option<(Index, Store)>>>,
     /// State that only the leader keeps, such as the expiry times of leases. Not replicated.
     leader_timers: Arc<Mutex<LeaderTimers>>,
     /// The snapshot that is being restored through this handle. Readers see the old store until the
     /// restore is complete.
-    restoring: Option<Box<SnapshotDecoder>>,
+    snapshot_decoder: Option<Box<SnapshotDecoder>>,
 }
 
 impl SharedStore {
@@ -69,104 +70,111 @@ impl SharedStore {
         self.read().lease_of(key)
     }
 
-    /// The epoch of the current shard map, if there is one.
+    /// The epoch (version number) of the current shard map, if there is one.
     pub fn map_epoch(&self) -> Option<u64> {
         self.read().ownership().map(|ownership| ownership.shard_map().epoch().0)
     }
 
     /// Reads one page of the keys; see [`Store::list`].
-    pub fn list(&self, query: &ListQuery) -> Listed {
+    pub fn list(&self, query: &ListQuery) -> ListResult {
         let view = self.view();
         let slots_digest = view.ownership().map_or(0, |ownership| ownership.slots_digest());
-        Listed { slots_digest, ..view.list(query) }
+        ListResult { slots_digest, ..view.list(query) }
     }
 
-    /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
+    /// Returns a lease with its remaining time, after renewing it if `should_renew` is set. `None` if the
     /// lease does not exist or is about to end. This method must be called only on the leader of
     /// `term`; see [`crate::upkeep`].
-    pub(crate) fn lease(&self, id: u64, now: Time, term: Term, renew: bool) -> Option<LeaseInfo> {
-        let mut memory = self.leader_timers();
-        memory.begin_term(term);
-        self.with(|store| memory.lease(store, id, now, renew))
+    pub(crate) fn show_or_renew_lease(
+        &self,
+        id: u64,
+        now: Time,
+        term: Term,
+        should_renew: bool,
+    ) -> Option<LeaseInfo> {
+        let mut timers = self.leader_timers();
+        timers.begin_term(term);
+        self.with_store(|store| timers.show_or_renew_lease(store, id, now, should_renew))
     }
 
     pub(crate) fn leader_timers(&self) -> MutexGuard<'_, LeaderTimers> {
         self.leader_timers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the store under its lock. `read` must be fast.
-    pub(crate) fn with<T>(&self, read: impl FnOnce(&Store) -> T) -> T {
+    /// Calls `read` while the store is locked, so `read` must be fast.
+    pub(crate) fn with_store<T>(&self, read: impl FnOnce(&Store) -> T) -> T {
         read(&self.read())
     }
 
     /// Sets the listener that is called after each change. The listener must be fast. Later calls
-    /// of `on_change` have no effect.
-    pub fn on_change(&self, listener: impl Fn(Notice<'_>) + Send + Sync + 'static) {
+    /// of `set_listener` have no effect.
+    pub fn set_listener(&self, listener: impl Fn(StoreNotice<'_>) + Send + Sync + 'static) {
         let _ = self.listener.set(Box::new(listener));
     }
 
-    /// Calls `visit` with the key of each change, starting at `from`, at most `count` times.
-    /// Returns the id to continue with; see [`Store::changes`].
+    /// Goes through up to `changes_max` changes of the history, starting at `from`, and calls
+    /// `visit` with the key of each. Returns the id to continue from; see [`Store::visit_changes`].
     pub fn visit_changes(
         &self,
         from: EventId,
-        count: usize,
+        changes_max: usize,
         visit: impl FnMut(&[u8]),
     ) -> Result<EventId, Compacted> {
-        self.read().visit_changes(from, count, visit)
+        self.read().visit_changes(from, changes_max, visit)
     }
 
-    /// The revision to compact the history to, if the history takes more than `bytes_max`.
-    /// Compacting to that revision drops at most `count` changes, unless a single transaction has
-    /// more. `None` if no compaction is due.
-    pub fn due_compaction_revision(&self, bytes_max: u64, count: usize) -> Option<u64> {
+    /// Decides whether the history must be compacted, which is the case if it uses more than
+    /// `bytes_max` bytes. Returns the oldest revision to keep, or `None` if no compaction is due.
+    /// The compaction drops at most `changes_max` changes, unless a single transaction has more.
+    pub fn due_compaction_revision(&self, bytes_max: u64, changes_max: usize) -> Option<u64> {
         let store = self.read();
-        let excess = store.history.bytes().saturating_sub(bytes_max);
-        if excess == 0 {
+        let excess_bytes = store.history.bytes().saturating_sub(bytes_max);
+        if excess_bytes == 0 {
             return None;
         }
         // Free a little extra, so that the next compaction is not due immediately.
-        let bytes = excess + bytes_max / 16;
-        let (first, last) = (store.oldest_revision(), store.revision());
-        let revision = store.history.compaction_target(bytes, count).unwrap_or(last);
-        // At least one revision is dropped, even if it has more than `count` changes.
-        let revision = revision.max(first + 1).min(last);
-        (first < revision).then_some(revision)
+        let bytes_to_free = excess_bytes + bytes_max / 16;
+        let (oldest_revision, current_revision) = (store.oldest_revision(), store.revision());
+        let revision =
+            store.history.compaction_target(bytes_to_free, changes_max).unwrap_or(current_revision);
+        // At least one revision is dropped, even if it has more than `changes_max` changes.
+        let revision = revision.max(oldest_revision + 1).min(current_revision);
+        (oldest_revision < revision).then_some(revision)
     }
 
-    /// A clone of the store in its current state, in O(1). Drop it soon: while it exists, each
-    /// change of the store copies the parts of the key tree that it touches.
+    /// A clone of the store in its current state, in O(1). Drop the clone soon: while it exists,
+    /// each write to the store has to copy the parts of the key tree that the write touches.
     pub fn view(&self) -> Store {
         self.read().clone()
     }
 
     /// Takes the view saved by the [`LogCommand::Checkpoint`] at this index. `None` if that command
     /// has not been applied yet, or the view was already taken or replaced.
-    pub fn take_checkpoint(&self, index: Index) -> Option<Store> {
+    pub fn remove_checkpoint(&self, index: Index) -> Option<Store> {
         let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         checkpoint.take_if(|(at, _)| *at == index).map(|(_, store)| store)
     }
 
     /// The log index of the checkpoint whose view has not been taken yet, if any. As long as that
     /// view exists, values that were deleted after the checkpoint stay in memory.
-    pub fn checkpoint(&self) -> Option<Index> {
+    pub fn checkpoint_index(&self) -> Option<Index> {
         let checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         checkpoint.as_ref().map(|(index, _)| *index)
     }
 
     /// The revision at which this cluster last started or stopped serving slots; 0 if it never did.
     pub fn last_move_revision(&self) -> u64 {
-        self.read().moves.boundaries.last()
+        self.read().moves.boundaries.last_move_revision()
     }
 
     /// A digest that is faster to compute than [`Store::digest`]: it covers only the sizes of the
-    /// history and of the saved answers, not their contents. This method holds the lock and copies
-    /// all values, so use it only for small stores, such as those of the simulator.
+    /// history and of the answers saved for retried writes, not their contents. This method holds
+    /// the lock and copies all values, so use it only for small stores, such as the simulator's.
     pub fn partial_digest(&self) -> u64 {
         partial_digest(&self.read())
     }
 
-    /// See [`Store::history_size`].
+    /// The number of changes in the history, and about how many bytes they take.
     pub fn history_size(&self) -> (u64, u64) {
         self.read().history_size()
     }
@@ -182,9 +190,9 @@ impl SharedStore {
     }
 
     /// Replaces the store with a copy that has [higher revisions](Store::with_revisions_raised).
-    pub fn raise_revisions(&mut self, by: u64) {
-        let raised = self.view().with_revisions_raised(by);
-        self.replace(raised);
+    pub fn raise_revisions(&mut self, amount: u64) {
+        let raised_store = self.view().with_revisions_raised(amount);
+        self.replace(raised_store);
     }
 
     /// Locks the store for reading. A panic while applying a command poisons the lock and stops the
@@ -198,12 +206,12 @@ impl SharedStore {
             let mut guard = self.store.write().unwrap_or_else(PoisonError::into_inner);
             std::mem::replace(&mut *guard, store)
         };
-        // Freeing the old map takes a while, so it is not done under the lock.
+        // Freeing the old store takes a while, so it is not done under the lock.
         drop(old);
-        self.notify(Notice::Changed);
+        self.notify(StoreNotice::Changed);
     }
 
-    fn notify(&self, notice: Notice<'_>) {
+    fn notify(&self, notice: StoreNotice<'_>) {
         if let Some(listener) = self.listener.get() {
             listener(notice);
         }
@@ -217,7 +225,7 @@ impl Clone for SharedStore {
             listener: Arc::clone(&self.listener),
             checkpoint: Arc::clone(&self.checkpoint),
             leader_timers: Arc::clone(&self.leader_timers),
-            restoring: None,
+            snapshot_decoder: None,
         }
     }
 }
@@ -225,7 +233,7 @@ impl Clone for SharedStore {
 impl StateMachine for SharedStore {
     type Reply = Reply;
 
-    fn apply(&mut self, at: LogPosition, command: &Bytes) -> Reply {
+    fn apply(&mut self, position: LogPosition, command: &Bytes) -> Reply {
         let command = match LogCommand::decode(command) {
             Ok(command) => command,
             Err(malformed) => {
@@ -233,31 +241,31 @@ impl StateMachine for SharedStore {
                 // from the replicas that can decode it.
                 assert!(
                     LogCommand::is_known(command),
-                    "another version of this program wrote entry {at}; start that version: {malformed}"
+                    "another version of this program wrote entry {position}; start that version: {malformed}"
                 );
                 return Reply::Malformed(malformed);
             }
         };
         if command == LogCommand::Checkpoint {
             let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
-            *checkpoint = Some((at.index, self.view()));
+            *checkpoint = Some((position.index, self.view()));
             return Reply::Checkpoint;
         }
-        if command.is_short() {
+        if command.is_quick() {
             let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
-            let reply = store.apply_at(at, command);
+            let reply = store.apply_at(position, command);
             drop(store);
-            self.notify(Notice::Changed);
+            self.notify(StoreNotice::Changed);
             return reply;
         }
-        // Apply a slow command to a clone, while readers keep using the old store. No other handle
-        // changes the store, so replacing the store with the clone afterwards loses nothing.
-        let mut next = self.view();
+        // Apply a slow command to a clone, while readers keep using the old store. Only this handle
+        // changes the store, so no write is lost when the clone replaces the store afterwards.
+        let mut next_store = self.view();
         if matches!(command, LogCommand::Compact(_)) {
-            self.notify(Notice::Compacting(&next));
+            self.notify(StoreNotice::Compacting(&next_store));
         }
-        let reply = next.apply_at(at, command);
-        self.replace(next);
+        let reply = next_store.apply_at(position, command);
+        self.replace(next_store);
         reply
     }
 
@@ -265,18 +273,18 @@ impl StateMachine for SharedStore {
         Box::new(SnapshotEncoder::new(self.view()))
     }
 
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
-            Restore::Begin => self.restoring = Some(Box::new(SnapshotDecoder::new())),
-            Restore::Piece(piece) => {
-                let restoring = self.restoring.as_mut();
-                restoring
+            RestoreStep::Begin => self.snapshot_decoder = Some(Box::new(SnapshotDecoder::new())),
+            RestoreStep::Piece(piece) => {
+                let decoder = self.snapshot_decoder.as_mut();
+                decoder
                     .ok_or_else(|| Malformed::new("got a snapshot piece before the restore began"))?
                     .read_piece(&piece)?;
             }
-            Restore::End => {
-                let restoring = self.restoring.take();
-                let store = restoring
+            RestoreStep::End => {
+                let decoder = self.snapshot_decoder.take();
+                let store = decoder
                     .ok_or_else(|| Malformed::new("got the snapshot end before the restore began"))?
                     .finish()?;
                 self.replace(store);
@@ -291,7 +299,7 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use super::*;
-    use crate::store::answers::{KeepValues, encode_with_retry_key};
+    use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
 
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
@@ -300,13 +308,14 @@ mod tests {
         SharedStore::new().apply(at, &Bytes::from_static(b"\x63"));
     }
 
-    /// Regression: for a write with a retry key, `apply` used to check only the kind of the outer
-    /// command. So an inner write in an old format was silently skipped.
+    /// Regression: a write with a retry key (an id for deduplication) is wrapped in an outer
+    /// command. `apply` used to check only the kind of the outer command, so it silently skipped an
+    /// inner write in an old format.
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
     fn an_entry_of_an_earlier_version_with_a_retry_key_is_not_skipped() {
         let put = Bytes::from_static(b"\x01\0\x01\0\x01\x01\x01kv");
-        let with_retry_key = encode_with_retry_key(&"x".into(), &put, KeepValues::No);
+        let with_retry_key = encode_with_retry_key(&"x".into(), &put, ValuesInAnswer::Omit);
         SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &with_retry_key);
     }
 
@@ -315,11 +324,11 @@ mod tests {
     fn readers_do_not_panic_after_a_panic_in_apply() {
         let store = SharedStore::new();
         let applier = store.clone();
-        let panicked = catch_unwind(AssertUnwindSafe(|| {
+        let result = catch_unwind(AssertUnwindSafe(|| {
             let _guard = applier.store.write();
             panic!("a bug in apply");
         }));
-        assert!(panicked.is_err() && store.store.is_poisoned());
+        assert!(result.is_err() && store.store.is_poisoned());
         assert_eq!((store.get(b"k"), store.revision()), (Ok((None, 1)), 1));
     }
 }

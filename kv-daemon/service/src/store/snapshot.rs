@@ -9,6 +9,9 @@
 //!
 //! # Bytes
 //!
+//! A *record* is a key with its value and metadata. The *history* lists the recent *changes* (puts
+//! and deletes) of keys.
+//!
 //! | bytes | field |
 //! |---|---|
 //! | 1 | version of the format: 5 |
@@ -16,7 +19,7 @@
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
 //! | 8 | number of changes in the history |
-//! | 4 | length of the ownership (0 without a shard map) |
+//! | 4 | length of the ownership, which says which keys this cluster owns (0 without a shard map) |
 //! | 4 | length of the leases, answers and moves (0 if there are none) |
 //! | n | the `carp::Ownership` as JSON |
 //! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode |
@@ -33,15 +36,19 @@
 //! | change | field |
 //! |---|---|
 //! | 8, 4 | its [`EventId`]: revision and number |
-//! | 8 | the key's lease after the change; needed because switching a key to another lease later adds no change to the history |
+//! | 8 | the key's lease after the change; stored because the key can later get another lease without a new change in the history |
 //! | | the record of the key before the change; its numeric fields, except the key length, are 0 if the key did not exist |
 //!
-//! The record after a change is not written: it equals the "before" record of the key's next change
-//! or, if there is none, the key's current record. So no value is written twice, and after a
-//! restore the history again shares its values with the records. The exception is a key whose slot
-//! (group of keys) has moved between clusters since the change. For such a key, the "after" record
-//! is written just before the change, as a dummy change whose number is 2^32 - 1. The header does
-//! not count dummy changes.
+//! In memory, a change has a "before" record and an "after" record. The snapshot stores only the
+//! "before" record, so that no value is written twice. The decoder derives the "after" record. For
+//! example, if a key was set to A and then to B, the snapshot stores A as the "before" record of
+//! the second put, and B as the key's current record. These are the "after" records of the two
+//! puts.
+//!
+//! The decoder cannot derive the "after" record if the key's slot (group of keys) has moved between
+//! clusters since the change: the key may have left this store, or changed in another cluster. The
+//! encoder then writes a *dummy change* in front of the real change. The dummy has the number
+//! 2^32 - 1 and holds the "after" record. The header does not count dummy changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -61,45 +68,46 @@ use serde::Deserialize;
 use twox_hash::XxHash64;
 
 use crate::request::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::store::answers::{Answers, StoredAnswers};
+use crate::store::answers::{AnswerList, SavedAnswers};
 use crate::store::history::{Change, History};
 use crate::store::leases::{Leases, StoredLeases};
 use crate::store::moves::Moves;
 use crate::store::ordered_map::Builder;
-use crate::store::record::{COUNTER_MAX, Key, Stored};
+use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 use crate::store::{Store, codec};
 
-const VERSION: u8 = 5;
+const FORMAT_VERSION: u8 = 5;
 const HEADER_BYTES: usize = 41;
+/// The *head* of a record or a change is its part of fixed size, before the key and the value.
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
 /// The `EventId::number` that marks a dummy change. A dummy change holds the "after" record of the
 /// change that follows it.
-const DUMMY_CHANGE: u32 = u32::MAX;
+const DUMMY_CHANGE_NUMBER: u32 = u32::MAX;
 
 /// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. Larger
-/// pieces keep a core busy for longer while clients wait (1 MiB takes 2 ms). Smaller pieces mean
+/// pieces keep a CPU busy for longer while clients wait (1 MiB takes 2 ms). Smaller pieces mean
 /// more pauses between them.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// How many bytes the decoder reads before it lets other threads run. Reading them takes about 100
-/// us, mostly for allocating memory.
+/// How many bytes the decoder reads before it lets other threads run. Reading them takes about
+/// 100 microseconds, mostly for allocating memory.
 const BYTES_PER_YIELD: usize = 16 << 10;
 
 /// The parts of the store that are small compared with the records, and so are encoded in one go.
 #[derive(Deserialize)]
 struct Extras {
     leases: StoredLeases,
-    answers: StoredAnswers,
+    answers: AnswerList,
     moves: Moves,
 }
 
 /// Encodes a view (copy-on-write clone) of a store, piece by piece.
 pub(crate) struct SnapshotEncoder {
     view: Store,
-    /// Whether the header has been encoded.
-    has_begun: bool,
+    /// Whether the preamble (header, ownership and extras) has been encoded.
+    has_encoded_preamble: bool,
     /// The key of the last record that has been encoded.
     last_key: Option<Key>,
     /// The last change that has been encoded. Changes are encoded after all records.
@@ -108,25 +116,25 @@ pub(crate) struct SnapshotEncoder {
     has_written_dummy: bool,
     /// The bytes that did not fit into the last piece: the end of the ownership and extras, or the
     /// end of a value.
-    rest: Bytes,
+    overflow: Bytes,
 }
 
 impl SnapshotEncoder {
     pub fn new(view: Store) -> SnapshotEncoder {
-        let (last_key, last_change, rest) = (None, None, Bytes::new());
+        let (last_key, last_change, overflow) = (None, None, Bytes::new());
         SnapshotEncoder {
             view,
-            has_begun: false,
+            has_encoded_preamble: false,
             last_key,
             last_change,
             has_written_dummy: false,
-            rest,
+            overflow,
         }
     }
 
-    /// The capacity for a piece: about the size of the whole snapshot if that is less than a full
-    /// piece, so that small stores make small buffers. `other_bytes` is the size of everything but
-    /// the records and the changes.
+    /// The buffer size for a piece: the estimated size of the whole snapshot, but at most
+    /// `PIECE_BYTES`. So a small store allocates only a small buffer. `other_bytes` is the size of
+    /// everything but the records and the changes.
     fn piece_capacity(&self, other_bytes: u64) -> usize {
         let total = other_bytes
             + self.view.bytes
@@ -135,12 +143,13 @@ impl SnapshotEncoder {
         usize::try_from(total).map_or(PIECE_BYTES, |total| total.min(PIECE_BYTES))
     }
 
-    /// Encodes the header, the ownership and the extras. They may take more than a piece.
-    fn encode_beginning(&self) -> Vec<u8> {
+    /// Encodes the header, the ownership and the extras. They may be larger than one piece.
+    fn encode_preamble(&self) -> Vec<u8> {
         let store = &self.view;
-        // A typical answer is encoded in less than half of the memory that is counted for it.
-        let estimate = 1024 + store.answers_size().1 / 2;
-        let mut out = Vec::with_capacity(self.piece_capacity(estimate));
+        // Estimate the size of the preamble from the answers that are saved for retried writes. A
+        // typical answer is less than half as large when encoded as it is in memory.
+        let estimated_bytes = 1024 + store.answer_count_and_bytes().1 / 2;
+        let mut out = Vec::with_capacity(self.piece_capacity(estimated_bytes));
         out.resize(HEADER_BYTES, 0);
         put_ownership(&mut out, store);
         let ownership_length = out.len() - HEADER_BYTES;
@@ -154,25 +163,25 @@ impl SnapshotEncoder {
 
 impl SnapshotSource for SnapshotEncoder {
     fn next_piece(&mut self) -> Option<Bytes> {
-        let mut piece = match mem::replace(&mut self.has_begun, true) {
-            false => self.encode_beginning(),
+        let mut piece = match mem::replace(&mut self.has_encoded_preamble, true) {
+            false => self.encode_preamble(),
             true => Vec::new(),
         };
         if PIECE_BYTES < piece.len() {
-            self.rest = piece.into();
-            return Some(self.rest.split_to(PIECE_BYTES));
+            self.overflow = piece.into();
+            return Some(self.overflow.split_to(PIECE_BYTES));
         }
         if piece.is_empty() {
-            piece.reserve_exact(self.piece_capacity(self.rest.len() as u64));
+            piece.reserve_exact(self.piece_capacity(self.overflow.len() as u64));
         }
-        self.rest.advance(append_what_fits(&mut piece, &self.rest));
-        if !self.rest.is_empty() {
+        self.overflow.advance(append_what_fits(&mut piece, &self.overflow));
+        if !self.overflow.is_empty() {
             return Some(Bytes::from(piece));
         }
         if self.last_change.is_none() {
             self.put_records(&mut piece);
         }
-        if self.rest.is_empty() {
+        if self.overflow.is_empty() {
             self.put_changes(&mut piece);
         }
         (!piece.is_empty()).then(|| Bytes::from(piece))
@@ -186,42 +195,44 @@ impl SnapshotEncoder {
             Some(key) => Bound::Excluded(key.as_bytes()),
             None => Bound::Unbounded,
         };
-        let mut last = None;
+        let mut last_key = None;
         for (key, stored) in self.view.map.range(from) {
             if PIECE_BYTES < piece.len() + RECORD_HEAD_BYTES + key.as_bytes().len() {
                 break;
             }
-            piece.extend_from_slice(&record_head(key, Some(stored)));
+            piece.extend_from_slice(&encode_record_head(key, Some(stored)));
             piece.extend_from_slice(key.as_bytes());
-            last = Some(key);
-            // Clone the value only if it does not fit: a clone writes to a reference count that is
-            // probably not in the CPU cache.
-            let copied = append_what_fits(piece, &stored.value);
-            if copied < stored.value.len() {
-                self.rest = stored.value.slice(copied..);
+            last_key = Some(key);
+            // Keep a reference to the value (in `overflow`) only if the value does not fit. A new
+            // reference is slow, because the reference count is probably not in the CPU cache.
+            let copied_bytes = append_what_fits(piece, &stored.value);
+            if copied_bytes < stored.value.len() {
+                self.overflow = stored.value.slice(copied_bytes..);
                 break;
             }
         }
-        if let Some(last) = last {
-            self.last_key = Some(last.clone());
+        if let Some(last_key) = last_key {
+            self.last_key = Some(last_key.clone());
         }
     }
 
     /// Adds as many changes as fit, if all records have been encoded.
     fn put_changes(&mut self, piece: &mut Vec<u8>) {
-        let last_key = self.view.map.range_down(Bound::Unbounded::<&[u8]>).next();
-        if last_key.map(|(key, _)| key) != self.last_key.as_ref() {
+        let last_record = self.view.map.reverse_range(Bound::Unbounded::<&[u8]>).next();
+        if last_record.map(|(key, _)| key) != self.last_key.as_ref() {
             return;
         }
-        let mut changes = self.view.history.before(self.last_change).peekable();
+        let mut changes = self.view.history.changes_before(self.last_change).peekable();
         while let Some(&(id, change)) = changes.peek()
-            && self.rest.is_empty()
+            && self.overflow.is_empty()
             && piece.len() + CHANGE_HEAD_BYTES + change.key.as_bytes().len() <= PIECE_BYTES
         {
+            // A change that needs a dummy takes two rounds of this loop: the first writes the
+            // dummy, and the second writes the change itself.
             self.has_written_dummy = !self.has_written_dummy
                 && self.view.has_moved_since(change.key.as_bytes(), id.revision);
             let (number, record) = if self.has_written_dummy {
-                (DUMMY_CHANGE, change.after.as_ref())
+                (DUMMY_CHANGE_NUMBER, change.after.as_ref())
             } else {
                 self.last_change = changes.next().map(|(id, _)| *id);
                 (id.number, change.before.as_ref())
@@ -231,23 +242,23 @@ impl SnapshotEncoder {
             head[..8].copy_from_slice(&id.revision.to_le_bytes());
             head[8..12].copy_from_slice(&number.to_le_bytes());
             head[12..20].copy_from_slice(&lease.to_le_bytes());
-            head[20..].copy_from_slice(&record_head(&change.key, record));
+            head[20..].copy_from_slice(&encode_record_head(&change.key, record));
             piece.extend_from_slice(&head);
             piece.extend_from_slice(change.key.as_bytes());
-            let Some(Stored { value, .. }) = record else { continue };
-            let copied = append_what_fits(piece, value);
-            if copied < value.len() {
-                self.rest = value.slice(copied..);
+            let Some(StoredRecord { value, .. }) = record else { continue };
+            let copied_bytes = append_what_fits(piece, value);
+            if copied_bytes < value.len() {
+                self.overflow = value.slice(copied_bytes..);
             }
         }
     }
 }
 
 fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, extras_length: usize) {
-    out.put_u8(VERSION);
+    out.put_u8(FORMAT_VERSION);
     out.put_u64_le(store.revision);
     out.put_u64_le(store.key_count());
-    out.put_u64_le(store.history.first());
+    out.put_u64_le(store.history.oldest_revision());
     out.put_u64_le(store.history.len() as u64);
     out.put_u32_le(
         u32::try_from(ownership_length).expect("the ownership is at most 32 MiB of JSON"),
@@ -256,11 +267,14 @@ fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, ext
 }
 
 /// Appends the leases, answers and moves; nothing if there are none.
-fn put_extras(out: &mut Vec<u8>, Store { leases, answers, moves, .. }: &Store) {
-    if answers.oldest().is_some() || leases.were_ever_granted() || *moves != Moves::default() {
+fn put_extras(out: &mut Vec<u8>, Store { leases, saved_answers, moves, .. }: &Store) {
+    if saved_answers.oldest_index().is_some()
+        || leases.were_ever_granted()
+        || *moves != Moves::default()
+    {
         // bincode encodes the fields of `Extras` one after the other.
         codec::encode(&leases.to_stored(), out);
-        answers.encode(out);
+        saved_answers.encode(out);
         codec::encode(moves, out);
     }
 }
@@ -273,7 +287,7 @@ fn put_ownership(out: &mut Vec<u8>, store: &Store) {
 }
 
 /// Encodes a record without its key and value. `stored` is `None` if the key does not exist.
-fn record_head(key: &Key, stored: Option<&Stored>) -> [u8; RECORD_HEAD_BYTES] {
+fn encode_record_head(key: &Key, stored: Option<&StoredRecord>) -> [u8; RECORD_HEAD_BYTES] {
     let mut head = [0; RECORD_HEAD_BYTES];
     if let Some(stored) = stored {
         let numbers = [stored.create_revision, stored.mod_revision, stored.version, stored.lease];
@@ -286,9 +300,9 @@ fn record_head(key: &Key, stored: Option<&Stored>) -> [u8; RECORD_HEAD_BYTES] {
 
 /// Copies as much of `value` into the piece as fits. Returns the number of bytes copied.
 fn append_what_fits(piece: &mut Vec<u8>, value: &[u8]) -> usize {
-    let copied = value.len().min(PIECE_BYTES - piece.len());
-    piece.extend_from_slice(&value[..copied]);
-    copied
+    let copied_bytes = value.len().min(PIECE_BYTES - piece.len());
+    piece.extend_from_slice(&value[..copied_bytes]);
+    copied_bytes
 }
 
 /// The XXH64 of the snapshot of a store.
@@ -301,15 +315,20 @@ pub(crate) fn digest(store: &Store) -> u64 {
     hasher.finish()
 }
 
-/// A digest of everything in a store but the contents of its history and of its answers.
+/// A digest of a store that covers only the sizes of the history and of the saved answers, not
+/// their contents. Everything else is covered in full.
 pub(crate) fn partial_digest(store: &Store) -> u64 {
-    let Store { map, revision, bytes, history, leases, answers: _, ownership: _, moves } = store;
+    let Store { map, revision, bytes, history, leases, saved_answers: _, ownership: _, moves } =
+        store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
-    let sizes = (store.history_size(), store.answers_size());
-    codec::encode(&(revision, history.first(), sizes, leases.to_stored(), moves), &mut out);
+    let sizes = (store.history_size(), store.answer_count_and_bytes());
+    codec::encode(
+        &(revision, history.oldest_revision(), sizes, leases.to_stored(), moves),
+        &mut out,
+    );
     put_ownership(&mut out, store);
     for (key, stored) in map {
-        out.extend_from_slice(&record_head(key, Some(stored)));
+        out.extend_from_slice(&encode_record_head(key, Some(stored)));
         out.extend_from_slice(key.as_bytes());
         out.extend_from_slice(&stored.value);
     }
@@ -320,9 +339,9 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
 /// within one piece is read in place; only a field that spans pieces is collected in a buffer
 /// first.
 pub(crate) struct SnapshotDecoder {
-    /// The store. Its map is complete when all records have been read.
+    /// The store that is being built. Its map stays empty until all records have been read.
     store: Store,
-    map: Builder<Key, Stored>,
+    map_builder: Builder<Key, StoredRecord>,
     /// The number of records that the header announced.
     record_count: u64,
     /// The length of the encoded `Extras`.
@@ -332,62 +351,63 @@ pub(crate) struct SnapshotDecoder {
     /// The number of changes that the header announced.
     change_count: u64,
     /// For each key in `changes`: its record before the oldest change read so far.
-    oldest_records: BTreeMap<Key, Option<Stored>>,
+    oldest_records: BTreeMap<Key, Option<StoredRecord>>,
     /// The field that is expected next.
-    next: Field,
-    /// The bytes of the `next` field that arrived in earlier pieces.
-    field: Vec<u8>,
-    field_length: usize,
+    next_field: Field,
+    /// The bytes of `next_field` that arrived in earlier pieces.
+    partial_field: Vec<u8>,
+    next_field_length: usize,
 }
 
+/// The field of the snapshot that the decoder expects next.
 enum Field {
     Header,
     Ownership,
     Extras,
     RecordHead,
     /// A key comes next. Holds the record so far (without its value) and the value's length.
-    Key(Stored, usize),
-    Value(Key, Stored),
+    Key(StoredRecord, usize),
+    Value(Key, StoredRecord),
     ChangeHead,
     /// The key of a change comes next. Also holds the record before the change (without its value)
     /// and the value's length.
-    ChangeKey(ChangeHead, Stored, usize),
-    ChangeValue(ChangeHead, Key, Stored),
+    ChangeKey(ChangeHead, StoredRecord, usize),
+    ChangeValue(ChangeHead, Key, StoredRecord),
     /// No field is expected: the snapshot is complete.
     End,
     /// No field is expected: a piece was refused, so the whole snapshot is invalid.
-    Refused,
+    Invalid,
 }
 
 struct ChangeHead {
     id: EventId,
     /// The lease after the change.
-    lease: u64,
+    lease_after: u64,
 }
 
 impl SnapshotDecoder {
     pub fn new() -> SnapshotDecoder {
         SnapshotDecoder {
             store: Store::default(),
-            map: Builder::new(),
+            map_builder: Builder::new(),
             record_count: 0,
             extras_length: 0,
             changes: Vec::new(),
             change_count: 0,
             oldest_records: BTreeMap::new(),
-            next: Field::Header,
-            field: Vec::new(),
-            field_length: HEADER_BYTES,
+            next_field: Field::Header,
+            partial_field: Vec::new(),
+            next_field_length: HEADER_BYTES,
         }
     }
 
     /// Reads the next piece.
     pub fn read_piece(&mut self, piece: &[u8]) -> Result<(), Malformed> {
         if piece.is_empty() || PIECE_BYTES_MAX < piece.len() {
-            self.next = Field::Refused;
+            self.next_field = Field::Invalid;
             return Err(malformed(format_args!("invalid piece size: {} bytes", piece.len())));
         }
-        if matches!(self.next, Field::Refused) {
+        if matches!(self.next_field, Field::Invalid) {
             return Err(malformed(format_args!("an earlier piece was refused")));
         }
         let (mut unread, mut unread_at_last_yield) = (piece, piece.len());
@@ -396,23 +416,24 @@ impl SnapshotDecoder {
                 unread_at_last_yield = unread.len();
                 yield_if_due();
             }
-            if matches!(self.next, Field::End) {
+            if matches!(self.next_field, Field::End) {
                 if unread.is_empty() {
                     return Ok(());
                 }
-                self.next = Field::Refused;
+                self.next_field = Field::Invalid;
                 return Err(malformed(format_args!("{} bytes after the end", unread.len())));
             }
-            let Some((bytes, rest)) = unread.split_at_checked(self.field_length - self.field.len())
+            let Some((bytes, rest)) =
+                unread.split_at_checked(self.next_field_length - self.partial_field.len())
             else {
-                self.field.extend_from_slice(unread);
+                self.partial_field.extend_from_slice(unread);
                 return Ok(());
             };
             unread = rest;
-            if self.field.is_empty() {
+            if self.partial_field.is_empty() {
                 self.read_field(Cow::Borrowed(bytes))?;
             } else {
-                let mut field = mem::take(&mut self.field);
+                let mut field = mem::take(&mut self.partial_field);
                 field.extend_from_slice(bytes);
                 self.read_field(Cow::Owned(field))?;
             }
@@ -421,36 +442,40 @@ impl SnapshotDecoder {
 
     /// Returns the store if the snapshot was complete.
     pub fn finish(self) -> Result<Store, Malformed> {
-        match self.next {
+        match self.next_field {
             Field::End => {
-                let history = History::restore(self.store.history.first(), self.changes);
+                let history = History::restore(self.store.history.oldest_revision(), self.changes);
                 Ok(Store { history, ..self.store })
             }
-            Field::Refused => Err(malformed(format_args!("one of the pieces was refused"))),
+            Field::Invalid => Err(malformed(format_args!("one of the pieces was refused"))),
             Field::Header
             | Field::Ownership
             | Field::Extras
             | Field::RecordHead
             | Field::Key(..)
             | Field::Value(..) => {
-                let (read, count) = (self.map.len(), self.record_count);
-                Err(malformed(format_args!("it ends after {read} of {count} records")))
+                let (read_count, expected_count) = (self.map_builder.len(), self.record_count);
+                Err(malformed(format_args!(
+                    "it ends after {read_count} of {expected_count} records"
+                )))
             }
             Field::ChangeHead | Field::ChangeKey(..) | Field::ChangeValue(..) => {
-                let (read, count) = (self.changes.len(), self.change_count);
-                Err(malformed(format_args!("it ends after {read} of {count} changes")))
+                let (read_count, expected_count) = (self.changes.len(), self.change_count);
+                Err(malformed(format_args!(
+                    "it ends after {read_count} of {expected_count} changes"
+                )))
             }
         }
     }
 
     fn read_field(&mut self, field: Cow<'_, [u8]>) -> Result<(), Malformed> {
-        match mem::replace(&mut self.next, Field::Refused) {
+        match mem::replace(&mut self.next_field, Field::Invalid) {
             Field::Header => {
                 let mut fields = &*field;
                 let version = fields.get_u8();
-                if version != VERSION {
+                if version != FORMAT_VERSION {
                     return Err(malformed(format_args!(
-                        "version {version}, only {VERSION} is known"
+                        "version {version}, only {FORMAT_VERSION} is known"
                     )));
                 }
                 self.store.revision = fields.get_u64_le();
@@ -472,7 +497,7 @@ impl SnapshotDecoder {
                 match ownership_length {
                     0 => self.expect_extras(),
                     length if length <= OWNERSHIP_BYTES_MAX => {
-                        self.expect(Field::Ownership, length)
+                        self.expect_field(Field::Ownership, length)
                     }
                     length => {
                         return Err(malformed(format_args!("ownership too large: {length} bytes")));
@@ -487,67 +512,72 @@ impl SnapshotDecoder {
                 self.expect_extras();
             }
             Field::Extras => {
-                let invalid = |why: &dyn Display| {
+                let invalid_extras = |why: &dyn Display| {
                     malformed(format_args!("invalid leases, answers or moves: {why}"))
                 };
-                let extras: Extras = codec::decode(&field).map_err(|why| invalid(&why))?;
-                extras.moves.validate().map_err(|why| invalid(&why))?;
+                let extras: Extras = codec::decode(&field).map_err(|why| invalid_extras(&why))?;
+                extras.moves.validate().map_err(|why| invalid_extras(&why))?;
                 self.store.moves = extras.moves;
-                self.store.leases = Leases::restore(extras.leases).map_err(|why| invalid(&why))?;
-                self.store.answers =
-                    Answers::restore(extras.answers).map_err(|why| invalid(&why))?;
+                self.store.leases =
+                    Leases::restore(extras.leases).map_err(|why| invalid_extras(&why))?;
+                self.store.saved_answers =
+                    SavedAnswers::restore(extras.answers).map_err(|why| invalid_extras(&why))?;
                 self.expect_record();
             }
             Field::RecordHead => {
                 let (stored, value_length, key_length) = read_record_head(&field);
                 self.check_record(&stored, value_length, key_length)?;
-                self.expect(Field::Key(stored, value_length), key_length);
+                self.expect_field(Field::Key(stored, value_length), key_length);
             }
             Field::Key(stored, value_length) => {
                 let key = Key::new(&field);
-                if self.map.last_key().is_some_and(|last| key <= *last) {
+                if self.map_builder.last_key().is_some_and(|last| key <= *last) {
                     return Err(malformed(format_args!("key {key:?} is out of order")));
                 }
-                self.expect(Field::Value(key, stored), value_length);
+                self.expect_field(Field::Value(key, stored), value_length);
             }
             Field::Value(key, mut stored) => {
-                stored.value = value_of(field);
+                stored.value = into_value(field);
                 self.store.bytes += (key.as_bytes().len() + stored.value.len()) as u64;
-                self.map.push(key, stored);
+                self.map_builder.push(key, stored);
                 self.expect_record();
             }
             Field::ChangeHead => {
                 let mut fields = &*field;
                 let (revision, number) = (fields.get_u64_le(), fields.get_u32_le());
-                let (id, lease) = (EventId { revision, number }, fields.get_u64_le());
+                let (id, lease_after) = (EventId { revision, number }, fields.get_u64_le());
                 let (before, value_length, key_length) = read_record_head(fields);
+                // Version 0 means that the key did not exist before the change. The other numbers
+                // of the record must then be 0 too.
                 if before.version != 0 {
                     self.check_record(&before, value_length, key_length)?;
                 }
-                let previous = self.changes.last().map(|(id, _)| *id);
-                let numbers =
+                let previous_id = self.changes.last().map(|(id, _)| *id);
+                let other_numbers =
                     (before.create_revision, before.mod_revision, before.lease, value_length);
-                let is_consistent = before.version != 0 || numbers == (0, 0, 0, 0);
-                let is_in_order = previous.is_none_or(|it| id < it || number == DUMMY_CHANGE)
-                    && (self.store.history.first()..=self.store.revision).contains(&revision)
+                let is_consistent = before.version != 0 || other_numbers == (0, 0, 0, 0);
+                let is_in_order = previous_id
+                    .is_none_or(|it| id < it || number == DUMMY_CHANGE_NUMBER)
+                    && (self.store.history.oldest_revision()..=self.store.revision)
+                        .contains(&revision)
                     && before.mod_revision <= revision;
                 if !is_in_order || !is_consistent || key_length == 0 || KEY_BYTES_MAX < key_length {
                     return Err(malformed(format_args!("an invalid change {id}")));
                 }
-                self.expect(
-                    Field::ChangeKey(ChangeHead { id, lease }, before, value_length),
+                self.expect_field(
+                    Field::ChangeKey(ChangeHead { id, lease_after }, before, value_length),
                     key_length,
                 );
             }
             Field::ChangeKey(head, before, value_length) => {
-                self.expect(Field::ChangeValue(head, Key::new(&field), before), value_length);
+                self.expect_field(Field::ChangeValue(head, Key::new(&field), before), value_length);
             }
             Field::ChangeValue(head, key, mut before) => {
-                before.value = value_of(field);
+                before.value = into_value(field);
                 self.add_change(head, key, (before.version != 0).then_some(before))?;
                 self.expect_change();
             }
-            Field::End | Field::Refused => unreachable!("no field is expected any more"),
+            Field::End | Field::Invalid => unreachable!("no field is expected any more"),
         }
         Ok(())
     }
@@ -555,44 +585,47 @@ impl SnapshotDecoder {
     fn expect_extras(&mut self) {
         match self.extras_length {
             0 => self.expect_record(),
-            length => self.expect(Field::Extras, length),
+            length => self.expect_field(Field::Extras, length),
         }
     }
 
     fn expect_record(&mut self) {
-        if (self.map.len() as u64) < self.record_count {
-            self.expect(Field::RecordHead, RECORD_HEAD_BYTES);
+        if (self.map_builder.len() as u64) < self.record_count {
+            self.expect_field(Field::RecordHead, RECORD_HEAD_BYTES);
         } else {
-            self.store.map = mem::replace(&mut self.map, Builder::new()).finish();
+            self.store.map = mem::replace(&mut self.map_builder, Builder::new()).finish();
             self.expect_change();
         }
     }
 
     fn expect_change(&mut self) {
         if (self.changes.len() as u64) < self.change_count {
-            self.expect(Field::ChangeHead, CHANGE_HEAD_BYTES);
+            self.expect_field(Field::ChangeHead, CHANGE_HEAD_BYTES);
         } else {
-            self.expect(Field::End, 0);
+            self.expect_field(Field::End, 0);
         }
     }
 
-    /// Adds a change. Changes arrive newest first, so its "after" record is already known: it is
-    /// the "before" record of the key's next newer change or, if there is none, the record in the
-    /// map.
+    /// Adds a change to the history, and derives the key's record after the change. Changes arrive
+    /// newest first. If a newer change of the key has been read, the "before" record of that newer
+    /// change is used. Otherwise the key's current record is used.
+    ///
+    /// A dummy change is not added. It only supplies the "after" record for the change read next.
     fn add_change(
         &mut self,
-        ChangeHead { id, lease }: ChangeHead,
+        ChangeHead { id, lease_after }: ChangeHead,
         key: Key,
-        before: Option<Stored>,
+        before: Option<StoredRecord>,
     ) -> Result<(), Malformed> {
         let before_newer_change = self.oldest_records.insert(key.clone(), before.clone());
-        if id.number == DUMMY_CHANGE {
+        if id.number == DUMMY_CHANGE_NUMBER {
             return Ok(());
         }
         let after = before_newer_change.unwrap_or_else(|| self.store.map.get(&key).cloned());
-        let after = after.map(|after| Stored { lease, ..after });
-        // A deleted key has no lease.
-        if after.as_ref().map_or(lease != 0, |after| after.mod_revision != id.revision) {
+        let after = after.map(|after| StoredRecord { lease: lease_after, ..after });
+        // After a write, the record must have the revision of the change. After a delete, there
+        // must be no lease.
+        if after.as_ref().map_or(lease_after != 0, |after| after.mod_revision != id.revision) {
             return Err(malformed(format_args!("change {id} does not lead to the next state")));
         }
         self.changes.push((id, Change { key, after, before }));
@@ -601,14 +634,14 @@ impl SnapshotDecoder {
 
     /// Sets the next field and its length. No memory is allocated for the field until its bytes
     /// arrive, so a corrupt length does no harm.
-    fn expect(&mut self, next: Field, length: usize) {
-        self.next = next;
-        self.field_length = length;
+    fn expect_field(&mut self, next: Field, length: usize) {
+        self.next_field = next;
+        self.next_field_length = length;
     }
 
     fn check_record(
         &self,
-        stored: &Stored,
+        stored: &StoredRecord,
         value_length: usize,
         key_length: usize,
     ) -> Result<(), Malformed> {
@@ -617,9 +650,9 @@ impl SnapshotDecoder {
                 "invalid length: key of {key_length}, value of {value_length} bytes"
             )));
         }
-        let Stored { create_revision, mod_revision, version, .. } = *stored;
+        let StoredRecord { create_revision, mod_revision, version, .. } = *stored;
         let revision = self.store.revision;
-        if !stored.is_valid_at(revision.max(self.store.moves.source_revision)) {
+        if !stored.is_valid_at(revision.max(self.store.moves.source_revision_max)) {
             return Err(malformed(format_args!(
                 "impossible revisions: a record created at {create_revision}, changed at \
                  {mod_revision}, written {version} times in a store at {revision}"
@@ -631,8 +664,8 @@ impl SnapshotDecoder {
 
 /// Reads the head of a record: the record without its value, the length of the value, and the
 /// length of the key.
-fn read_record_head(mut field: &[u8]) -> (Stored, usize, usize) {
-    let stored = Stored {
+fn read_record_head(mut field: &[u8]) -> (StoredRecord, usize, usize) {
+    let stored = StoredRecord {
         value: Bytes::new(),
         create_revision: field.get_u64_le(),
         mod_revision: field.get_u64_le(),
@@ -643,7 +676,7 @@ fn read_record_head(mut field: &[u8]) -> (Stored, usize, usize) {
 }
 
 /// Converts the bytes of a field to a value for the store.
-fn value_of(field: Cow<'_, [u8]>) -> Bytes {
+fn into_value(field: Cow<'_, [u8]>) -> Bytes {
     match field {
         Cow::Borrowed(bytes) => buffer::from_slice(bytes),
         Cow::Owned(bytes) => buffer::from_vec(bytes),

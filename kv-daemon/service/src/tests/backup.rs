@@ -16,12 +16,12 @@ fn backup_of(store: &Store) -> Vec<u8> {
 fn a_backup_has_the_whole_store() {
     let mut store = Store::default();
     for n in 0..3000 {
-        store.apply(&encoded(&put(&format!("k{n}"), &"v".repeat(n))));
+        store.apply(&encode_as_command(&put(&format!("k{n}"), &"v".repeat(n))));
     }
     let file = backup_of(&store);
     let (info, restored) = restore(&file[..]).unwrap();
     assert_eq!(restored.view(), store.without_history());
-    assert_eq!((info.revision, info.keys, info.last().index), (3001, 3000, Index(9)));
+    assert_eq!((info.revision, info.keys, info.last_entry().index), (3001, 3000, Index(9)));
     let digest = restored.view().digest();
     assert_eq!(verify(&file[..]), Ok(VerifiedBackup { info, digest }));
     assert_eq!(file.len() % 512, 32, "etcdctl requires a length of 32 modulo 512");
@@ -30,17 +30,17 @@ fn a_backup_has_the_whole_store() {
 #[test]
 fn every_flipped_bit_and_every_truncation_is_detected() {
     let mut store = Store::default();
-    store.apply(&encoded(&put("a", "1")));
+    store.apply(&encode_as_command(&put("a", "1")));
     let file = backup_of(&store);
-    for at in 0..file.len() {
+    for offset in 0..file.len() {
         for bit in 0..8 {
             let mut damaged = file.clone();
-            damaged[at] ^= 1 << bit;
+            damaged[offset] ^= 1 << bit;
             let error = verify(&damaged[..]).expect_err("a bit is flipped");
-            assert!(error.position <= at as u64, "{at}: {error}");
+            assert!(error.offset <= offset as u64, "{offset}: {error}");
         }
-        verify(&file[..at]).expect_err("the file is truncated");
+        verify(&file[..offset]).expect_err("the file is truncated");
     }
     let error = verify(&[&file[..], b"x"].concat()[..]).unwrap_err();
-    assert_eq!(error.position, file.len() as u64);
+    assert_eq!(error.offset, file.len() as u64);
 }

@@ -1,6 +1,7 @@
 //! Tests of `Call`, the state machine that serves one client request. Each test gives a call a
 //! sequence of inputs and checks the steps it returns. Times are in milliseconds. Unless a test
-//! says otherwise, the deadline is at 5000. This node is n1.
+//! says otherwise, the deadline is at 5000. The call runs on the node `ME`. The third argument of
+//! `Call::new` is the number of hops: how often the request has already been forwarded.
 
 use std::time::Duration;
 
@@ -11,10 +12,10 @@ use raft_core::state_machine::{Malformed, StateMachine};
 use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 
 use super::*;
-use crate::call::{Call, Forwarded, Input, Limits, Phase, Step, View};
+use crate::call::{Call, ForwardResult, Input, Limits, LocalView, Phase, Step};
 use crate::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Record};
 use crate::store::LeaseCommand;
-use crate::store::command::{Keys, Operation, Refusal};
+use crate::store::command::{KeyOrRange, Operation, Refusal};
 use crate::store::shared::SharedStore;
 
 const ME: NodeId = NodeId(1);
@@ -25,8 +26,8 @@ pub(super) fn ms(millis: u64) -> Time {
     Time::default() + Duration::from_millis(millis)
 }
 
-fn view_with_leader(leader: Option<NodeId>) -> View<'static> {
-    View {
+fn view_with_leader(leader: Option<NodeId>) -> LocalView<'static> {
+    LocalView {
         me: ME,
         leader,
         leader_term: None,
@@ -36,35 +37,35 @@ fn view_with_leader(leader: Option<NodeId>) -> View<'static> {
     }
 }
 
-fn view_in(phase: Phase) -> View<'static> {
-    View { phase, ..view_with_leader(Some(ME)) }
+fn view_in_phase(phase: Phase) -> LocalView<'static> {
+    LocalView { phase, ..view_with_leader(Some(ME)) }
 }
 
 fn get(level: ReadLevel) -> Request {
     Request::Get { key: bytes("k"), revision: None, level }
 }
 
-fn stale_get(max_stale: Option<u64>) -> Request {
-    get(ReadLevel::Stale { max_stale: max_stale.map(Duration::from_millis) })
+fn stale_get(max_stale_ms: Option<u64>) -> Request {
+    get(ReadLevel::Stale { max_stale: max_stale_ms.map(Duration::from_millis) })
 }
 
-fn call(request: Request) -> Call {
+fn new_call(request: Request) -> Call {
     Call::new(request, ms(5000), 0, Limits::default())
 }
 
 fn propose(request: &Request) -> Step {
-    Step::Propose(encoded(request))
+    Step::Propose(encode_as_command(request))
 }
 
 fn forward(to: NodeId) -> Step {
     Step::Forward { to, hops: 1 }
 }
 
-fn wait_until(millis: u64) -> Step {
+fn wait_until_ms(millis: u64) -> Step {
     Step::WaitToRetry { until: ms(millis) }
 }
 
-fn failed(reason: Reason, outcome: Outcome) -> Step {
+fn write_failed(reason: Reason, outcome: Outcome) -> Step {
     Step::Answer(Err(Failure { reason, outcome: Some(outcome) }))
 }
 
@@ -72,31 +73,31 @@ fn read_failed(reason: Reason) -> Step {
     Step::Answer(Err(Failure { reason, outcome: None }))
 }
 
-pub(super) fn applied(reply: Reply) -> Input {
+pub(super) fn proposal_applied(reply: Reply) -> Input {
     let at = LogPosition::new(Index(7), Term(2));
     Input::Proposed(proposals::Outcome::Applied { at, reply })
 }
 
-fn refused(refusal: ProposalRefusal) -> Input {
+fn proposal_refused(refusal: ProposalRefusal) -> Input {
     Input::Proposed(proposals::Outcome::Refused(refusal))
 }
 
 fn not_leader(leader: Option<NodeId>) -> Input {
-    refused(ProposalRefusal::NotLeader { leader })
+    proposal_refused(ProposalRefusal::NotLeader { leader })
 }
 
-fn unknown(cause: UnknownCause) -> Input {
+fn proposal_unknown(cause: UnknownCause) -> Input {
     Input::Proposed(proposals::Outcome::Unknown(cause))
 }
 
 const NOT_APPLIED: Input = Input::Proposed(proposals::Outcome::NotApplied);
 
 fn forwarded_failure(reason: Reason, outcome: Option<Outcome>) -> Input {
-    Input::Forwarded(Forwarded::Answered(Err(Failure { reason, outcome })))
+    Input::Forwarded(ForwardResult::Answered(Err(Failure { reason, outcome })))
 }
 
 fn reply_to_put() -> Reply {
-    succeeded(4, vec![OperationResult::Put { created: true, version: 1 }])
+    success_reply(4, vec![OperationResult::Put { created: true, version: 1 }])
 }
 
 fn answer_to_put() -> Answer {
@@ -104,83 +105,85 @@ fn answer_to_put() -> Answer {
 }
 
 /// Wraps a call, so that a test can check each step that the call returns.
-struct Run(Call);
+struct CallTester(Call);
 
-impl Run {
-    /// Gives `input` to the call at time `now`, with `leader` as the known leader, and checks the
+impl CallTester {
+    /// Gives `input` to the call at time `now_ms`, with `leader` as the known leader, and checks the
     /// step that the call returns.
     #[track_caller]
-    fn step(&mut self, now: u64, leader: Option<NodeId>, input: Input, expected: Step) {
-        let step = self.0.step(ms(now), &view_with_leader(leader), input.clone());
-        assert_eq!(step, expected, "at {now} ms after {input:?}");
+    fn assert_step(&mut self, now_ms: u64, leader: Option<NodeId>, input: Input, expected: Step) {
+        let step = self.0.step(ms(now_ms), &view_with_leader(leader), input.clone());
+        assert_eq!(step, expected, "at {now_ms} ms after {input:?}");
     }
 }
 
 #[test]
 fn a_leader_proposes_and_answers_with_what_was_applied() {
     let request = put("k", "v");
-    let check = |request: &Request, reply, answer| {
-        let mut run = Run(call(request.clone()));
-        run.step(0, Some(ME), Input::Begin, propose(request));
-        run.step(5, Some(ME), applied(reply), Step::Answer(answer));
+    let assert_answer = |request: &Request, reply, answer| {
+        let mut run = CallTester(new_call(request.clone()));
+        run.assert_step(0, Some(ME), Input::Begin, propose(request));
+        run.assert_step(5, Some(ME), proposal_applied(reply), Step::Answer(answer));
     };
-    check(&request, reply_to_put(), Ok(answer_to_put()));
+    assert_answer(&request, reply_to_put(), Ok(answer_to_put()));
 
     let record =
         Record { value: bytes("v"), create_revision: 1, mod_revision: 3, version: 2, lease: 0 };
-    let failed = failed_compare(9, vec![OperationResult::Got(Some(record))]);
+    let compare_failed = failed_compare_reply(9, vec![OperationResult::Got(Some(record))]);
     let answer = Answer::ConditionFailed { current: Some(3), revision: 9 };
-    check(&request, failed, Ok(answer));
+    assert_answer(&request, compare_failed, Ok(answer));
 
     let malformed = Reply::Malformed(Malformed::new("no"));
     let reason = Reason::Invalid { why: "no".into() };
     let failure = Failure { reason, outcome: Some(Outcome::NotApplied) };
-    check(&request, malformed, Err(failure));
+    assert_answer(&request, malformed, Err(failure));
 
-    let reply = succeeded(4, vec![OperationResult::Deleted { deleted: 1 }]);
-    // If a put gets the reply of a delete, that reply must have been saved for another write with
-    // the same retry key.
+    let reply = success_reply(4, vec![OperationResult::Deleted { deleted: 1 }]);
+    // The store saves the reply of a write under the write's retry key (idempotency key), and gives
+    // the saved reply to any later write with that key. Here a put gets the reply of a delete. The
+    // call concludes that the client has used one retry key for two different writes.
     let failure = Failure { reason: Reason::RetryKeyReused, outcome: Some(Outcome::NotApplied) };
-    check(&request, reply.clone(), Err(failure));
+    assert_answer(&request, reply.clone(), Err(failure));
     let answer = Ok(Answer::Deleted { deleted: 1, revision: 4 });
-    check(&delete("k"), reply, answer);
+    assert_answer(&delete("k"), reply, answer);
 }
 
-/// The outcome is `NotApplied` if the command never reached the log, and `Unknown` if it may have.
+/// The outcome says whether a failed write took effect. A refused proposal is `NotApplied`. If the
+/// command might still be committed, the outcome is `Unknown`.
 #[test]
-fn each_result_of_a_proposal_has_its_true_outcome() {
+fn a_failed_proposal_reports_whether_it_may_have_been_applied() {
     use Outcome::{NotApplied, Unknown};
     let too_large = ProposalRefusal::TooLarge { bytes: 9, bytes_max: 8 };
     let table = [
-        (refused(ProposalRefusal::Busy), Reason::Busy, NotApplied),
-        (refused(ProposalRefusal::NoSpace), Reason::NoSpace, NotApplied),
-        (refused(ProposalRefusal::Deadline), Reason::Deadline, NotApplied),
-        (refused(ProposalRefusal::Stopped), Reason::ShuttingDown, NotApplied),
-        (refused(too_large), Reason::TooLarge { bytes_max: 8 }, NotApplied),
-        (unknown(UnknownCause::Deadline), Reason::Deadline, Unknown),
-        (unknown(UnknownCause::CoveredBySnapshot), Reason::LeaderLost, Unknown),
-        (unknown(UnknownCause::Stopped), Reason::ShuttingDown, Unknown),
-        (unknown(UnknownCause::Failed), Reason::ShuttingDown, Unknown),
+        (proposal_refused(ProposalRefusal::Busy), Reason::Busy, NotApplied),
+        (proposal_refused(ProposalRefusal::NoSpace), Reason::NoSpace, NotApplied),
+        (proposal_refused(ProposalRefusal::Deadline), Reason::Deadline, NotApplied),
+        (proposal_refused(ProposalRefusal::Stopped), Reason::ShuttingDown, NotApplied),
+        (proposal_refused(too_large), Reason::TooLarge { bytes_max: 8 }, NotApplied),
+        (proposal_unknown(UnknownCause::Deadline), Reason::Deadline, Unknown),
+        (proposal_unknown(UnknownCause::CoveredBySnapshot), Reason::LeaderLost, Unknown),
+        (proposal_unknown(UnknownCause::Stopped), Reason::ShuttingDown, Unknown),
+        (proposal_unknown(UnknownCause::Failed), Reason::ShuttingDown, Unknown),
         (Input::DeadlinePassed, Reason::Deadline, Unknown),
     ];
     let request = put("k", "v");
     for (input, reason, outcome) in table {
-        let mut run = Run(call(request.clone()));
-        run.step(0, Some(ME), Input::Begin, propose(&request));
-        run.step(9, Some(ME), input, failed(reason, outcome));
+        let mut run = CallTester(new_call(request.clone()));
+        run.assert_step(0, Some(ME), Input::Begin, propose(&request));
+        run.assert_step(9, Some(ME), input, write_failed(reason, outcome));
     }
 }
 
-/// The outcome that the leader reports is passed on. If the leader reports none, the outcome is
-/// `Unknown`.
+/// The call passes on the outcome that the leader reports. If the leader reports none, the outcome
+/// is `Unknown`.
 #[test]
 fn each_result_of_a_forwarded_write_has_its_true_outcome() {
     use Outcome::{NotApplied, Unknown};
-    let mismatch =
+    let mismatch_reason =
         Reason::Invalid { why: "the answer of the other node does not match the request".into() };
     let wrong_answer = Answer::Deleted { deleted: 1, revision: 4 };
     let table = [
-        (Input::Forwarded(Forwarded::Broken), Reason::LeaderLost, Unknown),
+        (Input::Forwarded(ForwardResult::Unanswered), Reason::LeaderLost, Unknown),
         (Input::DeadlinePassed, Reason::Deadline, Unknown),
         (forwarded_failure(Reason::Busy, Some(NotApplied)), Reason::Busy, NotApplied),
         (forwarded_failure(Reason::NoLeader, Some(NotApplied)), Reason::NoLeader, NotApplied),
@@ -188,40 +191,40 @@ fn each_result_of_a_forwarded_write_has_its_true_outcome() {
         (forwarded_failure(Reason::ShuttingDown, Some(Unknown)), Reason::ShuttingDown, Unknown),
         (forwarded_failure(Reason::Busy, None), Reason::Busy, Unknown),
         (forwarded_failure(Reason::ShuttingDown, None), Reason::ShuttingDown, Unknown),
-        (Input::Forwarded(Forwarded::Answered(Ok(wrong_answer))), mismatch, Unknown),
+        (Input::Forwarded(ForwardResult::Answered(Ok(wrong_answer))), mismatch_reason, Unknown),
     ];
     for (input, reason, outcome) in table {
-        let mut run = Run(call(put("k", "v")));
-        run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-        run.step(9, Some(OTHER), input, failed(reason, outcome));
+        let mut run = CallTester(new_call(put("k", "v")));
+        run.assert_step(0, Some(OTHER), Input::Begin, forward(OTHER));
+        run.assert_step(9, Some(OTHER), input, write_failed(reason, outcome));
     }
-    let done = Input::Forwarded(Forwarded::Answered(Ok(answer_to_put())));
-    let mut run = Run(call(put("k", "v")));
-    run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-    run.step(9, Some(OTHER), done, Step::Answer(Ok(answer_to_put())));
+    let success = Input::Forwarded(ForwardResult::Answered(Ok(answer_to_put())));
+    let mut run = CallTester(new_call(put("k", "v")));
+    run.assert_step(0, Some(OTHER), Input::Begin, forward(OTHER));
+    run.assert_step(9, Some(OTHER), success, Step::Answer(Ok(answer_to_put())));
     // The leader did not answer before the deadline, so the reason is `Deadline`, not `LeaderLost`.
-    let mut run = Run(call(put("k", "v")));
-    run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-    let no_answer = Input::Forwarded(Forwarded::Broken);
-    run.step(5000, Some(OTHER), no_answer, failed(Reason::Deadline, Unknown));
+    let mut run = CallTester(new_call(put("k", "v")));
+    run.assert_step(0, Some(OTHER), Input::Begin, forward(OTHER));
+    let no_answer = Input::Forwarded(ForwardResult::Unanswered);
+    run.assert_step(5000, Some(OTHER), no_answer, write_failed(Reason::Deadline, Unknown));
 }
 
 /// If the outcome of a write is unknown, the call ends. The write must not be sent again.
 #[test]
 fn a_write_with_unknown_outcome_is_never_sent_again() {
     let unknown_results = [
-        (ME, unknown(UnknownCause::Deadline)),
-        (ME, unknown(UnknownCause::CoveredBySnapshot)),
-        (ME, unknown(UnknownCause::Stopped)),
-        (ME, unknown(UnknownCause::Failed)),
+        (ME, proposal_unknown(UnknownCause::Deadline)),
+        (ME, proposal_unknown(UnknownCause::CoveredBySnapshot)),
+        (ME, proposal_unknown(UnknownCause::Stopped)),
+        (ME, proposal_unknown(UnknownCause::Failed)),
         (ME, Input::DeadlinePassed),
-        (OTHER, Input::Forwarded(Forwarded::Broken)),
+        (OTHER, Input::Forwarded(ForwardResult::Unanswered)),
         (OTHER, Input::DeadlinePassed),
         (OTHER, forwarded_failure(Reason::ShuttingDown, Some(Outcome::Unknown))),
         (OTHER, forwarded_failure(Reason::TooManyHops, None)),
     ];
     for (leader, input) in unknown_results {
-        let mut call = call(put("k", "v"));
+        let mut call = new_call(put("k", "v"));
         call.step(ms(0), &view_with_leader(Some(leader)), Input::Begin);
         let step = call.step(ms(1), &view_with_leader(Some(leader)), input.clone());
         let Step::Answer(Err(failure)) = step else {
@@ -233,42 +236,58 @@ fn a_write_with_unknown_outcome_is_never_sent_again() {
 
 #[test]
 fn without_a_leader_a_request_waits_two_seconds() {
-    for (request, end) in [
-        (put("k", "v"), failed(Reason::NoLeader, Outcome::NotApplied)),
+    for (request, final_step) in [
+        (put("k", "v"), write_failed(Reason::NoLeader, Outcome::NotApplied)),
         (get(ReadLevel::Linearizable), read_failed(Reason::NoLeader)),
     ] {
-        let mut run = Run(call(request));
-        run.step(100, None, Input::Begin, wait_until(2100));
+        let mut run = CallTester(new_call(request));
+        run.assert_step(100, None, Input::Begin, wait_until_ms(2100));
         // There is still no leader. The wait continues and does not start again.
-        run.step(900, None, Input::Waited, wait_until(2100));
-        run.step(2100, None, Input::Waited, end);
+        run.assert_step(900, None, Input::Waited, wait_until_ms(2100));
+        run.assert_step(2100, None, Input::Waited, final_step);
     }
 }
 
 #[test]
 fn a_request_waits_no_longer_than_its_deadline() {
-    let mut run = Run(Call::new(put("k", "v"), ms(300), 0, Limits::default()));
-    run.step(100, None, Input::Begin, wait_until(300));
-    run.step(300, Some(ME), Input::Waited, failed(Reason::NoLeader, Outcome::NotApplied));
-    let end = failed(Reason::Deadline, Outcome::NotApplied);
-    let mut run = Run(Call::new(put("k", "v"), ms(300), 0, Limits::default()));
-    run.step(300, Some(ME), Input::Begin, end);
-    let mut run = Run(Call::new(get(ReadLevel::Linearizable), ms(300), 0, Limits::default()));
-    run.step(100, None, Input::Begin, wait_until(300));
-    run.step(300, None, Input::DeadlinePassed, read_failed(Reason::NoLeader));
+    let mut run = CallTester(Call::new(put("k", "v"), ms(300), 0, Limits::default()));
+    run.assert_step(100, None, Input::Begin, wait_until_ms(300));
+    run.assert_step(
+        300,
+        Some(ME),
+        Input::Waited,
+        write_failed(Reason::NoLeader, Outcome::NotApplied),
+    );
+    let final_step = write_failed(Reason::Deadline, Outcome::NotApplied);
+    let mut run = CallTester(Call::new(put("k", "v"), ms(300), 0, Limits::default()));
+    run.assert_step(300, Some(ME), Input::Begin, final_step);
+    let mut run =
+        CallTester(Call::new(get(ReadLevel::Linearizable), ms(300), 0, Limits::default()));
+    run.assert_step(100, None, Input::Begin, wait_until_ms(300));
+    run.assert_step(300, None, Input::DeadlinePassed, read_failed(Reason::NoLeader));
 }
 
 #[test]
 fn a_new_leader_ends_the_wait() {
     let request = put("k", "v");
-    let mut run = Run(call(request.clone()));
-    run.step(0, None, Input::Begin, wait_until(2000));
-    run.step(50, Some(OTHER), Input::Waited, forward(OTHER));
-    // Nothing was sent, so the write may go to another node. The known leader may be outdated, so
-    // the call checks again soon.
-    run.step(60, Some(OTHER), Input::Forwarded(Forwarded::NothingSent), wait_until(80));
-    run.step(80, Some(ME), Input::Waited, propose(&request));
-    run.step(85, Some(ME), applied(reply_to_put()), Step::Answer(Ok(answer_to_put())));
+    let mut run = CallTester(new_call(request.clone()));
+    run.assert_step(0, None, Input::Begin, wait_until_ms(2000));
+    run.assert_step(50, Some(OTHER), Input::Waited, forward(OTHER));
+    // Nothing was sent, so the write may go to another node. The view still names the unreachable
+    // node as the leader, so the call waits 20 ms and then looks at the view again.
+    run.assert_step(
+        60,
+        Some(OTHER),
+        Input::Forwarded(ForwardResult::NothingSent),
+        wait_until_ms(80),
+    );
+    run.assert_step(80, Some(ME), Input::Waited, propose(&request));
+    run.assert_step(
+        85,
+        Some(ME),
+        proposal_applied(reply_to_put()),
+        Step::Answer(Ok(answer_to_put())),
+    );
 }
 
 /// The call stops retrying if the known leader stays unreachable or keeps refusing.
@@ -276,72 +295,83 @@ fn a_new_leader_ends_the_wait() {
 fn retries_end_after_two_seconds() {
     let request = put("k", "v");
     for (leader, step, input) in [
-        (OTHER, forward(OTHER), Input::Forwarded(Forwarded::NothingSent)),
+        (OTHER, forward(OTHER), Input::Forwarded(ForwardResult::NothingSent)),
         (ME, propose(&request), not_leader(None)),
         (ME, propose(&request), not_leader(Some(ME))),
-        (ME, propose(&request), refused(ProposalRefusal::Transferring { to: OTHER })),
+        (ME, propose(&request), proposal_refused(ProposalRefusal::Transferring { to: OTHER })),
     ] {
-        let mut run = Run(call(request.clone()));
-        run.step(0, Some(leader), Input::Begin, step.clone());
-        run.step(10, Some(leader), input.clone(), wait_until(30));
-        run.step(30, Some(leader), Input::Waited, step.clone());
-        run.step(40, None, input.clone(), wait_until(2010));
-        run.step(2009, Some(leader), Input::Waited, step);
-        run.step(2010, Some(leader), input, failed(Reason::NoLeader, Outcome::NotApplied));
+        let mut run = CallTester(new_call(request.clone()));
+        run.assert_step(0, Some(leader), Input::Begin, step.clone());
+        run.assert_step(10, Some(leader), input.clone(), wait_until_ms(30));
+        run.assert_step(30, Some(leader), Input::Waited, step.clone());
+        run.assert_step(40, None, input.clone(), wait_until_ms(2010));
+        run.assert_step(2009, Some(leader), Input::Waited, step);
+        run.assert_step(
+            2010,
+            Some(leader),
+            input,
+            write_failed(Reason::NoLeader, Outcome::NotApplied),
+        );
     }
-    let mut read = call(get(ReadLevel::Linearizable));
-    let mut now = 0;
+    let mut read = new_call(get(ReadLevel::Linearizable));
+    let mut now_ms = 0;
     let mut step = read.step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
     while step == Step::ReadBarrier {
         let refusal = Err(ReadRefusal::NotLeader { leader: Some(OTHER) });
-        step = read.step(ms(now), &view_with_leader(Some(OTHER)), Input::ReadBarrier(refusal));
+        step = read.step(ms(now_ms), &view_with_leader(Some(OTHER)), Input::ReadBarrier(refusal));
         if let Step::WaitToRetry { until } = step {
-            assert!(ms(now) < until, "the wait must end in the future");
-            now = until.0 / 1_000_000;
+            assert!(ms(now_ms) < until, "the wait must end in the future");
+            now_ms = until.0 / 1_000_000;
             step = read.step(until, &view_with_leader(Some(OTHER)), Input::Waited);
         }
     }
-    assert_eq!((now, step), (2000, read_failed(Reason::NoLeader)));
+    assert_eq!((now_ms, step), (2000, read_failed(Reason::NoLeader)));
 }
 
-/// Another entry was committed at the index of the write. So the write was certainly not applied,
-/// and it is safe to propose it again.
+/// The input `NOT_APPLIED` means that another entry was committed at the index of the write. So the
+/// write was certainly not applied, and it is safe to propose it again.
 #[test]
 fn a_write_that_was_not_committed_is_proposed_again_before_its_deadline() {
     let request = put("k", "v");
-    let mut run = Run(call(request.clone()));
-    run.step(0, None, Input::Begin, wait_until(2000));
-    run.step(1500, Some(ME), Input::Waited, propose(&request));
-    // A leader was known after the first wait, so a new wait of two seconds begins.
-    run.step(1900, None, NOT_APPLIED, wait_until(3900));
-    run.step(2000, Some(OTHER), Input::Waited, forward(OTHER));
-    let end = failed(Reason::LeaderLost, Outcome::Unknown);
-    run.step(2010, Some(OTHER), Input::Forwarded(Forwarded::Broken), end);
-    let mut run = Run(call(request.clone()));
-    run.step(0, Some(ME), Input::Begin, propose(&request));
-    run.step(5000, Some(ME), NOT_APPLIED, failed(Reason::LeaderLost, Outcome::NotApplied));
+    let mut run = CallTester(new_call(request.clone()));
+    run.assert_step(0, None, Input::Begin, wait_until_ms(2000));
+    run.assert_step(1500, Some(ME), Input::Waited, propose(&request));
+    // The first wait ended with a known leader, so losing that leader starts a new wait of two
+    // seconds.
+    run.assert_step(1900, None, NOT_APPLIED, wait_until_ms(3900));
+    run.assert_step(2000, Some(OTHER), Input::Waited, forward(OTHER));
+    let final_step = write_failed(Reason::LeaderLost, Outcome::Unknown);
+    run.assert_step(2010, Some(OTHER), Input::Forwarded(ForwardResult::Unanswered), final_step);
+    let mut run = CallTester(new_call(request.clone()));
+    run.assert_step(0, Some(ME), Input::Begin, propose(&request));
+    run.assert_step(
+        5000,
+        Some(ME),
+        NOT_APPLIED,
+        write_failed(Reason::LeaderLost, Outcome::NotApplied),
+    );
 }
 
 #[test]
 fn a_write_goes_at_once_to_the_leader_named_by_a_refusal() {
     let request = put("k", "v");
-    let mut run = Run(call(request.clone()));
-    run.step(0, Some(ME), Input::Begin, propose(&request));
-    run.step(1, Some(ME), not_leader(Some(THIRD)), forward(THIRD));
+    let mut run = CallTester(new_call(request.clone()));
+    run.assert_step(0, Some(ME), Input::Begin, propose(&request));
+    run.assert_step(1, Some(ME), not_leader(Some(THIRD)), forward(THIRD));
 }
 
 #[test]
 fn a_request_is_forwarded_three_times_at_most() {
-    let mut run = Run(Call::new(put("k", "v"), ms(5000), 2, Limits::default()));
-    run.step(0, Some(OTHER), Input::Begin, Step::Forward { to: OTHER, hops: 3 });
+    let mut run = CallTester(Call::new(put("k", "v"), ms(5000), 2, Limits::default()));
+    run.assert_step(0, Some(OTHER), Input::Begin, Step::Forward { to: OTHER, hops: 3 });
 
     let request = put("k", "v");
-    let end = failed(Reason::TooManyHops, Outcome::NotApplied);
-    let mut run = Run(Call::new(request.clone(), ms(5000), 3, Limits::default()));
-    run.step(0, Some(OTHER), Input::Begin, end.clone());
-    let mut run = Run(Call::new(request.clone(), ms(5000), 3, Limits::default()));
-    run.step(0, Some(ME), Input::Begin, propose(&request));
-    run.step(1, Some(ME), not_leader(Some(THIRD)), end);
+    let final_step = write_failed(Reason::TooManyHops, Outcome::NotApplied);
+    let mut run = CallTester(Call::new(request.clone(), ms(5000), 3, Limits::default()));
+    run.assert_step(0, Some(OTHER), Input::Begin, final_step.clone());
+    let mut run = CallTester(Call::new(request.clone(), ms(5000), 3, Limits::default()));
+    run.assert_step(0, Some(ME), Input::Begin, propose(&request));
+    run.assert_step(1, Some(ME), not_leader(Some(THIRD)), final_step);
 }
 
 /// If another node refused the request without applying it, the node that the client contacted
@@ -351,50 +381,52 @@ fn only_the_first_node_retries_after_another_node_refused() {
     let reasons = [Reason::TooManyHops, Reason::ShuttingDown, Reason::Forming, Reason::Restoring];
     for reason in reasons {
         let input = forwarded_failure(reason.clone(), Some(Outcome::NotApplied));
-        let mut run = Run(call(put("k", "v")));
-        run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-        run.step(5, Some(OTHER), input.clone(), wait_until(25));
-        run.step(9, Some(THIRD), Input::Waited, forward(THIRD));
-        let second = Call::new(put("k", "v"), ms(5000), 1, Limits::default());
-        let mut run = Run(second);
-        run.step(0, Some(OTHER), Input::Begin, Step::Forward { to: OTHER, hops: 2 });
-        run.step(5, Some(OTHER), input, failed(reason, Outcome::NotApplied));
+        let mut run = CallTester(new_call(put("k", "v")));
+        run.assert_step(0, Some(OTHER), Input::Begin, forward(OTHER));
+        run.assert_step(5, Some(OTHER), input.clone(), wait_until_ms(25));
+        run.assert_step(9, Some(THIRD), Input::Waited, forward(THIRD));
+        let intermediate_call = Call::new(put("k", "v"), ms(5000), 1, Limits::default());
+        let mut run = CallTester(intermediate_call);
+        run.assert_step(0, Some(OTHER), Input::Begin, Step::Forward { to: OTHER, hops: 2 });
+        run.assert_step(5, Some(OTHER), input, write_failed(reason, Outcome::NotApplied));
     }
 }
 
 #[test]
 fn a_linearizable_read_waits_for_a_barrier_on_any_node_and_may_be_retried() {
-    let new_leader = || Input::ReadBarrier(Err(ReadRefusal::NotLeader { leader: Some(THIRD) }));
-    let no_leader = || Input::ReadBarrier(Err(ReadRefusal::NotLeader { leader: None }));
+    let refusal_with_leader =
+        || Input::ReadBarrier(Err(ReadRefusal::NotLeader { leader: Some(THIRD) }));
+    let refusal_without_leader =
+        || Input::ReadBarrier(Err(ReadRefusal::NotLeader { leader: None }));
     for leader in [ME, OTHER] {
-        let mut run = Run(call(get(ReadLevel::Linearizable)));
-        run.step(0, Some(leader), Input::Begin, Step::ReadBarrier);
-        run.step(5, None, new_leader(), wait_until(2005));
-        run.step(50, Some(THIRD), Input::Waited, Step::ReadBarrier);
-        run.step(60, Some(THIRD), no_leader(), wait_until(80));
-        run.step(80, Some(THIRD), Input::Waited, Step::ReadBarrier);
-        run.step(90, Some(THIRD), Input::ReadBarrier(Ok(Index(3))), Step::Read);
+        let mut run = CallTester(new_call(get(ReadLevel::Linearizable)));
+        run.assert_step(0, Some(leader), Input::Begin, Step::ReadBarrier);
+        run.assert_step(5, None, refusal_with_leader(), wait_until_ms(2005));
+        run.assert_step(50, Some(THIRD), Input::Waited, Step::ReadBarrier);
+        run.assert_step(60, Some(THIRD), refusal_without_leader(), wait_until_ms(80));
+        run.assert_step(80, Some(THIRD), Input::Waited, Step::ReadBarrier);
+        run.assert_step(90, Some(THIRD), Input::ReadBarrier(Ok(Index(3))), Step::Read);
     }
 }
 
 #[test]
-fn a_read_never_carries_an_outcome() {
-    let ends = [
+fn a_failed_read_has_a_reason_but_no_outcome() {
+    let failures = [
         (Input::ReadBarrier(Err(ReadRefusal::Busy)), Reason::Busy),
         (Input::ReadBarrier(Err(ReadRefusal::Deadline)), Reason::Deadline),
         (Input::ReadBarrier(Err(ReadRefusal::Stopped)), Reason::ShuttingDown),
         (Input::DeadlinePassed, Reason::Deadline),
     ];
-    for (input, reason) in ends {
-        let mut run = Run(call(get(ReadLevel::Linearizable)));
-        run.step(0, Some(ME), Input::Begin, Step::ReadBarrier);
-        run.step(9, Some(ME), input, read_failed(reason));
+    for (input, reason) in failures {
+        let mut run = CallTester(new_call(get(ReadLevel::Linearizable)));
+        run.assert_step(0, Some(ME), Input::Begin, Step::ReadBarrier);
+        run.assert_step(9, Some(ME), input, read_failed(reason));
     }
 }
 
 #[test]
-fn a_stale_read_needs_no_other_node_but_respects_its_bound() {
-    let contact = |millis: Option<u64>| View {
+fn a_stale_read_needs_no_other_node_but_respects_max_stale() {
+    let view_with_contact = |millis: Option<u64>| LocalView {
         last_leader_contact: millis.map(ms),
         ..view_with_leader(None)
     };
@@ -402,16 +434,16 @@ fn a_stale_read_needs_no_other_node_but_respects_its_bound() {
         read_failed(Reason::TooStale { last_contact: millis.map(Duration::from_millis) })
     };
     let table = [
-        (stale_get(None), contact(None), Step::Read),
-        (stale_get(None), contact(Some(10)), Step::Read),
-        (stale_get(Some(100)), contact(Some(900)), Step::Read),
-        (stale_get(Some(100)), contact(Some(899)), too_stale(Some(101))),
-        (stale_get(Some(100)), contact(None), too_stale(None)),
-        (stale_get(Some(0)), contact(Some(1000)), Step::Read),
+        (stale_get(None), view_with_contact(None), Step::Read),
+        (stale_get(None), view_with_contact(Some(10)), Step::Read),
+        (stale_get(Some(100)), view_with_contact(Some(900)), Step::Read),
+        (stale_get(Some(100)), view_with_contact(Some(899)), too_stale(Some(101))),
+        (stale_get(Some(100)), view_with_contact(None), too_stale(None)),
+        (stale_get(Some(0)), view_with_contact(Some(1000)), Step::Read),
     ];
     for (request, view, expected) in table {
         assert_eq!(
-            call(request.clone()).step(ms(1000), &view, Input::Begin),
+            new_call(request.clone()).step(ms(1000), &view, Input::Begin),
             expected,
             "{request:?}"
         );
@@ -422,7 +454,7 @@ fn a_stale_read_needs_no_other_node_but_respects_its_bound() {
 fn a_node_refuses_what_its_phase_does_not_allow() {
     use Outcome::NotApplied;
     let table = [
-        (put("k", "v"), Phase::Stopping, failed(Reason::ShuttingDown, NotApplied)),
+        (put("k", "v"), Phase::Stopping, write_failed(Reason::ShuttingDown, NotApplied)),
         (put("k", "v"), Phase::Restoring, propose(&put("k", "v"))),
         (get(ReadLevel::Linearizable), Phase::Stopping, read_failed(Reason::ShuttingDown)),
         // The read barrier (the wait for the read index) ends only after the state is restored.
@@ -431,7 +463,7 @@ fn a_node_refuses_what_its_phase_does_not_allow() {
         (stale_get(None), Phase::Serving, Step::Read),
     ];
     for (request, phase, expected) in table {
-        let step = call(request.clone()).step(ms(0), &view_in(phase), Input::Begin);
+        let step = new_call(request.clone()).step(ms(0), &view_in_phase(phase), Input::Begin);
         assert_eq!(step, expected, "{request:?} while {phase:?}");
     }
 }
@@ -440,10 +472,11 @@ fn a_node_refuses_what_its_phase_does_not_allow() {
 #[test]
 fn an_invalid_or_too_large_request_is_not_forwarded() {
     let limits = Limits { value_bytes_max: 3 };
-    let too_large = failed(Reason::TooLarge { bytes_max: 3 }, Outcome::NotApplied);
-    let empty = Reason::Invalid { why: "a key must not be empty".into() };
-    let long = Reason::Invalid { why: "a key is at most 4096 bytes long".into() };
-    let limit = Reason::Invalid { why: "the limit of a list must be between 1 and 10000".into() };
+    let too_large = write_failed(Reason::TooLarge { bytes_max: 3 }, Outcome::NotApplied);
+    let empty_key = Reason::Invalid { why: "a key must not be empty".into() };
+    let long_key = Reason::Invalid { why: "a key is at most 4096 bytes long".into() };
+    let bad_limit =
+        Reason::Invalid { why: "the limit of a list must be between 1 and 10000".into() };
     let list = Request::List {
         query: ListQuery::default(),
         revision: None,
@@ -452,13 +485,13 @@ fn an_invalid_or_too_large_request_is_not_forwarded() {
     let table = [
         (put("k", "1234"), too_large),
         (put("k", "123"), forward(OTHER)),
-        (put("", ""), failed(empty.clone(), Outcome::NotApplied)),
-        (delete(&"k".repeat(4097)), failed(long, Outcome::NotApplied)),
+        (put("", ""), write_failed(empty_key.clone(), Outcome::NotApplied)),
+        (delete(&"k".repeat(4097)), write_failed(long_key, Outcome::NotApplied)),
         (
             Request::Get { key: Bytes::new(), revision: None, level: ReadLevel::Linearizable },
-            read_failed(empty),
+            read_failed(empty_key),
         ),
-        (list, read_failed(limit)),
+        (list, read_failed(bad_limit)),
     ];
     for (request, expected) in table {
         let mut call = Call::new(request.clone(), ms(5000), 0, limits);
@@ -473,8 +506,8 @@ fn an_invalid_or_too_large_request_is_not_forwarded() {
 #[test]
 fn a_read_is_answered_from_the_store_of_this_node() {
     let mut store = SharedStore::new();
-    store.apply(LogPosition::new(Index(1), Term(1)), &encoded(&put("k", "v")));
-    let record = match call(stale_get(None)).read(ms(0), &store) {
+    store.apply(LogPosition::new(Index(1), Term(1)), &encode_as_command(&put("k", "v")));
+    let record = match new_call(stale_get(None)).read(ms(0), &store) {
         Some(Ok(Answer::Got { record: Some(record), revision: 2 })) => record,
         other => panic!("{other:?}"),
     };
@@ -482,34 +515,34 @@ fn a_read_is_answered_from_the_store_of_this_node() {
     let query = ListQuery { limit: 1, ..ListQuery::default() };
     let list =
         Request::List { query: query.clone(), revision: None, level: ReadLevel::Linearizable };
-    assert_eq!(call(list).read(ms(0), &store), Some(Ok(Answer::Listed(store.list(&query)))));
+    assert_eq!(new_call(list).read(ms(0), &store), Some(Ok(Answer::Listed(store.list(&query)))));
 }
 
-/// The possible results of a step, each with a flag that says whether the write might have been
-/// applied.
-fn results_of(step: &Step) -> Vec<(Input, bool)> {
+/// The inputs other than success that can follow `step` in a write. Each input comes with a flag
+/// that says whether the write might have been applied.
+fn possible_failures(step: &Step) -> Vec<(Input, bool)> {
     let shutting_down = |outcome| forwarded_failure(Reason::ShuttingDown, outcome);
     match step {
         Step::Propose(_) => vec![
             (not_leader(None), false),
             (not_leader(Some(OTHER)), false),
             (not_leader(Some(ME)), false),
-            (refused(ProposalRefusal::Transferring { to: THIRD }), false),
-            (refused(ProposalRefusal::Busy), false),
+            (proposal_refused(ProposalRefusal::Transferring { to: THIRD }), false),
+            (proposal_refused(ProposalRefusal::Busy), false),
             (NOT_APPLIED, false),
-            (unknown(UnknownCause::Deadline), true),
-            (unknown(UnknownCause::CoveredBySnapshot), true),
-            (unknown(UnknownCause::Stopped), true),
+            (proposal_unknown(UnknownCause::Deadline), true),
+            (proposal_unknown(UnknownCause::CoveredBySnapshot), true),
+            (proposal_unknown(UnknownCause::Stopped), true),
             (Input::DeadlinePassed, true),
         ],
         Step::Forward { .. } | Step::ForwardToCluster { .. } => vec![
-            (Input::Forwarded(Forwarded::NothingSent), false),
+            (Input::Forwarded(ForwardResult::NothingSent), false),
             (shutting_down(Some(Outcome::NotApplied)), false),
             (forwarded_failure(Reason::TooManyHops, Some(Outcome::NotApplied)), false),
             (forwarded_failure(Reason::NoLeader, Some(Outcome::NotApplied)), false),
             (shutting_down(Some(Outcome::Unknown)), true),
             (shutting_down(None), true),
-            (Input::Forwarded(Forwarded::Broken), true),
+            (Input::Forwarded(ForwardResult::Unanswered), true),
             (Input::DeadlinePassed, true),
         ],
         Step::WaitToRetry { .. } => vec![(Input::Waited, false), (Input::DeadlinePassed, false)],
@@ -520,9 +553,9 @@ fn results_of(step: &Step) -> Vec<(Input, bool)> {
 }
 
 proptest! {
-    /// For any sequence of results: a write is sent again only if it was certainly not applied; its
-    /// outcome is `NotApplied` if and only if it was certainly not applied; and the call ends by
-    /// its deadline.
+    /// Checks three rules for any sequence of failures. A write is sent again only if it was
+    /// certainly not applied. Its outcome is `NotApplied` if and only if it was certainly not
+    /// applied. The call ends by its deadline.
     #[test]
     fn a_write_reports_its_true_outcome_after_any_results(
         hops in 0..5u8,
@@ -531,12 +564,12 @@ proptest! {
         ),
     ) {
         let mut call = Call::new(put("k", "v"), ms(5000), hops, Limits::default());
-        let (mut now, mut may_be_applied) = (0, false);
+        let (mut now_ms, mut may_be_applied) = (0, false);
         let mut input = Input::Begin;
         let mut has_ended = false;
         for (choice, leader, elapsed_ms) in results {
             let view = view_with_leader((leader != 0).then_some(NodeId(leader)));
-            let step = call.step(ms(now), &view, input.clone());
+            let step = call.step(ms(now_ms), &view, input.clone());
             if let Step::Answer(answer) = step {
                 let outcome = answer.expect_err("nothing was applied").outcome;
                 let expected = if may_be_applied { Outcome::Unknown } else { Outcome::NotApplied };
@@ -549,17 +582,17 @@ proptest! {
                 prop_assert!(sent_hops == hops + 1 && sent_hops <= 3);
             }
             if let Step::WaitToRetry { until } = step {
-                prop_assert!(ms(now) < until && until <= ms(5000));
+                prop_assert!(ms(now_ms) < until && until <= ms(5000));
             }
-            let ends = results_of(&step);
-            (input, may_be_applied) = ends[choice.index(ends.len())].clone();
+            let candidates = possible_failures(&step);
+            (input, may_be_applied) = candidates[choice.index(candidates.len())].clone();
             // Once the deadline has passed, a call gets `DeadlinePassed` instead of any result.
-            now += elapsed_ms;
-            if 5000 <= now {
+            now_ms += elapsed_ms;
+            if 5000 <= now_ms {
                 (input, may_be_applied) = (Input::DeadlinePassed, !matches!(step, Step::WaitToRetry { .. }));
             }
         }
-        prop_assert!(has_ended || now < 5000, "the call continues after its deadline");
+        prop_assert!(has_ended || now_ms < 5000, "the call continues after its deadline");
     }
 }
 
@@ -567,12 +600,12 @@ proptest! {
 #[test]
 fn a_transaction_that_only_reads_is_served_like_a_read() {
     let get = |key| Operation::Get(bytes(key));
-    let request = |then| Command { then, ..Command::default() }.into_request();
-    let mut run = Run(call(request(vec![get("a"), get("k")])));
-    run.step(0, Some(OTHER), Input::Begin, Step::ReadBarrier);
-    run.step(5, Some(OTHER), Input::ReadBarrier(Ok(Index(7))), Step::Read);
+    let transaction = |then| Command { then, ..Command::default() }.into_request();
+    let mut run = CallTester(new_call(transaction(vec![get("a"), get("k")])));
+    run.assert_step(0, Some(OTHER), Input::Begin, Step::ReadBarrier);
+    run.assert_step(5, Some(OTHER), Input::ReadBarrier(Ok(Index(7))), Step::Read);
     let mut store = SharedStore::new();
-    store.apply(LogPosition::new(Index(1), Term(1)), &encoded(&put("k", "v")));
+    store.apply(LogPosition::new(Index(1), Term(1)), &encode_as_command(&put("k", "v")));
     let Some(Ok(Answer::Transaction(result))) = run.0.read(ms(0), &store) else {
         panic!("no result")
     };
@@ -581,12 +614,16 @@ fn a_transaction_that_only_reads_is_served_like_a_read() {
         [OperationResult::Got(None), OperationResult::Got(Some(_))]
     ));
 
-    let writes = request(vec![get("a"), Operation::Delete(Keys::One(bytes("a")))]);
-    let mut run = Run(call(writes.clone()));
-    let Request::Transaction { command, .. } = &writes else { unreachable!("a transaction") };
-    run.step(0, Some(ME), Input::Begin, Step::Propose(command.clone()));
-    let refused = applied(Reply::Refused(Refusal::TooManyKeys));
-    let Step::Answer(Err(failure)) = run.0.step(ms(5), &view_with_leader(Some(ME)), refused) else {
+    let write_request = transaction(vec![get("a"), Operation::Delete(KeyOrRange::One(bytes("a")))]);
+    let mut run = CallTester(new_call(write_request.clone()));
+    let Request::Transaction { command, .. } = &write_request else {
+        unreachable!("a transaction")
+    };
+    run.assert_step(0, Some(ME), Input::Begin, Step::Propose(command.clone()));
+    let refused_by_store = proposal_applied(Reply::Refused(Refusal::TooManyKeys));
+    let Step::Answer(Err(failure)) =
+        run.0.step(ms(5), &view_with_leader(Some(ME)), refused_by_store)
+    else {
         panic!("expected a failure, because the store refused the transaction")
     };
     assert_eq!(failure.outcome, Some(Outcome::NotApplied));
@@ -598,46 +635,55 @@ fn a_transaction_that_only_reads_is_served_like_a_read() {
 fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let put = |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
     let valid = Command { then: vec![put("a", "12345")], ..Command::default() };
-    let twice = Command { then: vec![put("a", "1"), put("a", "2")], ..Command::default() };
+    let duplicate_key = Command { then: vec![put("a", "1"), put("a", "2")], ..Command::default() };
     let mislabeled =
         Request::Transaction { command: valid.encode(), only_reads: true, retry_key: None };
     let garbage = Request::Transaction { command: bytes("?"), only_reads: false, retry_key: None };
-    let step = call(twice.into_request()).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
-    assert_eq!(step, failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
-    for (request, why) in [(mislabeled, "read-only flag"), (garbage, "version")] {
-        let step = call(request).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
+    let step = new_call(duplicate_key.into_request()).step(
+        ms(0),
+        &view_with_leader(Some(OTHER)),
+        Input::Begin,
+    );
+    assert_eq!(step, write_failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
+    for (request, expected_text) in [(mislabeled, "read-only flag"), (garbage, "version")] {
+        let step = new_call(request).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
         let Step::Answer(Err(Failure { reason: Reason::Invalid { why: actual }, .. })) = step
         else {
             panic!("{step:?}")
         };
-        assert!(actual.contains(why), "{actual}");
+        assert!(actual.contains(expected_text), "{actual}");
     }
     let limits = Limits { value_bytes_max: 4 };
     let mut call = Call::new(valid.into_request(), ms(5000), 0, limits);
-    let too_large = failed(Reason::TooLarge { bytes_max: 4 }, Outcome::NotApplied);
+    let too_large = write_failed(Reason::TooLarge { bytes_max: 4 }, Outcome::NotApplied);
     assert_eq!(call.step(ms(0), &view_with_leader(Some(ME)), Input::Begin), too_large);
 }
 
-/// Only the leader knows a lease's remaining time. To renew a lease, a node must be the leader in
-/// the same term before and after the read barrier. Otherwise another leader may have proposed to
-/// end the lease in the meantime.
+/// Only the leader knows a lease's remaining time. Before a renewal, the leader passes a read
+/// barrier: a quorum confirms its leadership. If the leader's term has changed during the barrier,
+/// another leader may have proposed to end the lease in between. The call must then repeat the
+/// barrier.
 #[test]
 fn a_lease_is_renewed_only_if_the_leader_keeps_its_term_during_the_barrier() {
     let renew =
         || Request::Lease { action: LeaseAction::Renew { id: 7 }, key: None, retry_key: None };
-    let leader_term =
-        |term: Option<u64>| View { leader_term: term.map(Term), ..view_with_leader(Some(ME)) };
-    let barrier = || Input::ReadBarrier(Ok(Index(7)));
-    let mut run = Run(call(renew()));
-    run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-    // It is safe to send the request again, because renewing twice does no harm.
-    run.step(1, Some(OTHER), Input::Forwarded(Forwarded::Broken), wait_until(21));
+    let view_in_term =
+        |term: Option<u64>| LocalView { leader_term: term.map(Term), ..view_with_leader(Some(ME)) };
+    let barrier_passed = || Input::ReadBarrier(Ok(Index(7)));
+    let mut run = CallTester(new_call(renew()));
+    run.assert_step(0, Some(OTHER), Input::Begin, forward(OTHER));
+    // The outcome is unknown, but the call retries, because renewing twice does no harm.
+    run.assert_step(1, Some(OTHER), Input::Forwarded(ForwardResult::Unanswered), wait_until_ms(21));
 
-    let mut call = call(renew());
-    assert_eq!(call.step(ms(0), &leader_term(None), Input::Begin), wait_until(20), "just elected");
-    assert_eq!(call.step(ms(20), &leader_term(Some(2)), Input::Waited), Step::ReadBarrier);
-    assert_eq!(call.step(ms(21), &leader_term(Some(4)), barrier()), Step::ReadBarrier);
-    assert_eq!(call.step(ms(22), &leader_term(Some(4)), barrier()), Step::Read);
+    let mut call = new_call(renew());
+    assert_eq!(
+        call.step(ms(0), &view_in_term(None), Input::Begin),
+        wait_until_ms(20),
+        "just elected"
+    );
+    assert_eq!(call.step(ms(20), &view_in_term(Some(2)), Input::Waited), Step::ReadBarrier);
+    assert_eq!(call.step(ms(21), &view_in_term(Some(4)), barrier_passed()), Step::ReadBarrier);
+    assert_eq!(call.step(ms(22), &view_in_term(Some(4)), barrier_passed()), Step::Read);
     let mut store = SharedStore::new();
     let no_lease = Failure { reason: Reason::NoLease { id: 7 }, outcome: None };
     assert_eq!(call.read(ms(22), &store), Some(Err(no_lease)));

@@ -1,14 +1,17 @@
+//! Tests the binary encoding of the requests and results that nodes send to each other. A message
+//! has two parts: a head with everything except the values, and then the bytes of the values.
+
 use std::time::Duration;
 
 use carp::shard_map::Epoch;
-use carp::{MemberId, Moved, Slot};
+use carp::{ClusterName, Moved, Slot};
 use proptest::prelude::*;
 
 use super::*;
 use crate::codec::{decode_request, decode_result, encode_request, encode_result};
 use crate::request::{
-    Answer, Failure, LeaseAction, LeaseInfo, ListQuery, Listed, Outcome, ReadLevel, Reason, Record,
-    TTL_MS_RANGE,
+    Answer, Failure, LeaseAction, LeaseInfo, ListQuery, ListResult, Outcome, ReadLevel, Reason,
+    Record, TTL_MS_RANGE,
 };
 use crate::sharding::{ShardAnswer, ShardRequest};
 
@@ -16,17 +19,17 @@ use crate::sharding::{ShardAnswer, ShardRequest};
 /// version number.
 #[test]
 fn the_encoding_of_requests_does_not_change() {
-    let parts =
+    let encoded =
         encode_request(&put_if("key", "value", if_match(RevisionMatch::Revisions(vec![7]))));
     let expected = [
         &b"\x05\x01\0\0\0"[..],                                // version 5, put
         b"\x03\0\0\0\0\0\0\0key",                              // the key
-        b"\0\0\0\0\0\0\0\0",                                   // the value follows the head
+        b"\0\0\0\0\0\0\0\0",                                   // empty value; its bytes come last
         b"\x01\x01\0\0\0\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0", // if_match: revision 7
         b"\0\0",                                               // no if_none_match, no retry key
         b"\x01\0\0\0\0\0\0\0\x05\0\0\0",                       // one value of 5 bytes
     ];
-    assert_eq!((&parts.head[..], &parts.values[..]), (&expected.concat()[..], &b"value"[..]));
+    assert_eq!((&encoded.head[..], &encoded.values[..]), (&expected.concat()[..], &b"value"[..]));
     let expected = b"\x05\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
     assert_eq!(&encode_request(&delete("k")).to_bytes()[..], expected);
 }
@@ -40,16 +43,16 @@ fn the_encoding_of_results_does_not_change() {
         b"\0\0\0\0\0\0\0\0",                         // no values
     ];
     assert_eq!(encode_result(&put).to_bytes(), expected.concat());
-    let failed = Err(Failure { reason: Reason::LeaderLost, outcome: Some(Outcome::Unknown) });
+    let failure = Err(Failure { reason: Reason::LeaderLost, outcome: Some(Outcome::Unknown) });
     let expected = b"\x05\x01\0\0\0\x01\0\0\0\x01\x01\0\0\0\0\0\0\0\0\0\0\0";
-    assert_eq!(&encode_result(&failed).to_bytes()[..], expected);
+    assert_eq!(&encode_result(&failure).to_bytes()[..], expected);
     let record =
         Record { value: bytes("v"), create_revision: 1, mod_revision: 2, version: 3, lease: 0 };
     let items = vec![(bytes("a"), record.clone()), (bytes("b"), record)];
-    let listed = Listed { items, count: 2, revision: 4, ..Listed::default() };
-    let parts = encode_result(&Ok(Answer::Listed(listed)));
-    assert!(parts.head.ends_with(b"\x02\0\0\0\0\0\0\0\x01\0\0\0\x01\0\0\0"));
-    assert_eq!(&parts.values[..], b"vv");
+    let listed = ListResult { items, count: 2, revision: 4, ..ListResult::default() };
+    let encoded = encode_result(&Ok(Answer::Listed(listed)));
+    assert!(encoded.head.ends_with(b"\x02\0\0\0\0\0\0\0\x01\0\0\0\x01\0\0\0"));
+    assert_eq!(&encoded.values[..], b"vv");
 }
 
 #[test]
@@ -57,43 +60,47 @@ fn encoding_and_decoding_do_not_copy_a_value() {
     let request = put("key", "value");
     let Request::Put { value, .. } = &request else { panic!("expected a put") };
     assert_eq!(encode_request(&request).values.as_ptr(), value.as_ptr());
-    let wire = encode_request(&request).to_bytes();
-    let Request::Put { value, .. } = decode_request(&wire).unwrap() else {
+    let wire_bytes = encode_request(&request).to_bytes();
+    let Request::Put { value, .. } = decode_request(&wire_bytes).unwrap() else {
         panic!("expected a put")
     };
-    assert_eq!(value.as_ptr(), wire[wire.len() - 5..].as_ptr());
+    assert_eq!(value.as_ptr(), wire_bytes[wire_bytes.len() - 5..].as_ptr());
 }
 
 /// The decoder refuses the requests that the HTTP server refuses, and any input that is not exactly
 /// one message.
 #[test]
 fn invalid_requests_are_refused() {
-    let valid = encode_request(&delete("k")).to_bytes();
-    let with_byte = |at: usize, byte: u8| {
-        let mut changed = valid.to_vec();
-        changed[at] = byte;
+    let valid_delete = encode_request(&delete("k")).to_bytes();
+    let with_byte = |offset: usize, byte: u8| {
+        let mut changed = valid_delete.to_vec();
+        changed[offset] = byte;
         Bytes::from(changed)
     };
     let put = encode_request(&put("k", "value")).to_bytes();
     let cases = [
         (Bytes::new(), "no bytes"),
         (with_byte(0, 1), "version 1, expected 5"),
+        // An unknown kind of request.
         (with_byte(1, 9), "invalid request: "),
+        // The `Option` tag of `if_match` is neither 0 nor 1.
         (with_byte(14, 2), "invalid request: "),
+        // The `Option` tag says that a retry key (idempotency key) follows, but none does.
         (with_byte(16, 1), "invalid request: "),
+        // A huge key length.
         (with_byte(12, 0xff), "invalid request: "),
-        ([&valid[..], b"k"].concat().into(), "1 bytes after the end"),
+        ([&valid_delete[..], b"k"].concat().into(), "1 bytes after the end"),
         (put.slice(..put.len() - 1), "a value of 5 bytes, 4 left"),
         (encode_request(&delete("")).to_bytes(), "a key must not be empty"),
         (encode_request(&delete(&"k".repeat(4097))).to_bytes(), "a key is at most 4096 bytes long"),
     ];
-    for (bytes, why) in cases {
-        let refused = decode_request(&bytes).expect_err(why);
-        assert!(refused.0.contains(why), "{refused}, expected {why}");
+    for (bytes, expected_error) in cases {
+        let error = decode_request(&bytes).expect_err(expected_error);
+        assert!(error.0.contains(expected_error), "{error}, expected {expected_error}");
     }
-    let list = ListQuery { limit: 10_001, ..ListQuery::default() };
+    let oversized_query = ListQuery { limit: 10_001, ..ListQuery::default() };
     let list = encode_request(&Request::List {
-        query: list,
+        query: oversized_query,
         revision: None,
         level: ReadLevel::Linearizable,
     });
@@ -104,23 +111,24 @@ fn invalid_requests_are_refused() {
 fn a_result_with_too_many_items_is_refused() {
     let record =
         Record { value: Bytes::new(), create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
-    let decoded = |count: usize| {
+    let round_trip_page = |count: usize| {
         let items = vec![(bytes("k"), record.clone()); count];
-        let listed = Listed { items, count: count as u64, revision: 1, ..Listed::default() };
+        let listed =
+            ListResult { items, count: count as u64, revision: 1, ..ListResult::default() };
         decode_result(&encode_result(&Ok(Answer::Listed(listed))).to_bytes())
     };
-    assert!(decoded(10_000).is_ok() && decoded(10_001).is_err());
+    assert!(round_trip_page(10_000).is_ok() && round_trip_page(10_001).is_err());
 }
 
 fn any_bytes(len: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), len).prop_map(Bytes::from)
 }
 
-fn any_level() -> impl Strategy<Value = ReadLevel> {
-    let stale = prop::option::of(any::<u64>().prop_map(Duration::from_nanos));
+fn any_read_level() -> impl Strategy<Value = ReadLevel> {
+    let max_stale = prop::option::of(any::<u64>().prop_map(Duration::from_nanos));
     prop_oneof![
         Just(ReadLevel::Linearizable),
-        stale.prop_map(|max_stale| ReadLevel::Stale { max_stale }),
+        max_stale.prop_map(|max_stale| ReadLevel::Stale { max_stale }),
     ]
 }
 
@@ -151,27 +159,32 @@ fn any_condition() -> impl Strategy<Value = Condition> {
 }
 
 fn any_request() -> impl Strategy<Value = Request> {
-    let part = || any_bytes(0..9);
-    let query = any_list(part, 1..=10_000u32);
+    let short_bytes = || any_bytes(0..9);
+    let query = any_list_query(short_bytes, 1..=10_000u32);
     let key = || any_bytes(1..40);
     prop_oneof![
-        (key(), any_level()).prop_map(|(key, level)| Request::Get { key, revision: None, level }),
-        (key(), part(), any_condition()).prop_map(|(key, value, condition)| Request::Put {
+        (key(), any_read_level()).prop_map(|(key, level)| Request::Get {
+            key,
+            revision: None,
+            level
+        }),
+        (key(), short_bytes(), any_condition()).prop_map(|(key, value, condition)| Request::Put {
             key,
             value,
             condition
         }),
         (key(), any_condition()).prop_map(|(key, condition)| Request::Delete { key, condition }),
         command::any_command().prop_map(Command::into_request),
-        any::<u64>().prop_map(|epoch| ShardRequest::Report { known: Epoch(epoch) }.into()),
+        any::<u64>().prop_map(|epoch| ShardRequest::Report { known_epoch: Epoch(epoch) }.into()),
         (any_lease_action(), prop::option::of(key()), any_retry_key())
             .prop_map(|(action, key, retry_key)| Request::Lease { action, key, retry_key }),
-        (query, any_level()).prop_map(|(query, level)| Request::List {
+        (query, any_read_level()).prop_map(|(query, level)| Request::List {
             query,
             revision: None,
             level
         }),
-        (any_name(), part()).prop_map(|(cluster, text)| Request::SetMap { cluster, text }),
+        (any_cluster_name(), short_bytes())
+            .prop_map(|(cluster, map_json)| Request::SetMap { cluster, map_json }),
     ]
 }
 
@@ -187,12 +200,12 @@ fn any_record() -> impl Strategy<Value = Record> {
     )
 }
 
-fn any_name() -> impl Strategy<Value = MemberId> {
-    "[a-z0-9._:-]{1,128}".prop_map(|name| MemberId::new(name).unwrap())
+fn any_cluster_name() -> impl Strategy<Value = ClusterName> {
+    "[a-z0-9._:-]{1,128}".prop_map(|name| ClusterName::new(name).unwrap())
 }
 
 fn any_reason() -> impl Strategy<Value = Reason> {
-    let contact = prop::option::of(any::<u64>().prop_map(Duration::from_nanos));
+    let last_contact = prop::option::of(any::<u64>().prop_map(Duration::from_nanos));
     prop_oneof![
         Just(Reason::NoLeader),
         Just(Reason::LeaderLost),
@@ -201,7 +214,7 @@ fn any_reason() -> impl Strategy<Value = Reason> {
         Just(Reason::NoSpace),
         Just(Reason::Quota),
         any::<u64>().prop_map(|bytes_max| Reason::TooLarge { bytes_max }),
-        contact.prop_map(|last_contact| Reason::TooStale { last_contact }),
+        last_contact.prop_map(|last_contact| Reason::TooStale { last_contact }),
         Just(Reason::TooManyHops),
         Just(Reason::ShuttingDown),
         Just(Reason::Forming),
@@ -210,11 +223,15 @@ fn any_reason() -> impl Strategy<Value = Reason> {
         any::<String>().prop_map(|why| Reason::MapRefused { why }),
         any::<u64>().prop_map(|epoch| Reason::MapBehind { epoch }),
         Just(Reason::Moving),
-        any_name().prop_map(|cluster| Reason::Unreachable { cluster }),
-        any_name().prop_map(|cluster| Reason::MapMissing { cluster }),
-        prop::collection::btree_map(any_name(), prop::collection::vec(any_bytes(1..9), 0..3), 0..3)
-            .prop_map(|owners| Reason::SeveralClusters { owners }),
-        (any::<u16>(), any_name(), any::<u32>(), any::<u64>()).prop_map(
+        any_cluster_name().prop_map(|cluster| Reason::Unreachable { cluster }),
+        any_cluster_name().prop_map(|cluster| Reason::MapMissing { cluster }),
+        prop::collection::btree_map(
+            any_cluster_name(),
+            prop::collection::vec(any_bytes(1..9), 0..3),
+            0..3
+        )
+        .prop_map(|owners| Reason::SeveralClusters { owners }),
+        (any::<u16>(), any_cluster_name(), any::<u32>(), any::<u64>()).prop_map(
             |(slot, owner, slot_epoch, epoch)| Reason::Moved(Box::new(Moved {
                 slot: Slot(slot),
                 owner,
@@ -226,12 +243,12 @@ fn any_reason() -> impl Strategy<Value = Reason> {
     ]
 }
 
-fn any_listed() -> impl Strategy<Value = Listed> {
+fn any_list_result() -> impl Strategy<Value = ListResult> {
     let items = prop::collection::vec((any_bytes(1..9), any_record()), 0..4);
     let next = prop::option::of(any_bytes(1..9));
     let shape = prop_oneof![Just(ListShape::Items), Just(ListShape::Keys), Just(ListShape::Count)];
     (shape, items, next, any::<[u64; 3]>()).prop_map(
-        |(shape, items, next, [count, revision, slots_digest])| Listed {
+        |(shape, items, next, [count, revision, slots_digest])| ListResult {
             shape,
             items,
             count,
@@ -248,7 +265,7 @@ fn any_transaction_result() -> impl Strategy<Value = TransactionResult> {
             .prop_map(|(created, version)| OperationResult::Put { created, version }),
         any::<u64>().prop_map(|deleted| OperationResult::Deleted { deleted }),
         prop::option::of(any_record()).prop_map(OperationResult::Got),
-        any_listed().prop_map(|listed| OperationResult::Listed(Box::new(listed))),
+        any_list_result().prop_map(|listed| OperationResult::Listed(Box::new(listed))),
         (any::<bool>(), any::<u32>()).prop_map(|(succeeded, result_count)| {
             OperationResult::Transaction { succeeded, result_count }
         }),
@@ -273,7 +290,7 @@ fn any_result() -> impl Strategy<Value = Result<Answer, Failure>> {
             .prop_map(|(deleted, revision)| Ok(Answer::Deleted { deleted, revision })),
         (prop::option::of(any::<u64>()), any::<u64>())
             .prop_map(|(current, revision)| Ok(Answer::ConditionFailed { current, revision })),
-        any_listed().prop_map(|listed| Ok(Answer::Listed(listed))),
+        any_list_result().prop_map(|listed| Ok(Answer::Listed(listed))),
         any_bytes(0..9).prop_map(|piece| Ok(Answer::Shard(ShardAnswer::Piece(piece)))),
         any_transaction_result().prop_map(|result| Ok(Answer::Transaction(result))),
         prop::collection::vec(any::<u64>(), 0..4).prop_map(|ids| Ok(Answer::Leases(ids))),
@@ -308,16 +325,16 @@ proptest! {
     fn truncated_damaged_and_random_bytes_never_panic(
         request in any_request(),
         result in any_result(),
-        place in any::<prop::sample::Index>(),
-        flip in any::<u8>(),
-        noise in any_bytes(0..64),
+        position in any::<prop::sample::Index>(),
+        flip_mask in any::<u8>(),
+        random_bytes in any_bytes(0..64),
     ) {
-        let parts = [encode_request(&request).to_bytes(), encode_result(&result).to_bytes()];
-        for whole in parts {
-            let at = place.index(whole.len());
-            let mut flipped = whole.to_vec();
-            flipped[at] ^= flip;
-            for bytes in [whole.slice(..at), flipped.into(), noise.clone()] {
+        let messages = [encode_request(&request).to_bytes(), encode_result(&result).to_bytes()];
+        for message in messages {
+            let offset = position.index(message.len());
+            let mut flipped = message.to_vec();
+            flipped[offset] ^= flip_mask;
+            for bytes in [message.slice(..offset), flipped.into(), random_bytes.clone()] {
                 if let Ok(request) = decode_request(&bytes) {
                     prop_assert_eq!(request.validate(), Ok(()));
                 }

@@ -9,28 +9,29 @@ use super::*;
 use crate::store::Store;
 
 /// The items of a folder, separated by spaces. Subfolders are marked with `*`.
-fn names(store: &Store, range: KeyRange) -> String {
+fn list_folder(store: &Store, range: KeyRange) -> String {
     let query = ListQuery { range, limit: 100, ..ListQuery::default() };
-    let items = store.folder(&query, b'/').items.into_iter();
-    let name = |(key, record): (Bytes, Option<_>)| {
+    let items = store.list_folder(&query, b'/').items.into_iter();
+    let format_item = |(key, record): (Bytes, Option<_>)| {
         format!("{}{}", key.escape_ascii(), if record.is_some() { "" } else { "*" })
     };
-    items.map(name).collect::<Vec<_>>().join(" ")
+    items.map(format_item).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn the_keys_of_a_subfolder_are_listed_as_one_item() {
     let keys = ["app", "app/", "app/a", "app/db/host", "app/db/port", "app/z", "b/1", "b/2", "c"];
     let store = store_of(&keys.map(|key| put(key, "v")));
-    assert_eq!(names(&store, KeyRange::default()), "app app/* b/* c");
-    assert_eq!(names(&store, KeyRange::with_prefix(b"app/")), "app/ app/a app/db/* app/z");
-    assert_eq!(names(&store, KeyRange::with_prefix(b"app")), "app app/*");
-    assert_eq!(names(&store, KeyRange::with_prefix(b"app/db/")), "app/db/host app/db/port");
+    assert_eq!(list_folder(&store, KeyRange::default()), "app app/* b/* c");
+    assert_eq!(list_folder(&store, KeyRange::with_prefix(b"app/")), "app/ app/a app/db/* app/z");
+    assert_eq!(list_folder(&store, KeyRange::with_prefix(b"app")), "app app/*");
+    assert_eq!(list_folder(&store, KeyRange::with_prefix(b"app/db/")), "app/db/host app/db/port");
 }
 
 proptest! {
-    /// Together, the pages contain each key, cut off after the first separator that follows the
-    /// prefix. This holds in both orders and with any page size.
+    /// Together, the pages list every key that has the prefix, in either order and with any page
+    /// size. Each key is cut off after the first separator that follows the prefix: with the prefix
+    /// `a/`, the key `a/b/c` is listed as `a/b/`.
     #[test]
     fn pages_of_a_folder_are_complete(
         keys in prop::collection::btree_set("[a/\u{7f}]{1,5}", 0..30),
@@ -40,10 +41,11 @@ proptest! {
     ) {
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         let store = store_of(&keys.iter().map(|key| put(key, "v")).collect::<Vec<_>>());
+        // For each item: `true` if it is a key, `false` if it is a subfolder.
         let mut expected = BTreeMap::new();
         for key in keys.iter().filter(|key| key.starts_with(&prefix)) {
-            let cut = key[prefix.len()..].find('/').map(|at| prefix.len() + at + 1);
-            expected.insert(bytes(&key[..cut.unwrap_or(key.len())]), cut.is_none());
+            let subfolder_end = key[prefix.len()..].find('/').map(|offset| prefix.len() + offset + 1);
+            expected.insert(bytes(&key[..subfolder_end.unwrap_or(key.len())]), subfolder_end.is_none());
         }
         let mut expected: Vec<_> = expected.into_iter().collect();
         if reverse {
@@ -51,16 +53,16 @@ proptest! {
         }
         let range = KeyRange::with_prefix(prefix.as_bytes());
         let mut query = ListQuery { range, reverse, limit, ..ListQuery::default() };
-        let mut seen = Vec::new();
+        let mut listed_items = Vec::new();
         loop {
-            let page = store.folder(&query, b'/');
+            let page = store.list_folder(&query, b'/');
             prop_assert!(page.items.len() <= limit as usize);
-            seen.extend(page.items.into_iter().map(|(key, record)| (key, record.is_some())));
+            listed_items.extend(page.items.into_iter().map(|(key, record)| (key, record.is_some())));
             query.after = page.next;
             if query.after.is_none() {
                 break;
             }
         }
-        prop_assert_eq!(seen, expected);
+        prop_assert_eq!(listed_items, expected);
     }
 }

@@ -1,4 +1,6 @@
-//! Tests of the history: it has every change in order, and older states can be read.
+//! Tests of the store's history: the history holds every change (event) in order, and older states
+//! can be read from it. Compaction drops the oldest changes. An empty store is at revision 1, so
+//! the first write makes revision 2.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
 use super::model::Model;
-use super::snapshot::{at, pieces, restore};
+use super::snapshot::{collect_pieces, position_at, restore};
 use super::store::{any_command, any_query};
 use super::*;
 use crate::request::{Event, EventId};
@@ -20,18 +22,18 @@ fn compact(store: &mut Store, revision: u64) {
     store.apply(&encode_compact(revision));
 }
 
-fn id(revision: u64, number: u32) -> EventId {
+fn event_id(revision: u64, number: u32) -> EventId {
     EventId { revision, number }
 }
 
 /// All changes starting at `from`, read in batches of `batch_size` changes.
-fn read_all(store: &Store, mut from: EventId, batch_size: usize) -> Vec<Event> {
+fn read_all_changes(store: &Store, mut from: EventId, batch_size: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while from.revision <= store.revision() {
-        let (more, next) =
+        let (batch, next) =
             store.changes(&KeyRange::default(), from, batch_size, usize::MAX).unwrap();
-        assert!(from < next && more.len() <= batch_size);
-        events.extend(more);
+        assert!(from < next && batch.len() <= batch_size);
+        events.extend(batch);
         from = next;
     }
     events
@@ -41,7 +43,7 @@ fn read_all(store: &Store, mut from: EventId, batch_size: usize) -> Vec<Event> {
 fn a_change_has_the_records_before_and_after_it() {
     let mut store = Store::default();
     for request in [put("a", "1"), put("b", "1"), put("a", "2"), delete("a")] {
-        store.apply(&encoded(&request));
+        store.apply(&encode_as_command(&request));
     }
     let range = KeyRange::of_key(b"a");
     let (events, next) = store.changes(&range, EventId::default(), 100, usize::MAX).unwrap();
@@ -50,87 +52,93 @@ fn a_change_has_the_records_before_and_after_it() {
             |record: &Option<crate::request::Record>| record.as_ref().map(|it| it.version);
         (event.id, version(&event.previous), version(&event.record))
     };
-    let expected =
-        [(id(2, 0), None, Some(1)), (id(4, 0), Some(1), Some(2)), (id(5, 0), Some(2), None)];
+    let expected = [
+        (event_id(2, 0), None, Some(1)),
+        (event_id(4, 0), Some(1), Some(2)),
+        (event_id(5, 0), Some(2), None),
+    ];
     assert_eq!(events.iter().map(versions).collect::<Vec<_>>(), expected);
-    assert_eq!(next, id(6, 0));
+    assert_eq!(next, event_id(6, 0));
 }
 
 #[test]
 fn reads_of_compacted_revisions_are_refused() {
     let mut store = Store::default();
-    (1..=9).for_each(|n| drop(store.apply(&encoded(&put("a", &n.to_string())))));
+    (1..=9).for_each(|n| drop(store.apply(&encode_as_command(&put("a", &n.to_string())))));
     compact(&mut store, 5);
     let changes = |store: &Store, from| store.changes(&KeyRange::default(), from, 100, 100);
-    assert_eq!(changes(&store, id(4, 0)), Err(Compacted { oldest: 5 }));
-    assert_eq!(changes(&store, id(5, 0)).unwrap().0.len(), 6, "the revision itself is kept");
-    assert_eq!(store.get_at(b"a", 4), Err(Compacted { oldest: 5 }));
+    assert_eq!(changes(&store, event_id(4, 0)), Err(Compacted { oldest_revision: 5 }));
+    assert_eq!(changes(&store, event_id(5, 0)).unwrap().0.len(), 6, "revision 5 itself is kept");
+    assert_eq!(store.get_at(b"a", 4), Err(Compacted { oldest_revision: 5 }));
     assert_eq!(store.get_at(b"a", 5).unwrap().unwrap().value, "4");
     compact(&mut store, 2);
     assert_eq!(store.oldest_revision(), 5, "compacting to an older revision must have no effect");
     compact(&mut store, 100);
-    assert_eq!((store.oldest_revision(), changes(&store, id(10, 0)).unwrap().0.len()), (10, 1));
-    let raised = store.with_revisions_raised(100);
     assert_eq!(
-        (raised.get(b"a").unwrap().unwrap().mod_revision, raised.oldest_revision()),
+        (store.oldest_revision(), changes(&store, event_id(10, 0)).unwrap().0.len()),
+        (10, 1)
+    );
+    let raised_store = store.with_revisions_raised(100);
+    assert_eq!(
+        (raised_store.get(b"a").unwrap().unwrap().mod_revision, raised_store.oldest_revision()),
         (110, 111)
     );
-    assert_eq!(changes(&raised, id(110, 0)), Err(Compacted { oldest: 111 }));
-    assert_eq!(changes(&raised, id(111, 0)).unwrap().0, []);
+    assert_eq!(changes(&raised_store, event_id(110, 0)), Err(Compacted { oldest_revision: 111 }));
+    assert_eq!(changes(&raised_store, event_id(111, 0)).unwrap().0, []);
 }
 
 #[test]
-fn a_watch_waits_on_a_node_that_lags_behind() {
+fn a_watch_of_a_future_revision_waits_for_that_revision() {
     let mut store = SharedStore::new();
-    let mut watch = Watch::from(KeyRange::default(), id(4, 0));
+    let mut watch = Watch::starting_at(KeyRange::default(), event_id(4, 0));
     for n in 1..=2 {
-        store.apply(at(n), &encoded(&put("a", "old")));
-        assert_eq!((watch.read(&store), watch.next()), (Ok(vec![]), id(4, 0)));
+        store.apply(position_at(n), &encode_as_command(&put("a", "old")));
+        assert_eq!((watch.read(&store), watch.next_id()), (Ok(vec![]), event_id(4, 0)));
     }
-    store.apply(at(3), &encoded(&put("a", "new")));
-    assert_eq!(watch.read(&store).unwrap()[0].id, id(4, 0));
-    assert_eq!(watch.next(), id(5, 0));
+    store.apply(position_at(3), &encode_as_command(&put("a", "new")));
+    assert_eq!(watch.read(&store).unwrap()[0].id, event_id(4, 0));
+    assert_eq!(watch.next_id(), event_id(5, 0));
 }
 
-/// The leader compacts the history in steps until it is within its limit. A large transaction does
-/// not stall the compaction.
+/// The leader compacts the history in steps until the history fits in `history_bytes_max`. A large
+/// transaction does not stall the compaction.
 #[test]
 fn the_leader_compacts_a_history_that_is_too_large() {
     let mut store = SharedStore::new();
     let mut index = 0;
     let mut apply = |store: &mut SharedStore, command: &Bytes| {
         index += 1;
-        store.apply(at(index), command)
+        store.apply(position_at(index), command)
     };
     let put = |n: usize| crate::store::command::Operation::Put {
         key: bytes(&format!("{n}")),
         value: bytes("v"),
     };
-    for size in [1, 15_000, 12_000, 1] {
-        let command = Command { then: (0..size).map(put).collect(), ..Command::default() };
+    for put_count in [1, 15_000, 12_000, 1] {
+        let command = Command { then: (0..put_count).map(put).collect(), ..Command::default() };
         apply(&mut store, &command.encode());
     }
-    let due = |store: &SharedStore, history_bytes_max| {
+    let due_commands = |store: &SharedStore, history_bytes_max| {
         let upkeep = Upkeep { history_bytes_max, ..UPKEEP };
-        upkeep.due(store, || Time(0), Term(1), Index(1))
+        upkeep.due_commands(store, || Time(0), Term(1), Index(1))
     };
     let mut steps = 0;
     loop {
-        let due = due(&store, 1000);
-        if due.is_empty() {
+        let commands = due_commands(&store, 1000);
+        if commands.is_empty() {
             break;
         }
-        due.iter().for_each(|command| drop(apply(&mut store, command)));
+        commands.iter().for_each(|command| drop(apply(&mut store, command)));
         steps += 1;
         assert!(steps < 9, "compaction must finish in a few steps");
     }
     assert_eq!(store.view().oldest_revision(), 5);
-    assert!(due(&store, 1).is_empty(), "the last change is kept");
+    assert!(due_commands(&store, 1).is_empty(), "the last change is kept");
 }
 
 proptest! {
     /// Every older state can be read until it is compacted, and the events lead from each state to
-    /// the next one. A restored store has the same history.
+    /// the next one. A store that is restored from a snapshot has the same history.
     #[test]
     fn older_states_and_events_agree_with_the_model(
         commands in prop::collection::vec(any_command(), 1..40),
@@ -141,25 +149,25 @@ proptest! {
         let (mut store, mut model) = (SharedStore::new(), Model::default());
         let mut model_by_revision = BTreeMap::from([(1, model.clone())]);
         for (n, command) in commands.iter().enumerate() {
-            store.apply(at(n + 1), &command.encode());
+            store.apply(position_at(n + 1), &command.encode());
             model.apply(command);
             model_by_revision.insert(model.revision, model.clone());
         }
-        let mut replayed = BTreeMap::new();
-        let events = read_all(&store.view(), EventId::default(), batch_size);
+        let mut replayed_records = BTreeMap::new();
+        let events = read_all_changes(&store.view(), EventId::default(), batch_size);
         prop_assert!(events.is_sorted_by(|a, b| a.id < b.id));
         for event in events {
-            prop_assert_eq!(replayed.get(&event.key), event.previous.as_ref());
+            prop_assert_eq!(replayed_records.get(&event.key), event.previous.as_ref());
             match event.record {
-                Some(record) => replayed.insert(event.key, record),
-                None => replayed.remove(&event.key),
+                Some(record) => replayed_records.insert(event.key, record),
+                None => replayed_records.remove(&event.key),
             };
         }
-        prop_assert_eq!(&replayed, &model.records);
+        prop_assert_eq!(&replayed_records, &model.records);
 
-        store.apply(at(commands.len() + 1), &encode_compact(compact_to));
+        store.apply(position_at(commands.len() + 1), &encode_compact(compact_to));
         let mut restored = SharedStore::new();
-        restore(&mut restored, &pieces(store.snapshot())).unwrap();
+        restore(&mut restored, &collect_pieces(store.snapshot())).unwrap();
         prop_assert!(restored.view() == store.view());
         let view = restored.view();
         for (revision, model) in model_by_revision {
@@ -176,14 +184,17 @@ proptest! {
 }
 
 #[test]
-fn a_compaction_forgets_no_more_than_it_has_to() {
+fn a_compaction_drops_only_as_many_changes_as_needed() {
     let mut store = SharedStore::new();
     for number in 0..1000 {
-        store.apply(LogPosition::default(), &encoded(&put("a", &format!("{number:1000}"))));
+        store.apply(
+            LogPosition::default(),
+            &encode_as_command(&put("a", &format!("{number:1000}"))),
+        );
     }
-    let (changes, bytes) = store.view().history_size();
-    let revision = store.due_compaction_revision(bytes - 1, 10_000).unwrap();
-    assert!((2..101).contains(&revision), "{revision} of {changes} changes");
-    assert_eq!(store.due_compaction_revision(bytes, 10_000), None);
+    let (change_count, history_bytes) = store.view().history_size();
+    let revision = store.due_compaction_revision(history_bytes - 1, 10_000).unwrap();
+    assert!((2..101).contains(&revision), "{revision} of {change_count} changes");
+    assert_eq!(store.due_compaction_revision(history_bytes, 10_000), None);
     assert_eq!(store.due_compaction_revision(0, 10), Some(12), "must drop at most ten changes");
 }

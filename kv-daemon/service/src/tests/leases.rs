@@ -6,10 +6,10 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
 use super::call::ms;
-use super::snapshot::{pieces, restore};
+use super::snapshot::{collect_pieces, restore};
 use super::*;
 use crate::request::{Expiry, TTL_MS_RANGE};
-use crate::store::command::{Keys, Operation, Refusal};
+use crate::store::command::{KeyOrRange, Operation, Refusal};
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, LogCommand, Store};
 use crate::units::parse_duration;
@@ -18,13 +18,13 @@ use crate::units::parse_duration;
 #[derive(Default)]
 struct Node {
     store: SharedStore,
-    index: u64,
+    applied_index: u64,
 }
 
 impl Node {
     fn apply(&mut self, term: u64, command: &Bytes) -> Reply {
-        self.index += 1;
-        self.store.apply(LogPosition::new(Index(self.index), Term(term)), command)
+        self.applied_index += 1;
+        self.store.apply(LogPosition::new(Index(self.applied_index), Term(term)), command)
     }
 
     fn grant(&mut self, id: u64, ttl_ms: u64) -> Reply {
@@ -39,15 +39,15 @@ impl Node {
         self.apply(1, &Command { then, ..Command::default() }.encode())
     }
 
-    /// The commands that the leader of `term` would propose at time `now`, such as ending a lease.
-    fn due_commands(&self, now: u64, term: u64) -> Vec<Bytes> {
-        UPKEEP.due(&self.store, || ms(now), Term(term), Index(self.index))
+    /// The commands that the leader of `term` would propose at `now_ms`, such as ending a lease.
+    fn due_commands(&self, now_ms: u64, term: u64) -> Vec<Bytes> {
+        UPKEEP.due_commands(&self.store, || ms(now_ms), Term(term), Index(self.applied_index))
     }
 
     /// All keys in the store, concatenated.
-    fn keys(&self) -> String {
-        let all = ListQuery { limit: 100, ..ListQuery::default() };
-        let names = self.store.list(&all).items.into_iter();
+    fn joined_keys(&self) -> String {
+        let list_all = ListQuery { limit: 100, ..ListQuery::default() };
+        let names = self.store.list(&list_all).items.into_iter();
         names.map(|(key, _)| String::from_utf8_lossy(&key).into_owned()).collect()
     }
 }
@@ -59,27 +59,31 @@ fn the_end_of_a_lease_deletes_its_keys_in_one_step() {
     let mut node = Node::default();
     assert_eq!(node.grant(7, 5000), Reply::Granted { id: 7, ttl_ms: 5000 });
     assert_eq!(node.grant(7, 9000), Reply::LeaseExists { id: 7 });
+    // The id 0 lets the store choose an id.
     assert_eq!(node.grant(0, 5000), Reply::Granted { id: 1, ttl_ms: 5000 });
     for key in ["a", "b", "c", "d"] {
         node.put(key, Expiry::WithLease { id: 7 });
     }
-    // A key that is written again does not belong to the lease any more.
-    node.apply(1, &encoded(&put("c", "w")));
-    node.apply(1, &encoded(&delete("d")));
-    let refused = node.put("e", Expiry::WithLease { id: 8 });
-    assert!(matches!(refused, Reply::Refused(_)), "{refused:?}");
+    // A key that is overwritten by a plain put, or deleted, no longer belongs to the lease.
+    node.apply(1, &encode_as_command(&put("c", "w")));
+    node.apply(1, &encode_as_command(&delete("d")));
+    let reply = node.put("e", Expiry::WithLease { id: 8 });
+    assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
     let revoke = LeaseCommand::Revoke { id: 7, key: Bytes::new() }.encode();
     assert_eq!(node.apply(1, &revoke), Reply::LeasesEnded { deleted: 2, revision: 8 });
-    assert_eq!((node.keys().as_str(), node.apply(1, &revoke)), ("c", Reply::NoLease { id: 7 }));
+    assert_eq!(
+        (node.joined_keys().as_str(), node.apply(1, &revoke)),
+        ("c", Reply::NoLease { id: 7 })
+    );
 }
 
 /// A lease and a range delete are each limited to 100,000 keys, because deleting more in one step
-/// would keep a node from sending heartbeats.
+/// would take so long that the node could not send its heartbeats in time.
 #[test]
-fn neither_a_lease_nor_a_range_can_have_too_many_keys() {
+fn leases_and_range_deletes_are_limited_to_100_000_keys() {
     let mut node = Node::default();
     node.grant(7, 5000);
-    let put_all = |from: u32, to: u32| {
+    let put_leased_keys = |from: u32, to: u32| {
         let key = |number: u32| bytes(&format!("{number:06}"));
         let expiry = Expiry::WithLease { id: 7 };
         let operations = |number| {
@@ -89,34 +93,34 @@ fn neither_a_lease_nor_a_range_can_have_too_many_keys() {
         let then = (from..to).flat_map(operations).collect();
         Command { then, ..Command::default() }.encode()
     };
-    assert!(matches!(node.apply(1, &put_all(0, 60_000)), Reply::Transaction(_)));
-    let too_many = Reply::Refused(Refusal::TooManyKeys);
-    assert_eq!(node.apply(1, &put_all(60_000, 100_001)), too_many);
-    assert!(matches!(node.apply(1, &put_all(60_000, 100_000)), Reply::Transaction(_)));
-    assert_eq!(node.store.view().lease(7).unwrap().key_count, 100_000);
-    node.apply(1, &encoded(&put("one more", "")));
-    let delete_all = Operation::Delete(Keys::Range(KeyRange::default()));
+    assert!(matches!(node.apply(1, &put_leased_keys(0, 60_000)), Reply::Transaction(_)));
+    let too_many_keys = Reply::Refused(Refusal::TooManyKeys);
+    assert_eq!(node.apply(1, &put_leased_keys(60_000, 100_001)), too_many_keys);
+    assert!(matches!(node.apply(1, &put_leased_keys(60_000, 100_000)), Reply::Transaction(_)));
+    assert_eq!(node.store.view().lease_info(7).unwrap().key_count, 100_000);
+    node.apply(1, &encode_as_command(&put("one more", "")));
+    let delete_all = Operation::Delete(KeyOrRange::Range(KeyRange::default()));
     let delete_all = Command { then: vec![delete_all], ..Command::default() }.encode();
-    assert_eq!(node.apply(1, &delete_all), too_many);
+    assert_eq!(node.apply(1, &delete_all), too_many_keys);
     let revoke = LeaseCommand::Revoke { id: 7, key: Bytes::new() }.encode();
     assert!(matches!(node.apply(1, &revoke), Reply::LeasesEnded { deleted: 100_000, .. }));
-    assert_eq!(node.keys(), "one more");
+    assert_eq!(node.joined_keys(), "one more");
 }
 
-/// Regression: all keys that a transaction attached to any lease were counted against each of its
-/// leases, so the transaction was refused although each lease had room for its own keys.
+/// Regression: if a transaction attached keys to several leases, all these keys were counted
+/// against each lease. So the transaction was refused although each lease had room for its keys.
 #[test]
 fn keys_of_other_leases_do_not_count_against_the_key_limit_of_a_lease() {
     let mut node = Node::default();
     node.grant(7, 5000);
     node.grant(8, 5000);
-    let mut number = 0;
+    let mut key_number = 0;
     // Writes one new key for each id in a single transaction, and attaches it to that lease.
     let mut attach = |ids: &[u64]| {
         let mut then = Vec::new();
         for id in ids {
-            number += 1;
-            let key = bytes(&format!("{number:06}"));
+            key_number += 1;
+            let key = bytes(&format!("{key_number:06}"));
             then.push(Operation::Put { key: key.clone(), value: Bytes::new() });
             then.push(Operation::Expire { key, expiry: Expiry::WithLease { id: *id } });
         }
@@ -128,7 +132,7 @@ fn keys_of_other_leases_do_not_count_against_the_key_limit_of_a_lease() {
     // Lease 7 has room for exactly one more key.
     assert_eq!(attach(&[7, 8, 7]), Reply::Refused(Refusal::TooManyKeys));
     assert!(matches!(attach(&[8, 7, 8]), Reply::Transaction(_)));
-    let key_count = |id: u64| node.store.view().lease(id).unwrap().key_count;
+    let key_count = |id: u64| node.store.view().lease_info(id).unwrap().key_count;
     assert_eq!((key_count(7), key_count(8)), (100_000, 2));
 }
 
@@ -144,37 +148,43 @@ fn a_leader_ends_a_lease_that_was_not_renewed_within_its_ttl() {
     assert_eq!(end_commands.len(), 1);
     assert!(node.due_commands(11_100, 1).is_empty(), "the end was already proposed");
     node.apply(1, &end_commands[0]);
-    assert_eq!(node.keys(), "a");
+    assert_eq!(node.joined_keys(), "a");
 
-    let info = node.store.lease(7, ms(12_500), Term(1), true).expect("lease 7 is alive");
+    // With `true` as its last argument, `show_or_renew_lease` also renews the lease.
+    let info =
+        node.store.show_or_renew_lease(7, ms(12_500), Term(1), true).expect("lease 7 is alive");
     assert_eq!((info.left_ms, info.keys), (Some(3000), vec![bytes("a")]));
-    assert_eq!(node.store.lease(7, ms(13_500), Term(1), false).unwrap().left_ms, Some(2000));
+    assert_eq!(
+        node.store.show_or_renew_lease(7, ms(13_500), Term(1), false).unwrap().left_ms,
+        Some(2000)
+    );
     assert!(node.due_commands(15_499, 1).is_empty());
     assert_eq!(node.due_commands(15_500, 1).len(), 1);
     assert_eq!(
-        node.store.lease(7, ms(15_500), Term(1), true),
+        node.store.show_or_renew_lease(7, ms(15_500), Term(1), true),
         None,
         "no renewal once the end is proposed"
     );
     assert_eq!(node.due_commands(20_500, 1).len(), 1, "a lost proposal is repeated");
 }
 
-/// A command that ends a lease is ignored if it enters the log in a later term than the one in
-/// which the lease expired. The leader of the later term restarts every TTL, even if the same node
+/// A lease expires in term 1, but the command that ends it enters the log only in term 3. The store
+/// ignores that command, because the leader of a new term restarts every TTL, even if the same node
 /// was the leader before.
 #[test]
 fn a_command_to_end_a_lease_is_ignored_in_a_later_term() {
     let mut node = Node::default();
     node.put("a", AFTER_A_SECOND);
+    // The first call in each term starts the leader's timers.
     node.due_commands(0, 1);
     let end_commands = node.due_commands(1000, 1);
     assert!(node.due_commands(1100, 3).is_empty());
     node.apply(3, &end_commands[0]);
-    assert_eq!(node.keys(), "a");
+    assert_eq!(node.joined_keys(), "a");
     assert!(node.due_commands(2099, 3).is_empty());
     let end_commands = node.due_commands(2100, 3);
     node.apply(3, &end_commands[0]);
-    assert_eq!(node.keys(), "");
+    assert_eq!(node.joined_keys(), "");
 }
 
 proptest! {
@@ -192,23 +202,23 @@ proptest! {
                 1 => drop(node.apply(1, &LeaseCommand::Revoke { id, key: Bytes::new() }.encode())),
                 2 => drop(node.put(name, AFTER_A_SECOND)),
                 3 | 4 => drop(node.put(name, Expiry::WithLease { id })),
-                5 => drop(node.apply(1, &encoded(&put(name, "w")))),
+                5 => drop(node.apply(1, &encode_as_command(&put(name, "w")))),
                 _ => {
-                    let all = Operation::Delete(Keys::Range(KeyRange::with_prefix(name.as_bytes())));
-                    let command = Command { then: vec![all], ..Command::default() };
+                    let delete_prefix = Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(name.as_bytes())));
+                    let command = Command { then: vec![delete_prefix], ..Command::default() };
                     node.apply(1, &command.encode());
                 }
             }
         }
         let view = node.store.view();
         for id in 1..4 {
-            for key in view.lease(id).into_iter().flat_map(|info| info.keys) {
+            for key in view.lease_info(id).into_iter().flat_map(|info| info.keys) {
                 prop_assert_eq!(view.lease_of(&key), Some((id, 1000)));
                 prop_assert!(view.get(&key).unwrap().is_some());
             }
         }
         let mut restored = SharedStore::new();
-        restore(&mut restored, &pieces(node.store.snapshot())).unwrap();
+        restore(&mut restored, &collect_pieces(node.store.snapshot())).unwrap();
         prop_assert!(restored.view() == view);
 
         // After all leases have ended, only the keys without a lease are left.
@@ -220,10 +230,10 @@ proptest! {
             .map(|(key, _)| String::from_utf8_lossy(key).into_owned())
             .collect();
         node.due_commands(0, 1);
-        for end in node.due_commands(1000, 1) {
-            node.apply(1, &end);
+        for end_command in node.due_commands(1000, 1) {
+            node.apply(1, &end_command);
         }
-        prop_assert_eq!((node.keys(), node.store.view().lease_count()), (unleased_keys, 0));
+        prop_assert_eq!((node.joined_keys(), node.store.view().lease_count()), (unleased_keys, 0));
     }
 }
 
@@ -232,28 +242,29 @@ fn lease_commands_survive_encoding() {
     for command in [
         LeaseCommand::Grant { id: 300, ttl_ms: 1, key: Bytes::new() },
         LeaseCommand::Revoke { id: 1, key: Bytes::new() },
-        LeaseCommand::End { term: Term(9), numbers: vec![1, 300] },
+        LeaseCommand::End { term: Term(9), lease_numbers: vec![1, 300] },
     ] {
         let encoded = command.encode();
         assert_eq!(LogCommand::decode(&encoded), Ok(LogCommand::Lease(command)));
-        for end in 1..encoded.len() {
-            LogCommand::decode(&encoded.slice(..end)).expect_err("the command is truncated");
+        for length in 1..encoded.len() {
+            LogCommand::decode(&encoded.slice(..length)).expect_err("the command is truncated");
         }
     }
     assert_eq!(Time(0), ms(0));
 }
 
-/// The snapshot of a store in which the keys `a` and `b` have a TTL. In the lease entry of `b`, the
-/// key is overwritten with `key` and the lease's internal number with `number`.
-fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
+/// Builds a snapshot with invalid leases. The store gives each key with a TTL a private lease: here
+/// `a` gets lease number 1, and `b` gets number 2. This function finds the snapshot's bytes that
+/// attach `b` to lease 2, and patches them to attach `key` to lease `number`.
+fn snapshot_with_patched_lease(key: u8, number: u8) -> Bytes {
     let mut node = Node::default();
     node.put("a", AFTER_A_SECOND);
     node.put("b", AFTER_A_SECOND);
-    let mut snapshot = pieces(node.store.snapshot()).concat();
+    let mut snapshot = collect_pieces(node.store.snapshot()).concat();
     // The leases come before the records. Their encoding ends with the last key and the number of
     // its lease.
-    let at = snapshot.windows(3).position(|bytes| bytes == b"\x01b\x02").unwrap();
-    snapshot[at + 1..at + 3].copy_from_slice(&[key, number]);
+    let offset = snapshot.windows(3).position(|bytes| bytes == b"\x01b\x02").unwrap();
+    snapshot[offset + 1..offset + 3].copy_from_slice(&[key, number]);
     snapshot.into()
 }
 
@@ -262,18 +273,18 @@ fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
 #[test]
 fn a_snapshot_with_invalid_leases_does_no_harm() {
     let mut node = Node::default();
-    let refused = restore(&mut node.store, &[snapshot_with_lease(b'b', 1)]).unwrap_err();
-    assert!(refused.0.contains("two keys share a private lease"), "{refused}");
+    let error = restore(&mut node.store, &[snapshot_with_patched_lease(b'b', 1)]).unwrap_err();
+    assert!(error.0.contains("two keys share a private lease"), "{error}");
 
     // In this snapshot, a lease is attached to the missing key `c`. The lease ends, and then `c` is
     // written.
-    restore(&mut node.store, &[snapshot_with_lease(b'c', 2)]).unwrap();
+    restore(&mut node.store, &[snapshot_with_patched_lease(b'c', 2)]).unwrap();
     node.due_commands(0, 1);
-    for end in node.due_commands(1000, 1) {
-        node.apply(1, &end);
+    for end_command in node.due_commands(1000, 1) {
+        node.apply(1, &end_command);
     }
     node.put("c", AFTER_A_SECOND);
-    assert_eq!(node.keys(), "bc");
+    assert_eq!(node.joined_keys(), "bc");
 }
 
 #[test]
@@ -289,9 +300,9 @@ fn the_store_never_chooses_an_id_twice() {
     let mut store = Store::default();
     let mut apply = |command: LeaseCommand| store.apply(&command.encode());
     apply(LeaseCommand::Grant { id: 2, ttl_ms: 1000, key: Bytes::new() });
-    for expected in [1, 3, 4] {
+    for expected_id in [1, 3, 4] {
         let granted = apply(LeaseCommand::Grant { id: 0, ttl_ms: 1000, key: Bytes::new() });
-        assert_eq!(granted, Reply::Granted { id: expected, ttl_ms: 1000 });
-        apply(LeaseCommand::Revoke { id: expected, key: Bytes::new() });
+        assert_eq!(granted, Reply::Granted { id: expected_id, ttl_ms: 1000 });
+        apply(LeaseCommand::Revoke { id: expected_id, key: Bytes::new() });
     }
 }

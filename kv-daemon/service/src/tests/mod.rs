@@ -1,5 +1,5 @@
 //! Tests of the service. They check that formats do not change, that the store agrees with a simple
-//! model, and that calls report the true outcome of a write. They also check that restoring a
+//! model, and that a client is told the true outcome of a write. They also check that restoring a
 //! snapshot and applying the rest of the log gives the same store as applying the whole log.
 
 mod backup;
@@ -28,7 +28,8 @@ use crate::request::{
 use crate::store::command::{Command, Reply};
 use crate::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 
-/// The default durations, and no limit on the size of the history.
+/// Settings for the store's periodic cleanup: the default durations, and no limit on the size of
+/// the history.
 const UPKEEP: Upkeep = Upkeep {
     history_bytes_max: u64::MAX,
     answers_kept_for: ANSWERS_KEPT_FOR,
@@ -51,38 +52,38 @@ fn delete(key: &str) -> Request {
     Request::Delete { key: bytes(key), condition: Condition::default() }
 }
 
-fn if_match(wanted: RevisionMatch) -> Condition {
-    Condition { if_match: Some(wanted), ..Condition::default() }
+fn if_match(revisions: RevisionMatch) -> Condition {
+    Condition { if_match: Some(revisions), ..Condition::default() }
 }
 
-fn if_none_match(wanted: RevisionMatch) -> Condition {
-    Condition { if_none_match: Some(wanted), ..Condition::default() }
+fn if_none_match(revisions: RevisionMatch) -> Condition {
+    Condition { if_none_match: Some(revisions), ..Condition::default() }
 }
 
-fn encoded(request: &Request) -> Bytes {
+fn encode_as_command(request: &Request) -> Bytes {
     Command::encode_request(request).expect("the request is a put or delete")
 }
 
-/// The reply to a transaction whose compares held.
-fn succeeded(revision: u64, operations: Vec<OperationResult>) -> Reply {
+/// The reply to a transaction whose comparisons were all true.
+fn success_reply(revision: u64, operations: Vec<OperationResult>) -> Reply {
     Reply::Transaction(TransactionResult { succeeded: true, revision, operations })
 }
 
-/// The reply to a transaction with a compare that did not hold.
-fn failed_compare(revision: u64, operations: Vec<OperationResult>) -> Reply {
+/// The reply to a transaction with a comparison that was false.
+fn failed_compare_reply(revision: u64, operations: Vec<OperationResult>) -> Reply {
     Reply::Transaction(TransactionResult { succeeded: false, revision, operations })
 }
 
-/// Generates list queries. `part` generates the range bounds and the cursor, and `limit` the page
-/// size.
-fn any_list<S: Strategy<Value = Bytes>>(
-    part: impl Fn() -> S,
+/// Generates list queries. `any_key` generates the range bounds and the cursor, and `limit`
+/// generates the page size.
+fn any_list_query<S: Strategy<Value = Bytes>>(
+    any_key: impl Fn() -> S,
     limit: impl Strategy<Value = u32>,
 ) -> impl Strategy<Value = ListQuery> {
     let shape = prop_oneof![Just(ListShape::Items), Just(ListShape::Keys), Just(ListShape::Count)];
-    let range = (part(), part()).prop_map(|(start, end)| KeyRange { start, end });
-    // A page ends with a key, which is never empty.
-    let after = prop::option::of(part()).prop_map(|it| it.filter(|key| !key.is_empty()));
+    let range = (any_key(), any_key()).prop_map(|(start, end)| KeyRange { start, end });
+    // The cursor is the last key of the previous page, and keys are never empty.
+    let after = prop::option::of(any_key()).prop_map(|it| it.filter(|key| !key.is_empty()));
     (range, after, any::<bool>(), limit, shape).prop_map(|(range, after, reverse, limit, shape)| {
         ListQuery { range, reverse, after, limit, shape }
     })

@@ -6,18 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::request::{
-    Expiry, ListQuery, ListShape, Listed, OperationResult, Record, TransactionResult,
+    Expiry, ListQuery, ListResult, ListShape, OperationResult, Record, TransactionResult,
 };
-use crate::store::command::{Command, Compare, Field, Keys, Operation, Refusal, Reply, Test};
+use crate::store::command::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Model {
     pub records: BTreeMap<Bytes, Record>,
     pub revision: u64,
-    /// The ids of all leases that clients have granted.
+    /// The ids of all leases that were granted to clients.
     pub leases: BTreeSet<u64>,
-    /// The lease id of each key that has a lease; 0 if the key has its own TTL.
-    pub lease_of: BTreeMap<Bytes, u64>,
+    /// For each key that expires: the id of its lease, or 0 if the key has its own TTL instead.
+    pub lease_by_key: BTreeMap<Bytes, u64>,
 }
 
 impl Default for Model {
@@ -26,68 +28,72 @@ impl Default for Model {
             records: BTreeMap::new(),
             revision: 1,
             leases: BTreeSet::new(),
-            lease_of: BTreeMap::new(),
+            lease_by_key: BTreeMap::new(),
         }
     }
 }
 
 impl Model {
     pub fn apply(&mut self, command: &Command) -> Reply {
-        if let Some(id) = command.leases().into_iter().find(|id| !self.leases.contains(id)) {
+        if let Some(id) = command.lease_ids().into_iter().find(|id| !self.leases.contains(id)) {
             return Reply::Refused(Refusal::NoLease { id });
         }
-        let (revision, mut operations) = (self.revision + 1, Vec::new());
-        let succeeded = self.execute(&self.clone(), command, revision, &mut operations);
+        let (next_revision, mut operations) = (self.revision + 1, Vec::new());
+        let succeeded = self.execute(&self.clone(), command, next_revision, &mut operations);
         let revision = self.revision;
         Reply::Transaction(TransactionResult { succeeded, revision, operations })
     }
 
-    /// Returns whether all compares held.
+    /// Runs a transaction, and returns whether all its compares held. The compares, including those
+    /// of nested transactions, see the state from before the outermost transaction.
     fn execute(
         &mut self,
-        before: &Model,
+        state_before: &Model,
         command: &Command,
-        revision: u64,
+        next_revision: u64,
         results: &mut Vec<OperationResult>,
     ) -> bool {
-        let succeeded = command.compares.iter().all(|compare| before.holds(compare));
+        let succeeded = command.compares.iter().all(|compare| state_before.holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
             let result = match operation {
-                Operation::Put { key, value } => self.put(key, value, revision),
+                Operation::Put { key, value } => self.put(key, value, next_revision),
                 Operation::Delete(keys) => {
                     let deleted_keys = self.keys_in(keys);
                     for key in &deleted_keys {
                         self.records.remove(key);
-                        self.lease_of.remove(key);
+                        self.lease_by_key.remove(key);
                     }
                     if !deleted_keys.is_empty() {
-                        self.revision = revision;
+                        self.revision = next_revision;
                     }
                     OperationResult::Deleted { deleted: deleted_keys.len() as u64 }
                 }
                 Operation::Get(key) => OperationResult::Got(self.records.get(key).cloned()),
                 Operation::List(query) => OperationResult::Listed(Box::new(self.list(query))),
                 Operation::Expire { key, expiry } => {
-                    let found = self.records.contains_key(key);
-                    self.lease_of.remove(key);
+                    let key_exists = self.records.contains_key(key);
+                    self.lease_by_key.remove(key);
                     match expiry {
-                        Expiry::After { .. } if found => drop(self.lease_of.insert(key.clone(), 0)),
-                        Expiry::WithLease { id } if found => {
-                            self.lease_of.insert(key.clone(), *id);
+                        Expiry::After { .. } if key_exists => {
+                            self.lease_by_key.insert(key.clone(), 0);
+                        }
+                        Expiry::WithLease { id } if key_exists => {
+                            self.lease_by_key.insert(key.clone(), *id);
                         }
                         _ => {}
                     }
                     if let Some(record) = self.records.get_mut(key) {
-                        record.lease = self.lease_of.get(key).copied().unwrap_or(0);
+                        record.lease = self.lease_by_key.get(key).copied().unwrap_or(0);
                     }
-                    OperationResult::ExpirySet { found }
+                    OperationResult::ExpirySet { found: key_exists }
                 }
-                Operation::Query(_) | Operation::Rewrite { .. } => {
-                    unreachable!("queries and rewrites are tested in `query.rs`")
+                Operation::Query(_) | Operation::PutKeepingExpiry { .. } => {
+                    unreachable!("`Query` and `PutKeepingExpiry` are tested in `query.rs`")
                 }
                 Operation::Transaction(inner) => {
                     let mut nested_results = Vec::new();
-                    let succeeded = self.execute(before, inner, revision, &mut nested_results);
+                    let succeeded =
+                        self.execute(state_before, inner, next_revision, &mut nested_results);
                     let result_count = nested_results.len() as u32;
                     results.push(OperationResult::Transaction { succeeded, result_count });
                     results.extend(nested_results);
@@ -101,7 +107,7 @@ impl Model {
 
     fn put(&mut self, key: &Bytes, value: &Bytes, revision: u64) -> OperationResult {
         self.revision = revision;
-        self.lease_of.remove(key);
+        self.lease_by_key.remove(key);
         let old = self.records.get(key);
         let record = Record {
             value: value.clone(),
@@ -115,45 +121,45 @@ impl Model {
         OperationResult::Put { created, version }
     }
 
-    fn keys_in(&self, keys: &Keys) -> Vec<Bytes> {
-        let is_in = |key: &&Bytes| match keys {
-            Keys::One(one) => one == *key,
-            Keys::Range(range) => range.contains(key),
+    fn keys_in(&self, keys: &KeyOrRange) -> Vec<Bytes> {
+        let is_selected = |key: &&Bytes| match keys {
+            KeyOrRange::One(single_key) => single_key == *key,
+            KeyOrRange::Range(range) => range.contains(key),
         };
-        self.records.keys().filter(is_in).cloned().collect()
+        self.records.keys().filter(is_selected).cloned().collect()
     }
 
     fn holds(&self, compare: &Compare) -> bool {
         let keys = self.keys_in(&compare.keys);
-        let lease = |key: &Bytes| self.lease_of.get(key).copied().unwrap_or(0);
-        let records = keys.iter().map(|key| (self.records.get(key), lease(key)));
-        // If no key matches, the test is evaluated once, as for a missing key.
+        let lease_of_key = |key: &Bytes| self.lease_by_key.get(key).copied().unwrap_or(0);
+        let records = keys.iter().map(|key| (self.records.get(key), lease_of_key(key)));
+        // If no key matches, the compare is evaluated once, as for a missing key.
         let records: Vec<_> = if keys.is_empty() { vec![(None, 0)] } else { records.collect() };
-        records.into_iter().all(|(record, lease)| match &compare.test {
-            Test::Number(field, relation, wanted) => {
+        records.into_iter().all(|(record, lease)| match &compare.predicate {
+            Predicate::Number(field, relation, wanted) => {
                 let number = record.map_or(0, |record| match field {
-                    Field::Version => record.version,
-                    Field::CreateRevision => record.create_revision,
-                    Field::ModRevision => record.mod_revision,
-                    Field::Lease => lease,
+                    RecordField::Version => record.version,
+                    RecordField::CreateRevision => record.create_revision,
+                    RecordField::ModRevision => record.mod_revision,
+                    RecordField::Lease => lease,
                 });
                 relation.holds(number.cmp(wanted))
             }
-            Test::Value(relation, wanted) => {
+            Predicate::Value(relation, wanted) => {
                 record.is_some_and(|record| relation.holds(record.value.cmp(wanted)))
             }
-            Test::RevisionAmong(revisions) => {
+            Predicate::RevisionAmong(revisions) => {
                 record.is_some_and(|record| revisions.contains(&record.mod_revision))
             }
-            Test::RevisionNotAmong(revisions) => {
+            Predicate::RevisionNotAmong(revisions) => {
                 record.is_none_or(|record| !revisions.contains(&record.mod_revision))
             }
         })
     }
 
-    /// Returns a page of the list. Unlike the real store, it does not limit the size of the page in
-    /// bytes.
-    pub fn list(&self, query: &ListQuery) -> Listed {
+    /// Returns a page of the list. Unlike the real store, the model does not limit the size of the
+    /// page in bytes.
+    pub fn list(&self, query: &ListQuery) -> ListResult {
         let is_count = query.shape == ListShape::Count;
         let mut items: Vec<(Bytes, Record)> = self
             .records
@@ -170,7 +176,7 @@ impl Model {
             items.reverse();
         }
         let mut listed =
-            Listed { shape: query.shape, revision: self.revision, ..Listed::default() };
+            ListResult { shape: query.shape, revision: self.revision, ..ListResult::default() };
         listed.count = items.len() as u64;
         if is_count {
             return listed;
@@ -187,7 +193,7 @@ impl Model {
         listed
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub fn key_and_value_bytes(&self) -> u64 {
         self.records.iter().map(|(key, record)| (key.len() + record.value.len()) as u64).sum()
     }
 }

@@ -1,5 +1,6 @@
-//! Tests of queries, rewrites, and the other store features that etcd's API needs. The server's
-//! test `etcd_comparison` compares the results of random requests with those of etcd.
+//! Tests of queries, `PutKeepingExpiry` (a write to a key that must already exist), and the other
+//! store features that etcd's API needs. The server's test `etcd_comparison` compares the results
+//! of random requests with those of etcd.
 
 use bytes::Bytes;
 use raft_core::state_machine::SnapshotSource;
@@ -22,7 +23,7 @@ fn execute(store: &mut Store, then: Vec<Operation>) -> Reply {
     store.apply(&encoded)
 }
 
-fn all() -> Query {
+fn all_keys() -> Query {
     Query::of(KeyRange::default())
 }
 
@@ -32,21 +33,35 @@ fn a_query_filters_then_sorts_then_limits() {
     for (key, value) in [("b", "1"), ("c", "2"), ("a", "3"), ("b", "4")] {
         execute(&mut store, vec![put(key, value)]);
     }
-    for (query, keys, count, more) in [
-        (all(), "abc", 3, false),
-        (Query { limit: 3, reverse: true, ..all() }, "cba", 3, false),
-        (Query { limit: 2, ..all() }, "ab", 3, true),
-        (Query { sort_by: SortBy::CreateRevision, ..all() }, "bca", 3, false),
-        (Query { sort_by: SortBy::Version, reverse: true, ..all() }, "bac", 3, false),
-        (Query { sort_by: SortBy::Value, created: 3..=9, limit: 1, ..all() }, "c", 3, true),
-        (Query { sort_by: SortBy::ModRevision, modified: 0..=4, ..all() }, "ca", 3, false),
-        (Query { sort_by: SortBy::Value, revision: Some(3), ..all() }, "bc", 2, false),
+    for (query, expected_keys, count, has_more) in [
+        (all_keys(), "abc", 3, false),
+        (Query { limit: 3, reverse: true, ..all_keys() }, "cba", 3, false),
+        (Query { limit: 2, ..all_keys() }, "ab", 3, true),
+        (Query { sort_by: SortBy::CreateRevision, ..all_keys() }, "bca", 3, false),
+        (Query { sort_by: SortBy::Version, reverse: true, ..all_keys() }, "bac", 3, false),
+        (
+            Query { sort_by: SortBy::Value, create_revisions: 3..=9, limit: 1, ..all_keys() },
+            "c",
+            3,
+            true,
+        ),
+        (
+            Query { sort_by: SortBy::ModRevision, mod_revisions: 0..=4, ..all_keys() },
+            "ca",
+            3,
+            false,
+        ),
+        (Query { sort_by: SortBy::Value, revision: Some(3), ..all_keys() }, "bc", 2, false),
     ] {
-        let found = store.query(&query, usize::MAX).unwrap();
-        let names: String = found.items.iter().map(|(key, _)| char::from(key[0])).collect();
-        assert_eq!((&*names, found.count, found.next.is_some()), (keys, count, more), "{query:?}");
+        let page = store.query(&query, usize::MAX).unwrap();
+        let keys: String = page.items.iter().map(|(key, _)| char::from(key[0])).collect();
+        assert_eq!(
+            (&*keys, page.count, page.next.is_some()),
+            (expected_keys, count, has_more),
+            "{query:?}"
+        );
     }
-    assert_eq!(store.query(&all(), 200), Err(Refusal::ResultsTooLarge));
+    assert_eq!(store.query(&all_keys(), 200), Err(Refusal::ResultsTooLarge));
 }
 
 #[test]
@@ -55,11 +70,15 @@ fn a_refused_operation_rolls_back_the_whole_transaction() {
     execute(&mut store, vec![put("a", "1")]);
     store.apply(&encode_compact(2));
     let before = store.clone();
-    let at = |revision| Operation::Query(Box::new(Query { revision: Some(revision), ..all() }));
+    let query_at =
+        |revision| Operation::Query(Box::new(Query { revision: Some(revision), ..all_keys() }));
     for (operation, refusal) in [
-        (at(1), Refusal::Compacted { oldest: 2 }),
-        (at(3), Refusal::FutureRevision { current: 2 }),
-        (Operation::Rewrite { key: "b".into(), value: Some("2".into()) }, Refusal::NoKey),
+        (query_at(1), Refusal::Compacted { oldest: 2 }),
+        (query_at(3), Refusal::FutureRevision { current: 2 }),
+        (
+            Operation::PutKeepingExpiry { key: "b".into(), value: Some("2".into()) },
+            Refusal::KeyNotFound,
+        ),
     ] {
         assert_eq!(execute(&mut store, vec![put("a", "2"), operation]), Reply::Refused(refusal));
         assert_eq!(store, before);
@@ -72,7 +91,7 @@ fn events_record_the_lease_of_their_write_and_survive_a_snapshot() {
     store.apply(&LeaseCommand::Grant { id: 7, ttl_ms: 1000, key: Bytes::new() }.encode());
     let expire = |expiry| Operation::Expire { key: "a".into(), expiry };
     execute(&mut store, vec![put("a", "1"), expire(Expiry::WithLease { id: 7 })]);
-    execute(&mut store, vec![Operation::Rewrite { key: "a".into(), value: None }]);
+    execute(&mut store, vec![Operation::PutKeepingExpiry { key: "a".into(), value: None }]);
     assert_eq!(store.lease_of(b"a"), Some((7, 1000)));
     execute(&mut store, vec![expire(Expiry::Never)]);
 
@@ -92,10 +111,10 @@ fn queries_and_compactions_limit_how_much_of_a_long_history_they_visit() {
     for _ in 0..5 {
         execute(&mut store, (0..40_000).map(|key| put(key.to_string(), "")).collect());
     }
-    let old = Query { revision: Some(2), ..Query::of(KeyRange::of_key(b"1")) };
-    let refused = execute(&mut store, vec![Operation::Query(Box::new(old))]);
-    assert_eq!(refused, Reply::Refused(Refusal::TooManyKeys));
-    // A compaction is limited too, so it takes two commands to reach revision 6.
+    let old_revision_query = Query { revision: Some(2), ..Query::of(KeyRange::of_key(b"1")) };
+    let reply = execute(&mut store, vec![Operation::Query(Box::new(old_revision_query))]);
+    assert_eq!(reply, Reply::Refused(Refusal::TooManyKeys));
+    // One compaction drops only a limited number of changes, so two are needed to reach revision 6.
     for oldest in [5, 6] {
         assert_eq!(store.apply(&encode_compact(6)), Reply::Compacted { oldest });
     }

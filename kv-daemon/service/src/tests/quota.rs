@@ -8,29 +8,30 @@ use crate::store::shared::SharedStore;
 
 #[test]
 fn writes_that_free_memory_need_no_room() {
-    let mut shared = SharedStore::new();
+    let mut store = SharedStore::new();
     raft_core::state_machine::StateMachine::apply(
-        &mut shared,
+        &mut store,
         Default::default(),
-        &encoded(&put("a", "123")),
+        &encode_as_command(&put("a", "123")),
     );
     let transaction = |then: Vec<Operation>| Command { then, ..Command::default() }.into_request();
-    let write = |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
-    let delete_a = Operation::Delete(crate::store::command::Keys::One(bytes("a")));
-    let inner = Command { then: vec![write("b", "1")], ..Command::default() };
+    let put_operation =
+        |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
+    let delete_a = Operation::Delete(crate::store::command::KeyOrRange::One(bytes("a")));
+    let nested_transaction = Command { then: vec![put_operation("b", "1")], ..Command::default() };
     let grant = LeaseAction::Grant { id: 0, ttl_ms: 1000 };
-    for (request, expected) in [
+    for (request, should_need_memory) in [
         (put("a", "1234"), true),
         (put("a", "123"), false),
         (put("b", ""), true),
         (delete("a"), false),
-        (transaction(vec![write("b", "1"), delete_a.clone()]), false),
-        (transaction(vec![write("bc", "123"), delete_a]), true),
-        (transaction(vec![Operation::Transaction(Box::new(inner))]), true),
+        (transaction(vec![put_operation("b", "1"), delete_a.clone()]), false),
+        (transaction(vec![put_operation("bc", "123"), delete_a]), true),
+        (transaction(vec![Operation::Transaction(Box::new(nested_transaction))]), true),
         (Request::Lease { action: grant, key: None, retry_key: None }, true),
     ] {
-        assert_eq!(needs_more_memory(&request, &shared), expected, "{request:?}");
+        assert_eq!(needs_more_memory(&request, &store), should_need_memory, "{request:?}");
     }
     // The key and its value have 4 bytes, and each key has an overhead of 200 bytes.
-    assert_eq!(shared.view().used_bytes(), 204);
+    assert_eq!(store.view().used_bytes(), 204);
 }

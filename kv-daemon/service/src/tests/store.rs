@@ -1,17 +1,21 @@
+//! Tests of the store: revisions, transactions, lists, memory use, and agreement with a simple
+//! model of the store.
+
 use proptest::prelude::*;
 
 use super::model::Model;
 use super::*;
 use crate::request::{Expiry, ListQuery, ListShape, Reason, Record};
 use crate::store::command::{
-    Compare, Field, Keys, Operation, Refusal, Relation, TRANSACTION_BYTES_MAX, Test, encode_compact,
+    Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation,
+    TRANSACTION_BYTES_MAX, encode_compact,
 };
 use crate::store::{LIST_BYTES_MAX, LeaseCommand, Store};
 
 pub fn store_of(requests: &[Request]) -> Store {
     let mut store = Store::default();
     for request in requests {
-        store.apply(&encoded(request));
+        store.apply(&encode_as_command(request));
     }
     store
 }
@@ -20,17 +24,18 @@ pub fn store_of(requests: &[Request]) -> Store {
 fn only_changes_raise_the_revision() {
     let mut store = Store::default();
     let mut apply = |request: &Request| {
-        let reply = store.apply(&encoded(request));
+        let reply = store.apply(&encode_as_command(request));
         (reply, store.revision())
     };
     let put_done = |revision, created, version| {
-        (succeeded(revision, vec![OperationResult::Put { created, version }]), revision)
+        (success_reply(revision, vec![OperationResult::Put { created, version }]), revision)
     };
-    let deleted = |revision, deleted| {
-        (succeeded(revision, vec![OperationResult::Deleted { deleted }]), revision)
+    let delete_done = |revision, deleted| {
+        (success_reply(revision, vec![OperationResult::Deleted { deleted }]), revision)
     };
-    // The reply to a write whose condition did not hold has the current record.
-    let failed = |current: Option<(u64, u64)>, revision| {
+    // If the condition of a write does not hold, the reply contains the key's current record.
+    // `current` is the `mod_revision` and the `version` of that record.
+    let condition_failed = |current: Option<(u64, u64)>, revision| {
         let record = current.map(|(mod_revision, version)| Record {
             value: bytes("1"),
             create_revision: 2,
@@ -38,26 +43,29 @@ fn only_changes_raise_the_revision() {
             version,
             lease: 0,
         });
-        (failed_compare(revision, vec![OperationResult::Got(record)]), revision)
+        (failed_compare_reply(revision, vec![OperationResult::Got(record)]), revision)
     };
 
-    assert_eq!(apply(&delete("a")), deleted(1, 0));
+    assert_eq!(apply(&delete("a")), delete_done(1, 0));
     assert_eq!(apply(&put("a", "1")), put_done(2, true, 1));
     assert_eq!(apply(&put("a", "1")), put_done(3, false, 2), "the same value is a change too");
     assert_eq!(
         apply(&put_if("a", "2", if_match(RevisionMatch::Revisions(vec![2])))),
-        failed(Some((3, 2)), 3)
+        condition_failed(Some((3, 2)), 3)
     );
-    assert_eq!(apply(&put_if("b", "2", if_match(RevisionMatch::Any))), failed(None, 3));
+    assert_eq!(apply(&put_if("b", "2", if_match(RevisionMatch::Any))), condition_failed(None, 3));
     assert_eq!(
         apply(&put_if("a", "2", if_none_match(RevisionMatch::Any))),
-        failed(Some((3, 2)), 3)
+        condition_failed(Some((3, 2)), 3)
     );
-    let seen = RevisionMatch::Revisions(vec![2, 3]);
-    assert_eq!(apply(&put_if("a", "2", if_none_match(seen.clone()))), failed(Some((3, 2)), 3));
-    assert_eq!(apply(&put_if("a", "3", if_match(seen))), put_done(4, false, 3));
+    let revisions_2_and_3 = RevisionMatch::Revisions(vec![2, 3]);
+    assert_eq!(
+        apply(&put_if("a", "2", if_none_match(revisions_2_and_3.clone()))),
+        condition_failed(Some((3, 2)), 3)
+    );
+    assert_eq!(apply(&put_if("a", "3", if_match(revisions_2_and_3))), put_done(4, false, 3));
     assert_eq!(apply(&put_if("b", "1", if_none_match(RevisionMatch::Any))), put_done(5, true, 1));
-    assert_eq!(apply(&delete("a")), deleted(6, 1));
+    assert_eq!(apply(&delete("a")), delete_done(6, 1));
     // The key starts again at version 1, but with a revision that was never used before.
     assert_eq!(apply(&put("a", "4")), put_done(7, true, 1));
     let expected =
@@ -69,15 +77,15 @@ fn only_changes_raise_the_revision() {
 
 #[test]
 fn no_old_revision_matches_after_the_revisions_are_raised() {
-    let old = store_of(&[put("a", "1"), put("b", "1"), put("a", "2"), delete("b")]);
-    let mut store = old.with_revisions_raised(100);
-    assert_eq!((store.revision(), store.key_count(), store.bytes()), (106, 1, old.bytes()));
+    let old_store = store_of(&[put("a", "1"), put("b", "1"), put("a", "2"), delete("b")]);
+    let mut store = old_store.with_revisions_raised(100);
+    assert_eq!((store.revision(), store.key_count(), store.bytes()), (106, 1, old_store.bytes()));
     let expected =
         Record { value: bytes("2"), create_revision: 102, mod_revision: 104, version: 2, lease: 0 };
     assert_eq!(store.get(b"a"), Ok(Some(expected)));
-    let all_old = if_match(RevisionMatch::Revisions((1..=5).collect()));
-    let refused = store.apply(&encoded(&put_if("a", "3", all_old)));
-    let Reply::Transaction(result) = refused else { panic!("{refused:?}") };
+    let if_any_old_revision = if_match(RevisionMatch::Revisions((1..=5).collect()));
+    let reply = store.apply(&encode_as_command(&put_if("a", "3", if_any_old_revision)));
+    let Reply::Transaction(result) = reply else { panic!("{reply:?}") };
     assert!(!result.succeeded);
 }
 
@@ -86,26 +94,26 @@ fn op_put(key: &str, value: &str) -> Operation {
 }
 
 fn op_delete(key: &str) -> Operation {
-    Operation::Delete(Keys::One(bytes(key)))
+    Operation::Delete(KeyOrRange::One(bytes(key)))
 }
 
-fn then(operations: Vec<Operation>) -> Command {
+fn unconditional_transaction(operations: Vec<Operation>) -> Command {
     Command { then: operations, ..Command::default() }
 }
 
-fn compare(key: &str, test: Test) -> Vec<Compare> {
-    vec![Compare { keys: Keys::One(bytes(key)), test }]
+fn compares_on_key(key: &str, predicate: Predicate) -> Vec<Compare> {
+    vec![Compare { keys: KeyOrRange::One(bytes(key)), predicate }]
 }
 
-fn prefix(prefix: &str) -> Keys {
-    Keys::Range(KeyRange::with_prefix(prefix.as_bytes()))
+fn prefix_range(prefix: &str) -> KeyOrRange {
+    KeyOrRange::Range(KeyRange::with_prefix(prefix.as_bytes()))
 }
 
 #[test]
 fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
     let mut store = store_of(&[put("a", "1")]);
     let command = Command {
-        compares: compare("a", Test::EXISTS),
+        compares: compares_on_key("a", Predicate::EXISTS),
         then: vec![
             op_put("b", "2"),
             op_delete("a"),
@@ -117,22 +125,22 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
     };
     let put_done = OperationResult::Put { created: true, version: 1 };
     let b = Record { value: bytes("2"), create_revision: 3, mod_revision: 3, version: 1, lease: 0 };
-    let done = vec![
+    let results = vec![
         put_done.clone(),
         OperationResult::Deleted { deleted: 1 },
         OperationResult::Got(None),
         put_done,
         OperationResult::Got(Some(b)),
     ];
-    assert_eq!(store.apply(&command.encode()), succeeded(3, done));
+    assert_eq!(store.apply(&command.encode()), success_reply(3, results));
 
-    let failing = Command {
-        compares: compare("a", Test::ABSENT),
+    let failing_command = Command {
+        compares: compares_on_key("a", Predicate::ABSENT),
         then: vec![],
         otherwise: vec![op_delete("b")],
     };
-    let done = vec![OperationResult::Deleted { deleted: 1 }];
-    assert_eq!(store.apply(&failing.encode()), failed_compare(4, done));
+    let results = vec![OperationResult::Deleted { deleted: 1 }];
+    assert_eq!(store.apply(&failing_command.encode()), failed_compare_reply(4, results));
 }
 
 /// As in etcd: the version and revisions of a missing key count as 0, and any compare of its value
@@ -140,21 +148,29 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
 #[test]
 fn a_missing_key_or_an_empty_range_compares_as_in_etcd() {
     let store = store_of(&[put("a/1", "x"), put("a/2", "y")]);
-    let is_zero = || Test::Number(Field::ModRevision, Relation::Equal, 0);
-    let has_value = |relation| Test::Value(relation, bytes(""));
-    for (keys, test, expected) in [
-        (Keys::One(bytes("b")), is_zero(), true),
-        (Keys::One(bytes("b")), Test::Number(Field::Version, Relation::Less, 1), true),
-        (Keys::One(bytes("b")), has_value(Relation::NotEqual), false),
-        (Keys::One(bytes("a/1")), has_value(Relation::NotEqual), true),
-        (prefix("b/"), is_zero(), true),
-        (prefix("b/"), has_value(Relation::NotEqual), false),
-        (prefix("a/"), is_zero(), false),
-        (prefix("a/"), Test::Number(Field::CreateRevision, Relation::Greater, 0), true),
-        (prefix("a/"), Test::Number(Field::ModRevision, Relation::Less, 3), false),
-        (prefix("a/"), Test::Value(Relation::Greater, bytes("w")), true),
+    let mod_revision_is_zero = || Predicate::Number(RecordField::ModRevision, Relation::Equal, 0);
+    let compare_with_empty_value = |relation| Predicate::Value(relation, bytes(""));
+    for (keys, predicate, expected) in [
+        (KeyOrRange::One(bytes("b")), mod_revision_is_zero(), true),
+        (
+            KeyOrRange::One(bytes("b")),
+            Predicate::Number(RecordField::Version, Relation::Less, 1),
+            true,
+        ),
+        (KeyOrRange::One(bytes("b")), compare_with_empty_value(Relation::NotEqual), false),
+        (KeyOrRange::One(bytes("a/1")), compare_with_empty_value(Relation::NotEqual), true),
+        (prefix_range("b/"), mod_revision_is_zero(), true),
+        (prefix_range("b/"), compare_with_empty_value(Relation::NotEqual), false),
+        (prefix_range("a/"), mod_revision_is_zero(), false),
+        (
+            prefix_range("a/"),
+            Predicate::Number(RecordField::CreateRevision, Relation::Greater, 0),
+            true,
+        ),
+        (prefix_range("a/"), Predicate::Number(RecordField::ModRevision, Relation::Less, 3), false),
+        (prefix_range("a/"), Predicate::Value(Relation::Greater, bytes("w")), true),
     ] {
-        let compares = vec![Compare { keys, test }];
+        let compares = vec![Compare { keys, predicate }];
         let command = Command { compares: compares.clone(), ..Command::default() };
         let Reply::Transaction(result) = store.clone().apply(&command.encode()) else { panic!() };
         assert_eq!(result.succeeded, expected, "{compares:?}");
@@ -168,21 +184,22 @@ fn a_missing_key_or_an_empty_range_compares_as_in_etcd() {
 fn a_transaction_inside_another_has_compares_of_its_own() {
     let mut store = store_of(&[put("a", "1")]);
     let inner = |value| Command {
-        compares: compare("a", Test::Value(Relation::Equal, bytes(value))),
-        then: vec![Operation::Delete(prefix("a")), op_put("c", "3")],
+        compares: compares_on_key("a", Predicate::Value(Relation::Equal, bytes(value))),
+        then: vec![Operation::Delete(prefix_range("a")), op_put("c", "3")],
         otherwise: vec![],
     };
     let inner = |value| Operation::Transaction(Box::new(inner(value)));
-    let reply = store.apply(&then(vec![op_put("a", "2"), inner("2"), inner("1")]).encode());
+    let reply = store
+        .apply(&unconditional_transaction(vec![op_put("a", "2"), inner("2"), inner("1")]).encode());
     let put_done = |created, version| OperationResult::Put { created, version };
-    let done = vec![
+    let results = vec![
         put_done(false, 2),
         OperationResult::Transaction { succeeded: false, result_count: 0 },
         OperationResult::Transaction { succeeded: true, result_count: 2 },
         OperationResult::Deleted { deleted: 1 },
         put_done(true, 1),
     ];
-    assert_eq!(reply, succeeded(3, done));
+    assert_eq!(reply, success_reply(3, results));
     assert_eq!((store.key_count(), store.revision()), (1, 3));
 }
 
@@ -193,10 +210,11 @@ fn a_transaction_with_too_large_results_changes_nothing() {
     let mut store = store_of(&[put("a", &large), put("b", &large)]);
     let before = store.clone();
     let get = |key| Operation::Get(bytes(key));
-    let two = then(vec![op_put("c", "1"), get("a"), get("b")]);
-    assert_eq!(store.apply(&two.encode()), Reply::Refused(Refusal::ResultsTooLarge));
+    let two_large_gets = unconditional_transaction(vec![op_put("c", "1"), get("a"), get("b")]);
+    assert_eq!(store.apply(&two_large_gets.encode()), Reply::Refused(Refusal::ResultsTooLarge));
     assert!(store == before);
-    let Reply::Transaction(result) = store.apply(&then(vec![get("a"), op_delete("b")]).encode())
+    let Reply::Transaction(result) =
+        store.apply(&unconditional_transaction(vec![get("a"), op_delete("b")]).encode())
     else {
         panic!("a result with only one large value was refused")
     };
@@ -206,48 +224,68 @@ fn a_transaction_with_too_large_results_changes_nothing() {
 #[test]
 fn the_rules_for_transactions_are_checked() {
     let check = |command: &Command| command.validate(command.encode().len());
-    let ten_thousand = then((0..10_000).map(|n| op_put(&format!("k{n}"), "v")).collect());
-    assert_eq!(check(&ten_thousand), Ok(()));
+    let many_puts =
+        unconditional_transaction((0..10_000).map(|n| op_put(&format!("k{n}"), "v")).collect());
+    assert_eq!(check(&many_puts), Ok(()));
     let large = "v".repeat(TRANSACTION_BYTES_MAX);
-    assert_eq!(check(&then(vec![op_put("a", &large), op_delete("b")])), Ok(()));
-    let error = check(&then(vec![op_put("a", &large), op_put("b", &large)])).unwrap_err();
+    assert_eq!(
+        check(&unconditional_transaction(vec![op_put("a", &large), op_delete("b")])),
+        Ok(())
+    );
+    let error = check(&unconditional_transaction(vec![op_put("a", &large), op_put("b", &large)]))
+        .unwrap_err();
     assert!(
         matches!(&error, Reason::Invalid { why } if why.contains("at most 8 MiB")),
         "{error:?}"
     );
-    check(&then(vec![op_delete("a"); 200_000])).expect_err("too many operations");
+    check(&unconditional_transaction(vec![op_delete("a"); 200_000]))
+        .expect_err("too many operations");
 
-    let twice = then(vec![op_put("a", "1"), op_delete("a"), op_put("a", "2")]);
-    let error = check(&twice).unwrap_err();
+    let puts_key_twice =
+        unconditional_transaction(vec![op_put("a", "1"), op_delete("a"), op_put("a", "2")]);
+    let error = check(&puts_key_twice).unwrap_err();
     assert_eq!(error, Reason::DuplicateKey { key: bytes("a") });
-    let either = |key| Command {
+    let put_in_both_branches = |key| Command {
         then: vec![op_put(key, "1")],
         otherwise: vec![op_put(key, "2")],
         ..Command::default()
     };
-    let nested = |inner| then(vec![op_put("a", "1"), Operation::Transaction(Box::new(inner))]);
-    assert_eq!(check(&nested(either("b"))), Ok(()), "only one of the lists is executed");
-    check(&nested(either("a"))).expect_err("the inner transaction puts the same key");
+    let put_a_then_nested = |inner| {
+        unconditional_transaction(vec![op_put("a", "1"), Operation::Transaction(Box::new(inner))])
+    };
+    assert_eq!(
+        check(&put_a_then_nested(put_in_both_branches("b"))),
+        Ok(()),
+        "only one of the two branches is executed"
+    );
+    check(&put_a_then_nested(put_in_both_branches("a")))
+        .expect_err("the inner transaction puts the same key");
     let list = ListQuery { limit: 0, ..ListQuery::default() };
-    check(&then(vec![Operation::List(Box::new(list))])).expect_err("a page without items");
+    check(&unconditional_transaction(vec![Operation::List(Box::new(list))]))
+        .expect_err("a page without items");
 }
 
 /// The routing keys decide which cluster serves a transaction. A range has a routing key only if
-/// all its keys share a hash tag (the `{t}` in `{t}/x`).
+/// all its keys share a hash tag (the `{t}` in `{t}/x`), which puts them in the same slot (group of
+/// keys).
 #[test]
 fn a_transaction_is_routed_by_its_keys_and_tagged_ranges() {
     let command = Command {
-        compares: vec![Compare { keys: prefix("{t}/x"), test: Test::EXISTS }],
+        compares: vec![Compare { keys: prefix_range("{t}/x"), predicate: Predicate::EXISTS }],
         then: vec![op_put("a", "1"), Operation::Get(bytes("b"))],
-        otherwise: vec![Operation::Delete(Keys::One(bytes("c")))],
+        otherwise: vec![Operation::Delete(KeyOrRange::One(bytes("c")))],
     };
     let keys: [&[u8]; 4] = [b"{t}/x", b"a", b"b", b"c"];
     assert_eq!(command.routing_keys(), keys);
-    assert!(!command.combines_multi_slot_range());
-    let untagged = then(vec![Operation::Delete(prefix("x{t"))]);
-    assert!(untagged.routing_keys().is_empty() && !untagged.combines_multi_slot_range());
-    let mixed = then(vec![Operation::Delete(prefix("x")), op_put("a", "1")]);
-    assert!(mixed.combines_multi_slot_range());
+    assert!(!command.mixes_multi_slot_range_with_others());
+    let untagged_range = unconditional_transaction(vec![Operation::Delete(prefix_range("x{t"))]);
+    assert!(
+        untagged_range.routing_keys().is_empty()
+            && !untagged_range.mixes_multi_slot_range_with_others()
+    );
+    let range_and_put =
+        unconditional_transaction(vec![Operation::Delete(prefix_range("x")), op_put("a", "1")]);
+    assert!(range_and_put.mixes_multi_slot_range_with_others());
 }
 
 /// Changes of the store do not affect a view that was taken before.
@@ -256,35 +294,38 @@ fn a_clone_is_a_view_that_does_not_change() {
     let mut store = store_of(&[put("a", "1"), put("b", "2")]);
     let (view, digest) = (store.clone(), store.digest());
     for request in [put("a", "x"), delete("b"), put("c", "y")] {
-        store.apply(&encoded(&request));
+        store.apply(&encode_as_command(&request));
     }
     assert_eq!((view.digest(), view.key_count(), view.revision()), (digest, 2, 3));
     assert_eq!(view.get(b"a").unwrap().unwrap().value, bytes("1"));
     assert_ne!(store.digest(), digest);
 }
 
-/// A deleted or replaced value is freed as soon as the history has forgotten it. Nothing in the map
-/// may keep the command that wrote the value in memory, not even a key copied into an inner node.
+/// A deleted or replaced value must be freed as soon as compaction removes it from the history.
+///
+/// A value is a slice of the command that wrote it, so the memory is freed only when no slice of
+/// that command is left. The danger is the key: the store's tree can keep a deleted key in an inner
+/// node. If that key were a slice of the command too, it would keep the value in memory.
 #[test]
 fn no_key_keeps_an_old_value_in_memory() {
     let mut store = Store::default();
-    // Copy the commands into plain buffers, because `is_unique` does not work on the short buffers
-    // of `raft_core::buffer`.
+    // Copy the commands into plain buffers, because `is_unique` does not work on the buffers that
+    // `raft_core::buffer` creates for short data.
     let commands: Vec<Bytes> = (0..500)
-        .map(|n| encoded(&put(&format!("a key that is not inline {n:03}"), "v")))
+        .map(|n| encode_as_command(&put(&format!("a key that is not inline {n:03}"), "v")))
         .map(|command| Bytes::from(command.to_vec()))
         .collect();
     for command in &commands {
         store.apply(command);
     }
-    assert!(commands.iter().all(|command| !command.is_unique()), "values are shared");
+    assert!(commands.iter().all(|command| !command.is_unique()), "values must share the buffers");
     for n in 0..500 {
-        store.apply(&encoded(&delete(&format!("a key that is not inline {n:03}"))));
+        store.apply(&encode_as_command(&delete(&format!("a key that is not inline {n:03}"))));
     }
-    assert!(!commands.iter().any(Bytes::is_unique), "the history has the old values");
-    store.apply(&encoded(&put("last", "")));
+    assert!(!commands.iter().any(Bytes::is_unique), "the history must keep the old values");
+    store.apply(&encode_as_command(&put("last", "")));
     store.apply(&encode_compact(u64::MAX));
-    assert!(commands.iter().all(Bytes::is_unique), "a value outlives its record");
+    assert!(commands.iter().all(Bytes::is_unique), "a compacted value is still in memory");
 }
 
 /// A small value of a large transaction must not keep the whole transaction in memory.
@@ -292,7 +333,7 @@ fn no_key_keeps_an_old_value_in_memory() {
 fn a_large_transaction_is_freed_although_its_values_are_stored() {
     let mut store = Store::default();
     let put = |n: u32| op_put(&n.to_string(), &"v".repeat(999));
-    let command = then((0..100).map(put).collect()).encode();
+    let command = unconditional_transaction((0..100).map(put).collect()).encode();
     store.apply(&command);
     assert!(command.is_unique());
     assert_eq!(store.get(b"7").unwrap().unwrap().value, bytes(&"v".repeat(999)));
@@ -313,11 +354,12 @@ fn a_page_of_large_values_is_shorter_and_has_a_next_page() {
     let store = store_of(&[put("a", &large), put("b", &large), put("c", "")]);
     let page = store.list(&ListQuery { limit: 10, ..ListQuery::default() });
     assert_eq!(page.count, 1, "the first item is included whatever its size");
-    let keys = ListQuery { limit: 10, shape: ListShape::Keys, ..ListQuery::default() };
-    assert_eq!(store.list(&keys).count, 3, "values do not count in a list of keys only");
+    let keys_query = ListQuery { limit: 10, shape: ListShape::Keys, ..ListQuery::default() };
+    assert_eq!(store.list(&keys_query).count, 3, "values do not count in a list of keys only");
 }
 
-/// A few keys with common prefixes. Some are short enough to be stored inline and some are not.
+/// A few keys with common prefixes. The store keeps short keys inline (without a heap allocation),
+/// so there are both short and long keys.
 fn any_key() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         "[ab]{1,3}".prop_map(Bytes::from),
@@ -327,7 +369,8 @@ fn any_key() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// Leases 1 and 2 exist, and 3 does not.
+/// Generates expiries for the store that `store_and_model_with_leases` returns. In that store,
+/// leases 1 and 2 exist, but lease 3 does not.
 fn any_expiry() -> impl Strategy<Value = Expiry> {
     let ttl_ms = 1000;
     prop_oneof![
@@ -339,7 +382,7 @@ fn any_expiry() -> impl Strategy<Value = Expiry> {
 }
 
 /// A store with leases 1 and 2, and its model.
-pub(super) fn with_leases() -> (Store, Model) {
+pub(super) fn store_and_model_with_leases() -> (Store, Model) {
     let (mut store, mut model) = (Store::default(), Model::default());
     for id in 1..=2 {
         store.apply(&LeaseCommand::Grant { id, ttl_ms: 1000, key: Bytes::new() }.encode());
@@ -348,17 +391,18 @@ pub(super) fn with_leases() -> (Store, Model) {
     (store, model)
 }
 
-fn any_keys() -> impl Strategy<Value = Keys> {
-    let range = (any_key(), prop::option::of(any_key()))
-        .prop_map(|(start, end)| Keys::Range(KeyRange { start, end: end.unwrap_or_default() }));
-    prop_oneof![4 => any_key().prop_map(Keys::One), 1 => range]
+fn any_key_or_range() -> impl Strategy<Value = KeyOrRange> {
+    let range = (any_key(), prop::option::of(any_key())).prop_map(|(start, end)| {
+        KeyOrRange::Range(KeyRange { start, end: end.unwrap_or_default() })
+    });
+    prop_oneof![4 => any_key().prop_map(KeyOrRange::One), 1 => range]
 }
 
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let value = || prop_oneof!["[a-z]{0,4}", "[a-z]{200}"].prop_map(Bytes::from);
     let operation = prop_oneof![
         6 => (any_key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
-        2 => any_keys().prop_map(Operation::Delete),
+        2 => any_key_or_range().prop_map(Operation::Delete),
         1 => any_key().prop_map(Operation::Get),
         1 => any_query().prop_map(|query| Operation::List(Box::new(query))),
         2 => (any_key(), any_expiry()).prop_map(|(key, expiry)| Operation::Expire { key, expiry }),
@@ -372,32 +416,37 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
             Just(Relation::Less),
         ]
     };
-    let field =
-        prop_oneof![Just(Field::Version), Just(Field::CreateRevision), Just(Field::ModRevision),];
+    let field = prop_oneof![
+        Just(RecordField::Version),
+        Just(RecordField::CreateRevision),
+        Just(RecordField::ModRevision),
+    ];
     let test = prop_oneof![
         (field, relation(), 0..9u64)
-            .prop_map(|(field, relation, number)| Test::Number(field, relation, number)),
-        (relation(), value()).prop_map(|(relation, value)| Test::Value(relation, value)),
-        revisions().prop_map(Test::RevisionAmong),
-        revisions().prop_map(Test::RevisionNotAmong),
+            .prop_map(|(field, relation, number)| Predicate::Number(field, relation, number)),
+        (relation(), value()).prop_map(|(relation, value)| Predicate::Value(relation, value)),
+        revisions().prop_map(Predicate::RevisionAmong),
+        revisions().prop_map(Predicate::RevisionNotAmong),
     ];
     let compares = prop::collection::vec(
-        (any_keys(), test).prop_map(|(keys, test)| Compare { keys, test }),
+        (any_key_or_range(), test).prop_map(|(keys, predicate)| Compare { keys, predicate }),
         0..2,
     );
     let operations = prop::collection::vec(operation, 0..3).boxed();
-    let flat = (compares, operations.clone(), operations)
+    let flat_transaction = (compares, operations.clone(), operations)
         .prop_map(|(compares, then, otherwise)| Command { compares, then, otherwise })
         .boxed();
     // One transaction in four contains a nested transaction.
-    (flat.clone(), prop::option::weighted(0.25, flat)).prop_map(|(mut outer, inner)| {
-        outer.then.extend(inner.map(|inner| Operation::Transaction(Box::new(inner))));
-        outer
-    })
+    (flat_transaction.clone(), prop::option::weighted(0.25, flat_transaction)).prop_map(
+        |(mut outer, inner)| {
+            outer.then.extend(inner.map(|inner| Operation::Transaction(Box::new(inner))));
+            outer
+        },
+    )
 }
 
 pub(super) fn any_query() -> impl Strategy<Value = ListQuery> {
-    any_list(|| prop_oneof![Just(Bytes::new()), any_key()], 1..5u32)
+    any_list_query(|| prop_oneof![Just(Bytes::new()), any_key()], 1..5u32)
 }
 
 proptest! {
@@ -407,7 +456,7 @@ proptest! {
         commands in prop::collection::vec(any_command(), 1..60),
         queries in prop::collection::vec(any_query(), 1..10),
     ) {
-        let (mut store, mut model) = with_leases();
+        let (mut store, mut model) = store_and_model_with_leases();
         for command in &commands {
             let view = store.clone();
             let digest = view.digest();
@@ -417,11 +466,11 @@ proptest! {
             prop_assert_eq!(store.digest() == digest, store == view);
         }
         prop_assert_eq!(store.key_count(), model.records.len() as u64);
-        prop_assert_eq!(store.bytes(), model.bytes());
+        prop_assert_eq!(store.bytes(), model.key_and_value_bytes());
         for (key, record) in &model.records {
             prop_assert_eq!(store.get(key), Ok(Some(record.clone())));
             let lease = store.lease_of(key).map(|(id, _)| id);
-            prop_assert_eq!(lease, model.lease_of.get(key).copied());
+            prop_assert_eq!(lease, model.lease_by_key.get(key).copied());
         }
         for query in &queries {
             prop_assert_eq!(store.list(query), model.list(query));
@@ -437,7 +486,7 @@ proptest! {
         let mut store = Store::default();
         commands.iter().for_each(|command| drop(store.apply(&command.encode())));
         let mut page_query = ListQuery { after: None, shape: ListShape::Items, ..query };
-        let whole = store.list(&ListQuery { limit: 10_000, ..page_query.clone() });
+        let whole_list = store.list(&ListQuery { limit: 10_000, ..page_query.clone() });
         let mut items = Vec::new();
         loop {
             let page = store.list(&page_query);
@@ -448,8 +497,8 @@ proptest! {
                 break;
             }
         }
-        prop_assert_eq!(items, whole.items);
-        let count = ListQuery { shape: ListShape::Count, ..page_query };
-        prop_assert_eq!(store.list(&count).count, whole.count);
+        prop_assert_eq!(items, whole_list.items);
+        let count_query = ListQuery { shape: ListShape::Count, ..page_query };
+        prop_assert_eq!(store.list(&count_query).count, whole_list.count);
     }
 }

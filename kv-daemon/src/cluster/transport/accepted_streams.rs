@@ -14,7 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use log::debug;
 use raft_core::codec::FRAME_BYTES_MAX;
 use raft_core::message::Message;
-use raft_core::transport::stream::{Incoming, Outgoing, StreamKind, Traffic};
+use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::{NodeId, Time};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Notify};
@@ -28,10 +28,11 @@ use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, UpgradedStream};
 
 /// The maximum total size of the answers queued for a peer that is not reading them.
-const ANSWERS_BYTES_MAX: u64 = 1 << 20;
+const QUEUED_ANSWER_BYTES_MAX: u64 = 1 << 20;
 
-/// When a disk sync blocks the log thread (the thread that reads appends) for longer than this, the
-/// `bulk` runtime (see `PeerThreads`) takes over the reading.
+/// A disk sync that takes longer than this counts as slow. The *log thread* reads appends and then
+/// waits for their sync, so it reads nothing during a sync. During a slow sync, another tokio
+/// runtime (`PeerThreads::bulk`) takes over the reading.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(20);
 
 impl Shared {
@@ -47,8 +48,8 @@ impl Shared {
         tokio::spawn(async move {
             match upgrade.await.map_err(std::io::Error::other).and_then(UpgradedStream::new) {
                 Ok(stream) => {
-                    let thread = shared.threads.for_accepted(kind).clone();
-                    thread.spawn(shared.serve_stream(kind, sender, stream));
+                    let runtime = shared.threads.for_accepted_stream(kind).clone();
+                    runtime.spawn(shared.serve_stream(kind, sender, stream));
                 }
                 Err(error) => {
                     debug!("the {} stream from {sender} was not opened: {error}", kind.name())
@@ -71,17 +72,17 @@ impl Shared {
         stream: UpgradedStream,
     ) {
         if stream.is_closed() {
-            // The peer has given up on this stream and may have opened a newer one. Serving this
-            // stream would replace the newer one.
+            // The peer has given up on this stream and may have opened a newer one. If we served
+            // this closed stream, it would replace the newer one.
             return;
         }
-        let second_handle = stream.second_handle();
+        let second_handle = stream.try_clone_socket();
         let (Ok(second_handle), Ok(socket)) = (second_handle, stream.into_socket()) else { return };
         let peer = self.peer(sender);
         let outgoing =
-            Outgoing::new(self.config.cluster, ANSWERS_BYTES_MAX, self.config.answer_timeout);
-        let answers = Arc::new(MessageWriter::new(outgoing));
-        peer.set_answer_writer(kind, &answers);
+            Outgoing::new(self.config.cluster, QUEUED_ANSWER_BYTES_MAX, self.config.answer_timeout);
+        let answer_writer = Arc::new(MessageWriter::new(outgoing));
+        peer.set_answer_writer(kind, &answer_writer);
         let frame_bytes_max = match kind {
             StreamKind::Control => CONTROL_BYTES_MAX,
             StreamKind::Log => FRAME_BYTES_MAX,
@@ -89,14 +90,18 @@ impl Shared {
         let incoming = Incoming::new(
             self.link_to(sender).reversed(),
             kind,
-            Traffic::Requests,
+            Direction::Requests,
             frame_bytes_max,
         );
-        let reader = MessageReader::new(socket.reading, incoming);
-        let read = async {
+        let reader = MessageReader::new(socket.read_half, incoming);
+        let read_requests = async {
             match kind {
                 StreamKind::Control => {
-                    reader.deliver_all(|requests| self.deliver_control(&peer, requests)).await
+                    reader
+                        .deliver_all(|requests| {
+                            self.deliver_control_and_check_sync(&peer, requests)
+                        })
+                        .await
                 }
                 StreamKind::Log => {
                     self.read_appends(&peer, LogStream::new(reader, second_handle)).await
@@ -106,20 +111,20 @@ impl Shared {
         let mut stopping = self.stopping.subscribe();
         let reason = tokio::select! {
             biased;
-            error = answers.write_to(socket.writing) => error.to_string(),
-            reason = read => reason,
+            error = answer_writer.write_to(socket.write_half) => error.to_string(),
+            reason = read_requests => reason,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
-        if peer.remove_answer_writer(kind, &answers) {
+        if peer.remove_answer_writer(kind, &answer_writer) {
             debug!("the {} stream from {sender} ended: {reason}", kind.name());
             self.handle_broken_connection(&peer);
         }
     }
 
     /// Delivers control messages, which never wait for the disk. Also checks whether the log thread
-    /// is stuck in a slow sync. This is a good place for that check, because a leader sends control
-    /// messages many times a second.
-    fn deliver_control(self: &Arc<Self>, peer: &Peer, requests: Vec<Message>) {
+    /// is stuck in a slow sync, and if so, lets another runtime read the appends. A leader sends
+    /// control messages many times a second, so this check runs often enough without a timer.
+    fn deliver_control_and_check_sync(self: &Arc<Self>, peer: &Peer, requests: Vec<Message>) {
         self.deliver(requests);
         let log_stream = lock(&peer.log_stream).upgrade();
         if let Some(log_stream) = log_stream.filter(|stream| stream.is_sync_slow(self.now())) {
@@ -133,11 +138,11 @@ impl Shared {
         let stream = Arc::new(stream);
         *lock(&peer.log_stream) = Arc::downgrade(&stream);
         loop {
-            let requests = match stream.reader.lock().await.next().await {
+            let requests = match stream.reader.lock().await.next_messages().await {
                 Ok(requests) => requests,
                 Err(reason) => return reason,
             };
-            let Some(core) = self.core.get() else { continue };
+            let Some(core) = self.local_node.get() else { continue };
             stream.syncing_since_ns.store(self.now().0.max(1), Ordering::Relaxed);
             core.receive_and_sync(requests);
             stream.syncing_since_ns.store(0, Ordering::Relaxed);
@@ -154,19 +159,21 @@ impl Shared {
         // missed.
         sync_finished.as_mut().enable();
         let Ok(mut reader) = stream.reader.try_lock() else { return };
-        // The reader's own socket is registered with the runtime of the blocked thread, which would
-        // not notice incoming bytes. So the connection is registered with this runtime too.
-        let socket = stream.socket.as_ref().map(|socket| TcpStream::from_std(socket.try_clone()?));
+        // The reader's own socket is registered with the log thread's runtime, which cannot notice
+        // incoming bytes while the log thread is blocked. So register a second handle with the
+        // `bulk` runtime.
+        let socket =
+            stream.second_handle.as_ref().map(|socket| TcpStream::from_std(socket.try_clone()?));
         let Ok(mut socket) = socket.transpose() else { return };
         while stream.is_sync_slow(self.now()) {
-            let read = async {
+            let read_requests = async {
                 match &mut socket {
                     Some(socket) => reader.decoder.read_from(socket).await,
-                    None => reader.next().await,
+                    None => reader.next_messages().await,
                 }
             };
             tokio::select! {
-                requests = read => match requests {
+                requests = read_requests => match requests {
                     Ok(requests) => self.deliver(requests),
                     // The log thread gets the same error when it reads next, and ends the stream.
                     Err(_) => return,
@@ -182,22 +189,22 @@ pub(super) struct LogStream {
     reader: Mutex<MessageReader>,
     /// A second handle to the connection, for reading on another runtime. `None` with TLS, where
     /// `reader` works on any runtime.
-    socket: Option<std::net::TcpStream>,
-    /// When the log thread delivered appends and began to wait for their sync, in nanoseconds on
-    /// the clock of [`Shared::now`]. 0 while the thread is not waiting.
+    second_handle: Option<std::net::TcpStream>,
+    /// The time at which the log thread began to wait for the current sync, in nanoseconds on the
+    /// clock of [`Shared::now`]. 0 while the thread is not waiting.
     syncing_since_ns: AtomicU64,
     /// Notified when the log thread has finished waiting for a sync.
     sync_finished: Notify,
 }
 
 impl LogStream {
-    fn new(reader: MessageReader, socket: Option<std::net::TcpStream>) -> LogStream {
+    fn new(reader: MessageReader, second_handle: Option<std::net::TcpStream>) -> LogStream {
         let (syncing_since_ns, sync_finished) = (AtomicU64::new(0), Notify::new());
-        LogStream { reader: Mutex::new(reader), socket, syncing_since_ns, sync_finished }
+        LogStream { reader: Mutex::new(reader), second_handle, syncing_since_ns, sync_finished }
     }
 
     fn is_sync_slow(&self, now: Time) -> bool {
-        let since = self.syncing_since_ns.load(Ordering::Relaxed);
-        since != 0 && SLOW_SYNC_THRESHOLD < now.since(Time(since))
+        let since_ns = self.syncing_since_ns.load(Ordering::Relaxed);
+        since_ns != 0 && SLOW_SYNC_THRESHOLD < now.since(Time(since_ns))
     }
 }

@@ -1,4 +1,5 @@
-//! The settings of the transport, and the threads on which its tasks run.
+//! The settings of the transport that connects a node to its peers, and the threads on which the
+//! transport's tasks run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,23 +43,24 @@ impl PeersConfig {
     }
 }
 
-/// The runtimes on which the transport's tasks run. They must outlive the [`Peers`](super::Peers).
+/// The runtimes on which the transport's tasks run. They must outlive the transport, which is
+/// [`Peers`](super::Peers).
 #[derive(Clone, Debug)]
 pub struct PeerThreads {
-    /// One thread, which also serves clients: opens streams to peers, writes small messages to
-    /// them, and reads the answers.
-    pub answers: runtime::Handle,
-    /// One thread that never blocks: reads the control messages of peers.
+    /// One thread that opens streams to peers, writes small messages to them, and reads the
+    /// answers. This thread also serves clients.
+    pub outgoing: runtime::Handle,
+    /// One thread that reads the control messages of peers, such as heartbeats. It never blocks.
     pub control: runtime::Handle,
-    /// One thread that may block on the disk: reads the appends of peers.
+    /// One thread that reads the appends (new log entries) of peers. It may block on the disk.
     pub log: runtime::Handle,
     /// The general tokio runtime (one or more threads), for large transfers that are not urgent.
     pub bulk: runtime::Handle,
 }
 
 impl PeerThreads {
-    /// The thread that reads the streams of this kind that peers open to this node.
-    pub(super) fn for_accepted(&self, kind: StreamKind) -> &runtime::Handle {
+    /// The thread that reads an incoming stream of this kind.
+    pub(super) fn for_accepted_stream(&self, kind: StreamKind) -> &runtime::Handle {
         match kind {
             StreamKind::Control => &self.control,
             StreamKind::Log => &self.log,

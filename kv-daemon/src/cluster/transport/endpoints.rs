@@ -1,9 +1,11 @@
 //! The HTTP endpoints under `/raft/`, for other nodes and for people with curl.
 //!
 //! A request's sender, receiver, cluster and protocol version are checked first. A refused request
-//! never reaches the Raft core. Nodes usually upgrade the connection to a stream of messages.
-//! Alternatively, a request can contain a single message; the response then contains the core's
-//! answer. Malformed input causes neither a panic nor unbounded memory use.
+//! never reaches the Raft core.
+//!
+//! Nodes usually upgrade the connection to a stream of messages. Alternatively, a request can
+//! contain a single message; the response then contains the core's answer. Malformed input causes
+//! neither a panic nor unbounded memory use.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -26,28 +28,29 @@ use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::cluster::transport::headers::{
-    FRAMES, JSON, KV_ADDRESS, PeerHeaders, RequestRefused, UPGRADE_PROTOCOL,
+    FRAMES_CONTENT_TYPE, JSON_CONTENT_TYPE, KV_ADDRESS, PeerHeaders, RequestRefused,
+    UPGRADE_PROTOCOL,
 };
 use crate::cluster::transport::json;
 use crate::cluster::transport::peers::Peers;
 use crate::cluster::transport::shared::{Shared, lock};
-use raft_core::bootstrap::{Hello, PROTOCOL, PeerSpec};
+use raft_core::bootstrap::{Hello, PROTOCOL_VERSION, PeerSpec};
 use raft_core::yielding::yield_if_due;
 
 /// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
 pub(super) const CONTROL_BYTES_MAX: usize = 64 << 10;
 
 /// The endpoints of one node. `/raft/hello` is answered from the start, all other endpoints only
-/// after [`open`](Endpoints::open). Clones share the same state.
+/// after [`accept_peer_messages`](PeerServer::accept_peer_messages). Clones share the same state.
 #[derive(Clone)]
-pub struct Endpoints {
+pub struct PeerServer {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    hello: Box<dyn Fn() -> Hello + Send + Sync>,
+    make_hello: Box<dyn Fn() -> Hello + Send + Sync>,
     peers: OnceLock<Peers>,
-    /// See [`Endpoints::former_peer`].
+    /// See [`PeerServer::former_peer`].
     former_peer: watch::Sender<Option<PeerSpec>>,
 }
 
@@ -58,14 +61,14 @@ enum Endpoint {
     Message,
     /// Upgrades the connection to a stream of messages of this kind.
     Stream(StreamKind),
-    /// Takes an endless body of forwarded client requests.
-    Propose,
+    /// Takes client requests that a peer forwards. They all arrive in one long-lived HTTP body.
+    ForwardedRequests,
 }
 
-/// The warp filter for `/raft/*`. It answers every request under that path itself, including with
-/// 404 or 405.
+/// The warp filter for `/raft/*`. It never passes a request under that path on to another filter:
+/// it answers an unknown endpoint with 404, and a wrong method with 405.
 pub fn routes(
-    endpoints: Endpoints,
+    peer_server: PeerServer,
 ) -> impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static {
     warp::path("raft")
         .and(warp::method())
@@ -74,25 +77,25 @@ pub fn routes(
         .and(warp::ext::optional::<OnUpgrade>())
         .and(warp::body::stream())
         .then(move |method: Method, path: FullPath, headers: HeaderMap, upgrade, body| {
-            let endpoints = endpoints.clone();
-            async move { endpoints.serve(&method, path.as_str(), &headers, upgrade, body).await }
+            let peer_server = peer_server.clone();
+            async move { peer_server.serve(&method, path.as_str(), &headers, upgrade, body).await }
         })
 }
 
-impl Endpoints {
-    /// `hello` returns the answer to `/raft/hello`.
-    pub fn new(hello: impl Fn() -> Hello + Send + Sync + 'static) -> Endpoints {
+impl PeerServer {
+    /// `make_hello` returns the answer to `/raft/hello`.
+    pub fn new(make_hello: impl Fn() -> Hello + Send + Sync + 'static) -> PeerServer {
         let inner = Inner {
-            hello: Box::new(hello),
+            make_hello: Box::new(make_hello),
             peers: OnceLock::new(),
             former_peer: watch::Sender::new(None),
         };
-        Endpoints { inner: Arc::new(inner) }
+        PeerServer { inner: Arc::new(inner) }
     }
 
     /// Call this when the Raft node has started: from now on, messages of peers are accepted. Only
     /// the first call has an effect.
-    pub fn open(&self, peers: Peers) {
+    pub fn accept_peer_messages(&self, peers: Peers) {
         let _ = self.inner.peers.set(peers);
     }
 
@@ -120,42 +123,43 @@ impl Endpoints {
             Ok(mut chunk) => Ok(chunk.copy_to_bytes(chunk.remaining())),
             Err(error) => Err(error.to_string()),
         });
-        let name = path.strip_prefix("/raft/").unwrap_or_default();
-        let answered = self.answer(method, name, headers, upgrade, Box::pin(chunks)).await;
-        answered.unwrap_or_else(RequestRefused::into_response)
+        let endpoint_name = path.strip_prefix("/raft/").unwrap_or_default();
+        let result =
+            self.try_serve(method, endpoint_name, headers, upgrade, Box::pin(chunks)).await;
+        result.unwrap_or_else(RequestRefused::into_response)
     }
 
-    async fn answer(
+    async fn try_serve(
         &self,
         method: &Method,
-        name: &str,
+        endpoint_name: &str,
         headers: &HeaderMap,
         upgrade: Option<OnUpgrade>,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
-        let Some(endpoint) = Endpoint::from_name(name) else {
-            let detail = format!("there is no endpoint /raft/{name}");
+        let Some(endpoint) = Endpoint::from_name(endpoint_name) else {
+            let detail = format!("there is no endpoint /raft/{endpoint_name}");
             return Err(RequestRefused::other(StatusCode::NOT_FOUND, "Not found", detail));
         };
-        let is_allowed = match endpoint {
+        let is_method_allowed = match endpoint {
             Endpoint::Hello => [Method::GET, Method::HEAD].contains(method),
             Endpoint::Stream(_) => *method == Method::GET,
-            Endpoint::Message | Endpoint::Propose => *method == Method::POST,
+            Endpoint::Message | Endpoint::ForwardedRequests => *method == Method::POST,
         };
-        if !is_allowed {
+        if !is_method_allowed {
             return Ok(method_not_allowed(endpoint, method));
         }
         if endpoint == Endpoint::Hello {
-            let hello = (self.inner.hello)();
+            let hello = (self.inner.make_hello)();
             let json = serde_json::to_vec(&hello).expect("a hello holds only strings and numbers");
-            return Ok(with_content_type(JSON, Response::new(json.into())));
+            return Ok(with_content_type(JSON_CONTENT_TYPE, Response::new(json.into())));
         }
         let peers = self.inner.peers.get();
         let shared = peers.map(|peers| peers.shared.clone());
-        let Some(shared) = shared.filter(|shared| shared.core.get().is_some()) else {
+        let Some(shared) = shared.filter(|shared| shared.local_node.get().is_some()) else {
             let address = headers.get(KV_ADDRESS).and_then(|it| it.to_str().ok());
-            if let Some(Ok(member)) = address.map(str::parse) {
-                self.inner.former_peer.send_replace(Some(member));
+            if let Some(Ok(sender)) = address.map(str::parse) {
+                self.inner.former_peer.send_replace(Some(sender));
             }
             return Err(RequestRefused::unavailable("this node has not joined a cluster yet"));
         };
@@ -166,18 +170,18 @@ impl Endpoints {
         shared.check_headers(&peer_headers)?;
         match endpoint {
             Endpoint::Hello => unreachable!("answered above"),
-            Endpoint::Message if is_json(headers) => shared.answer_json(name, body).await,
-            Endpoint::Message => shared.answer_frame(name, peer_headers.from, body).await,
+            Endpoint::Message if is_json(headers) => shared.answer_json(endpoint_name, body).await,
+            Endpoint::Message => shared.answer_frame(endpoint_name, peer_headers.from, body).await,
             Endpoint::Stream(kind) => {
                 let wants_upgrade =
-                    headers.get(UPGRADE).is_some_and(|name| name == UPGRADE_PROTOCOL);
+                    headers.get(UPGRADE).is_some_and(|protocol| protocol == UPGRADE_PROTOCOL);
                 let upgrade = upgrade.filter(|_| wants_upgrade);
                 let upgrade = upgrade.ok_or_else(RequestRefused::upgrade_required)?;
-                Ok(shared.accept_stream(kind, peer_headers.sender()?, upgrade))
+                Ok(shared.accept_stream(kind, peer_headers.require_sender()?, upgrade))
             }
-            Endpoint::Propose => {
-                let is_large = name == "propose-large";
-                Ok(shared.accept_forwarded(peer_headers.sender()?, is_large, body))
+            Endpoint::ForwardedRequests => {
+                let is_large = endpoint_name == "propose-large";
+                Ok(shared.accept_forwarded(peer_headers.require_sender()?, is_large, body))
             }
         }
     }
@@ -194,33 +198,34 @@ impl Endpoint {
             | "append-entries" | "install-snapshot" => Endpoint::Message,
             "control" => Endpoint::Stream(StreamKind::Control),
             "log" => Endpoint::Stream(StreamKind::Log),
-            "propose" | "propose-large" => Endpoint::Propose,
+            "propose" | "propose-large" => Endpoint::ForwardedRequests,
             _ => return None,
         })
     }
 }
 
 impl PeerHeaders {
-    /// The sender, which is required for streams and forwarded requests.
-    fn sender(&self) -> Result<NodeId, RequestRefused> {
+    /// Returns the sender, or an error if the headers name none. Streams and forwarded requests
+    /// must name their sender.
+    fn require_sender(&self) -> Result<NodeId, RequestRefused> {
         self.from.ok_or_else(|| RequestRefused::malformed("the header kv-from is missing"))
     }
 }
 
 impl Shared {
     /// Refuses a request whose headers show that it is not from a peer, or not for this node. The
-    /// headers are optional, because each frame names its sender too, and the frame is checked
-    /// later.
+    /// headers are optional, because each frame (an encoded message) names its sender too, and the
+    /// frame is checked later.
     fn check_headers(self: &Arc<Self>, headers: &PeerHeaders) -> Result<(), RequestRefused> {
         if let Some(protocol) = headers.protocol
-            && protocol != PROTOCOL
+            && protocol != PROTOCOL_VERSION
         {
             return Err(RequestRefused::peer_mismatch(format!(
-                "the sender uses protocol {protocol}, this node protocol {PROTOCOL}: run the same \
+                "the sender uses protocol {protocol}, this node protocol {PROTOCOL_VERSION}: run the same \
                  version on both"
             )));
         }
-        self.check_link(headers.cluster, headers.from, headers.to)?;
+        self.check_sender_and_receiver(headers.cluster, headers.from, headers.to)?;
         if let Some(from) = headers.from {
             self.peer(from).reachability.record_incoming_request();
         }
@@ -229,8 +234,8 @@ impl Shared {
 
     /// Refuses a message that is not from a node of this cluster, or not for this node. The sender
     /// need not be in this node's membership list: a lagging node does not know the newest members,
-    /// but they may need its vote.
-    fn check_link(
+    /// but those members may need the lagging node's vote.
+    fn check_sender_and_receiver(
         &self,
         cluster: Option<ClusterId>,
         from: Option<NodeId>,
@@ -240,8 +245,9 @@ impl Shared {
         if let Some(cluster) = cluster
             && cluster != config.cluster
         {
-            // The other cluster expects one of its own members at this address. Record that for
-            // `Peers::foreign_cluster`.
+            // The sender belongs to another cluster. If the message also names another node as its
+            // receiver, that cluster mistakes this node for one of its members. Record the mistake,
+            // so that `Peers::foreign_cluster` can report it.
             if to.is_some_and(|to| to != config.node_id) {
                 *lock(&self.foreign_cluster) = Some((cluster, Instant::now()));
             }
@@ -272,26 +278,28 @@ impl Shared {
         Ok(())
     }
 
-    /// Delivers the frame in the body to the core and responds with the answer. Large messages
-    /// (appends and snapshot chunks above 64 KiB) are accepted only with a `kv-from` header, and
-    /// only one at a time from each sender. A second large message cancels the first, because a
-    /// peer sends the second only after giving up on the first.
+    /// Delivers the frame in the body to the core and responds with the core's answer.
+    ///
+    /// To bound memory use, a frame may exceed 64 KiB only if it is an append or a snapshot chunk
+    /// and the `kv-from` header names its `sender`. The node handles one such request per sender at
+    /// a time. A new request cancels the previous one, because a peer sends a new request only
+    /// after it has given up on the previous one.
     async fn answer_frame(
         self: &Arc<Self>,
-        name: &str,
+        endpoint_name: &str,
         sender: Option<NodeId>,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
-        let is_large = ["append-entries", "install-snapshot"].contains(&name);
-        let sender = sender.filter(|_| is_large).map(|sender| self.peer(sender));
+        let may_be_large = ["append-entries", "install-snapshot"].contains(&endpoint_name);
+        let sender = sender.filter(|_| may_be_large).map(|sender| self.peer(sender));
         let Some(sender) = sender else {
-            return self.answer_frame_up_to(CONTROL_BYTES_MAX, name, body).await;
+            return self.answer_frame_up_to(CONTROL_BYTES_MAX, endpoint_name, body).await;
         };
         let mut newer_message = sender.large_message_count.subscribe();
         sender.large_message_count.send_modify(|count| *count += 1);
         newer_message.mark_unchanged();
         tokio::select! {
-            answer = self.answer_frame_up_to(FRAME_BYTES_MAX, name, body) => answer,
+            answer = self.answer_frame_up_to(FRAME_BYTES_MAX, endpoint_name, body) => answer,
             _ = newer_message.changed() => {
                 Err(RequestRefused::unavailable("the sender has sent a newer message"))
             }
@@ -301,21 +309,23 @@ impl Shared {
     async fn answer_frame_up_to(
         self: &Arc<Self>,
         bytes_max: usize,
-        name: &str,
+        endpoint_name: &str,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
         let mut bytes = self.read_body(body, bytes_max).await?;
         let decoded = FrameDecoder::new(bytes_max).decode(&mut bytes);
-        let decoded = decoded.map_err(|fault| RequestRefused::malformed(fault.to_string()))?;
+        let decoded = decoded.map_err(|error| RequestRefused::malformed(error.to_string()))?;
         let Some((cluster, message)) = decoded.filter(|_| bytes.is_empty()) else {
-            return Err(RequestRefused::malformed(format!("/raft/{name} takes exactly one frame")));
+            return Err(RequestRefused::malformed(format!(
+                "/raft/{endpoint_name} takes exactly one frame"
+            )));
         };
-        match self.ask_core(name, cluster, message).await? {
+        match self.ask_core(endpoint_name, cluster, message).await? {
             None => Ok(no_content()),
             Some(answer) => {
                 let mut frame = BytesMut::new();
                 encode_frame(self.config.cluster, &answer, &mut frame);
-                Ok(with_content_type(FRAMES, Response::new(frame.freeze().into())))
+                Ok(with_content_type(FRAMES_CONTENT_TYPE, Response::new(frame.freeze().into())))
             }
         }
     }
@@ -323,16 +333,16 @@ impl Shared {
     /// Like [`answer_frame`](Shared::answer_frame), for a message in JSON.
     async fn answer_json(
         self: &Arc<Self>,
-        name: &str,
+        endpoint_name: &str,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
         let bytes = self.read_body(body, CONTROL_BYTES_MAX).await?;
-        let request = json::parse_vote_request(name, self.config.node_id, &bytes);
+        let request = json::parse_vote_request(endpoint_name, self.config.node_id, &bytes);
         let message = request.map_err(RequestRefused::malformed)?;
-        let answer = self.ask_core(name, self.config.cluster, message).await?;
-        match answer.as_ref().and_then(json::vote_reply) {
+        let answer = self.ask_core(endpoint_name, self.config.cluster, message).await?;
+        match answer.as_ref().and_then(json::vote_reply_json) {
             None => Ok(no_content()),
-            Some(text) => Ok(with_content_type(JSON, Response::new(text.into()))),
+            Some(text) => Ok(with_content_type(JSON_CONTENT_TYPE, Response::new(text.into()))),
         }
     }
 
@@ -342,39 +352,41 @@ impl Shared {
         body: BodyChunks,
         bytes_max: usize,
     ) -> Result<BytesMut, RequestRefused> {
-        let limit = self.config.body_timeout;
-        timeout(limit, collect(body, bytes_max)).await.unwrap_or_else(|_| {
-            let detail = format!("the body did not arrive within {limit:?}");
+        let body_timeout = self.config.body_timeout;
+        timeout(body_timeout, collect_body(body, bytes_max)).await.unwrap_or_else(|_| {
+            let detail = format!("the body did not arrive within {body_timeout:?}");
             Err(RequestRefused::other(StatusCode::REQUEST_TIMEOUT, "Request timeout", detail))
         })
     }
 
-    /// Delivers a message to the core and waits for its answer. The message must be of the kind
-    /// that the path names.
+    /// Delivers a message to the core and waits for its answer. The kind of the message must
+    /// equal the name of the endpoint.
     async fn ask_core(
         self: &Arc<Self>,
-        name: &str,
+        endpoint_name: &str,
         cluster: ClusterId,
         message: Message,
     ) -> Result<Option<Message>, RequestRefused> {
-        if message.body.kind() != name {
-            let found = message.body.kind();
-            return Err(RequestRefused::malformed(format!("a {found} was sent to /raft/{name}")));
+        if message.body.kind() != endpoint_name {
+            let actual_kind = message.body.kind();
+            return Err(RequestRefused::malformed(format!(
+                "a {actual_kind} was sent to /raft/{endpoint_name}"
+            )));
         }
-        self.check_link(Some(cluster), Some(message.from), Some(message.to))?;
-        let answer = self.pending_responses.register(message.from, message.id);
-        let answer =
-            answer.ok_or_else(|| RequestRefused::unavailable("too many requests are waiting"))?;
-        let has_answer = !matches!(message.body, Body::TimeoutNow { .. });
+        self.check_sender_and_receiver(Some(cluster), Some(message.from), Some(message.to))?;
+        let answer_receiver = self.pending_responses.register(message.from, message.id);
+        let answer_receiver = answer_receiver
+            .ok_or_else(|| RequestRefused::unavailable("too many requests are waiting"))?;
+        let expects_answer = !matches!(message.body, Body::TimeoutNow { .. });
         self.deliver(vec![message]);
-        if !has_answer {
+        if !expects_answer {
             return Ok(None);
         }
-        Ok(timeout(self.config.answer_timeout, answer).await.ok().and_then(Result::ok))
+        Ok(timeout(self.config.answer_timeout, answer_receiver).await.ok().and_then(Result::ok))
     }
 }
 
-async fn collect(mut body: BodyChunks, bytes_max: usize) -> Result<BytesMut, RequestRefused> {
+async fn collect_body(mut body: BodyChunks, bytes_max: usize) -> Result<BytesMut, RequestRefused> {
     let mut bytes = BytesMut::new();
     while let Some(chunk) = body.next().await {
         let chunk = chunk.map_err(RequestRefused::malformed)?;
@@ -384,7 +396,8 @@ async fn collect(mut body: BodyChunks, bytes_max: usize) -> Result<BytesMut, Req
             return Err(RequestRefused::other(status, "Payload too large", detail));
         }
         bytes.extend_from_slice(&chunk);
-        // Only a large body, such as a snapshot chunk, arrives in several parts.
+        // Only a large body, such as a snapshot chunk, arrives in several parts. Copying it takes
+        // long, so let other threads run between the parts.
         if chunk.len() < bytes.len() {
             yield_if_due();
         }
@@ -399,10 +412,10 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 /// Responds with 405, or with 204 to OPTIONS. Both responses list the allowed methods.
 fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
-    let (allowed, usual_method) = match endpoint {
+    let (allowed_methods, usual_method) = match endpoint {
         Endpoint::Hello => (HeaderValue::from_static("GET, HEAD, OPTIONS"), "GET"),
         Endpoint::Stream(_) => (HeaderValue::from_static("GET, OPTIONS"), "GET"),
-        Endpoint::Message | Endpoint::Propose => {
+        Endpoint::Message | Endpoint::ForwardedRequests => {
             (HeaderValue::from_static("POST, OPTIONS"), "POST")
         }
     };
@@ -413,7 +426,7 @@ fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
         let status = StatusCode::METHOD_NOT_ALLOWED;
         RequestRefused::other(status, "Method not allowed", detail).into_response()
     };
-    response.headers_mut().insert(ALLOW, allowed);
+    response.headers_mut().insert(ALLOW, allowed_methods);
     response
 }
 

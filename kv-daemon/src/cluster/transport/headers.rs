@@ -1,8 +1,8 @@
-//! The headers of requests that carry messages or forwarded requests between nodes, and the
-//! responses that refuse such a request.
+//! The headers of HTTP requests between nodes, and the responses that refuse such a request. Nodes
+//! use these requests to send Raft messages and to forward the requests of clients.
 //!
-//! A refusal caused by these headers states both the sender's value and this node's value, so that
-//! an operator can tell which node is misconfigured.
+//! If a header does not match, the refusal states both the sender's value and this node's value,
+//! so that an operator can tell which node is misconfigured.
 
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -12,7 +12,7 @@ use serde_json::json;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use raft_core::bootstrap::PROTOCOL;
+use raft_core::bootstrap::PROTOCOL_VERSION;
 use raft_core::bootstrap::hex_id;
 
 /// The cluster of the sender: 16 hex digits.
@@ -23,14 +23,15 @@ const KV_PROTOCOL: HeaderName = HeaderName::from_static("kv-protocol");
 const KV_FROM: HeaderName = HeaderName::from_static("kv-from");
 /// The node id of the intended receiver: 16 hex digits.
 const KV_TO: HeaderName = HeaderName::from_static("kv-to");
-/// The address of the sender, `host:port`. It tells a receiver that has lost its disk where its
-/// cluster is.
+/// The address of the sender, `host:port`. A receiver that has lost its disk uses the address to
+/// find its cluster again.
 pub(crate) const KV_ADDRESS: HeaderName = HeaderName::from_static("kv-address");
 
-/// The content type of a body that consists of binary frames.
-pub(crate) const FRAMES: HeaderValue = HeaderValue::from_static("application/x-bincode");
-pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
-const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
+/// The content type of a body that consists of frames (messages in their binary encoding).
+pub(crate) const FRAMES_CONTENT_TYPE: HeaderValue =
+    HeaderValue::from_static("application/x-bincode");
+pub(crate) const JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
+const PROBLEM_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The value of the `Upgrade` header that switches a connection from HTTP to a stream of frames.
 pub(crate) const UPGRADE_PROTOCOL: HeaderValue = HeaderValue::from_static("kv-raft");
@@ -41,7 +42,7 @@ pub(crate) fn insert_peer_headers(link: PeerLink, headers: &mut HeaderMap) {
         headers.insert(name, value);
     };
     insert(KV_CLUSTER, link.cluster.to_string());
-    insert(KV_PROTOCOL, PROTOCOL.to_string());
+    insert(KV_PROTOCOL, PROTOCOL_VERSION.to_string());
     insert(KV_FROM, format!("{:016x}", link.from.0));
     insert(KV_TO, format!("{:016x}", link.to.0));
 }
@@ -58,21 +59,22 @@ pub(crate) struct PeerHeaders {
 impl PeerHeaders {
     /// Reads the headers; refuses a request with a header that is not valid.
     pub(crate) fn read(headers: &HeaderMap) -> Result<PeerHeaders, RequestRefused> {
-        let id = |name: HeaderName| -> Result<Option<u64>, RequestRefused> {
+        let parse_id = |name: HeaderName| -> Result<Option<u64>, RequestRefused> {
             let Some(value) = headers.get(&name) else { return Ok(None) };
-            let bits = value.to_str().ok().and_then(hex_id::parse);
+            let id = value.to_str().ok().and_then(hex_id::parse);
             let refused = || RequestRefused::malformed(format!("{name} is not 16 hex digits"));
-            bits.map(Some).ok_or_else(refused)
+            id.map(Some).ok_or_else(refused)
         };
-        let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
+        let parse_number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         let protocol = headers.get(KV_PROTOCOL).map(|value| {
-            number(value).ok_or_else(|| RequestRefused::malformed("kv-protocol is not a number"))
+            parse_number(value)
+                .ok_or_else(|| RequestRefused::malformed("kv-protocol is not a number"))
         });
         Ok(PeerHeaders {
-            cluster: id(KV_CLUSTER)?.map(ClusterId),
+            cluster: parse_id(KV_CLUSTER)?.map(ClusterId),
             protocol: protocol.transpose()?,
-            from: id(KV_FROM)?.map(NodeId),
-            to: id(KV_TO)?.map(NodeId),
+            from: parse_id(KV_FROM)?.map(NodeId),
+            to: parse_id(KV_TO)?.map(NodeId),
         })
     }
 }
@@ -101,7 +103,7 @@ impl RequestRefused {
         RequestRefused { status: StatusCode::CONFLICT, kind, title, detail: detail.into() }
     }
 
-    /// 503: this node does not take messages yet, is stopping, or has too much to do.
+    /// 503: this node does not accept messages yet, is stopping, or is overloaded.
     pub(crate) fn unavailable(detail: impl Into<String>) -> RequestRefused {
         RequestRefused {
             status: StatusCode::SERVICE_UNAVAILABLE,
@@ -111,7 +113,7 @@ impl RequestRefused {
         }
     }
 
-    /// 426: the request for a stream does not ask for an upgrade.
+    /// 426: a request to open a stream of frames lacks the headers for an HTTP upgrade.
     pub(crate) fn upgrade_required() -> RequestRefused {
         RequestRefused::other(
             StatusCode::UPGRADE_REQUIRED,
@@ -137,14 +139,14 @@ impl RequestRefused {
         });
         let mut response = Response::new(problem.to_string().into());
         *response.status_mut() = self.status;
-        response.headers_mut().insert(CONTENT_TYPE, PROBLEM);
+        response.headers_mut().insert(CONTENT_TYPE, PROBLEM_CONTENT_TYPE);
         response
     }
 }
 
 /// The `detail` of an `application/problem+json` body from another node, or else the beginning of
 /// the body's text.
-pub(crate) fn detail_of(body: &[u8]) -> String {
+pub(crate) fn problem_detail(body: &[u8]) -> String {
     const CHARS_MAX: usize = 600;
     let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let detail = parsed.as_ref().and_then(|problem| problem.get("detail")?.as_str());

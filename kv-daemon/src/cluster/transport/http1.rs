@@ -10,7 +10,7 @@ use hyper::body::{Body, Frame};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 
-use crate::cluster::transport::headers::detail_of;
+use crate::cluster::transport::headers::problem_detail;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::queue::QueueBody;
 use crate::cluster::transport::shared::Shared;
@@ -20,7 +20,8 @@ use kv_client::tls::ClientTls;
 
 pub(crate) type RequestBody = BoxBody<Bytes, std::convert::Infallible>;
 pub(crate) type RequestSender = hyper::client::conn::http1::SendRequest<RequestBody>;
-/// The IO of an open connection; it makes progress only while it is polled.
+/// The future that reads and writes the socket of a connection. Requests make progress only while
+/// this future is polled.
 pub(crate) type Connection = hyper::client::conn::http1::Connection<TokioIo<Stream>, RequestBody>;
 
 pub(crate) struct OpenConnection {
@@ -49,12 +50,12 @@ impl PeerError {
         match status {
             StatusCode::CONFLICT => PeerError::Refused(detail),
             StatusCode::SERVICE_UNAVAILABLE => PeerError::NotReady(detail),
-            _ => PeerError::Failed(unexpected_status(status, &detail)),
+            _ => PeerError::Failed(unexpected_status_message(status, &detail)),
         }
     }
 }
 
-pub(crate) fn unexpected_status(status: StatusCode, detail: &str) -> String {
+pub(crate) fn unexpected_status_message(status: StatusCode, detail: &str) -> String {
     format!("the node answered {status}: {detail}")
 }
 
@@ -72,30 +73,36 @@ impl OpenConnection {
             let status = response.status();
             Ok((status, read_body(response.into_body(), bytes_max).await?))
         };
-        drive(&mut self.connection, exchange).await?
+        drive_connection(&mut self.connection, exchange).await?
     }
 }
 
-/// Opens a connection to `host:port`. The error is a human-readable reason.
+/// Opens a connection to `address` (`host:port`). The error is a human-readable reason.
 pub(crate) async fn open(
     address: String,
     tls: Option<&ClientTls>,
 ) -> Result<OpenConnection, String> {
-    let stream = connect(&address, tls).await.map_err(|error| error.text)?;
-    let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (sender, connection) = opened.map_err(|error| error.to_string())?;
+    let stream = connect(&address, tls).await.map_err(|error| error.message)?;
+    let handshake_result = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (sender, connection) = handshake_result.map_err(|error| error.to_string())?;
     Ok(OpenConnection { address, sender, connection })
 }
 
 /// Opens a connection to a peer at its current address.
-pub(super) async fn open_to(shared: &Shared, peer: &Peer) -> Result<OpenConnection, PeerError> {
+pub(super) async fn open_to_peer(
+    shared: &Shared,
+    peer: &Peer,
+) -> Result<OpenConnection, PeerError> {
     let address = shared.refresh_address(peer).ok_or(PeerError::NoAddress)?;
     open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)
 }
 
 /// Waits for `work`, which uses the connection, and polls the connection meanwhile. If the
 /// connection ends before `work` finishes, the error says why.
-pub(crate) async fn drive<C, E, F>(connection: &mut C, work: F) -> Result<F::Output, String>
+pub(crate) async fn drive_connection<C, E, F>(
+    connection: &mut C,
+    work: F,
+) -> Result<F::Output, String>
 where
     C: Future<Output = Result<(), E>> + Unpin,
     E: std::fmt::Display,
@@ -105,9 +112,9 @@ where
     tokio::select! {
         biased;
         output = &mut work => Ok(output),
-        ended = connection => match work.now_or_never() {
+        connection_result = connection => match work.now_or_never() {
             Some(output) => Ok(output),
-            None => Err(match ended {
+            None => Err(match connection_result {
                 Ok(()) => "the connection was closed".to_owned(),
                 Err(error) => format!("the connection broke: {error}"),
             }),
@@ -119,8 +126,8 @@ pub(crate) fn full_body(bytes: Bytes) -> RequestBody {
     http_body_util::Full::new(bytes).boxed()
 }
 
-/// A request body that goes on until its queue is closed.
-pub(super) fn endless_body<T: Send + 'static>(queue: QueueBody<T>) -> RequestBody {
+/// A request body that streams the data from `queue` until the queue is closed.
+pub(super) fn streaming_body<T: Send + 'static>(queue: QueueBody<T>) -> RequestBody {
     BodyExt::boxed(StreamBody::new(queue.map(|chunk| chunk.map(Frame::data))))
 }
 
@@ -135,7 +142,7 @@ where
 }
 
 /// Reads the reason from the body of a refusal. It is empty if the body cannot be read.
-pub(super) async fn read_refusal<B>(body: B) -> String
+pub(super) async fn read_refusal_reason<B>(body: B) -> String
 where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -143,5 +150,5 @@ where
     const REFUSAL_BYTES_MAX: usize = 64 << 10;
     read_body(body, REFUSAL_BYTES_MAX)
         .await
-        .map_or_else(|_| String::new(), |bytes| detail_of(&bytes))
+        .map_or_else(|_| String::new(), |bytes| problem_detail(&bytes))
 }

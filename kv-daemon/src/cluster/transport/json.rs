@@ -1,4 +1,5 @@
-//! `pre-vote` and `request-vote` as JSON, so that a person with curl can ask a node for its vote.
+//! The Raft messages `pre-vote` and `request-vote` as JSON, so that a person with curl can ask a
+//! node for its vote.
 
 use raft_core::message::{Body, Message};
 use raft_core::types::{Index, LogPosition, NodeId, Term};
@@ -39,19 +40,23 @@ struct VoteReply {
     granted: bool,
 }
 
-/// Parses the body of a request to `/raft/{name}` at the node `to`.
-pub(super) fn parse_vote_request(name: &str, to: NodeId, body: &[u8]) -> Result<Message, String> {
+/// Parses the body of a request for the path `/raft/{endpoint}`. `to` is the receiving node.
+pub(super) fn parse_vote_request(
+    endpoint: &str,
+    to: NodeId,
+    body: &[u8],
+) -> Result<Message, String> {
     let request: VoteRequest = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let last = LogPosition::new(Index(request.last.index), Term(request.last.term));
-    let body = match name {
+    let body = match endpoint {
         "pre-vote" if request.transfer => {
             return Err("`transfer` is not allowed in a pre-vote".to_owned());
         }
         "pre-vote" => Body::PreVote { last },
-        "request-vote" => Body::RequestVote { last, transfer: request.transfer },
+        "request-vote" => Body::RequestVote { last, is_transfer: request.transfer },
         _ => {
             return Err(format!(
-                "/raft/{name} does not accept JSON, send a frame as application/x-bincode"
+                "/raft/{endpoint} does not accept JSON, send a frame as application/x-bincode"
             ));
         }
     };
@@ -59,7 +64,7 @@ pub(super) fn parse_vote_request(name: &str, to: NodeId, body: &[u8]) -> Result<
 }
 
 /// The JSON of an answer to a vote or pre-vote request; `None` for other messages.
-pub(super) fn vote_reply(message: &Message) -> Option<String> {
+pub(super) fn vote_reply_json(message: &Message) -> Option<String> {
     let granted = match message.body {
         Body::PreVoteReply { granted, .. } | Body::VoteReply { granted } => granted,
         _ => return None,
@@ -79,16 +84,16 @@ mod tests {
         let request = parse_vote_request("request-vote", NodeId(7), body).expect("valid JSON");
         assert_eq!((request.from, request.to, request.term), (NodeId(0xa1), NodeId(7), Term(3)));
         let last = LogPosition::new(Index(5), Term(2));
-        assert_eq!(request.body, Body::RequestVote { last, transfer: false });
+        assert_eq!(request.body, Body::RequestVote { last, is_transfer: false });
         let body = Body::VoteReply { granted: true };
         let answer = Message { from: NodeId(7), to: NodeId(0xa1), term: Term(3), id: 4, body };
         let json = r#"{"from":"0000000000000007","term":3,"id":4,"granted":true}"#;
-        assert_eq!(vote_reply(&answer).as_deref(), Some(json));
+        assert_eq!(vote_reply_json(&answer).as_deref(), Some(json));
     }
 
     #[test]
     fn invalid_vote_requests_are_refused() {
-        for (name, body) in [
+        for (endpoint, body) in [
             ("request-vote", r#"{"from":"a1","term":-1,"last":{"index":5,"term":2}}"#),
             ("request-vote", r#"{"from":"xyz","term":1,"last":{"index":5,"term":2}}"#),
             ("request-vote", r#"{"from":"a1","term":1}"#),
@@ -96,7 +101,7 @@ mod tests {
             ("heartbeat", r#"{"from":"a1","term":1,"last":{"index":5,"term":2}}"#),
             ("pre-vote", "\u{0}"),
         ] {
-            parse_vote_request(name, NodeId(7), body.as_bytes()).expect_err(body);
+            parse_vote_request(endpoint, NodeId(7), body.as_bytes()).expect_err(body);
         }
     }
 }

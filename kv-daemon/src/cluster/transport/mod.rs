@@ -1,4 +1,4 @@
-//! Messages and forwarded requests between the nodes of one cluster, all sent to the same port of
+//! Messages and forwarded requests between the nodes of one cluster, all sent to a single port on
 //! each node.
 //!
 //! The Raft core passes its messages to [`PeersTransport`], which writes or queues each message and
@@ -16,16 +16,20 @@
 //! (`opened_streams.rs`, `accepted_streams.rs`). The other connections are in `snapshots.rs` and
 //! `forwarding/`.
 //!
-//! Two threads read the requests of peers: one takes control messages and never blocks, the other
-//! takes appends and blocks until they are synced. Answers from peers are read on a thread that
-//! also serves clients. So if there is only one client, the same thread learns that a write is
-//! committed and replies to the client, without waking another thread.
+//! Two threads read the requests of peers. The first reads the control streams and never blocks.
+//! The second reads the log streams, and blocks until the appended entries are synced.
+//!
+//! The answers of peers are read on one of the threads that serve clients. This lowers the latency
+//! of writes. A follower's answer commits a write, and the leader must then reply to the client. If
+//! the reading thread also serves that client, it sends the reply without waking another thread.
+//! That is the case when a node has a single client.
 //!
 //! Every Raft request can also be sent as a single HTTP request, for example with curl. The HTTP
 //! response then waits for the answer of the core (`pending_responses.rs`).
 //!
 //! The transport contains no Raft logic. Messages may get lost (a full queue, a broken connection),
-//! which the core tolerates. A forwarded request that may have left this node is never sent again.
+//! which the core tolerates. A forwarded request that may have left this node is never sent again,
+//! because a write could otherwise be applied twice.
 
 mod accepted_streams;
 mod config;
@@ -45,6 +49,6 @@ mod snapshots;
 mod stream_io;
 
 pub use self::config::{PeerThreads, PeersConfig};
-pub use self::endpoints::{Endpoints, routes};
+pub use self::endpoints::{PeerServer, routes};
 pub use self::peer::PeerStats;
-pub use self::peers::{Core, Peers, PeersTransport, Service};
+pub use self::peers::{LocalNode, Peers, PeersTransport, Service};

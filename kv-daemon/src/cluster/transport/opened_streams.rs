@@ -1,10 +1,11 @@
-//! The two streams that this node opens to a peer, control and log. They carry this node's
-//! requests, and the peer's answers. They are opened together when there is something to send, and
-//! closed together when one of them fails.
+//! The two streams that this node opens to a peer: the control stream for small messages such as
+//! heartbeats, and the log stream for log entries. Both carry this node's requests and the peer's
+//! answers. They are opened together when there is something to send, and closed together when one
+//! of them fails.
 //!
-//! Each begins as an HTTP/1.1 request for an upgrade, `GET /raft/control` or `GET /raft/log`. After
-//! the response `101` the connection carries frames. No message is sent before that response, so a
-//! peer that refuses a stream has received no message on it.
+//! Each stream begins as an HTTP/1.1 request for an upgrade, `GET /raft/control` or
+//! `GET /raft/log`. After the response `101` the connection carries framed Raft messages. No
+//! message is sent before that response, so a peer that refuses a stream gets no message on it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::try_join;
 use hyper::header::{CONNECTION, HOST, UPGRADE};
 use hyper::{Request, StatusCode};
-use raft_core::transport::stream::{Incoming, Outgoing, StreamKind, Traffic};
+use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::transport::config::PeersConfig;
 use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_peer_headers};
 use crate::cluster::transport::http1::{
-    OpenConnection, PeerError, drive, full_body, open_to, read_refusal,
+    OpenConnection, PeerError, drive_connection, full_body, open_to_peer, read_refusal_reason,
 };
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::Shared;
@@ -38,7 +39,8 @@ const STABLE_DURATION_MIN: Duration = Duration::from_secs(1);
 /// The maximum total size of the queued control messages.
 const QUEUED_CONTROL_BYTES_MAX: u64 = 64 << 10;
 /// The maximum total size of the queued appends. An empty queue accepts one message of any size.
-/// The core keeps far fewer bytes unacknowledged, so this limit is rarely reached.
+/// This limit is rarely reached, because Raft stops sending to a peer long before this
+/// many bytes are unacknowledged.
 const QUEUED_LOG_BYTES_MAX: u64 = 128 << 20;
 /// The largest answer that is accepted. Answers are small.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -62,14 +64,14 @@ enum StreamEnd {
 
 impl OpenedStreams {
     pub(super) fn new(config: &PeersConfig) -> OpenedStreams {
-        let outgoing = |bytes_max| {
+        let new_outgoing = |bytes_max| {
             // Wait 25 % longer than `answer_timeout` (the election timeout), because a peer may
             // answer late while it is busy.
             Outgoing::new(config.cluster, bytes_max, config.answer_timeout * 5 / 4)
         };
         OpenedStreams {
-            control: MessageWriter::new(outgoing(QUEUED_CONTROL_BYTES_MAX)),
-            log: MessageWriter::new(outgoing(QUEUED_LOG_BYTES_MAX)),
+            control: MessageWriter::new(new_outgoing(QUEUED_CONTROL_BYTES_MAX)),
+            log: MessageWriter::new(new_outgoing(QUEUED_LOG_BYTES_MAX)),
             message_queued: Notify::new(),
         }
     }
@@ -92,24 +94,27 @@ impl OpenedStreams {
 /// stops.
 pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     let mut stopping = shared.stopping.subscribe();
-    // Set when the last streams were closed because an answer was overdue. Other connections with
-    // this peer may be stuck in the same way.
+    // Whether the previous streams were closed because the peer did not answer in time. If so, this
+    // node's other connections to the peer may be stuck too. `notify_streams_replaced` tells the
+    // tasks of those connections as soon as new streams are open.
     let mut answer_was_overdue = false;
     loop {
-        while !peer.streams.has_queued_messages() {
+        while !peer.opened_streams.has_queued_messages() {
             tokio::select! {
-                () = peer.streams.message_queued.notified() => {}
+                () = peer.opened_streams.message_queued.notified() => {}
                 _ = stopping.wait_for(|stop| *stop) => return,
             }
         }
-        let opened = try_join(
-            open(&shared, &peer, StreamKind::Control),
-            open(&shared, &peer, StreamKind::Log),
+        let open_both = try_join(
+            open_stream(&shared, &peer, StreamKind::Control),
+            open_stream(&shared, &peer, StreamKind::Log),
         );
-        match opened.await {
+        match open_both.await {
             Ok((control, log)) => {
                 peer.reachability.record_success();
-                peer.streams.control.with_outgoing(|outgoing| outgoing.on_connect(shared.now()));
+                peer.opened_streams
+                    .control
+                    .with_outgoing(|outgoing| outgoing.on_connect(shared.now()));
                 if std::mem::take(&mut answer_was_overdue) {
                     peer.notify_streams_replaced();
                 }
@@ -117,33 +122,33 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                 match exchange_messages(&shared, &peer, control, log).await {
                     StreamEnd::AnswerOverdue => {
                         answer_was_overdue = true;
-                        peer.record_failure("no answer in time");
+                        peer.record_unreachable("no answer in time");
                     }
                     StreamEnd::Broken(reason) => {
                         log::debug!("the streams to {} ended: {reason}", peer.id);
                         if opened_at.elapsed() < STABLE_DURATION_MIN {
-                            peer.record_failure(&reason);
+                            peer.record_unreachable(&reason);
                         } else {
-                            peer.errors.fetch_add(1, Ordering::Relaxed);
+                            peer.error_count.fetch_add(1, Ordering::Relaxed);
                         }
                         shared.handle_broken_connection(&peer);
                     }
                     StreamEnd::Stopping => return,
                 }
             }
-            Err(error) => peer.record_error(error),
+            Err(error) => peer.record_request_error(error),
         }
-        // By the time the peer can be reached again, the queued messages are out of date.
-        peer.streams.control.disconnect();
-        peer.streams.log.disconnect();
+        // Drop the queued messages: they will be out of date when the peer can be reached again.
+        peer.opened_streams.control.disconnect();
+        peer.opened_streams.log.disconnect();
         peer.reachability.wait_to_retry().await;
     }
 }
 
-async fn open(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Socket, PeerError> {
-    let connection = open_to(shared, peer).await?;
+async fn open_stream(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Socket, PeerError> {
+    let connection = open_to_peer(shared, peer).await?;
     match timeout(ACCEPT_TIMEOUT, upgrade(shared, peer, kind, connection)).await {
-        Ok(opened) => opened,
+        Ok(result) => result,
         Err(_) => Err(PeerError::Failed("no answer in time".to_owned())),
     }
 }
@@ -153,34 +158,37 @@ async fn upgrade(
     shared: &Shared,
     peer: &Peer,
     kind: StreamKind,
-    opened: OpenConnection,
+    open_connection: OpenConnection,
 ) -> Result<Socket, PeerError> {
-    let failed = |error: &dyn std::fmt::Display| PeerError::Failed(error.to_string());
-    let OpenConnection { address, mut sender, connection } = opened;
+    let to_peer_error = |error: &dyn std::fmt::Display| PeerError::Failed(error.to_string());
+    let OpenConnection { address, mut sender, connection } = open_connection;
     let mut request = Request::get(format!("/raft/{}", kind.name()))
         .header(HOST, address)
         .header(CONNECTION, "upgrade")
         .header(UPGRADE, UPGRADE_PROTOCOL)
         .body(full_body(Bytes::new()))
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| to_peer_error(&error))?;
     insert_peer_headers(shared.link_to(peer.id), request.headers_mut());
-    if let Some(own_address) = shared.own_address() {
+    if let Some(own_address) = shared.own_address_header() {
         request.headers_mut().insert(KV_ADDRESS, own_address);
     }
 
     let mut connection = connection.with_upgrades();
-    let response = drive(&mut connection, sender.send_request(request)).await;
-    let response = response.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    let response = drive_connection(&mut connection, sender.send_request(request)).await;
+    let response =
+        response.map_err(|error| to_peer_error(&error))?.map_err(|error| to_peer_error(&error))?;
     let status = response.status();
     if status != StatusCode::SWITCHING_PROTOCOLS {
-        let detail = drive(&mut connection, read_refusal(response.into_body())).await;
+        let detail =
+            drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
         return Err(PeerError::from_response(status, detail.unwrap_or_default()));
     }
-    let upgraded = drive(&mut connection, hyper::upgrade::on(response)).await;
-    let upgraded = upgraded.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    let upgraded = drive_connection(&mut connection, hyper::upgrade::on(response)).await;
+    let upgraded =
+        upgraded.map_err(|error| to_peer_error(&error))?.map_err(|error| to_peer_error(&error))?;
     UpgradedStream::new(upgraded)
         .and_then(UpgradedStream::into_socket)
-        .map_err(|error| failed(&error))
+        .map_err(|error| to_peer_error(&error))
 }
 
 /// Sends requests and receives answers until one of the streams ends.
@@ -190,11 +198,16 @@ async fn exchange_messages(
     control: Socket,
     log: Socket,
 ) -> StreamEnd {
-    let streams = &peer.streams;
-    let incoming = |kind| {
-        Incoming::new(shared.link_to(peer.id).reversed(), kind, Traffic::Answers, ANSWER_BYTES_MAX)
+    let streams = &peer.opened_streams;
+    let new_incoming = |kind| {
+        Incoming::new(
+            shared.link_to(peer.id).reversed(),
+            kind,
+            Direction::Answers,
+            ANSWER_BYTES_MAX,
+        )
     };
-    let control_reader = MessageReader::new(control.reading, incoming(StreamKind::Control));
+    let control_reader = MessageReader::new(control.read_half, new_incoming(StreamKind::Control));
     let read_control = control_reader.deliver_all(|answers| {
         let now = shared.now();
         streams.control.with_outgoing(|outgoing| {
@@ -202,22 +215,24 @@ async fn exchange_messages(
         });
         shared.deliver(answers);
     });
-    let read_log = MessageReader::new(log.reading, incoming(StreamKind::Log))
+    let read_log = MessageReader::new(log.read_half, new_incoming(StreamKind::Log))
         .deliver_all(|answers| shared.deliver(answers));
-    // Bytes that `flush` (`stream_io.rs`) did not write, such as large appends, are written on the
-    // `bulk` runtime, where they delay neither heartbeats nor fast client requests.
+    // The thread that sends a message usually writes it to the socket at once (`flush` in
+    // `stream_io.rs`), but leaves large appends in the queue. The task below writes whatever is
+    // left in the queue of the log stream. The task runs on the `bulk` runtime (the threads for
+    // slow work), so that large appends delay neither heartbeats nor fast client requests.
     let writing_peer = peer.clone();
     let write_log = shared
         .threads
         .bulk
-        .spawn(async move { writing_peer.streams.log.write_to(log.writing).await });
+        .spawn(async move { writing_peer.opened_streams.log.write_to(log.write_half).await });
     let mut write_log = AbortOnDrop(write_log);
     let mut stopping = shared.stopping.subscribe();
     tokio::select! {
         // Poll in this order, so that answers that have already arrived are read before the check
         // for an overdue answer.
         biased;
-        error = streams.control.write_to(control.writing) => StreamEnd::Broken(error.to_string()),
+        error = streams.control.write_to(control.write_half) => StreamEnd::Broken(error.to_string()),
         reason = read_control => StreamEnd::Broken(reason),
         reason = read_log => StreamEnd::Broken(reason),
         _ = &mut write_log.0 => StreamEnd::Broken("writing to the log stream failed".to_owned()),
@@ -230,15 +245,15 @@ async fn exchange_messages(
 async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
     loop {
         let answer_deadline =
-            peer.streams.control.with_outgoing(|outgoing| outgoing.answer_deadline());
+            peer.opened_streams.control.with_outgoing(|outgoing| outgoing.answer_deadline());
         let now = shared.now();
         if answer_deadline <= now {
             return;
         }
         if answer_deadline == Time::NEVER {
-            // No answer is outstanding, so the peer is reachable. Record that again, because a
-            // probe (a test connection, see `shared.rs`) might have failed while these streams were
-            // being opened.
+            // The streams are open and no answer is outstanding, so the peer is reachable. `run`
+            // has recorded that already. But a probe (a test connection, see `shared.rs`) that ran
+            // while the streams were being opened may have marked the peer as unreachable since.
             peer.reachability.record_success();
         }
         // Sleep at most `answer_timeout`, so that a request sent meanwhile cannot become overdue
@@ -247,7 +262,7 @@ async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
     }
 }
 
-/// A task on another runtime that is cancelled when this is dropped.
+/// Cancels a spawned task when this guard is dropped.
 struct AbortOnDrop<T>(JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {

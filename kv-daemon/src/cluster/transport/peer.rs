@@ -24,20 +24,22 @@ pub(super) struct Peer {
     pub(super) reachability: Reachability,
     /// `(address in the membership, new address)`, if the peer was found at a new address.
     pub(super) address_change: Mutex<Option<(String, String)>>,
-    /// The streams that this node opens. They carry its requests and the peer's answers.
-    pub(super) streams: OpenedStreams,
+    /// The streams that this node opens. They carry this node's requests and the peer's answers.
+    pub(super) opened_streams: OpenedStreams,
     /// Where this node writes its answers: for each `StreamKind`, the newest stream that the peer
     /// has opened.
     answer_writers: Mutex<[Option<Arc<MessageWriter>>; 2]>,
-    /// The newest log stream that the peer has opened.
+    /// The newest stream that the peer has opened for sending log entries.
     pub(super) log_stream: Mutex<Weak<LogStream>>,
-    /// Counts how often a stuck stream to or from this peer was replaced by a new one. The
-    /// connections for snapshots and forwarded requests might then be stuck too, in TCP's
-    /// retransmission backoff. Their tasks watch this counter to find out when to close such a
-    /// connection.
-    pub(super) reconnects: watch::Sender<u64>,
+    /// Tells the tasks that send snapshots and forward requests that their connections may be
+    /// stuck. After a network outage, TCP can wait a long time before it retransmits, so a new
+    /// connection is faster than an old one. The count rises whenever a stream to or from this peer
+    /// is replaced, which is a sign of such an outage. The tasks watch the count to decide when to
+    /// close their connections.
+    pub(super) reconnect_count: watch::Sender<u64>,
     /// Counts the large messages that the peer has sent as single HTTP requests. The task that
-    /// receives or answers such a message watches the count, and gives up when it rises.
+    /// receives or answers such a message watches the count, and gives up when a newer message
+    /// arrives.
     pub(super) large_message_count: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
     pub(super) forwarded_request_readers: Mutex<VecDeque<AbortHandle>>,
@@ -46,13 +48,14 @@ pub(super) struct Peer {
     /// The client requests that this node forwards to the peer, in two queues by size.
     pub(super) small_requests: Arc<ForwardQueue>,
     pub(super) large_requests: Arc<ForwardQueue>,
-    /// Which [`PeerTask`]s have been started.
+    /// Whether each task has been started, indexed by [`PeerTask`].
     pub(super) is_task_started: [AtomicBool; 4],
-    /// The bytes of the snapshot chunks sent. The streams count their own bytes.
-    pub(super) sent_bytes: AtomicU64,
-    pub(super) errors: AtomicU64,
+    /// The total size of the snapshot chunks that were sent to the peer. The streams count their
+    /// own bytes.
+    pub(super) sent_snapshot_bytes: AtomicU64,
+    pub(super) error_count: AtomicU64,
     /// The number of snapshot chunks dropped. The streams count their own dropped messages.
-    pub(super) dropped: AtomicU64,
+    pub(super) dropped_chunks: AtomicU64,
 }
 
 /// The tasks that send to a peer. Each task starts the first time it has something to send.
@@ -74,15 +77,15 @@ pub struct PeerStats {
     /// The number of bytes of Raft messages sent to the peer.
     pub sent_bytes: u64,
     /// The number of failed connection attempts, failed requests and broken connections.
-    pub errors: u64,
+    pub error_count: u64,
     /// Messages dropped because a queue was full or the peer could not be reached.
-    pub dropped: u64,
+    pub dropped_messages: u64,
     /// Whether the latest attempt to reach the peer succeeded; `None` before any attempt.
-    pub up: Option<bool>,
+    pub is_up: Option<bool>,
     /// Why the latest attempt failed, if it did.
-    pub failure: Option<String>,
+    pub failure_reason: Option<String>,
     /// The reason that the peer gave for refusing this node's messages.
-    pub problem: Option<String>,
+    pub refusal_reason: Option<String>,
 }
 
 impl Peer {
@@ -97,53 +100,53 @@ impl Peer {
             id,
             reachability: Reachability::new(id.to_string(), id.0 ^ config.node_id.0),
             address_change: Mutex::default(),
-            streams: OpenedStreams::new(config),
+            opened_streams: OpenedStreams::new(config),
             answer_writers: Mutex::default(),
             log_stream: Mutex::default(),
-            reconnects: watch::Sender::new(0),
+            reconnect_count: watch::Sender::new(0),
             large_message_count: watch::Sender::new(0),
             forwarded_request_readers: Mutex::default(),
             next_chunk: NextChunk::default(),
             small_requests: forward_queue("/raft/propose", config.answer_timeout),
             large_requests: forward_queue("/raft/propose-large", LARGE_ANSWER_TIMEOUT),
             is_task_started: Default::default(),
-            sent_bytes: AtomicU64::new(0),
-            errors: AtomicU64::new(0),
-            dropped: AtomicU64::new(0),
+            sent_snapshot_bytes: AtomicU64::new(0),
+            error_count: AtomicU64::new(0),
+            dropped_chunks: AtomicU64::new(0),
         }
     }
 
     /// Counts an error and marks the peer as unreachable.
-    pub(super) fn record_failure(&self, error: &str) {
-        self.errors.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn record_unreachable(&self, error: &str) {
+        self.error_count.fetch_add(1, Ordering::Relaxed);
         self.reachability.record_failure(error);
     }
 
     /// Records why a request to the peer failed.
-    pub(super) fn record_error(&self, error: PeerError) {
+    pub(super) fn record_request_error(&self, error: PeerError) {
         match error {
             PeerError::NoAddress => self.reachability.retry_soon(),
             PeerError::NotReady(why) => self.reachability.record_not_ready(&why),
-            PeerError::Failed(error) => self.record_failure(&error),
+            PeerError::Failed(error) => self.record_unreachable(&error),
             PeerError::Refused(explanation) => {
-                self.errors.fetch_add(1, Ordering::Relaxed);
+                self.error_count.fetch_add(1, Ordering::Relaxed);
                 self.reachability.record_refusal(explanation);
             }
         }
     }
 
-    /// Notifies the tasks that watch [`Peer::reconnects`].
+    /// Notifies the tasks that watch [`Peer::reconnect_count`].
     pub(super) fn notify_streams_replaced(&self) {
-        self.reconnects.send_modify(|count| *count += 1);
+        self.reconnect_count.send_modify(|count| *count += 1);
     }
 
-    /// The writer for answers of this kind, if the peer has opened a stream for them.
+    /// The writer for this node's answers, if the peer has opened a stream of this kind.
     pub(super) fn answer_writer(&self, kind: StreamKind) -> Option<Arc<MessageWriter>> {
         lock(&self.answer_writers)[kind as usize].clone()
     }
 
-    /// Call this when the peer has opened a stream. Answers are sent there from now on, and its
-    /// previous stream of this kind is closed.
+    /// Call this when the peer has opened a stream. Answers are sent there from now on, and the
+    /// peer's previous stream of this kind is closed.
     pub(super) fn set_answer_writer(&self, kind: StreamKind, writer: &Arc<MessageWriter>) {
         let previous = lock(&self.answer_writers)[kind as usize].replace(writer.clone());
         if let Some(previous) = previous {
@@ -152,8 +155,8 @@ impl Peer {
         }
     }
 
-    /// Call this when a stream opened by the peer has ended. Removes `writer` and returns true if
-    /// that stream was still the newest of its kind.
+    /// Call this when a stream opened by the peer has ended. `writer` is that stream's writer.
+    /// Removes the writer and returns true, unless a newer stream has already replaced it.
     pub(super) fn remove_answer_writer(
         &self,
         kind: StreamKind,
@@ -164,24 +167,27 @@ impl Peer {
     }
 
     pub(super) fn stats(&self) -> PeerStats {
-        let writers = StreamKind::ALL.map(|kind| self.streams.writer(kind));
-        let sum = |count: fn(&MessageWriter) -> u64| writers.into_iter().map(count).sum::<u64>();
-        let control = self.streams.writer(StreamKind::Control);
+        let writers = StreamKind::ALL.map(|kind| self.opened_streams.writer(kind));
+        let sum_over_streams =
+            |count: fn(&MessageWriter) -> u64| writers.into_iter().map(count).sum::<u64>();
+        let control_writer = self.opened_streams.writer(StreamKind::Control);
         PeerStats {
             id: self.id,
-            rtt: control.with_outgoing(|outgoing| outgoing.round_trip()),
-            sent_bytes: self.sent_bytes.load(Ordering::Relaxed) + sum(MessageWriter::sent_bytes),
-            errors: self.errors.load(Ordering::Relaxed),
-            dropped: self.dropped.load(Ordering::Relaxed) + sum(MessageWriter::dropped),
-            up: self.reachability.is_up(),
-            failure: self.reachability.failure(),
-            problem: self.reachability.refusal(),
+            rtt: control_writer.with_outgoing(|outgoing| outgoing.round_trip()),
+            sent_bytes: self.sent_snapshot_bytes.load(Ordering::Relaxed)
+                + sum_over_streams(MessageWriter::sent_bytes),
+            error_count: self.error_count.load(Ordering::Relaxed),
+            dropped_messages: self.dropped_chunks.load(Ordering::Relaxed)
+                + sum_over_streams(MessageWriter::dropped_messages),
+            is_up: self.reachability.is_up(),
+            failure_reason: self.reachability.failure_reason(),
+            refusal_reason: self.reachability.refusal_reason(),
         }
     }
 
-    /// Ends the tasks that wait for requests to forward. The other tasks watch
-    /// [`Shared::stopping`].
-    pub(super) fn close(&self) {
+    /// Ends the tasks that wait for requests to forward. The other tasks end by themselves,
+    /// because they watch [`Shared::stopping`].
+    pub(super) fn close_forward_queues(&self) {
         self.small_requests.close();
         self.large_requests.close();
     }

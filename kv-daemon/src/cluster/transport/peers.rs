@@ -1,6 +1,6 @@
 //! The transport as the rest of the daemon uses it: [`Peers`] forwards requests and reports on
-//! connections, [`PeersTransport`] takes the core's messages, [`Core`] receives the Raft messages
-//! of peers, and [`Service`] receives the requests that peers forward.
+//! connections, [`PeersTransport`] sends this node's Raft messages, [`LocalNode`] receives the Raft
+//! messages of peers, and [`Service`] receives the requests that peers forward.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -19,14 +19,15 @@ use crate::cluster::transport::config::{PeerThreads, PeersConfig};
 use crate::cluster::transport::forwarding;
 use crate::cluster::transport::peer::PeerStats;
 use crate::cluster::transport::shared::{Shared, lock};
-use kv_service::call::Forwarded;
+use kv_service::call::ForwardResult;
 use kv_service::request::{Answer, Failure, Request};
 
 /// The Raft node that sends and receives through this transport.
-pub trait Core: Send + Sync + 'static {
-    /// Delivers messages from peers. Never blocks; may drop them.
+pub trait LocalNode: Send + Sync + 'static {
+    /// Delivers messages from peers. This call never blocks, but it may drop messages.
     fn receive(&self, messages: Vec<Message>);
-    /// Delivers messages from peers, and may block until the entries in them are synced.
+    /// Delivers messages from peers. This call may block until the log entries in them are synced
+    /// to disk.
     fn receive_and_sync(&self, messages: Vec<Message>);
     /// Tells the node that this peer's process seems to have ended.
     fn peer_down(&self, id: NodeId);
@@ -52,14 +53,14 @@ pub struct Peers {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Takes the messages that the core sends.
+/// Sends the messages of the local Raft node to its peers.
 pub struct PeersTransport {
     shared: Arc<Shared>,
 }
 
 impl Peers {
-    /// A transport whose tasks run on these threads. It delivers nothing before
-    /// [`attach`](Peers::attach).
+    /// Creates a transport whose tasks run on `threads`. It delivers nothing until
+    /// [`attach`](Peers::attach) is called.
     pub fn new(config: PeersConfig, threads: PeerThreads) -> Peers {
         Peers { shared: Arc::new(Shared::new(config, threads)) }
     }
@@ -71,12 +72,12 @@ impl Peers {
 
     /// Sets the receiver of Raft messages and the handler of forwarded requests. Only the first
     /// call has an effect.
-    pub fn attach(&self, core: Arc<dyn Core>, service: Arc<dyn Service>) {
+    pub fn attach(&self, local_node: Arc<dyn LocalNode>, service: Arc<dyn Service>) {
         let _ = self.shared.service.set(service);
-        let _ = self.shared.core.set(core);
+        let _ = self.shared.local_node.set(local_node);
     }
 
-    /// Forwards a request to the leader, which is asked to answer by `deadline`, and waits for the
+    /// Forwards a request to the leader, and asks the leader to answer by `deadline`. Waits for the
     /// answer until `give_up` resolves. Returns `NothingSent` only if no byte of the request has
     /// left this node.
     pub async fn forward(
@@ -86,9 +87,9 @@ impl Peers {
         deadline: Instant,
         give_up: impl Future<Output = ()>,
         hops: u8,
-    ) -> Forwarded {
+    ) -> ForwardResult {
         if *self.shared.stopping.borrow() || leader == self.shared.config.node_id {
-            return Forwarded::NothingSent;
+            return ForwardResult::NothingSent;
         }
         let peer = self.shared.peer(leader);
         forwarding::forward(&self.shared, &peer, request, deadline, give_up, hops).await
@@ -103,15 +104,17 @@ impl Peers {
     /// seconds. Such a cluster retries about once a second, so this function returns its id for as
     /// long as the mistake lasts.
     pub fn foreign_cluster(&self) -> Option<ClusterId> {
-        let last = *lock(&self.shared.foreign_cluster);
-        last.filter(|(_, at)| at.elapsed() < Duration::from_secs(5)).map(|(cluster, _)| cluster)
+        let last_seen = *lock(&self.shared.foreign_cluster);
+        last_seen
+            .filter(|(_, at)| at.elapsed() < Duration::from_secs(5))
+            .map(|(cluster, _)| cluster)
     }
 
-    /// Records that the peer was found at `address`. New connections use `address` until the peer's
-    /// address in the membership changes.
+    /// Overrides the address that the membership lists for a peer, because the peer was found at
+    /// `address`. New connections use `address` until the address in the membership changes.
     pub fn set_address(&self, id: NodeId, address: String) {
-        let Some(core) = self.shared.core.get() else { return };
-        if let Some(member) = core.membership().member(id) {
+        let Some(local_node) = self.shared.local_node.get() else { return };
+        if let Some(member) = local_node.membership().member(id) {
             *lock(&self.shared.peer(id).address_change) = Some((member.address.clone(), address));
         }
     }
@@ -120,7 +123,7 @@ impl Peers {
     pub fn stop(&self) {
         self.shared.stopping.send_replace(true);
         for peer in lock(&self.shared.peers).values() {
-            peer.close();
+            peer.close_forward_queues();
         }
     }
 }
@@ -136,11 +139,11 @@ impl Transport for PeersTransport {
             // Consecutive messages for the same stream are written with one system call, so flush
             // only after the last of them.
             let stream = stream_of(&message);
-            let flush = messages.peek().is_none_or(|next| stream_of(next) != stream);
+            let should_flush = messages.peek().is_none_or(|next| stream_of(next) != stream);
             if message.body.is_reply() {
-                self.shared.send_answer(now, message, flush);
+                self.shared.send_answer(now, message, should_flush);
             } else {
-                self.shared.send_request(now, message, flush);
+                self.shared.send_request(now, message, should_flush);
             }
         }
     }
@@ -152,7 +155,7 @@ fn stream_of(message: &Message) -> (NodeId, Option<StreamKind>, bool) {
     (message.to, StreamKind::of(&message.body), message.body.is_reply())
 }
 
-impl<S: StateMachine> Core for Handle<S>
+impl<S: StateMachine> LocalNode for Handle<S>
 where
     Handle<S>: Send + Sync,
 {

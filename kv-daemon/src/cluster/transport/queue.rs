@@ -1,8 +1,8 @@
-//! A bounded queue between threads that must not block and a task that writes to a socket.
+//! A bounded queue. Threads that must not block push items, and one task writes them to a socket.
 //!
 //! Pushing never blocks: an item that does not fit is refused. The reading side takes everything
-//! that is queued at once, so that items which were queued together are written together
-//! ([`QueueBody`]).
+//! that is queued in one go, so that items which were queued together are written together (see
+//! [`QueueBody`]).
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,10 +26,12 @@ pub(super) struct SendQueue<T> {
 
 struct State<T> {
     /// The items, each with its size in bytes.
-    queue: VecDeque<(T, usize)>,
-    bytes: usize,
-    reader: Option<Waker>,
-    /// Whether [`QueueBody`] may take items. False until the peer has accepted the HTTP request.
+    items: VecDeque<(T, usize)>,
+    queued_bytes: usize,
+    reader_waker: Option<Waker>,
+    /// Whether [`QueueBody`] may take items. A new queue is readable. The task that forwards
+    /// requests clears this flag to hold the items back until the peer has accepted the HTTP
+    /// request whose body will carry them.
     is_readable: bool,
     is_closed: bool,
 }
@@ -45,9 +47,9 @@ impl<T> SendQueue<T> {
     /// of any size.
     pub(super) fn new(items_max: usize, bytes_max: usize) -> SendQueue<T> {
         let state = State {
-            queue: VecDeque::new(),
-            bytes: 0,
-            reader: None,
+            items: VecDeque::new(),
+            queued_bytes: 0,
+            reader_waker: None,
             is_readable: true,
             is_closed: false,
         };
@@ -60,28 +62,28 @@ impl<T> SendQueue<T> {
         if state.is_closed {
             return Err(PushError::Closed);
         }
-        let fits = state.queue.is_empty()
-            || (state.queue.len() < self.items_max && state.bytes + bytes <= self.bytes_max);
+        let fits = state.items.is_empty()
+            || (state.items.len() < self.items_max && state.queued_bytes + bytes <= self.bytes_max);
         if !fits {
             return Err(PushError::Full);
         }
-        state.bytes += bytes;
-        state.queue.push_back((item, bytes));
+        state.queued_bytes += bytes;
+        state.items.push_back((item, bytes));
         unlock_and_wake(state);
         Ok(())
     }
 
-    /// Waits until the queue is not empty; returns `false` when it is closed.
+    /// Waits until the queue has an item or is closed. Returns `false` if it is closed.
     pub(super) async fn wait_for_item(&self) -> bool {
         std::future::poll_fn(|context| {
             let mut state = lock(&self.state);
             if state.is_closed {
                 return Poll::Ready(false);
             }
-            if !state.queue.is_empty() {
+            if !state.items.is_empty() {
                 return Poll::Ready(true);
             }
-            state.reader = Some(context.waker().clone());
+            state.reader_waker = Some(context.waker().clone());
             Poll::Pending
         })
         .await
@@ -89,8 +91,8 @@ impl<T> SendQueue<T> {
 
     pub(super) fn take_all(&self) -> Vec<T> {
         let mut state = lock(&self.state);
-        state.bytes = 0;
-        state.queue.drain(..).map(|(item, _)| item).collect()
+        state.queued_bytes = 0;
+        state.items.drain(..).map(|(item, _)| item).collect()
     }
 
     /// Sets whether [`QueueBody`] may take items.
@@ -100,7 +102,7 @@ impl<T> SendQueue<T> {
         unlock_and_wake(state);
     }
 
-    /// Accepts no more items. Those that are queued can still be read.
+    /// Makes later pushes fail. Items that are already queued can still be read.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
         state.is_closed = true;
@@ -110,26 +112,27 @@ impl<T> SendQueue<T> {
 
 /// Releases the lock before waking the reader, because the reader needs the lock immediately.
 fn unlock_and_wake<T>(mut state: MutexGuard<'_, State<T>>) {
-    let reader = state.reader.take();
+    let waker = state.reader_waker.take();
     drop(state);
-    if let Some(reader) = reader {
-        reader.wake();
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
 /// Appends the bytes of an item to the buffer. Called once for each item, right before it is sent.
-pub(super) type Encode<T> = Box<dyn FnMut(T, &mut BytesMut) + Send + Sync>;
+pub(super) type EncodeFn<T> = Box<dyn FnMut(T, &mut BytesMut) + Send + Sync>;
 
 /// The queue as an HTTP body. Each chunk contains everything that was queued, up to
 /// [`CHUNK_BYTES`]. The body ends when the queue is closed and empty.
 pub(super) struct QueueBody<T> {
     queue: Arc<SendQueue<T>>,
-    encode: Encode<T>,
+    encode: EncodeFn<T>,
 }
 
 impl<T> QueueBody<T> {
-    /// Reads this queue. A queue must not have two readers at a time.
-    pub(super) fn new(queue: Arc<SendQueue<T>>, encode: Encode<T>) -> QueueBody<T> {
+    /// Creates a body that reads `queue`. A queue stores only one waker, so it must not have two
+    /// readers at a time.
+    pub(super) fn new(queue: Arc<SendQueue<T>>, encode: EncodeFn<T>) -> QueueBody<T> {
         QueueBody { queue, encode }
     }
 }
@@ -143,16 +146,16 @@ impl<T> Stream for QueueBody<T> {
         while chunk.len() < CHUNK_BYTES {
             let item = {
                 let mut state = lock(&this.queue.state);
-                let next = if state.is_readable { state.queue.pop_front() } else { None };
+                let next = if state.is_readable { state.items.pop_front() } else { None };
                 match next {
                     Some((item, bytes)) => {
-                        state.bytes -= bytes;
+                        state.queued_bytes -= bytes;
                         item
                     }
                     None if !chunk.is_empty() => break,
                     None if state.is_closed => return Poll::Ready(None),
                     None => {
-                        state.reader = Some(context.waker().clone());
+                        state.reader_waker = Some(context.waker().clone());
                         return Poll::Pending;
                     }
                 }

@@ -1,8 +1,8 @@
 //! Whether a peer can be reached, and when to try again.
 //!
 //! The connections to a peer share one [`Reachability`]. After a success on one of them, the others
-//! retry at once. One line is logged when the peer becomes unreachable and one when it is back, no
-//! matter how many attempts fail in between.
+//! retry at once. One line is logged when the peer becomes unreachable and one when it is reachable
+//! again, no matter how many attempts fail in between.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -19,10 +19,12 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// How many "not ready" answers in a row are tolerated before a warning is logged. Such answers are
 /// normal for a short time while the peer joins the cluster.
-const NOT_READY_ANSWERS_MAX: u32 = 5;
-/// How long to wait after the peer has refused this node. This delay must be shorter than
-/// `--form-after`: a peer that has lost its disk forms a new cluster unless it hears from its
-/// former cluster within `--form-after`.
+const UNLOGGED_NOT_READY_ANSWERS_MAX: u32 = 5;
+/// How long to wait before the next attempt after the peer has refused this node's messages.
+///
+/// The peer may lose its disk and restart empty. An empty node waits for the time `--form-after` to
+/// hear from an existing cluster, and then forms a new cluster. This node must reach the peer
+/// before then, so `REFUSED_BACKOFF` must be shorter than `--form-after`.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
 
 /// What is known about the connections to one peer.
@@ -37,19 +39,19 @@ struct State {
     peer_name: String,
     last_attempt: LastAttempt,
     /// How many attempts in a row have failed; at most 16.
-    failures: u32,
+    consecutive_failures: u32,
     /// Whether the current outage has been logged.
     is_outage_logged: bool,
-    /// When the latest attempt began.
-    attempt_at: Instant,
+    /// The time at which the latest attempt began.
+    attempt_started_at: Instant,
     retry_at: Option<Instant>,
-    /// Why the peer refuses this node, in its own words.
-    refusal: Option<String>,
+    /// The reason that the peer gave for refusing this node's messages.
+    refusal_reason: Option<String>,
     /// Whether any attempt has succeeded.
     has_connected: bool,
-    /// Whether this node has heard from the peer since a probe last found the peer dead. A probe is
-    /// a test connection that checks whether the peer's process still runs.
-    has_heard_from_peer: bool,
+    /// Set whenever this node hears from the peer. Cleared when a probe finds the peer dead.
+    /// A probe is a test connection that checks whether the peer's process still runs.
+    is_presumed_alive: bool,
     is_probing: bool,
     /// The state of the random number generator for the retry jitter.
     rng_state: u64,
@@ -69,20 +71,20 @@ impl Reachability {
         let state = State {
             peer_name,
             last_attempt: LastAttempt::None,
-            failures: 0,
+            consecutive_failures: 0,
             is_outage_logged: false,
-            attempt_at: Instant::now(),
+            attempt_started_at: Instant::now(),
             retry_at: None,
-            refusal: None,
+            refusal_reason: None,
             has_connected: false,
-            has_heard_from_peer: false,
+            is_presumed_alive: false,
             is_probing: false,
             rng_state: seed | 1,
         };
         Reachability { state: Mutex::new(state), retry_now: Notify::new() }
     }
 
-    pub(super) fn set_name(&self, peer_name: String) {
+    pub(super) fn set_peer_name(&self, peer_name: String) {
         lock(&self.state).peer_name = peer_name;
     }
 
@@ -94,7 +96,7 @@ impl Reachability {
             let retry_at = {
                 let mut state = lock(&self.state);
                 let Some(at) = state.retry_at.filter(|at| now < *at) else {
-                    state.attempt_at = now;
+                    state.attempt_started_at = now;
                     return;
                 };
                 at
@@ -109,10 +111,10 @@ impl Reachability {
     /// Records that the peer has accepted a connection or answered a request.
     pub(super) fn record_success(&self) {
         let mut state = lock(&self.state);
-        state.has_heard_from_peer = true;
+        state.is_presumed_alive = true;
         if state.last_attempt == LastAttempt::Succeeded
-            && state.refusal.is_none()
-            && state.failures == 0
+            && state.refusal_reason.is_none()
+            && state.consecutive_failures == 0
         {
             return;
         }
@@ -123,9 +125,9 @@ impl Reachability {
         }
         state.has_connected = true;
         state.last_attempt = LastAttempt::Succeeded;
-        state.failures = 0;
+        state.consecutive_failures = 0;
         state.retry_at = None;
-        state.refusal = None;
+        state.refusal_reason = None;
         drop(state);
         self.retry_now.notify_waiters();
     }
@@ -134,9 +136,9 @@ impl Reachability {
     /// then need not wait.
     pub(super) fn record_incoming_request(&self) {
         let mut state = lock(&self.state);
-        state.has_heard_from_peer = true;
-        if state.refusal.is_none() && state.retry_at.take().is_some() {
-            state.failures = 0;
+        state.is_presumed_alive = true;
+        if state.refusal_reason.is_none() && state.retry_at.take().is_some() {
+            state.consecutive_failures = 0;
             drop(state);
             self.retry_now.notify_waiters();
         }
@@ -144,31 +146,31 @@ impl Reachability {
 
     /// Records that an attempt failed, or that an answer was not valid.
     pub(super) fn record_failure(&self, error: &str) {
-        self.record_failed_attempt(error, 0);
+        self.schedule_retry_after_failure(error, 0);
     }
 
     /// Records that the peer is running but does not accept messages, because it is still joining
     /// or is stopping.
     pub(super) fn record_not_ready(&self, why: &str) {
-        self.record_failed_attempt(why, NOT_READY_ANSWERS_MAX);
+        self.schedule_retry_after_failure(why, UNLOGGED_NOT_READY_ANSWERS_MAX);
     }
 
-    /// Records a failure and schedules the retry. The first `unlogged_max` failures in a row are
-    /// not logged.
-    fn record_failed_attempt(&self, error: &str, unlogged_max: u32) {
+    /// Records a failure and schedules the retry. The first `unlogged_failures_max` failures in a
+    /// row are not logged.
+    fn schedule_retry_after_failure(&self, error: &str, unlogged_failures_max: u32) {
         let mut state = lock(&self.state);
-        if !state.is_outage_logged && unlogged_max <= state.failures {
+        if !state.is_outage_logged && unlogged_failures_max <= state.consecutive_failures {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
             state.is_outage_logged = true;
         }
         state.last_attempt = LastAttempt::Failed(error.to_owned());
-        let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.failures)).min(BACKOFF_MAX);
-        state.failures = state.failures.saturating_add(1).min(16);
+        let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.consecutive_failures)).min(BACKOFF_MAX);
+        state.consecutive_failures = state.consecutive_failures.saturating_add(1).min(16);
         let wait = wait.mul_f64(state.next_jitter());
         // The wait counts from the start of the attempt. While the network drops all packets, an
         // attempt takes longer than the wait. The next attempt then follows at once, so that the
         // peer is found soon after the network works again.
-        state.retry_at = Some(state.attempt_at + wait);
+        state.retry_at = Some(state.attempt_started_at + wait);
     }
 
     /// Schedules a retry without counting a failure. Used when the peer's address is not known yet.
@@ -179,29 +181,29 @@ impl Reachability {
     /// Records that the peer refuses this node's messages, with the peer's explanation.
     pub(super) fn record_refusal(&self, explanation: String) {
         let mut state = lock(&self.state);
-        if state.refusal.as_ref() != Some(&explanation) {
+        if state.refusal_reason.as_ref() != Some(&explanation) {
             warn!("peer {} refuses this node: {explanation}", state.peer_name);
         }
-        state.refusal = Some(explanation);
+        state.refusal_reason = Some(explanation);
         state.retry_at = Some(Instant::now() + REFUSED_BACKOFF);
     }
 
-    /// Call this when a connection broke. Returns whether the caller must now probe the peer. No
-    /// probe is needed while another one runs, or if the peer has sent nothing since a probe found
-    /// it dead.
-    pub(super) fn begin_probe(&self) -> bool {
+    /// Call this when a connection broke. Returns whether the caller must now probe the peer. A
+    /// probe is needed only if the peer seemed alive (see `is_presumed_alive`) and no other probe
+    /// is running.
+    pub(super) fn try_begin_probe(&self) -> bool {
         let mut state = lock(&self.state);
-        let is_needed = state.has_heard_from_peer && !state.is_probing;
+        let is_needed = state.is_presumed_alive && !state.is_probing;
         state.is_probing |= is_needed;
         is_needed
     }
 
-    /// Records the result of the probe that [`begin_probe`](Reachability::begin_probe) asked for.
-    /// `is_gone` means that the peer's process has ended.
-    pub(super) fn end_probe(&self, is_gone: bool) {
+    /// Records the result of the probe that [`Reachability::try_begin_probe`] asked for.
+    /// `is_peer_dead` means that the peer's process has ended.
+    pub(super) fn end_probe(&self, is_peer_dead: bool) {
         let mut state = lock(&self.state);
         state.is_probing = false;
-        state.has_heard_from_peer &= !is_gone;
+        state.is_presumed_alive &= !is_peer_dead;
     }
 
     /// Whether the latest attempt succeeded; `None` before any attempt.
@@ -214,15 +216,15 @@ impl Reachability {
     }
 
     /// Why the latest attempt failed; `None` if it did not.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn failure_reason(&self) -> Option<String> {
         match &lock(&self.state).last_attempt {
             LastAttempt::Failed(why) => Some(why.clone()),
             LastAttempt::None | LastAttempt::Succeeded => None,
         }
     }
 
-    pub(super) fn refusal(&self) -> Option<String> {
-        lock(&self.state).refusal.clone()
+    pub(super) fn refusal_reason(&self) -> Option<String> {
+        lock(&self.state).refusal_reason.clone()
     }
 }
 

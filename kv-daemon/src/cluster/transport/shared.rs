@@ -1,5 +1,5 @@
-//! The state that all connections share: the peers, and the node to which received messages are
-//! delivered. Also chooses the connection for each message that is sent.
+//! The state that all connections share: the peers, and the local Raft node (the *core*), to which
+//! received messages are delivered. This module also chooses the connection for each sent message.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -17,12 +17,12 @@ use tokio::time::sleep;
 
 use crate::cluster::transport::config::{PeerThreads, PeersConfig};
 use crate::cluster::transport::peer::{Peer, PeerTask};
-use crate::cluster::transport::peers::{Core, Service};
+use crate::cluster::transport::peers::{LocalNode, Service};
 use crate::cluster::transport::pending_responses::PendingResponses;
 use crate::cluster::transport::{forwarding, opened_streams, snapshots};
 
-/// The maximum number of peers for which state is kept. A cluster has fewer members, but the state
-/// of a removed member is kept until this node restarts.
+/// The maximum number of peers for which state is kept. It is higher than the maximum number of
+/// members, because the state of a removed member is kept until this node restarts.
 const PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
 pub(super) struct Shared {
@@ -31,11 +31,12 @@ pub(super) struct Shared {
     /// The instant from which [`Shared::now`] counts.
     started_at: Instant,
     /// Unset until the Raft node has started.
-    pub(super) core: OnceLock<Arc<dyn Core>>,
+    pub(super) local_node: OnceLock<Arc<dyn LocalNode>>,
+    /// Answers the client requests that peers forward to this node.
     pub(super) service: OnceLock<Arc<dyn Service>>,
     pub(super) pending_responses: PendingResponses,
     pub(super) peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
-    /// The last cluster that mistook this node for one of its own members, and when it did so.
+    /// The last cluster that mistook this node for one of its own members, and the time of that.
     pub(super) foreign_cluster: Mutex<Option<(ClusterId, Instant)>>,
     /// Becomes true when the node stops.
     pub(super) stopping: watch::Sender<bool>,
@@ -53,7 +54,7 @@ impl Shared {
             config,
             threads,
             started_at: Instant::now(),
-            core: OnceLock::new(),
+            local_node: OnceLock::new(),
             service: OnceLock::new(),
             pending_responses: PendingResponses::default(),
             peers: Mutex::default(),
@@ -62,42 +63,47 @@ impl Shared {
         }
     }
 
-    /// Sends a request of the core to a peer. Never blocks. Without `flush`, the message is only
-    /// queued, because another one for the same stream follows at once.
-    pub(super) fn send_request(self: &Arc<Self>, now: Time, message: Message, flush: bool) {
+    /// Sends a request of the core to a peer. Never blocks. If `should_flush` is false, the
+    /// message is only queued. The caller passes false if it is about to send another message on
+    /// the same stream.
+    pub(super) fn send_request(self: &Arc<Self>, now: Time, message: Message, should_flush: bool) {
         let peer = self.peer(message.to);
         let Some(kind) = StreamKind::of(&message.body) else {
+            // The message is a snapshot chunk. Chunks do not travel on a stream: a separate task
+            // sends them. Only one chunk can wait, so a new chunk replaces an unsent one.
             let has_replaced_chunk = peer.next_chunk.put(message);
             if has_replaced_chunk {
-                peer.dropped.fetch_add(1, Ordering::Relaxed);
+                peer.dropped_chunks.fetch_add(1, Ordering::Relaxed);
             }
             return self.ensure_task_started(&peer, PeerTask::Snapshots);
         };
-        let writer = peer.streams.writer(kind);
+        let writer = peer.opened_streams.writer(kind);
         if writer.queue(now, message) {
-            if flush {
+            if should_flush {
                 writer.flush();
             }
         } else {
+            // There is no connection. Wake the task that opens one.
             self.ensure_task_started(&peer, PeerTask::Streams);
-            peer.streams.message_queued.notify_one();
+            peer.opened_streams.message_queued.notify_one();
         }
     }
 
-    /// Sends an answer of the core to the peer that asked: as the response to its HTTP request if
-    /// there is one, else on the stream that the peer has opened. Never blocks. `flush` has the
-    /// same meaning as in [`send_request`](Shared::send_request).
-    pub(super) fn send_answer(&self, now: Time, message: Message, flush: bool) {
+    /// Sends an answer of the core to the peer that asked. If the peer asked in an HTTP request
+    /// instead of on a stream, the answer is the HTTP response. Otherwise it goes on the stream
+    /// that the peer has opened. Never blocks. `should_flush` works as in
+    /// [`send_request`](Shared::send_request).
+    pub(super) fn send_answer(&self, now: Time, message: Message, should_flush: bool) {
         let kind = StreamKind::of(&message.body).expect("only snapshot chunks have no stream");
         let writer = self.peer(message.to).answer_writer(kind);
-        let for_stream = self.pending_responses.respond(message);
+        let unsent_message = self.pending_responses.try_respond(message);
         let Some(writer) = writer else { return };
-        if let Some(message) = for_stream {
+        if let Some(message) = unsent_message {
             writer.queue(now, message);
         }
         // Flush even if this answer was sent as an HTTP response: earlier answers may be queued on
         // the stream.
-        if flush {
+        if should_flush {
             writer.flush();
         }
     }
@@ -109,11 +115,11 @@ impl Shared {
         }
         let (shared, peer, threads) = (self.clone(), peer.clone(), &self.threads);
         match task {
-            PeerTask::Streams => drop(threads.answers.spawn(opened_streams::run(shared, peer))),
+            PeerTask::Streams => drop(threads.outgoing.spawn(opened_streams::run(shared, peer))),
             PeerTask::Snapshots => drop(threads.bulk.spawn(snapshots::run(shared, peer))),
             PeerTask::SmallRequests => {
                 let queue = peer.small_requests.clone();
-                threads.answers.spawn(forwarding::run(shared, peer, queue));
+                threads.outgoing.spawn(forwarding::run(shared, peer, queue));
             }
             PeerTask::LargeRequests => {
                 let queue = peer.large_requests.clone();
@@ -129,7 +135,7 @@ impl Shared {
     }
 
     /// Whether this peer is already in `peers`, or there is room to add it. The map is bounded
-    /// because anybody can invent node ids.
+    /// because an attacker could fill it by connecting with invented node ids.
     pub(super) fn has_room_for(&self, id: NodeId) -> bool {
         let peers = lock(&self.peers);
         peers.contains_key(&id) || peers.len() < PEERS_MAX
@@ -145,48 +151,49 @@ impl Shared {
     }
 
     /// Returns the peer's address, and updates the name that log lines use for the peer. `None` if
-    /// the peer is not in this node's membership list.
+    /// the peer is not in this node's membership list. If the peer was found at a new address that
+    /// the membership does not have yet, returns the new address.
     pub(super) fn refresh_address(&self, peer: &Peer) -> Option<String> {
-        let membership = self.core.get()?.membership();
+        let membership = self.local_node.get()?.membership();
         let member = membership.member(peer.id)?;
         let address_change = lock(&peer.address_change).clone();
         let address = match address_change {
             Some((old, new)) if old == member.address => new,
             _ => member.address.clone(),
         };
-        peer.reachability.set_name(format!("{} ({address})", member.name));
+        peer.reachability.set_peer_name(format!("{} ({address})", member.name));
         Some(address)
     }
 
     /// The address at which other nodes reach this one.
-    pub(super) fn own_address(&self) -> Option<HeaderValue> {
-        let membership = self.core.get()?.membership();
+    pub(super) fn own_address_header(&self) -> Option<HeaderValue> {
+        let membership = self.local_node.get()?.membership();
         HeaderValue::from_str(&membership.member(self.config.node_id)?.address).ok()
     }
 
     pub(super) fn deliver(&self, messages: Vec<Message>) {
-        if let Some(core) = self.core.get()
+        if let Some(core) = self.local_node.get()
             && !messages.is_empty()
         {
             core.receive(messages);
         }
     }
 
-    /// Call this when a connection from or to the peer broke. If the peer's process is gone, the
-    /// core is notified at once, so that a killed leader is replaced without waiting for the
-    /// election timeout.
+    /// Call this when a connection from or to the peer broke. Starts a task that checks whether the
+    /// peer's process is gone. If so, the task notifies the core at once, so that a killed leader
+    /// is replaced without waiting for the election timeout.
     pub(super) fn handle_broken_connection(self: &Arc<Self>, peer: &Arc<Peer>) {
-        if *self.stopping.borrow() || !peer.reachability.begin_probe() {
+        if *self.stopping.borrow() || !peer.reachability.try_begin_probe() {
             return;
         }
-        self.threads.answers.spawn(probe(self.clone(), peer.clone()));
+        self.threads.outgoing.spawn(probe_peer(self.clone(), peer.clone()));
     }
 }
 
 /// Finds out whether the peer's process is gone, by trying to connect to it. A dying process may
-/// still accept connections for a moment after its existing connections broke, so a successful
-/// connect is repeated after a pause.
-async fn probe(shared: Arc<Shared>, peer: Arc<Peer>) {
+/// still accept connections for a moment after its existing connections broke. So if connecting
+/// succeeds, this function tries again after a pause.
+async fn probe_peer(shared: Arc<Shared>, peer: Arc<Peer>) {
     const PAUSES: [Duration; 4] = [
         Duration::ZERO,
         Duration::from_millis(5),
@@ -198,18 +205,18 @@ async fn probe(shared: Arc<Shared>, peer: Arc<Peer>) {
         for pause in PAUSES {
             sleep(pause).await;
             let Err(error) = kv_client::connect::connect(&address, None).await else { continue };
-            peer.record_failure(&error.text);
-            is_gone = error.refused_everywhere;
+            peer.record_unreachable(&error.message);
+            is_gone = error.is_refused_everywhere;
             break;
         }
     }
     peer.reachability.end_probe(is_gone);
-    if let Some(core) = shared.core.get().filter(|_| is_gone) {
+    if let Some(core) = shared.local_node.get().filter(|_| is_gone) {
         core.peer_down(peer.id);
     }
 }
 
 /// Logs that a peer has sent something that cannot be decoded.
-pub(super) fn warn_malformed(peer: NodeId, what: &str, fault: &str) {
-    warn!("{peer} sent a malformed {what}, closing the connection: {fault}");
+pub(super) fn warn_malformed(peer: NodeId, what: &str, error: &str) {
+    warn!("{peer} sent a malformed {what}, closing the connection: {error}");
 }

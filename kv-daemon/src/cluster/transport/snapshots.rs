@@ -1,8 +1,9 @@
-//! Sends snapshot chunks to a peer, one `POST /raft/install-snapshot` after the other. They are
-//! large, so they have a connection of their own and delay no other message.
+//! Sends snapshot chunks to a peer, one `POST /raft/install-snapshot` after the other. Chunks are
+//! large, so they use a connection of their own, where they cannot delay other messages.
 //!
-//! The core sends one chunk at a time, and repeats it when no answer arrives. So only the newest
-//! chunk is kept here. The answer arrives in the HTTP response, or later on the log stream.
+//! The Raft core sends one chunk at a time, and sends it again if no answer arrives. So this module
+//! keeps only the newest chunk. The answer arrives in the HTTP response, or later on the log stream
+//! (the long-lived connection that carries appends and their answers).
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -18,8 +19,10 @@ use raft_core::yielding::yield_if_due;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::cluster::transport::headers::{FRAMES, detail_of, insert_peer_headers};
-use crate::cluster::transport::http1::{OpenConnection, PeerError, full_body, open_to};
+use crate::cluster::transport::headers::{
+    FRAMES_CONTENT_TYPE, insert_peer_headers, problem_detail,
+};
+use crate::cluster::transport::http1::{OpenConnection, PeerError, full_body, open_to_peer};
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 
@@ -59,39 +62,42 @@ impl NextChunk {
 pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     let mut stopping = shared.stopping.subscribe();
     tokio::select! {
-        () = send_all(&shared, &peer) => {}
+        () = send_chunks(&shared, &peer) => {}
         _ = stopping.wait_for(|stop| *stop) => {}
     }
 }
 
-async fn send_all(shared: &Arc<Shared>, peer: &Arc<Peer>) {
+async fn send_chunks(shared: &Arc<Shared>, peer: &Arc<Peer>) {
     let mut connection = None;
-    let mut reconnects = peer.reconnects.subscribe();
+    let mut reconnects = peer.reconnect_count.subscribe();
     loop {
         let chunk = peer.next_chunk.take().await;
+        // This node has several connections to the peer. If one of the others has to be reopened
+        // while the chunk is being sent, the connection for snapshots is probably stuck too, so
+        // give up without waiting for the timeout. Reconnects before this point do not count.
         reconnects.mark_unchanged();
-        let sent = tokio::select! {
-            sent = timeout(CHUNK_TIMEOUT, send(shared, peer, &mut connection, &chunk)) => sent,
+        let send_result = tokio::select! {
+            sent = timeout(CHUNK_TIMEOUT, send_chunk(shared, peer, &mut connection, &chunk)) => sent,
             _ = reconnects.changed() => {
                 Ok(Err(PeerError::Failed("the connection for snapshots is stuck".to_owned())))
             }
         };
-        let error = match sent {
+        let error = match send_result {
             Ok(Ok(())) => continue,
             Ok(Err(error)) => error,
             Err(_) => PeerError::Failed("no answer in time".to_owned()),
         };
         connection = None;
         if matches!(error, PeerError::Failed(_)) {
-            peer.dropped.fetch_add(1, Ordering::Relaxed);
+            peer.dropped_chunks.fetch_add(1, Ordering::Relaxed);
         }
-        peer.record_error(error);
+        peer.record_request_error(error);
         peer.reachability.wait_to_retry().await;
     }
 }
 
 /// Sends one chunk and delivers its answer to the core. Keeps the connection for the next chunk.
-async fn send(
+async fn send_chunk(
     shared: &Shared,
     peer: &Peer,
     kept_connection: &mut Option<OpenConnection>,
@@ -99,21 +105,21 @@ async fn send(
 ) -> Result<(), PeerError> {
     let connection = match kept_connection {
         Some(kept_connection) if !kept_connection.sender.is_closed() => kept_connection,
-        _ => kept_connection.insert(open_to(shared, peer).await?),
+        _ => kept_connection.insert(open_to_peer(shared, peer).await?),
     };
     let mut frame = BytesMut::new();
     encode_frame(shared.config.cluster, chunk, &mut frame);
     yield_if_due();
-    peer.sent_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
+    peer.sent_snapshot_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
     let mut request = Request::post(format!("/raft/{}", chunk.body.kind()))
         .header(HOST, connection.address.as_str())
-        .header(CONTENT_TYPE, FRAMES)
+        .header(CONTENT_TYPE, FRAMES_CONTENT_TYPE)
         .body(full_body(frame.freeze()))
         .map_err(|error| PeerError::Failed(error.to_string()))?;
     let link = shared.link_to(peer.id);
     insert_peer_headers(link, request.headers_mut());
-    let exchanged = connection.exchange(request, ANSWER_BYTES_MAX).await;
-    let (status, body) = exchanged.map_err(PeerError::Failed)?;
+    let response = connection.exchange(request, ANSWER_BYTES_MAX).await;
+    let (status, body) = response.map_err(PeerError::Failed)?;
     match status {
         StatusCode::OK => {
             let decoder = FrameDecoder::new(ANSWER_BYTES_MAX);
@@ -134,6 +140,6 @@ async fn send(
             peer.reachability.record_success();
             Ok(())
         }
-        other => Err(PeerError::from_response(other, detail_of(&body))),
+        other => Err(PeerError::from_response(other, problem_detail(&body))),
     }
 }

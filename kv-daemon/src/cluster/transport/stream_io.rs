@@ -1,10 +1,10 @@
-//! Sends and receives the messages of a stream on a socket. Any thread can send through a
-//! [`MessageWriter`]; one task receives with a [`MessageReader`]. [`raft_core::transport::stream`]
-//! defines the format of a stream, and when it counts as lost.
+//! Sends and receives Raft messages on a stream (a long-lived connection between two nodes). Any
+//! thread can send through a [`MessageWriter`]; one task receives with a [`MessageReader`].
+//! [`raft_core::transport::stream`] defines the format of a stream, and when it counts as lost.
 //!
 //! The thread that sends a message writes it to the socket itself, because waking another thread
 //! for that would take longer. Only large messages, and bytes that do not fit into the socket's
-//! buffer, are left to the task that runs [`MessageWriter::write_to`].
+//! buffer, are left to the *writing task*, which runs [`MessageWriter::write_to`].
 
 use std::future::poll_fn;
 use std::io::{self, Cursor};
@@ -31,7 +31,7 @@ use kv_client::connect::configure_socket;
 use kv_client::stream::Stream;
 
 /// If more bytes than this are queued, the sending thread leaves them all to the writing task.
-/// Writing that much would delay the next message of the sending thread, which may be a heartbeat.
+/// Writing that much would keep the thread from sending its next message, perhaps a heartbeat.
 const DIRECT_WRITE_BYTES_MAX: u64 = 256 << 10;
 
 /// About how many bytes the writing task writes before it lets other tasks of its thread run.
@@ -54,18 +54,18 @@ enum MovableStream {
 
 /// A connection in use, split into its two directions.
 pub(super) struct Socket {
-    pub(super) reading: Box<dyn AsyncRead + Send + Unpin>,
-    pub(super) writing: Box<dyn AsyncWrite + Send + Unpin>,
+    pub(super) read_half: Box<dyn AsyncRead + Send + Unpin>,
+    pub(super) write_half: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
 /// Sends messages on a stream. While there is no connection, messages are queued.
 pub(super) struct MessageWriter {
-    state: Mutex<State>,
+    state: Mutex<WriterState>,
     sent_bytes: AtomicU64,
-    dropped: AtomicU64,
+    dropped_messages: AtomicU64,
 }
 
-struct State {
+struct WriterState {
     outgoing: Outgoing,
     socket: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     /// Incremented on each connect and disconnect, so that a writing task notices that its
@@ -95,9 +95,9 @@ impl UpgradedStream {
         Ok(UpgradedStream { stream, read_ahead })
     }
 
-    /// Another handle to the same connection, for reading on another runtime. `None` with TLS,
-    /// where the first handle can be used on any runtime.
-    pub(super) fn second_handle(&self) -> io::Result<Option<std::net::TcpStream>> {
+    /// A second handle to the same connection, for reading on another runtime. Returns `None` for a
+    /// TLS connection, which needs no second handle because it can be used on any runtime.
+    pub(super) fn try_clone_socket(&self) -> io::Result<Option<std::net::TcpStream>> {
         match &self.stream {
             MovableStream::Plain(stream) => stream.try_clone().map(Some),
             MovableStream::Tls(_) => Ok(None),
@@ -107,11 +107,11 @@ impl UpgradedStream {
     /// Whether the other side has already closed the connection.
     pub(super) fn is_closed(&self) -> bool {
         let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
-        let received = match &self.stream {
+        let peek_result = match &self.stream {
             MovableStream::Plain(stream) => recv(stream, &mut [0], flags),
             MovableStream::Tls(stream) => recv(stream.get_ref().0, &mut [0], flags),
         };
-        matches!(received, Ok((_, 0)))
+        matches!(peek_result, Ok((_, 0)))
     }
 
     /// Registers the connection with the runtime of the calling thread, unless it uses TLS.
@@ -119,12 +119,18 @@ impl UpgradedStream {
         let read_ahead = Cursor::new(self.read_ahead);
         Ok(match self.stream {
             MovableStream::Plain(stream) => {
-                let (reading, writing) = TcpStream::from_std(stream)?.into_split();
-                Socket { reading: Box::new(read_ahead.chain(reading)), writing: Box::new(writing) }
+                let (read_half, write_half) = TcpStream::from_std(stream)?.into_split();
+                Socket {
+                    read_half: Box::new(read_ahead.chain(read_half)),
+                    write_half: Box::new(write_half),
+                }
             }
             MovableStream::Tls(stream) => {
-                let (reading, writing) = split(stream);
-                Socket { reading: Box::new(read_ahead.chain(reading)), writing: Box::new(writing) }
+                let (read_half, write_half) = split(stream);
+                Socket {
+                    read_half: Box::new(read_ahead.chain(read_half)),
+                    write_half: Box::new(write_half),
+                }
             }
         })
     }
@@ -132,9 +138,10 @@ impl UpgradedStream {
 
 impl MessageWriter {
     pub(super) fn new(outgoing: Outgoing) -> MessageWriter {
-        let state = State { outgoing, socket: None, generation: 0, waker: None, is_closed: false };
-        let (sent_bytes, dropped) = (AtomicU64::new(0), AtomicU64::new(0));
-        MessageWriter { state: Mutex::new(state), sent_bytes, dropped }
+        let state =
+            WriterState { outgoing, socket: None, generation: 0, waker: None, is_closed: false };
+        let (sent_bytes, dropped_messages) = (AtomicU64::new(0), AtomicU64::new(0));
+        MessageWriter { state: Mutex::new(state), sent_bytes, dropped_messages }
     }
 
     /// Queues a message, to be written by the next [`flush`](MessageWriter::flush). Returns whether
@@ -142,7 +149,7 @@ impl MessageWriter {
     pub(super) fn queue(&self, now: Time, message: Message) -> bool {
         let mut state = lock(&self.state);
         if !state.outgoing.push(now, message) {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.dropped_messages.fetch_add(1, Ordering::Relaxed);
         }
         state.socket.is_some()
     }
@@ -155,10 +162,11 @@ impl MessageWriter {
             return;
         };
         if state.outgoing.waiting_bytes() <= DIRECT_WRITE_BYTES_MAX {
-            // Poll with the writing task's waker, so that a full socket wakes that task when it has
-            // room again. Errors are left to that task too.
-            let written = self.poll_write(&mut state, &mut Context::from_waker(&waker));
-            if !matches!(written, Poll::Ready(Err(_))) {
+            // The writing task finishes what this thread cannot. If the socket is full, tokio wakes
+            // the task once there is room, because we poll with the task's waker. If the write
+            // fails, we wake the task below, and the task handles the error.
+            let write_result = self.poll_write(&mut state, &mut Context::from_waker(&waker));
+            if !matches!(write_result, Poll::Ready(Err(_))) {
                 return;
             }
         }
@@ -167,8 +175,8 @@ impl MessageWriter {
     }
 
     /// The writing task: makes `socket` the current connection, and writes the bytes that
-    /// [`flush`](MessageWriter::flush) could not. Returns when the connection breaks or the writer
-    /// is closed; messages still queued then are dropped.
+    /// [`flush`](MessageWriter::flush) left in the queue. Returns when the connection breaks or the
+    /// writer is closed; messages still queued then are dropped.
     pub(super) async fn write_to(&self, socket: Box<dyn AsyncWrite + Send + Unpin>) -> io::Error {
         let generation = self.connect(socket);
         let _disconnect = DisconnectOnDrop { writer: self, generation };
@@ -179,7 +187,7 @@ impl MessageWriter {
             }
             match &mut state.waker {
                 Some(waker) => waker.clone_from(context.waker()),
-                none => *none = Some(context.waker().clone()),
+                empty_slot => *empty_slot = Some(context.waker().clone()),
             }
             match ready!(self.poll_write(&mut state, context)) {
                 Ok(()) => Poll::Pending,
@@ -189,7 +197,7 @@ impl MessageWriter {
         .await
     }
 
-    /// Makes `socket` the current connection, and returns the number that identifies it.
+    /// Makes `socket` the current connection, and returns its generation.
     fn connect(&self, socket: Box<dyn AsyncWrite + Send + Unpin>) -> u64 {
         let mut state = lock(&self.state);
         state.socket = Some(socket);
@@ -209,16 +217,16 @@ impl MessageWriter {
     }
 
     /// Drops the connection, if any, and the queued messages. Nothing is written to the old
-    /// connection after this, even if its task has not ended yet.
+    /// connection after this, even if its writing task has not ended yet.
     pub(super) fn disconnect(&self) {
         self.disconnect_locked(&mut lock(&self.state));
     }
 
-    fn disconnect_locked(&self, state: &mut State) {
+    fn disconnect_locked(&self, state: &mut WriterState) {
         state.generation += 1;
         state.socket = None;
         state.waker = None;
-        self.dropped.fetch_add(state.outgoing.reset(), Ordering::Relaxed);
+        self.dropped_messages.fetch_add(state.outgoing.reset(), Ordering::Relaxed);
     }
 
     /// Gives access to the queue and its timeouts.
@@ -231,16 +239,16 @@ impl MessageWriter {
     }
 
     /// Messages dropped because the queue was full or the connection was lost.
-    pub(super) fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+    pub(super) fn dropped_messages(&self) -> u64 {
+        self.dropped_messages.load(Ordering::Relaxed)
     }
 
     fn poll_write(
         &self,
-        state: &mut State,
+        state: &mut WriterState,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), io::Error>> {
-        let State { outgoing, socket: Some(socket), .. } = state else {
+        let WriterState { outgoing, socket: Some(socket), .. } = state else {
             return Poll::Ready(Ok(()));
         };
         let mut total_written = 0;
@@ -265,12 +273,12 @@ impl MessageWriter {
     }
 }
 
-/// Disconnects when the writing task returns or is cancelled. If the task runs on another runtime,
-/// it might end late, when a newer connection is already open. The newer connection is then left
-/// open.
+/// Drops the connection of a writing task when that task returns or is cancelled. Cancelling a task
+/// on another runtime takes time, so the writer may have a newer connection by then. The guard
+/// leaves a newer connection alone.
 struct DisconnectOnDrop<'a> {
     writer: &'a MessageWriter,
-    /// The value of `State::generation` while the task's connection is the current one.
+    /// The value of `WriterState::generation` while the task's connection is the current one.
     generation: u64,
 }
 
@@ -303,16 +311,16 @@ impl MessageReader {
         MessageReader { socket, decoder: MessageDecoder { incoming, end_reason: None } }
     }
 
-    /// Waits for messages, and returns all that have arrived together. Cancel-safe: no message is
-    /// lost. The error is a human-readable reason why the stream has ended.
-    pub(super) async fn next(&mut self) -> Result<Vec<Message>, String> {
+    /// Waits for messages, and returns all that have arrived together. No message is lost if the
+    /// future is dropped. The error is a human-readable reason why the stream has ended.
+    pub(super) async fn next_messages(&mut self) -> Result<Vec<Message>, String> {
         self.decoder.read_from(&mut self.socket).await
     }
 
     /// Passes on all messages until the stream ends. Returns a human-readable reason why it ended.
     pub(super) async fn deliver_all(mut self, mut deliver: impl FnMut(Vec<Message>)) -> String {
         loop {
-            match self.next().await {
+            match self.next_messages().await {
                 Ok(messages) => deliver(messages),
                 Err(reason) => return reason,
             }
@@ -321,8 +329,8 @@ impl MessageReader {
 }
 
 impl MessageDecoder {
-    /// Reads the next messages like `MessageReader::next`, but from `socket`, which may be any
-    /// handle to the same connection.
+    /// Reads the next messages like `MessageReader::next_messages`, but from `socket`, which may be
+    /// any handle to this decoder's connection.
     pub(super) async fn read_from(
         &mut self,
         socket: &mut (impl AsyncRead + Unpin),
@@ -350,9 +358,9 @@ impl MessageDecoder {
                 Ok(Some(message)) => messages.push(message),
                 Ok(None) => return messages,
                 // The messages before the malformed one are valid and still delivered.
-                Err(fault) => {
+                Err(error) => {
                     let link = self.incoming.link();
-                    warn!("received a malformed message ({link}), closing the stream: {fault}");
+                    warn!("received a malformed message ({link}), closing the stream: {error}");
                     self.end_reason = Some("the peer sent a malformed message".to_owned());
                     return messages;
                 }
@@ -374,29 +382,29 @@ mod tests {
 
     use super::*;
 
-    type Writing = JoinHandle<io::Error>;
+    type WritingTask = JoinHandle<io::Error>;
 
     fn writer() -> Arc<MessageWriter> {
         let outgoing = Outgoing::new(ClusterId(7), 1 << 20, Duration::from_secs(1));
         Arc::new(MessageWriter::new(outgoing))
     }
 
-    /// Opens a connection, and returns its task and its other end.
-    async fn connect(writer: &Arc<MessageWriter>) -> (Writing, DuplexStream) {
-        let (here, there) = duplex(1 << 10);
+    /// Opens a connection, and returns its writing task and its remote end.
+    async fn connect(writer: &Arc<MessageWriter>) -> (WritingTask, DuplexStream) {
+        let (local_end, remote_end) = duplex(1 << 10);
         let writer = writer.clone();
-        let task = tokio::spawn(async move { writer.write_to(Box::new(here)).await });
+        let task = tokio::spawn(async move { writer.write_to(Box::new(local_end)).await });
         tokio::task::yield_now().await;
-        (task, there)
+        (task, remote_end)
     }
 
     /// Sends a message. Returns whether there was a connection.
     fn send(writer: &MessageWriter) -> bool {
-        let body = Body::Heartbeat { round: 1, commit: Index(0), leader_commit: Index(0) };
+        let body = Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) };
         let message = Message { from: NodeId(1), to: NodeId(2), term: Term(1), id: 1, body };
-        let connected = writer.queue(Time(1), message);
+        let is_connected = writer.queue(Time(1), message);
         writer.flush();
-        connected
+        is_connected
     }
 
     /// The task of an old connection is cancelled asynchronously on another runtime, so it can end
@@ -404,22 +412,22 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_ends_late_leaves_the_next_one_open() {
         let writer = writer();
-        let (old, _) = connect(&writer).await;
-        let (_new, mut received) = connect(&writer).await;
-        old.abort();
-        assert!(old.await.is_err_and(|error| error.is_cancelled()));
+        let (old_task, _) = connect(&writer).await;
+        let (_new_task, mut remote_end) = connect(&writer).await;
+        old_task.abort();
+        assert!(old_task.await.is_err_and(|error| error.is_cancelled()));
         assert!(send(&writer));
-        assert!(received.read_u8().now_or_never().is_some(), "the message has been written");
+        assert!(remote_end.read_u8().now_or_never().is_some(), "the message was not written");
     }
 
     #[tokio::test]
     async fn nothing_is_written_after_disconnecting_even_if_the_task_still_exists() {
         let writer = writer();
-        let (_old, mut received) = connect(&writer).await;
+        let (_old_task, mut remote_end) = connect(&writer).await;
         writer.disconnect();
         assert!(!send(&writer));
-        assert!(received.read_u8().now_or_never().is_none_or(|read| read.is_err()));
-        let (_new, mut received) = connect(&writer).await;
-        assert!(received.read_u8().now_or_never().is_some(), "what was queued is written now");
+        assert!(remote_end.read_u8().now_or_never().is_none_or(|read| read.is_err()));
+        let (_new_task, mut remote_end) = connect(&writer).await;
+        assert!(remote_end.read_u8().now_or_never().is_some(), "the queued message is missing");
     }
 }

@@ -13,21 +13,22 @@ use crate::connection::body::with_reservation;
 use kv_proto::encoding::{Encoding, Message};
 use kv_proto::status::{Code, Status};
 
-/// Above this size, responses and unary requests are encoded and decoded on a background thread.
+/// A message above this size is encoded or decoded on a background thread. This applies to all
+/// responses, and to the request of a unary call (a call with one request and one response).
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// Up to this size, the response of a unary call needs no memory reservation. So even if memory is
 /// short, a client still gets the short response which says that its write was applied.
 const UNRESERVED_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// The memory overhead of a message in the queues of its connection, in addition to its bytes.
 const QUEUE_OVERHEAD_BYTES: usize = 512;
-/// How long a stream sleeps before it tries again to reserve memory.
+/// How long a streaming call sleeps before it tries again to reserve memory.
 pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Carries the encoded messages of one call.
 pub trait Transport: Send {
     /// The next request; `None` after the last one. Nothing is lost if the future is dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>>;
-    /// Sends a response. Waits if the client has not read the earlier ones yet.
+    /// Sends a response. Waits if the client has not read the earlier responses yet.
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>>;
     /// Waits until the client has canceled the call.
     fn canceled(&mut self) -> BoxFuture<'_, ()>;
@@ -45,17 +46,17 @@ impl<'a> Call<'a> {
         let context = Arc::clone(&self.context);
         let mut result = (context.method.handler)(self).await;
         // etcd clients do not reopen a stream after the error "no leader", but they do after a
-        // timeout. So report a timeout, unless the client asked for "no leader" errors with the
-        // `hasleader` header.
+        // timeout. So report a timeout. Exception: a client can ask for "no leader" errors with the
+        // `hasleader` header. `check_token_and_availability` returns the error for such a client.
         if context.method.is_stream && result == Err(Status::NO_LEADER) {
-            result = context.check_can_continue().and(Err(Status::TIMED_OUT));
+            result = context.check_token_and_availability().and(Err(Status::TIMED_OUT));
         }
         context.record_end(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
         result
     }
 
     /// Serves a method that has one request and one response.
-    pub fn answer<Q, R, F>(
+    pub fn serve_unary<Q, R, F>(
         self,
         handler: fn(Arc<Context>, Q) -> F,
     ) -> BoxFuture<'a, Result<(), Status>>
@@ -68,16 +69,17 @@ impl<'a> Call<'a> {
         Box::pin(async move {
             let request = transport.receive().await?;
             let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
-            context.check_can_continue()?;
-            let _inflight = context.shared.etcd_calls.begin();
+            context.check_token_and_availability()?;
+            let _inflight = context.shared.etcd_call_metrics.track_inflight();
             let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
-            let request =
-                context.in_background_if(is_long, async move { encoding.decode(request) }).await?;
+            let request = context
+                .run_in_background_if(is_long, async move { encoding.decode(request) })
+                .await?;
             let response = handler(Arc::clone(&context), request).await?;
-            let bytes = memory_for(encoding, &response);
+            let bytes = memory_bytes_of(encoding, &response);
             let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
                 true => None,
-                false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_answer)?),
+                false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_response)?),
             };
             transport.send(encode(&context, response, reservation).await).await
         })
@@ -86,16 +88,19 @@ impl<'a> Call<'a> {
     /// The next request of a stream. Nothing is lost if the future is dropped.
     pub async fn receive<Q: Message>(&mut self) -> Result<Option<Q>, Status> {
         let request = self.transport.receive().await?;
-        self.context.check_can_continue()?;
+        self.context.check_token_and_availability()?;
         request.map(|it| self.context.encoding.decode(it)).transpose()
     }
 
     /// Sends a response of a stream, as soon as there is memory for it.
     pub async fn send(&mut self, response: impl Message) -> Result<(), Status> {
-        let (bytes, started_at) = (memory_for(self.context.encoding, &response), Instant::now());
+        let (bytes, started_at) =
+            (memory_bytes_of(self.context.encoding, &response), Instant::now());
         loop {
             match self.context.reserve(bytes) {
-                Ok(reservation) => return self.send_with(response, Arc::new(reservation)).await,
+                Ok(reservation) => {
+                    return self.send_reserved(response, Arc::new(reservation)).await;
+                }
                 Err(status) if self.context.shared.limits.write_timeout < started_at.elapsed() => {
                     return Err(status);
                 }
@@ -105,7 +110,7 @@ impl<'a> Call<'a> {
     }
 
     /// Sends a response whose memory is already reserved by `reservation`.
-    pub async fn send_with(
+    pub async fn send_reserved(
         &mut self,
         response: impl Message,
         reservation: Arc<Reservation>,
@@ -116,7 +121,7 @@ impl<'a> Call<'a> {
 }
 
 /// About how much memory a message takes until it is sent. JSON counts as twice the protobuf size.
-fn memory_for(encoding: Encoding, message: &impl Message) -> usize {
+fn memory_bytes_of(encoding: Encoding, message: &impl Message) -> usize {
     QUEUE_OVERHEAD_BYTES + message.encoded_len() * if encoding == Encoding::Grpc { 1 } else { 2 }
 }
 
@@ -127,16 +132,21 @@ async fn encode(
     reservation: impl Send + 'static,
 ) -> Bytes {
     let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
-    let encoded = async move { encoding.encode(&message) };
-    // Do not wait for one of the connection's `slow_calls` permits. Encoding frees memory, because
-    // the encoded message is smaller than the original.
-    let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
+    let encode_task = async move { encoding.encode(&message) };
+    // A connection may run only a few background tasks at a time (`slow_call_permits`). Encoding
+    // bypasses that limit, because waiting would only hold memory for longer: the encoded bytes
+    // take less memory than `message`.
+    let bytes = if is_long {
+        context.shared.run_in_background(encode_task).await
+    } else {
+        encode_task.await
+    };
     with_reservation(bytes.into(), reservation)
 }
 
 /// The error for a response that does not fit in memory. The code is `Unavailable`, after which
 /// etcd clients retry a read but not a write, so no write is applied twice.
-fn no_memory_for_answer() -> Status {
+fn no_memory_for_response() -> Status {
     let why = "the request was executed, but too many large responses are still unread; request \
         less data at a time";
     Status::new(Code::Unavailable, why)

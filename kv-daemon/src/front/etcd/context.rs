@@ -1,5 +1,5 @@
-//! The context that the handler of a call gets: the caller, the node, and the connection's
-//! `Allowance` (its limits on memory and slow work).
+//! Each handler of a call to etcd's API gets a [`Context`]. The context holds the caller, the node,
+//! and a `ConnectionAllowance`: the connection's limits on memory and slow work.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::errors::{from_failure, from_reason, several_clusters};
+use super::errors::{several_clusters_error, status_from_failure, status_from_reason};
 use super::methods::Method;
-use crate::connection::allowance::{Allowance, Reservation};
+use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
-use crate::front::access::{Access, Role, audit};
+use crate::front::access::{Access, Role, write_audit_log};
 use crate::front::shared::Shared;
-use crate::node::{RequestOrigin, Serving};
+use crate::node::{RaftParts, RequestOrigin};
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
@@ -22,39 +22,45 @@ use kv_service::request::{Answer, ReadLevel, Request};
 use kv_service::store::Store;
 use kv_service::store::command::routing_key;
 
-/// How long a request may take, as in etcd. A client with a shorter timeout cancels its call.
-pub const TIMEOUT: Duration = Duration::from_secs(7);
+/// How long a request may take, as in etcd. A client that wants a shorter timeout has to cancel the
+/// call itself.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A call with the `hasleader` header ends after this time without a leader, as in etcd.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
-static TOKEN: HeaderName = HeaderName::from_static("token");
-static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
-static HAS_LEADER_JSON: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
+static TOKEN_HEADER: HeaderName = HeaderName::from_static("token");
+static HAS_LEADER_HEADER: HeaderName = HeaderName::from_static("hasleader");
+static HAS_LEADER_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
 
 /// What all calls of one connection share.
 pub struct Connection {
     shared: Arc<Shared>,
     caller: Caller,
-    allowance: Arc<Allowance>,
+    allowance: Arc<ConnectionAllowance>,
     /// Separate limits for requests that are being received, so that half-sent requests cannot use
     /// up the memory for the responses to other clients.
-    upload_allowance: Arc<Allowance>,
+    upload_allowance: Arc<ConnectionAllowance>,
     /// Separate limits for `Authenticate`, the only method that needs no token.
-    login_allowance: Arc<Allowance>,
+    login_allowance: Arc<ConnectionAllowance>,
 }
 
 impl Connection {
     pub fn new(shared: Arc<Shared>, caller: Caller) -> Connection {
-        let allowance = Allowance::new(&shared.call_budget, &shared.response_budget);
-        let login_allowance = Allowance::new(&shared.login_budget, &shared.login_budget);
-        let upload_allowance = Allowance::new(&shared.call_budget, &shared.body_budget);
+        let allowance = ConnectionAllowance::new(&shared.call_budget, &shared.response_budget);
+        let login_allowance = ConnectionAllowance::new(
+            &shared.unauthenticated_budget,
+            &shared.unauthenticated_budget,
+        );
+        let upload_allowance = ConnectionAllowance::new(&shared.call_budget, &shared.body_budget);
         Connection { shared, caller, allowance, upload_allowance, login_allowance }
     }
 
-    /// An empty memory reservation, which a call grows as its request bytes arrive.
-    pub fn request_memory(&self, method: &Method) -> Reservation {
-        match method.role {
+    /// An empty memory reservation, which the call enlarges as the bytes of its request arrive.
+    /// The reservation counts against `upload_allowance`, except for `Authenticate` (the only method
+    /// without a `required_role`), which uses `login_allowance`.
+    pub fn new_request_reservation(&self, method: &Method) -> Reservation {
+        match method.required_role {
             Some(_) => self.upload_allowance.empty_reservation(),
             None => self.login_allowance.empty_reservation(),
         }
@@ -65,7 +71,7 @@ pub struct Context {
     pub shared: Arc<Shared>,
     pub method: &'static Method,
     pub encoding: Encoding,
-    pub allowance: Arc<Allowance>,
+    pub allowance: Arc<ConnectionAllowance>,
     /// The token, as the client has sent it.
     pub authorization: Option<HeaderValue>,
     /// The client's permissions; `None` if the client is not restricted.
@@ -76,7 +82,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Begins a call, if the client may use this method.
+    /// Begins a call. Fails if the client is not allowed to use `method`.
     pub fn begin(
         connection: &Connection,
         method: &'static Method,
@@ -84,13 +90,14 @@ impl Context {
         headers: &HeaderMap,
     ) -> Result<Arc<Context>, Status> {
         let (shared, caller) = (Arc::clone(&connection.shared), connection.caller);
-        let allowance = Arc::clone(match method.role {
+        let allowance = Arc::clone(match method.required_role {
             Some(_) => &connection.allowance,
             None => &connection.login_allowance,
         });
-        let authorization = headers.get(&TOKEN).or(headers.get(AUTHORIZATION)).cloned();
-        let name = if encoding == Encoding::Grpc { &HAS_LEADER } else { &HAS_LEADER_JSON };
-        let needs_leader = headers.get(name).is_some_and(|it| it == "true");
+        let authorization = headers.get(&TOKEN_HEADER).or(headers.get(AUTHORIZATION)).cloned();
+        let leader_header_name =
+            if encoding == Encoding::Grpc { &HAS_LEADER_HEADER } else { &HAS_LEADER_JSON_HEADER };
+        let needs_leader = headers.get(leader_header_name).is_some_and(|it| it == "true");
         let mut context = Context {
             shared,
             method,
@@ -106,26 +113,26 @@ impl Context {
     }
 
     fn authorize(&mut self) -> Result<(), Status> {
-        let tokens = self.shared.tokens.as_ref().filter(|_| !self.caller.is_node);
-        let Some((tokens, role)) = tokens.zip(self.method.role) else { return Ok(()) };
+        let tokens = self.shared.tokens.as_ref().filter(|_| !self.caller.has_node_certificate);
+        let Some((tokens, role)) = tokens.zip(self.method.required_role) else { return Ok(()) };
         let access = tokens.get().authenticate(self.authorization.as_ref())?;
         Ok(self.access.insert(access).check_role(role)?)
     }
 
-    /// Records the end of the call in the metrics, and in the audit log if the method needs the
-    /// admin role.
+    /// Records the end of the call in the metrics. If the method needs the admin role, also writes
+    /// a line to the audit log.
     pub fn record_end(&self, code: Code) {
-        let Method { name, role, .. } = self.method;
-        self.shared.etcd_calls.record(name, code);
-        if *role == Some(Role::Admin) {
-            audit(self.caller, self.access.as_deref(), format_args!("{name}: {code:?}"));
+        let Method { name, required_role, .. } = self.method;
+        self.shared.etcd_call_metrics.record_finished(name, code);
+        if *required_role == Some(Role::Admin) {
+            write_audit_log(self.caller, self.access.as_deref(), format_args!("{name}: {code:?}"));
         }
     }
 
     /// Checks that the call can continue. Fails if the client's token was revoked, the node is
     /// stopping, or the call needs a leader and there is none.
-    pub fn check_can_continue(&self) -> Result<(), Status> {
-        self.shared.check_token(self.access.as_deref())?;
+    pub fn check_token_and_availability(&self) -> Result<(), Status> {
+        self.shared.check_token_still_valid(self.access.as_deref())?;
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
         }
@@ -138,36 +145,36 @@ impl Context {
     /// Whether this node has had no leader for `NO_LEADER_TIMEOUT`, which is longer than an
     /// election takes.
     fn is_leaderless_too_long(&self) -> bool {
-        let Some(serving) = self.shared.node.serving() else { return true };
-        let (status, now) = (serving.handle.status(), serving.handle.now());
+        let Some(raft_parts) = self.shared.node.raft_parts() else { return true };
+        let (status, now) = (raft_parts.handle.status(), raft_parts.handle.now());
         status.leader().is_none()
             && NO_LEADER_TIMEOUT
-                < now.since(serving.refresh_last_contact(&status).unwrap_or_default().min(now))
+                < now.since(raft_parts.last_leader_contact(&status).unwrap_or_default().min(now))
     }
 
     /// The parts of the node that exist once the Raft node has started. Fails if the node is not
     /// serving.
-    pub fn serving(&self) -> Result<&Serving, Status> {
-        self.shared.node.require_serving().map_err(from_reason)
+    pub fn require_serving(&self) -> Result<&RaftParts, Status> {
+        self.shared.node.require_serving().map_err(status_from_reason)
     }
 
     /// Serves a request, if the client is allowed to send it.
     pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
         if let Some(access) = &self.access {
-            access.check(&request)?;
+            access.check_request(&request)?;
         }
         let answer = self.shared.node.serve_request(
             request,
-            Instant::now() + TIMEOUT,
+            Instant::now() + REQUEST_TIMEOUT,
             RequestOrigin::default(),
         );
-        answer.await.map_err(from_failure)
+        answer.await.map_err(status_from_failure)
     }
 
     /// Returns a view (a read-only clone) of the store, as fresh as `level` requires. The calling
     /// handler must check which keys the client is allowed to see.
     pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
-        self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(from_failure)
+        self.shared.view(Instant::now() + REQUEST_TIMEOUT, level).await.map_err(status_from_failure)
     }
 
     /// Fails if the client is not allowed to use `range`, or if the range might contain keys of
@@ -176,57 +183,57 @@ impl Context {
         if let Some(access) = &self.access {
             access.check_range(range)?;
         }
-        let ownership = self.shared.node.serving().and_then(|it| it.store.ownership());
+        let ownership = self.shared.node.raft_parts().and_then(|it| it.store.ownership());
         let clusters = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
         if ownership.as_ref().is_some_and(|it| it.has_other_clusters())
             && routing_key(range).is_none()
         {
-            return Err(several_clusters(clusters.iter().map(|it| &it.id)));
+            return Err(several_clusters_error(clusters.iter().map(|it| &it.id)));
         }
         Ok(())
     }
 
     /// Reserves memory within the limits of this connection.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
-        self.allowance.reserve(bytes).ok_or_else(|| self.no_memory())
+        self.allowance.reserve(bytes).ok_or_else(|| self.no_memory_error())
     }
 
-    /// The error for a failed memory reservation. Streams get `Unavailable`, because clients reopen
-    /// a stream only after that code.
-    pub fn no_memory(&self) -> Status {
+    /// The error for a failed memory reservation. A stream gets the code `Unavailable`, because
+    /// clients reopen a stream only after that code.
+    pub fn no_memory_error(&self) -> Status {
         let code = if self.method.is_stream { Code::Unavailable } else { Code::ResourceExhausted };
         Status { code, ..Status::TOO_MANY_REQUESTS }
     }
 
-    /// Carries out slow work on a thread that serves no connections. First waits for one of this
-    /// connection's `slow_calls` permits.
-    pub async fn in_background<F>(&self, work: F) -> F::Output
+    /// Carries out slow work on a thread that serves no connections. First takes a permit from
+    /// `slow_call_permits`, which limits how much slow work one connection can run at a time.
+    pub async fn run_in_background<F>(&self, work: F) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let _permit = self.allowance.slow_calls.acquire().await;
-        self.shared.in_background(work).await
+        let _permit = self.allowance.slow_call_permits.acquire().await;
+        self.shared.run_in_background(work).await
     }
 
-    pub async fn in_background_if<F>(&self, is_slow: bool, work: F) -> F::Output
+    pub async fn run_in_background_if<F>(&self, is_slow: bool, work: F) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        if is_slow { Box::pin(self.in_background(work)).await } else { work.await }
+        if is_slow { Box::pin(self.run_in_background(work)).await } else { work.await }
     }
 
     /// The header of a response, with the current revision of this node.
-    pub fn header(&self) -> Option<ResponseHeader> {
-        self.header_at(self.shared.node.revision())
+    pub fn response_header(&self) -> Option<ResponseHeader> {
+        self.response_header_at(self.shared.node.revision())
     }
 
-    pub fn header_at(&self, revision: u64) -> Option<ResponseHeader> {
+    pub fn response_header_at(&self, revision: u64) -> Option<ResponseHeader> {
         let node = &self.shared.node;
         Some(ResponseHeader {
             cluster_id: node.cluster().map_or(0, |id| id.0),
             member_id: node.me.node_id.0,
             revision: revision as i64,
-            raft_term: node.serving().map_or(0, |it| it.handle.status().core.term.0),
+            raft_term: node.raft_parts().map_or(0, |it| it.handle.status().core.term.0),
         })
     }
 }

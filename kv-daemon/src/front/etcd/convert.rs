@@ -8,12 +8,12 @@ use kv_proto::range_request::{SortOrder, SortTarget};
 use kv_proto::status::Status;
 use kv_proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{KEY_BYTES_MAX, ListShape, Listed, Record};
-use kv_service::store::command::Keys;
+use kv_service::request::{KEY_BYTES_MAX, ListResult, ListShape, Record};
+use kv_service::store::command::KeyOrRange;
 use kv_service::store::query::{Query, SortBy};
 
 /// Checks that the length of `key` is valid, and returns the key.
-pub fn key(key: &Bytes) -> Result<Bytes, Status> {
+pub fn checked_key(key: &Bytes) -> Result<Bytes, Status> {
     match key.len() {
         0 => Err(Status::EMPTY_KEY),
         1..=KEY_BYTES_MAX => Ok(key.clone()),
@@ -21,35 +21,37 @@ pub fn key(key: &Bytes) -> Result<Bytes, Status> {
     }
 }
 
-/// Converts etcd's `key` and `range_end`. An empty `end` selects the single key `start`. An `end`
-/// of one zero byte selects all keys from `start` on.
-pub fn keys(start: &Bytes, end: &Bytes) -> Result<Keys, Status> {
+/// Converts etcd's `key` (here `start`) and `range_end` (here `end`). An empty `end` selects the
+/// single key `start`. An `end` of one zero byte selects all keys from `start` on.
+pub fn key_or_range(start: &Bytes, end: &Bytes) -> Result<KeyOrRange, Status> {
     if start.is_empty() || end.is_empty() {
-        return key(start).map(Keys::One);
+        return checked_key(start).map(KeyOrRange::One);
     }
     // No key is longer than `KEY_BYTES_MAX`, so truncating a bound to `KEY_BYTES_MAX + 1` bytes
     // does not change which keys are in the range.
-    let cut = |bound: &Bytes| bound.slice(..bound.len().min(KEY_BYTES_MAX + 1));
-    let end = if end[..] == [0] { Bytes::new() } else { cut(end) };
-    Ok(Keys::Range(KeyRange { start: cut(start), end }))
+    let truncate = |bound: &Bytes| bound.slice(..bound.len().min(KEY_BYTES_MAX + 1));
+    let end = if end[..] == [0] { Bytes::new() } else { truncate(end) };
+    Ok(KeyOrRange::Range(KeyRange { start: truncate(start), end }))
 }
 
-/// Like [`keys`], but a single key becomes a range that contains only that key.
+/// Converts etcd's `key` (here `start`) and `range_end` (here `end`) to a range. A single key
+/// becomes a range that contains only that key.
 pub fn range(start: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
-    Ok(match keys(start, end)? {
-        Keys::One(key) => KeyRange::of_key(&key),
-        Keys::Range(range) => range,
+    Ok(match key_or_range(start, end)? {
+        KeyOrRange::One(key) => KeyRange::of_key(&key),
+        KeyOrRange::Range(range) => range,
     })
 }
 
+/// Converts etcd's range request to a query of the store.
 pub fn query(request: &RangeRequest) -> Result<Query, Status> {
     let order = SortOrder::try_from(request.sort_order).map_err(|_| Status::INVALID_SORT)?;
     let target = SortTarget::try_from(request.sort_target).map_err(|_| Status::INVALID_SORT)?;
     Ok(Query {
         range: range(&request.key, &request.range_end)?,
-        revision: positive(request.revision),
-        created: revisions(request.min_create_revision, request.max_create_revision),
-        modified: revisions(request.min_mod_revision, request.max_mod_revision),
+        revision: if_positive(request.revision),
+        create_revisions: revision_range(request.min_create_revision, request.max_create_revision),
+        mod_revisions: revision_range(request.min_mod_revision, request.max_mod_revision),
         sort_by: match target {
             SortTarget::Key => SortBy::Key,
             SortTarget::Version => SortBy::Version,
@@ -58,7 +60,7 @@ pub fn query(request: &RangeRequest) -> Result<Query, Status> {
             SortTarget::Value => SortBy::Value,
         },
         reverse: order == SortOrder::Descend,
-        limit: positive(request.limit).unwrap_or(u64::MAX),
+        limit: if_positive(request.limit).unwrap_or(u64::MAX),
         shape: match (request.count_only, request.keys_only) {
             (true, _) => ListShape::Count,
             (false, true) => ListShape::Keys,
@@ -67,15 +69,15 @@ pub fn query(request: &RangeRequest) -> Result<Query, Status> {
     })
 }
 
-/// Returns `None` for a number below 1, which in a request means "not set".
-pub fn positive(number: i64) -> Option<u64> {
+/// Returns the number if it is positive. In an etcd request, 0 or less means "not set".
+pub fn if_positive(number: i64) -> Option<u64> {
     (0 < number).then_some(number as u64)
 }
 
 /// Converts the bounds of a filter on revisions. A bound of 0 means "no bound".
-fn revisions(min: i64, max: i64) -> RangeInclusive<u64> {
-    let max = if max == 0 { u64::MAX } else { positive(max).unwrap_or(0) };
-    positive(min).unwrap_or(0)..=max
+fn revision_range(min: i64, max: i64) -> RangeInclusive<u64> {
+    let max = if max == 0 { u64::MAX } else { if_positive(max).unwrap_or(0) };
+    if_positive(min).unwrap_or(0)..=max
 }
 
 pub fn key_value((key, record): (Bytes, Record)) -> KeyValue {
@@ -90,7 +92,7 @@ pub fn key_value((key, record): (Bytes, Record)) -> KeyValue {
 }
 
 /// The response to a query.
-pub fn range_response(header: Option<ResponseHeader>, listed: Listed) -> RangeResponse {
+pub fn range_response(header: Option<ResponseHeader>, listed: ListResult) -> RangeResponse {
     let kvs = listed.items.into_iter().map(key_value).collect();
     RangeResponse { header, kvs, more: listed.next.is_some(), count: listed.count as i64 }
 }

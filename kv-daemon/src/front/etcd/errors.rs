@@ -1,23 +1,25 @@
 //! Converts each failure to the status code and message that etcd clients expect.
 
-use carp::MemberId;
+use carp::ClusterName;
 
-use crate::connection::body::BodyFault;
+use crate::connection::body::BodyError;
 use crate::front::access::Denied;
 use kv_proto::status::{Code, Status};
 use kv_service::request::{Failure, Outcome, Reason};
 
-/// A write that may have been applied is reported as "timed out", so that clients do not repeat it.
-pub fn from_failure(Failure { reason, outcome }: Failure) -> Status {
+/// The error for a failed request. A write that may have been applied gets one of etcd's "timed
+/// out" errors, because etcd clients do not retry after a timeout. A retry could apply the write
+/// twice.
+pub fn status_from_failure(Failure { reason, outcome }: Failure) -> Status {
     match (outcome, reason) {
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
         (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
-        (_, reason) => from_reason(reason),
+        (_, reason) => status_from_reason(reason),
     }
 }
 
 /// The error of a request that has changed nothing.
-pub fn from_reason(reason: Reason) -> Status {
+pub fn status_from_reason(reason: Reason) -> Status {
     match reason {
         Reason::NoLeader
         | Reason::LeaderLost
@@ -25,7 +27,7 @@ pub fn from_reason(reason: Reason) -> Status {
         | Reason::TooStale { .. }
         | Reason::Forming
         | Reason::Restoring => Status::NO_LEADER,
-        Reason::ShuttingDown | Reason::Removed { .. } | Reason::MemberOfOtherCluster { .. } => {
+        Reason::ShuttingDown | Reason::Removed { .. } | Reason::ExpectedByOtherCluster { .. } => {
             Status::STOPPED
         }
         Reason::Deadline => Status::TIMED_OUT,
@@ -36,14 +38,14 @@ pub fn from_reason(reason: Reason) -> Status {
         Reason::FutureRevision { .. } => Status::FUTURE_REVISION,
         Reason::NoLease { .. } => Status::LEASE_NOT_FOUND,
         Reason::LeaseExists { .. } => Status::LEASE_EXISTS,
-        Reason::NoKey => Status::KEY_NOT_FOUND,
+        Reason::KeyNotFound => Status::KEY_NOT_FOUND,
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
             "a transaction, a delete or a lease may cover at most 100,000 keys (50,000 with \
              prev_kv)",
         ),
-        Reason::SeveralClusters { owners } => several_clusters(owners.keys()),
+        Reason::SeveralClusters { owners } => several_clusters_error(owners.keys()),
         Reason::Moved(moved) => {
             let (owner, urls) = (moved.owner, moved.urls.join(" or "));
             Status::new(Code::FailedPrecondition, format!("the key belongs to {owner}: ask {urls}"))
@@ -54,16 +56,17 @@ pub fn from_reason(reason: Reason) -> Status {
         Reason::Moving | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
         }
-        // These cannot happen, because this API sends no idempotency keys and no shard maps.
+        // These cannot happen: etcd requests contain no retry keys (idempotency keys), and never
+        // set the shard map.
         Reason::RetryKeyReused | Reason::TooManyRetryKeys | Reason::MapRefused { .. } => {
             unexpected_answer()
         }
     }
 }
 
-/// The error for a request whose keys belong to several clusters, which are listed in `names`.
-pub fn several_clusters<'a>(names: impl Iterator<Item = &'a MemberId>) -> Status {
-    let names = names.map(MemberId::as_str).collect::<Vec<_>>().join(", ");
+/// The error for a request whose keys are spread over these clusters.
+pub fn several_clusters_error<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> Status {
+    let names = clusters.map(ClusterName::as_str).collect::<Vec<_>>().join(", ");
     let why = format!("the keys span the clusters {names}; give them a prefix with a {{tag}}");
     Status::new(Code::FailedPrecondition, why)
 }
@@ -88,15 +91,15 @@ impl From<Denied> for Status {
     }
 }
 
-impl From<BodyFault> for Status {
-    fn from(fault: BodyFault) -> Status {
-        match fault {
-            BodyFault::TooLarge { .. } => Status::TOO_LARGE,
-            BodyFault::Busy => Status::TOO_MANY_REQUESTS,
-            BodyFault::TooSlow => {
+impl From<BodyError> for Status {
+    fn from(error: BodyError) -> Status {
+        match error {
+            BodyError::TooLarge { .. } => Status::TOO_LARGE,
+            BodyError::Busy => Status::TOO_MANY_REQUESTS,
+            BodyError::TooSlow => {
                 Status::new(Code::DeadlineExceeded, "the request arrived too slowly")
             }
-            BodyFault::Broken => Status::invalid("the request is incomplete"),
+            BodyError::Broken => Status::invalid("the request is incomplete"),
         }
     }
 }
@@ -108,9 +111,10 @@ mod tests {
     #[test]
     fn a_write_that_may_have_been_applied_is_reported_as_timed_out() {
         for reason in [Reason::ShuttingDown, Reason::LeaderLost, Reason::NoSpace] {
-            let text = |outcome| from_failure(Failure { reason: reason.clone(), outcome }).message;
-            assert!(text(Some(Outcome::Unknown)).contains("timed out"));
-            assert!(!text(Some(Outcome::NotApplied)).contains("timed out"));
+            let message_for =
+                |outcome| status_from_failure(Failure { reason: reason.clone(), outcome }).message;
+            assert!(message_for(Some(Outcome::Unknown)).contains("timed out"));
+            assert!(!message_for(Some(Outcome::NotApplied)).contains("timed out"));
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Serves etcd's API as JSON over HTTP/1.1 (etcd's "gRPC gateway"). The HTTP body contains all
-//! requests of the call. Each response of a stream is one chunk.
+//! Serves etcd's API as JSON over HTTP/1.1 (etcd's "gRPC gateway"). One HTTP request is one
+//! gRPC call, and its body contains all request messages of that call. A streaming method sends
+//! each response message as one HTTP chunk.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -25,7 +26,7 @@ use crate::connection::accept::EndlessResponse;
 use crate::connection::body::{self, Body, BodyStream, into_bytes};
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
-use kv_proto::encoding::{Encoding, take_document};
+use kv_proto::encoding::{Encoding, take_json_message};
 use kv_proto::status::{Code, Status};
 
 pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
@@ -38,9 +39,9 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
         .and(warp::body::stream())
         .then(|shared, caller, http_method, path: FullPath, headers, body| async move {
             let body = pin!(TryStreamExt::map_ok(body, into_bytes));
-            let answered =
-                answer(shared, caller, (http_method, path.as_str()), &headers, body).await;
-            let mut response = answered.unwrap_or_else(error_response);
+            let result =
+                serve_call(shared, caller, (http_method, path.as_str()), &headers, body).await;
+            let mut response = result.unwrap_or_else(error_response);
             response
                 .headers_mut()
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -49,7 +50,7 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
-async fn answer(
+async fn serve_call(
     shared: Arc<Shared>,
     caller: Caller,
     (http_method, path): (http::Method, &str),
@@ -63,13 +64,14 @@ async fn answer(
     let encoding = if method.is_stream { Encoding::JsonStream } else { Encoding::Json };
     let connection = Connection::new(Arc::clone(&shared), caller);
     let context = Context::begin(&connection, method, encoding, headers)?;
-    // base64 turns every three bytes into four.
+    // In JSON, keys and values are in base64, which turns every three bytes into four.
     let bytes_max = method.request_bytes_max() as u64 * 4 / 3;
     let body =
         body::read(body, headers, bytes_max, shared.limits.body_timeout, &shared.body_budget)
             .await?;
-    let (sender, mut responses) = mpsc::channel(1);
-    let mut transport = JsonCall { body, is_stream: method.is_stream, responses: sender };
+    let (response_sender, mut responses) = mpsc::channel(1);
+    let mut transport =
+        JsonTransport { body, is_stream: method.is_stream, responses: response_sender };
     if !method.is_stream {
         Call { context, transport: &mut transport }.serve().await?;
         return Ok(Response::new(responses.try_recv().expect("the handler responded").into()));
@@ -90,18 +92,18 @@ async fn answer(
     Ok(response)
 }
 
-struct JsonCall {
+struct JsonTransport {
     /// The requests that the handler has not read yet.
     body: Body,
     is_stream: bool,
     responses: mpsc::Sender<Bytes>,
 }
 
-impl Transport for JsonCall {
+impl Transport for JsonTransport {
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>> {
         Box::pin(async {
             match self.is_stream {
-                true => take_document(&mut self.body.bytes),
+                true => take_json_message(&mut self.body.bytes),
                 false => Ok(Some(std::mem::take(&mut self.body.bytes))),
             }
         })
@@ -123,14 +125,14 @@ fn error_response(Status { code, message }: Status) -> Response {
     response
 }
 
-/// The last chunk of a stream that fails.
+/// The last HTTP chunk of a stream that has failed. It reports the error.
 fn error_chunk(Status { code, message }: &Status) -> Bytes {
-    let http = http_status(*code);
+    let status_code = http_status(*code);
     let error = json!({
         "grpc_code": *code as u16,
-        "http_code": http.as_u16(),
+        "http_code": status_code.as_u16(),
         "message": message,
-        "http_status": http.canonical_reason(),
+        "http_status": status_code.canonical_reason(),
     });
     format!("{}\n", json!({ "error": error })).into()
 }

@@ -20,116 +20,120 @@ use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::allowance::Reservation;
-use crate::connection::body::{BodyFault, time_allowed};
-use crate::connection::http2::ConnectionHandler;
+use crate::connection::body::{BodyError, time_allowed};
+use crate::connection::http2::StreamHandlerFactory;
 use crate::connection::workers::spawn_on;
 use crate::front::shared::Shared;
-use kv_client::grpc::{GRPC, insert_status};
+use kv_client::grpc::{GRPC_CONTENT_TYPE, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
 
-/// The approximate memory for a call's task, its stream and a short response. Requests are counted
-/// separately.
-const CALL_BYTES: usize = 8 << 10;
+/// The approximate memory for a call's task, its stream and a short response. The memory for the
+/// call's request messages is reserved separately.
+const CALL_OVERHEAD_BYTES: usize = 8 << 10;
 
-pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
+pub fn connection_handler(shared: Arc<Shared>) -> StreamHandlerFactory {
     Arc::new(move |caller| {
         let connection = Arc::new(Connection::new(Arc::clone(&shared), caller));
-        Box::new(move |request, respond| {
+        Box::new(move |request, responder| {
             let method = Method::from_grpc_path(request.uri().path());
             let is_stream = method.as_ref().is_ok_and(|it| it.is_stream);
-            let call = serve(Arc::clone(&connection), method, request, respond);
+            let call = serve_call(Arc::clone(&connection), method, request, responder);
             if !is_stream {
                 return call.boxed();
             }
-            // A streaming call can stay busy for a long time. Such a call gets its own task.
-            // Otherwise it would use up tokio's cooperative scheduling budget for the connection's
-            // task.
+            // A streaming call can stay busy for a long time, so it gets its own task. Tokio lets a
+            // task do only a limited amount of work per turn. On the connection's task, the call
+            // would use up each turn, and delay the other calls of the connection.
             async move { spawn_on(&Handle::current(), call).await }.boxed()
         })
     })
 }
 
-async fn serve(
+async fn serve_call(
     connection: Arc<Connection>,
     method: Result<&'static Method, Status>,
     request: Request<RecvStream>,
-    mut respond: SendResponse<Bytes>,
+    mut responder: SendResponse<Bytes>,
 ) {
-    let (head, requests) = request.into_parts();
-    if !head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(GRPC.as_bytes()))
+    let (head, request_body) = request.into_parts();
+    if !head
+        .headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|it| it.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
     {
         let mut response = response_head();
         *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        let why = Status::invalid("this server supports HTTP/2 only for gRPC: use HTTP/1.1");
-        insert_status(response.headers_mut(), Err(why));
-        let _ = respond.send_response(response, true);
+        let status = Status::invalid("this server supports HTTP/2 only for gRPC: use HTTP/1.1");
+        insert_status(response.headers_mut(), Err(status));
+        let _ = responder.send_response(response, true);
         return;
     }
-    let mut responses = Responses { respond, body: None };
-    let served = async {
+    let mut response_sender = ResponseSender { responder, body: None };
+    let run_call = async {
         let method = method?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
-        let _call_memory = context.reserve(CALL_BYTES)?;
-        // Some clients send their first request only after they have received the response headers.
+        let _call_memory = context.reserve(CALL_OVERHEAD_BYTES)?;
+        // Some clients send their first request only after they have received the response headers,
+        // so send the headers now by calling `body`.
         if method.is_stream {
-            context.check_can_continue()?;
-            responses.body()?;
+            context.check_token_and_availability()?;
+            response_sender.body()?;
         }
         let mut stream = GrpcStream {
             context: &context,
-            requests,
+            request_body,
             buffer: BytesMut::new(),
             waiting_since: None,
-            request_memory: connection.request_memory(method),
-            responses: &mut responses,
+            request_memory: connection.new_request_reservation(method),
+            response_sender: &mut response_sender,
         };
         Call { context: Arc::clone(&context), transport: &mut stream }.serve().await
     };
-    let result = served.await;
-    responses.finish(result);
+    let result = run_call.await;
+    response_sender.finish(result);
 }
 
 struct GrpcStream<'a> {
     context: &'a Context,
-    requests: RecvStream,
-    /// Received bytes that have not been taken as requests yet.
+    request_body: RecvStream,
+    /// The bytes that were received, but not yet split into request messages.
     buffer: BytesMut,
-    /// When the call began to wait for the rest of the next request.
+    /// The time at which the call began to wait for the rest of the next request.
     waiting_since: Option<Instant>,
     /// The memory reservation for `buffer`, or for the request that was last taken from it.
     request_memory: Reservation,
-    responses: &'a mut Responses,
+    response_sender: &'a mut ResponseSender,
 }
 
 impl GrpcStream<'_> {
     /// Appends the next chunk of data to the buffer. Returns false at the end of the stream.
     async fn read_chunk(&mut self) -> Result<bool, Status> {
-        let chunk = match self.requests.data().now_or_never() {
+        let chunk = match self.request_body.data().now_or_never() {
             Some(chunk) => chunk,
             // A streaming call may pause indefinitely between two requests.
             None if self.buffer.is_empty() && self.context.method.is_stream => {
-                // Releasing memory cannot fail.
+                // Release the reserved memory during the pause. Shrinking a reservation cannot fail.
                 let _ = self.request_memory.resize(0);
-                self.requests.data().await
+                self.request_body.data().await
             }
             None => {
                 let pause_timeout = self.context.shared.limits.body_timeout;
                 let waiting_since = *self.waiting_since.get_or_insert_with(Instant::now);
-                let end = (Instant::now() + pause_timeout)
+                let deadline = (Instant::now() + pause_timeout)
                     .min(waiting_since + time_allowed(self.buffer.len() as u64, pause_timeout));
-                timeout_at(end.into(), self.requests.data())
+                timeout_at(deadline.into(), self.request_body.data())
                     .await
-                    .map_err(|_| BodyFault::TooSlow)?
+                    .map_err(|_| BodyError::TooSlow)?
             }
         };
         let Some(chunk) = chunk.transpose().map_err(|_| canceled())? else { return Ok(false) };
         if !self.request_memory.resize(self.buffer.len() + chunk.len()) {
-            return Err(self.context.no_memory());
+            return Err(self.context.no_memory_error());
         }
         self.buffer.extend_from_slice(&chunk);
-        self.requests.flow_control().release_capacity(chunk.len()).map_err(|_| canceled())?;
+        self.request_body.flow_control().release_capacity(chunk.len()).map_err(|_| canceled())?;
         Ok(true)
     }
 }
@@ -152,7 +156,7 @@ impl Transport for GrpcStream<'_> {
                     return if self.buffer.is_empty() {
                         Ok(None)
                     } else {
-                        Err(BodyFault::Broken.into())
+                        Err(BodyError::Broken.into())
                     };
                 }
             }
@@ -161,18 +165,18 @@ impl Transport for GrpcStream<'_> {
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
         // Fast path: if the response fits into the client's flow-control window, send it at once.
-        if let Ok(body) = self.responses.body() {
+        if let Ok(body) = self.response_sender.body() {
             body.reserve_capacity(response.len());
             if response.len() <= body.capacity() {
                 return Box::pin(ready(body.send_data(response, false).map_err(|_| canceled())));
             }
         }
-        self.responses.send(response, self.context.shared.limits.write_timeout).boxed()
+        self.response_sender.send(response, self.context.shared.limits.write_timeout).boxed()
     }
 
     fn canceled(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Ok(body) = self.responses.body() {
+            if let Ok(body) = self.response_sender.body() {
                 let _ = poll_fn(|cx| body.poll_reset(cx)).await;
             }
         })
@@ -180,27 +184,27 @@ impl Transport for GrpcStream<'_> {
 }
 
 /// The sending side of a stream.
-struct Responses {
-    respond: SendResponse<Bytes>,
+struct ResponseSender {
+    responder: SendResponse<Bytes>,
     /// `None` until the headers are sent.
     body: Option<SendStream<Bytes>>,
 }
 
-impl Responses {
+impl ResponseSender {
     /// Returns the response body. The first call sends the response headers.
     fn body(&mut self) -> Result<&mut SendStream<Bytes>, Status> {
         let body = match self.body.take() {
             Some(body) => body,
-            None => self.respond.send_response(response_head(), false).map_err(|_| canceled())?,
+            None => self.responder.send_response(response_head(), false).map_err(|_| canceled())?,
         };
         Ok(self.body.insert(body))
     }
 
-    /// Sends `rest` in chunks, as fast as the client's flow-control window allows.
-    async fn send(&mut self, mut rest: Bytes, pause_timeout: Duration) -> Result<(), Status> {
+    /// Sends `unsent` in chunks, as fast as the client's flow-control window allows.
+    async fn send(&mut self, mut unsent: Bytes, pause_timeout: Duration) -> Result<(), Status> {
         let body = self.body()?;
-        while !rest.is_empty() {
-            body.reserve_capacity(rest.len());
+        while !unsent.is_empty() {
+            body.reserve_capacity(unsent.len());
             while body.capacity() == 0 {
                 match timeout(pause_timeout, poll_fn(|cx| body.poll_capacity(cx))).await {
                     Ok(Some(Ok(_))) => {}
@@ -210,7 +214,7 @@ impl Responses {
                     }
                 }
             }
-            let chunk = rest.split_to(body.capacity().min(rest.len()));
+            let chunk = unsent.split_to(body.capacity().min(unsent.len()));
             body.send_data(chunk, false).map_err(|_| canceled())?;
         }
         Ok(())
@@ -226,13 +230,13 @@ impl Responses {
         } else {
             let mut response = response_head();
             insert_status(response.headers_mut(), result);
-            let _ = self.respond.send_response(response, true);
+            let _ = self.responder.send_response(response, true);
         }
     }
 }
 
 fn response_head() -> Response<()> {
     let mut response = Response::new(());
-    response.headers_mut().insert(CONTENT_TYPE, GRPC.clone());
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE.clone());
     response
 }

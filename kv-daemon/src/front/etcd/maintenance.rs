@@ -1,4 +1,5 @@
-//! The methods for operators: status, alarms, checksums, backups, and compacting the log.
+//! etcd's `Maintenance` service, for operators: status, alarms, checksums, backups, and compacting
+//! the log.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,9 +9,9 @@ use futures_util::StreamExt;
 use raft_core::replica::SnapshotFailure;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
-use super::context::{Context, TIMEOUT};
+use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
-use super::errors::from_failure;
+use super::errors::status_from_failure;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -21,18 +22,20 @@ use kv_proto::{
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
 use kv_service::store::Store;
 
-/// How many bytes of a backup each response carries. With its header, a response stays short enough
-/// to be encoded on the connection's thread.
-const BLOB_BYTES: usize = SHORT_MESSAGE_BYTES_MAX - 100;
+/// The most bytes of a backup that one response carries in its `blob` field. The whole response
+/// should fit into `SHORT_MESSAGE_BYTES_MAX`, because a larger response has to be encoded on a
+/// background thread. The 100 bytes are for the response's header.
+const BLOB_BYTES_MAX: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 
 pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
-    let (serving, me) = (context.serving()?, context.shared.node.me.node_id);
+    let (serving, me) = (context.require_serving()?, context.shared.node.me.node_id);
     let (status, store) = (serving.handle.status(), serving.store.view());
     let (_, history_bytes) = store.history_size();
-    let no_leader = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
-    let no_space = is_full(&context)?.then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
+    let no_leader_error = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
+    let no_space_error =
+        is_store_or_disk_full(&context)?.then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
     Ok(StatusResponse {
-        header: context.header(),
+        header: context.response_header(),
         version: ETCD_VERSION.to_owned(),
         // At least 1, because etcdctl divides by this value.
         db_size: (store.used_bytes() + history_bytes).max(1) as i64,
@@ -41,15 +44,16 @@ pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusRes
         raft_index: status.core.committed.0,
         raft_term: status.core.term.0,
         raft_applied_index: status.core.applied.0,
-        errors: no_leader.into_iter().chain(no_space).collect(),
+        errors: no_leader_error.into_iter().chain(no_space_error).collect(),
         is_learner: !status.core.membership.is_voter(me),
     })
 }
 
-/// The only alarm is a full store or disk. The node raises and clears this alarm automatically.
+/// Lists the active alarms. The only alarm is a full store or disk. The node raises and clears this
+/// alarm automatically, so a client can do neither.
 pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     let member_id = context.shared.node.me.node_id.0;
-    let alarms = match (request.action(), is_full(&context)?) {
+    let alarms = match (request.action(), is_store_or_disk_full(&context)?) {
         (AlarmAction::Activate, _) => {
             return Err(Status::new(Code::Unimplemented, "only the node itself raises alarms"));
         }
@@ -59,23 +63,23 @@ pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<Alarm
         }
         _ => Vec::new(),
     };
-    Ok(AlarmResponse { header: context.header(), alarms })
+    Ok(AlarmResponse { header: context.response_header(), alarms })
 }
 
-fn is_full(context: &Context) -> Result<bool, Status> {
+fn is_store_or_disk_full(context: &Context) -> Result<bool, Status> {
     let quota = &context.shared.node.quota;
     // The store counts as full when less than 1 % of the quota is left. A write that would exceed
     // the quota is refused, so the quota is rarely reached exactly.
-    Ok(quota.may_be_reached_by(quota.bytes_max / 100)
-        || !context.serving()?.handle.status().disk_has_room)
+    Ok(quota.would_be_reached_by(quota.bytes_max / 100)
+        || !context.require_serving()?.handle.status().disk_has_room)
 }
 
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
-    let store = context.serving()?.store.view();
-    let header = context.header_at(store.revision());
+    let store = context.require_serving()?.store.view();
+    let header = context.response_header_at(store.revision());
     Ok(HashResponse {
         header,
-        hash: context.in_background(async move { store.digest() as u32 }).await,
+        hash: context.run_in_background(async move { store.digest() as u32 }).await,
     })
 }
 
@@ -83,17 +87,17 @@ pub async fn hash_kv(
     context: Arc<Context>,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
-    let store = context.serving()?.store.view();
-    let revision = convert::positive(request.revision).unwrap_or(store.revision());
+    let store = context.require_serving()?.store.view();
+    let revision = convert::if_positive(request.revision).unwrap_or(store.revision());
     if store.revision() < revision {
         return Err(Status::FUTURE_REVISION);
     }
-    let header = context.header_at(store.revision());
+    let header = context.response_header_at(store.revision());
     let compact_revision = match store.oldest_revision() {
         0 => -1,
         oldest => oldest as i64,
     };
-    let hash = context.in_background(checksum(store, revision)).await?;
+    let hash = context.run_in_background(checksum(store, revision)).await?;
     Ok(HashKvResponse { header, hash, compact_revision })
 }
 
@@ -121,11 +125,11 @@ async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
 /// Sends a backup of the store, which etcd calls a snapshot. It is the same file as `GET /backup`
 /// returns.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
-    let backup = call.context.shared.backup(Instant::now() + TIMEOUT).await;
-    let (revision, pieces) = backup.map_err(from_failure)?;
-    let (header, mut pieces) = (call.context.header_at(revision), pin!(pieces));
+    let backup = call.context.shared.backup(Instant::now() + REQUEST_TIMEOUT).await;
+    let (revision, pieces) = backup.map_err(status_from_failure)?;
+    let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
     while let Some(piece) = pieces.next().await {
-        for blob in piece.chunks(BLOB_BYTES) {
+        for blob in piece.chunks(BLOB_BYTES_MAX) {
             call.send(SnapshotResponse { header, blob: piece.slice_ref(blob) }).await?;
         }
     }
@@ -137,9 +141,9 @@ pub async fn defragment(
     context: Arc<Context>,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    match context.serving()?.handle.snapshot_now().await {
+    match context.require_serving()?.handle.snapshot_now().await {
         Ok(_) | Err(SnapshotFailure::NothingNew) => {
-            Ok(DefragmentResponse { header: context.header() })
+            Ok(DefragmentResponse { header: context.response_header() })
         }
         Err(SnapshotFailure::InProgress | SnapshotFailure::Restoring) => {
             Err(Status::new(Code::Unavailable, "a snapshot is in progress; wait for it to finish"))

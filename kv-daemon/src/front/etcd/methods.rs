@@ -1,4 +1,5 @@
-//! The table of all methods: their names and paths, who may call them, and their handlers.
+//! The table of all supported methods of etcd's API: their names and paths, who may call them, and
+//! their handlers.
 
 use std::sync::Arc;
 
@@ -23,11 +24,12 @@ type Handler = for<'a> fn(Call<'a>) -> BoxFuture<'a, Result<(), Status>>;
 pub struct Method {
     /// `Service/Method`, as named in `etcd.proto`.
     pub name: &'static str,
-    /// The URL path in the JSON gateway, without the prefix `/v3/`.
-    path: &'static str,
+    /// The URL path in the JSON gateway (the same API as JSON over HTTP/1.1), without
+    /// the prefix `/v3/`.
+    json_path: &'static str,
     /// The role that the token must have; `None` if no token is needed. Access to individual keys
     /// is checked by the handler.
-    pub role: Option<Role>,
+    pub required_role: Option<Role>,
     /// Whether a call can have several responses.
     pub is_stream: bool,
     pub handler: Handler,
@@ -35,100 +37,115 @@ pub struct Method {
 
 /// The table is searched linearly, so the most frequent methods come first.
 static METHODS: &[Method] = &[
-    unary("KV/Range", "kv/range", Some(Read), |it| it.answer(keys::range)),
-    unary("KV/Put", "kv/put", Some(Write), |it| it.answer(keys::put)),
-    unary("KV/Txn", "kv/txn", Some(Read), |it| it.answer(transaction::txn)),
-    unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| it.answer(keys::delete_range)),
-    unary("KV/Compact", "kv/compaction", Some(Admin), |it| it.answer(keys::compact)),
+    unary("KV/Range", "kv/range", Some(Read), |it| it.serve_unary(keys::range)),
+    unary("KV/Put", "kv/put", Some(Write), |it| it.serve_unary(keys::put)),
+    unary("KV/Txn", "kv/txn", Some(Read), |it| it.serve_unary(transaction::txn)),
+    unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| it.serve_unary(keys::delete_range)),
+    unary("KV/Compact", "kv/compaction", Some(Admin), |it| it.serve_unary(keys::compact)),
     stream("Watch/Watch", "watch", Some(Read), |it| watch::watch(it).boxed()),
-    unary("Lease/LeaseGrant", "lease/grant", Some(Write), |it| it.answer(leases::grant)),
-    unary("Lease/LeaseRevoke", "lease/revoke", Some(Write), |it| it.answer(leases::revoke)),
+    unary("Lease/LeaseGrant", "lease/grant", Some(Write), |it| it.serve_unary(leases::grant)),
+    unary("Lease/LeaseRevoke", "lease/revoke", Some(Write), |it| it.serve_unary(leases::revoke)),
     stream("Lease/LeaseKeepAlive", "lease/keepalive", Some(Write), |it| {
         leases::keep_alive(it).boxed()
     }),
     unary("Lease/LeaseTimeToLive", "lease/timetolive", Some(Read), |it| {
-        it.answer(leases::time_to_live)
+        it.serve_unary(leases::time_to_live)
     }),
-    unary("Lease/LeaseLeases", "lease/leases", Some(Read), |it| it.answer(leases::list)),
-    unary("Cluster/MemberList", "cluster/member/list", Some(Read), |it| it.answer(members::list)),
-    unary("Cluster/MemberAdd", "cluster/member/add", Some(Admin), |it| it.answer(members::add)),
+    unary("Lease/LeaseLeases", "lease/leases", Some(Read), |it| it.serve_unary(leases::list)),
+    unary("Cluster/MemberList", "cluster/member/list", Some(Read), |it| {
+        it.serve_unary(members::list)
+    }),
+    unary("Cluster/MemberAdd", "cluster/member/add", Some(Admin), |it| {
+        it.serve_unary(members::add)
+    }),
     unary("Cluster/MemberRemove", "cluster/member/remove", Some(Admin), |it| {
-        it.answer(members::remove)
+        it.serve_unary(members::remove)
     }),
     unary("Cluster/MemberUpdate", "cluster/member/update", Some(Admin), |it| {
-        it.answer(members::update)
+        it.serve_unary(members::update)
     }),
     unary("Cluster/MemberPromote", "cluster/member/promote", Some(Admin), |it| {
-        it.answer(members::promote)
+        it.serve_unary(members::promote)
     }),
     unary("Maintenance/MoveLeader", "maintenance/transfer-leadership", Some(Admin), |it| {
-        it.answer(members::move_leader)
+        it.serve_unary(members::move_leader)
     }),
     unary("Maintenance/Status", "maintenance/status", Some(Read), |it| {
-        it.answer(maintenance::status)
+        it.serve_unary(maintenance::status)
     }),
-    unary("Maintenance/Alarm", "maintenance/alarm", Some(Read), |it| it.answer(maintenance::alarm)),
-    unary("Maintenance/Hash", "maintenance/hash", Some(Admin), |it| it.answer(maintenance::hash)),
+    unary("Maintenance/Alarm", "maintenance/alarm", Some(Read), |it| {
+        it.serve_unary(maintenance::alarm)
+    }),
+    unary("Maintenance/Hash", "maintenance/hash", Some(Admin), |it| {
+        it.serve_unary(maintenance::hash)
+    }),
     unary("Maintenance/HashKV", "maintenance/hashkv", Some(Admin), |it| {
-        it.answer(maintenance::hash_kv)
+        it.serve_unary(maintenance::hash_kv)
     }),
     stream("Maintenance/Snapshot", "maintenance/snapshot", Some(Admin), |it| {
         maintenance::snapshot(it).boxed()
     }),
     unary("Maintenance/Defragment", "maintenance/defragment", Some(Admin), |it| {
-        it.answer(maintenance::defragment)
+        it.serve_unary(maintenance::defragment)
     }),
-    unary("Auth/Authenticate", "auth/authenticate", None, |it| it.answer(authenticate)),
+    unary("Auth/Authenticate", "auth/authenticate", None, |it| it.serve_unary(authenticate)),
 ];
 
 const fn unary(
     name: &'static str,
-    path: &'static str,
-    role: Option<Role>,
+    json_path: &'static str,
+    required_role: Option<Role>,
     handler: Handler,
 ) -> Method {
-    Method { name, path, role, is_stream: false, handler }
+    Method { name, json_path, required_role, is_stream: false, handler }
 }
 
 const fn stream(
     name: &'static str,
-    path: &'static str,
-    role: Option<Role>,
+    json_path: &'static str,
+    required_role: Option<Role>,
     handler: Handler,
 ) -> Method {
-    Method { name, path, role, is_stream: true, handler }
+    Method { name, json_path, required_role, is_stream: true, handler }
 }
 
 impl Method {
     pub fn from_grpc_path(path: &str) -> Result<&'static Method, Status> {
         let name = path.strip_prefix("/etcdserverpb.");
-        METHODS.iter().find(|it| Some(it.name) == name).ok_or_else(|| unknown(Code::Unimplemented))
+        METHODS
+            .iter()
+            .find(|it| Some(it.name) == name)
+            .ok_or_else(|| unknown_method_error(Code::Unimplemented))
     }
 
     pub fn from_json_path(path: &str) -> Result<&'static Method, Status> {
-        let versions = ["/v3/", "/v3beta/", "/v3alpha/"];
-        let path = versions.iter().find_map(|it| path.strip_prefix(it)).unwrap_or_default();
+        let version_prefixes = ["/v3/", "/v3beta/", "/v3alpha/"];
+        let path = version_prefixes.iter().find_map(|it| path.strip_prefix(it)).unwrap_or_default();
         // A path that begins with `kv/lease/` is an alias of the same path without `kv/`.
         let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
-        METHODS.iter().find(|it| it.path == path).ok_or_else(|| unknown(Code::NotFound))
+        METHODS
+            .iter()
+            .find(|it| it.json_path == path)
+            .ok_or_else(|| unknown_method_error(Code::NotFound))
     }
 
     pub fn request_bytes_max(&self) -> usize {
         if self.name.starts_with("KV/") { KV_REQUEST_BYTES_MAX } else { OTHER_REQUEST_BYTES_MAX }
     }
 
-    /// Whether the method keeps sending responses after the last request.
+    /// Whether the method keeps sending responses after the client's last request. Only a watch
+    /// does.
     pub fn is_endless(&self) -> bool {
-        self.path == "watch"
+        self.json_path == "watch"
     }
 }
 
-fn unknown(code: Code) -> Status {
+fn unknown_method_error(code: Code) -> Status {
     Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists the supported ones")
 }
 
-/// etcd's login. The client sends its token as the password, and gets the same token back. So the
-/// result of a login is valid on every node, and does not expire.
+/// Handles etcd's login. The client sends its token as the password, and gets the same token back.
+/// No session is created, so the returned token is valid on every node and does not expire.
 async fn authenticate(
     context: Arc<Context>,
     request: AuthenticateRequest,
@@ -136,7 +153,7 @@ async fn authenticate(
     let tokens = context.shared.tokens.as_ref().ok_or(Status::AUTH_NOT_ENABLED)?;
     let credentials = Credentials { name: Some(request.name), token: request.password };
     tokens.get().find(&credentials).ok_or(Status::AUTH_FAILED)?;
-    Ok(AuthenticateResponse { header: context.header(), token: credentials.token })
+    Ok(AuthenticateResponse { header: context.response_header(), token: credentials.token })
 }
 
 #[cfg(test)]

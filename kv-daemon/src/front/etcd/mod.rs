@@ -1,5 +1,5 @@
 //! The API of etcd, version 3 (`docs/etcd.md`). This module translates etcd calls to requests of
-//! `kv-service`.
+//! the crate `kv-service`. A *call* is one invocation of a gRPC method. The submodules are:
 //!
 //! ```text
 //! grpc, gateway    turn an HTTP/2 stream or a JSON request into a call
@@ -8,7 +8,7 @@
 //! context          checks the client's token, and lets a handler use the node and reserve memory
 //! keys, transaction, watch, leases, members, maintenance    the handlers
 //! convert          converts keys, ranges and records
-//! errors           gives each failure the code and the text that etcd has for it
+//! errors           gives each failure the status code and message that etcd uses for it
 //! ```
 
 mod call;

@@ -1,8 +1,9 @@
 //! Translates an etcd transaction to a store transaction, and translates the results back.
 //!
-//! One etcd operation can become several store operations: a put with `prev_kv` and a lease becomes
-//! a get, a put and an expiry. So the translation also records a [`Layout`], which says how to
-//! combine their results.
+//! One etcd operation can become several store operations. For example, a put that has a lease and
+//! asks for the previous value (`prev_kv`) becomes three: `Get`, `Put` and `Expire`. So the
+//! translation also records a [`ResultLayout`], which says how to combine their results into one
+//! response.
 
 use std::sync::Arc;
 use std::vec;
@@ -21,58 +22,66 @@ use kv_proto::{
     DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader, ResponseOp,
     TxnRequest, TxnResponse,
 };
-use kv_service::request::{Answer, Expiry, Listed, OperationResult, Record};
-use kv_service::store::command::{Command, Compare, DEPTH_MAX, Field, Operation, Relation, Test};
+use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record};
+use kv_service::store::command::{
+    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
+};
 use kv_service::store::query::Query;
 
 /// The approximate memory that one compare or operation needs, including the copies made while
 /// translating it.
-const OPERATION_BYTES: usize = 512;
+const MEMORY_PER_OPERATION_BYTES: usize = 512;
 
-/// Describes which store results make up the response to one etcd operation. `reads_first` means
-/// that a read for `prev_kv` precedes the write.
-enum Layout {
+/// Describes which store results make up the response to one etcd operation. `reads_prev_kv` means
+/// that the write is preceded by a read of the old records, which the client requested with
+/// `prev_kv`.
+enum ResultLayout {
     Get { key: Bytes },
     Query,
-    Put { key: Bytes, reads_first: bool, sets_expiry: bool },
-    Delete { reads_first: bool },
-    Transaction(Branches),
+    Put { key: Bytes, reads_prev_kv: bool, sets_expiry: bool },
+    Delete { reads_prev_kv: bool },
+    Transaction(BranchLayouts),
 }
 
 /// The layouts of the operations in the two branches of a transaction.
-struct Branches {
-    then: Vec<Layout>,
-    otherwise: Vec<Layout>,
+struct BranchLayouts {
+    then: Vec<ResultLayout>,
+    otherwise: Vec<ResultLayout>,
 }
 
 pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnResponse, Status> {
-    let bytes = OPERATION_BYTES * count_operations(&request);
-    let _memory = context.reserve(bytes)?;
-    let is_long = SHORT_MESSAGE_BYTES_MAX < bytes;
+    let memory_bytes = MEMORY_PER_OPERATION_BYTES * count_operations(&request);
+    let _reservation = context.reserve(memory_bytes)?;
+    let is_large = SHORT_MESSAGE_BYTES_MAX < memory_bytes;
     let task_context = Arc::clone(&context);
-    let translated = context.in_background_if(is_long, async move {
+    let translation = context.run_in_background_if(is_large, async move {
         let (command, branches) = translate(request, 1)?;
         command.key_ranges().iter().try_for_each(|range| task_context.check_range_access(range))?;
         Ok::<_, Status>((command.into_request(), branches))
     });
-    let (request, branches) = translated.await?;
-    // A read-only transaction is executed by the thread that submits it. Run it in the background,
-    // so that it does not block the other connections of this thread.
-    let (task_context, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
-    let executed = context.in_background_if(is_slow, async move {
+    let (request, branches) = translation.await?;
+    // A read-only transaction runs on the thread that submits it. The current thread also serves
+    // other connections and must not be blocked, so a background thread submits such a transaction.
+    let (task_context, is_slow) = (Arc::clone(&context), is_large || !request.is_write());
+    let execution = context.run_in_background_if(is_slow, async move {
         let Answer::Transaction(result) = task_context.serve_request(request).await? else {
             return Err(unexpected_answer());
         };
-        let has_changes = result.operations.iter().any(is_change);
-        let mut results = Results {
-            rest: result.operations.into_iter(),
-            // Start with the revision that the store had before the transaction.
+        let has_changes = result.operations.iter().any(changes_store);
+        let mut builder = ResponseBuilder {
+            remaining_results: result.operations.into_iter(),
+            // Start with the revision that the store had before the transaction. A transaction
+            // raises the revision by one if it changes anything.
             revision: result.revision.saturating_sub(has_changes.into()),
             final_revision: result.revision,
         };
-        results.transaction(branches, result.succeeded, task_context.header_at(result.revision))
+        builder.build_txn_response(
+            branches,
+            result.succeeded,
+            task_context.response_header_at(result.revision),
+        )
     });
-    executed.await
+    execution.await
 }
 
 fn count_operations(request: &TxnRequest) -> usize {
@@ -83,55 +92,63 @@ fn count_operations(request: &TxnRequest) -> usize {
     request.compare.len() + request.success.iter().chain(&request.failure).map(count).sum::<usize>()
 }
 
-fn translate(request: TxnRequest, depth: usize) -> Result<(Command, Branches), Status> {
-    if DEPTH_MAX < depth {
-        return Err(Status::invalid(format!("transactions nest at most {DEPTH_MAX} levels deep")));
+fn translate(request: TxnRequest, depth: usize) -> Result<(Command, BranchLayouts), Status> {
+    if NESTING_DEPTH_MAX < depth {
+        return Err(Status::invalid(format!(
+            "transactions nest at most {NESTING_DEPTH_MAX} levels deep"
+        )));
     }
     let compares = request.compare.into_iter().map(translate_compare).collect::<Result<_, _>>()?;
     let mut command = Command { compares, ..Command::default() };
-    let branch = |list: Vec<RequestOp>, out: &mut Vec<Operation>| {
-        list.into_iter().map(|it| translate_operation(it, depth, out)).collect::<Result<_, _>>()
+    let translate_branch = |list: Vec<RequestOp>, store_operations: &mut Vec<Operation>| {
+        list.into_iter()
+            .map(|it| translate_operation(it, depth, store_operations))
+            .collect::<Result<_, _>>()
     };
-    let then = branch(request.success, &mut command.then)?;
-    let otherwise = branch(request.failure, &mut command.otherwise)?;
-    Ok((command, Branches { then, otherwise }))
+    let then = translate_branch(request.success, &mut command.then)?;
+    let otherwise = translate_branch(request.failure, &mut command.otherwise)?;
+    Ok((command, BranchLayouts { then, otherwise }))
 }
 
 fn translate_operation(
     operation: RequestOp,
     depth: usize,
-    out: &mut Vec<Operation>,
-) -> Result<Layout, Status> {
-    // etcd also answers "key not found" to an operation without a request.
+    store_operations: &mut Vec<Operation>,
+) -> Result<ResultLayout, Status> {
+    // Answer an operation without a request with "key not found", as etcd does.
     Ok(match operation.request.ok_or(Status::KEY_NOT_FOUND)? {
         Op::RequestRange(range) if convert::is_plain_get(&range) => {
-            out.push(Operation::Get(convert::key(&range.key)?));
-            Layout::Get { key: range.key }
+            store_operations.push(Operation::Get(convert::checked_key(&range.key)?));
+            ResultLayout::Get { key: range.key }
         }
         Op::RequestRange(range) => {
-            out.push(Operation::Query(Box::new(convert::query(&range)?)));
-            Layout::Query
+            store_operations.push(Operation::Query(Box::new(convert::query(&range)?)));
+            ResultLayout::Query
         }
-        Op::RequestPut(request) => translate_put(request, out)?,
+        Op::RequestPut(request) => translate_put(request, store_operations)?,
         Op::RequestDeleteRange(delete) => {
             if delete.prev_kv {
                 let range = convert::range(&delete.key, &delete.range_end)?;
-                out.push(Operation::Query(Box::new(Query::of(range))));
+                store_operations.push(Operation::Query(Box::new(Query::of(range))));
             }
-            out.push(Operation::Delete(convert::keys(&delete.key, &delete.range_end)?));
-            Layout::Delete { reads_first: delete.prev_kv }
+            store_operations
+                .push(Operation::Delete(convert::key_or_range(&delete.key, &delete.range_end)?));
+            ResultLayout::Delete { reads_prev_kv: delete.prev_kv }
         }
         Op::RequestTxn(inner) => {
             let (command, branches) = translate(inner, depth + 1)?;
-            out.push(Operation::Transaction(Box::new(command)));
-            Layout::Transaction(branches)
+            store_operations.push(Operation::Transaction(Box::new(command)));
+            ResultLayout::Transaction(branches)
         }
     })
 }
 
-fn translate_put(request: PutRequest, out: &mut Vec<Operation>) -> Result<Layout, Status> {
+fn translate_put(
+    request: PutRequest,
+    store_operations: &mut Vec<Operation>,
+) -> Result<ResultLayout, Status> {
     let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
-    let key = convert::key(&key)?;
+    let key = convert::checked_key(&key)?;
     if ignore_value && !value.is_empty() {
         return Err(Status::VALUE_PROVIDED);
     }
@@ -139,26 +156,30 @@ fn translate_put(request: PutRequest, out: &mut Vec<Operation>) -> Result<Layout
         return Err(Status::LEASE_PROVIDED);
     }
     if prev_kv {
-        out.push(Operation::Get(key.clone()));
+        store_operations.push(Operation::Get(key.clone()));
     }
-    out.push(match ignore_value || ignore_lease {
-        true => Operation::Rewrite { key: key.clone(), value: (!ignore_value).then_some(value) },
+    store_operations.push(match ignore_value || ignore_lease {
+        true => Operation::PutKeepingExpiry {
+            key: key.clone(),
+            value: (!ignore_value).then_some(value),
+        },
         false => Operation::Put { key: key.clone(), value },
     });
     let expiry = match lease {
-        // `Rewrite` keeps the old lease, so remove the lease explicitly unless `ignore_lease` is
-        // set.
+        // Lease 0 asks to remove the key's old lease, unless `ignore_lease` is set. A plain `Put`
+        // removes the lease by itself. With `ignore_value` we used `PutKeepingExpiry` instead, so
+        // a separate operation must remove the lease.
         0 => (ignore_value && !ignore_lease).then_some(Expiry::Never),
         id => Some(Expiry::WithLease { id: id as u64 }),
     };
-    out.extend(expiry.map(|expiry| Operation::Expire { key: key.clone(), expiry }));
-    Ok(Layout::Put { key, reads_first: prev_kv, sets_expiry: expiry.is_some() })
+    store_operations.extend(expiry.map(|expiry| Operation::Expire { key: key.clone(), expiry }));
+    Ok(ResultLayout::Put { key, reads_prev_kv: prev_kv, sets_expiry: expiry.is_some() })
 }
 
 fn translate_compare(compare: kv_proto::Compare) -> Result<Compare, Status> {
     use CompareTarget::{Create, Lease, Mod, Value, Version};
 
-    let keys = convert::keys(&compare.key, &compare.range_end)?;
+    let keys = convert::key_or_range(&compare.key, &compare.range_end)?;
     let relation = match CompareResult::try_from(compare.result).map_err(Status::invalid)? {
         CompareResult::Equal => Relation::Equal,
         CompareResult::Greater => Relation::Greater,
@@ -176,108 +197,115 @@ fn translate_compare(compare: kv_proto::Compare) -> Result<Compare, Status> {
         _ => (0, Bytes::new()),
     };
     let field = match target {
-        Value => return Ok(Compare { keys, test: Test::Value(relation, value) }),
-        Version => Field::Version,
-        Create => Field::CreateRevision,
-        Mod => Field::ModRevision,
-        Lease => Field::Lease,
+        Value => return Ok(Compare { keys, predicate: Predicate::Value(relation, value) }),
+        Version => RecordField::Version,
+        Create => RecordField::CreateRevision,
+        Mod => RecordField::ModRevision,
+        Lease => RecordField::Lease,
     };
-    // The store's numbers are unsigned. With a negative operand, `>` becomes a test that is always
-    // true, and `<` a test that is always false.
-    let test = match relation {
-        Relation::Greater if number < 0 => Test::Number(field, Relation::Less, u64::MAX),
-        Relation::Less if number < 0 => Test::Number(field, Relation::Less, 0),
-        _ => Test::Number(field, relation, number as u64),
+    // etcd's operands are signed, but the store's numbers are unsigned. So replace a test like
+    // `> -1` by one that is always true, and a test like `< -1` by one that is always false.
+    let predicate = match relation {
+        Relation::Greater if number < 0 => Predicate::Number(field, Relation::Less, u64::MAX),
+        Relation::Less if number < 0 => Predicate::Number(field, Relation::Less, 0),
+        _ => Predicate::Number(field, relation, number as u64),
     };
-    Ok(Compare { keys, test })
+    Ok(Compare { keys, predicate })
 }
 
-fn is_change(result: &OperationResult) -> bool {
+fn changes_store(result: &OperationResult) -> bool {
     matches!(result, OperationResult::Put { .. } | OperationResult::Deleted { deleted: 1.. })
 }
 
 /// Translates the results of a store transaction to etcd responses, one result at a time.
-struct Results {
-    rest: vec::IntoIter<OperationResult>,
+struct ResponseBuilder {
+    remaining_results: vec::IntoIter<OperationResult>,
     /// The store's revision after the operations whose results have been translated so far.
     revision: u64,
     /// The revision after the whole transaction.
     final_revision: u64,
 }
 
-impl Results {
-    fn transaction(
+impl ResponseBuilder {
+    fn build_txn_response(
         &mut self,
-        branches: Branches,
+        branches: BranchLayouts,
         succeeded: bool,
         header: Option<ResponseHeader>,
     ) -> Result<TxnResponse, Status> {
         let branch = if succeeded { branches.then } else { branches.otherwise };
-        let responses =
-            branch.into_iter().map(|it| Ok(ResponseOp { response: Some(self.response(it)?) }));
+        let responses = branch
+            .into_iter()
+            .map(|it| Ok(ResponseOp { response: Some(self.build_response(it)?) }));
         Ok(TxnResponse { header, succeeded, responses: responses.collect::<Result<_, Status>>()? })
     }
 
-    fn response(&mut self, layout: Layout) -> Result<Response, Status> {
+    fn build_response(&mut self, layout: ResultLayout) -> Result<Response, Status> {
         Ok(match layout {
-            Layout::Get { key } => Response::ResponseRange(convert::get_response(
-                self.header(),
+            ResultLayout::Get { key } => Response::ResponseRange(convert::get_response(
+                self.operation_header(),
                 key,
                 self.take_record()?,
             )),
-            Layout::Query => {
-                Response::ResponseRange(convert::range_response(self.header(), self.take_listed()?))
-            }
-            Layout::Put { key, reads_first, sets_expiry } => {
-                let previous = if reads_first { self.take_record()? } else { None };
-                self.take()?;
+            ResultLayout::Query => Response::ResponseRange(convert::range_response(
+                self.operation_header(),
+                self.take_list_result()?,
+            )),
+            ResultLayout::Put { key, reads_prev_kv, sets_expiry } => {
+                let previous_record = if reads_prev_kv { self.take_record()? } else { None };
+                self.take_result()?;
                 if sets_expiry {
-                    self.take()?;
+                    self.take_result()?;
                 }
-                let prev_kv = previous.map(|record| convert::key_value((key, record)));
-                Response::ResponsePut(PutResponse { header: self.header(), prev_kv })
+                let prev_kv = previous_record.map(|record| convert::key_value((key, record)));
+                Response::ResponsePut(PutResponse { header: self.operation_header(), prev_kv })
             }
-            Layout::Delete { reads_first } => {
-                let previous = if reads_first { self.take_listed()?.items } else { Vec::new() };
-                let OperationResult::Deleted { deleted } = self.take()? else {
+            ResultLayout::Delete { reads_prev_kv } => {
+                let previous_items =
+                    if reads_prev_kv { self.take_list_result()?.items } else { Vec::new() };
+                let OperationResult::Deleted { deleted } = self.take_result()? else {
                     return Err(unexpected_answer());
                 };
                 Response::ResponseDeleteRange(DeleteRangeResponse {
-                    header: self.header(),
+                    header: self.operation_header(),
                     deleted: deleted as i64,
-                    prev_kvs: previous.into_iter().map(convert::key_value).collect(),
+                    prev_kvs: previous_items.into_iter().map(convert::key_value).collect(),
                 })
             }
-            Layout::Transaction(branches) => {
-                let OperationResult::Transaction { succeeded, .. } = self.take()? else {
+            ResultLayout::Transaction(branches) => {
+                let OperationResult::Transaction { succeeded, .. } = self.take_result()? else {
                     return Err(unexpected_answer());
                 };
                 let header = Some(ResponseHeader::default());
-                Response::ResponseTxn(self.transaction(branches, succeeded, header)?)
+                Response::ResponseTxn(self.build_txn_response(branches, succeeded, header)?)
             }
         })
     }
 
-    fn take(&mut self) -> Result<OperationResult, Status> {
-        let result = self.rest.next().ok_or_else(unexpected_answer)?;
-        if is_change(&result) {
+    fn take_result(&mut self) -> Result<OperationResult, Status> {
+        let result = self.remaining_results.next().ok_or_else(unexpected_answer)?;
+        if changes_store(&result) {
             self.revision = self.final_revision;
         }
         Ok(result)
     }
 
     fn take_record(&mut self) -> Result<Option<Record>, Status> {
-        let OperationResult::Got(record) = self.take()? else { return Err(unexpected_answer()) };
+        let OperationResult::Got(record) = self.take_result()? else {
+            return Err(unexpected_answer());
+        };
         Ok(record)
     }
 
-    fn take_listed(&mut self) -> Result<Listed, Status> {
-        let OperationResult::Listed(listed) = self.take()? else { return Err(unexpected_answer()) };
+    fn take_list_result(&mut self) -> Result<ListResult, Status> {
+        let OperationResult::Listed(listed) = self.take_result()? else {
+            return Err(unexpected_answer());
+        };
         Ok(*listed)
     }
 
     /// The header for the response to one operation of the transaction. It has only the revision.
-    fn header(&self) -> Option<ResponseHeader> {
+    fn operation_header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.revision as i64, ..Default::default() })
     }
 }

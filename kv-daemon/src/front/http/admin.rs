@@ -9,13 +9,13 @@ use serde_json::json;
 use warp::http::StatusCode;
 
 use crate::front::http::reply::{self, Problem, Response};
-use crate::front::http::request::{Refused, RequestContext, bad_param};
-use crate::observe::prometheus::Text;
+use crate::front::http::request::{HttpError, RequestContext, bad_param};
+use crate::observe::prometheus::MetricsWriter;
 use crate::observe::{metrics, status};
 use kv_service::request::{Failure, Reason};
 
-pub async fn health(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let health = status::health(context.node);
     let status = if health.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok(reply::json(status, &health, context.pretty))
@@ -23,8 +23,8 @@ pub async fn health(mut context: RequestContext<'_>) -> Result<Response, Refused
 
 /// `GET /livez`: the liveness probe. It does not depend on a quorum, because a network partition
 /// would then make an orchestrator restart every node.
-pub async fn livez(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn livez(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     Ok(match status::fatal_failure(context.node) {
         None => reply::text(StatusCode::OK, "ok\n"),
         Some(why) => reply::text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
@@ -32,70 +32,74 @@ pub async fn livez(mut context: RequestContext<'_>) -> Result<Response, Refused>
 }
 
 /// `GET /readyz`: whether clients should be sent to this node. `?exclude=` skips the named checks,
-/// `?noleader` skips the check for a leader, `?sync` adds a linearizable read, `?verbose` lists all
-/// checks.
-pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+/// `?noleader` skips the check for a leader, `?sync` also checks that a linearizable read succeeds,
+/// and `?verbose` lists all checks instead of only the failed ones.
+pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let verbose = context.params.take_flag("verbose")?;
-    let no_leader = context.params.take_flag("noleader")?;
-    let sync = context.params.take_flag("sync")?;
-    let excluded = context.params.take_text("exclude")?.unwrap_or_default();
-    context.refuse_more_params_or_conditions()?;
+    let skips_leader_check = context.params.take_flag("noleader")?;
+    let adds_read_check = context.params.take_flag("sync")?;
+    let excluded_names = context.params.take_text("exclude")?.unwrap_or_default();
+    context.refuse_unknown_params_and_conditions()?;
 
     let mut checks = status::checks(context.node);
     let mut skipped_checks: Vec<&str> =
-        excluded.split(',').filter(|name| !name.is_empty()).collect();
+        excluded_names.split(',').filter(|name| !name.is_empty()).collect();
     if let Some(name) = skipped_checks.iter().find(|name| checks.iter().all(|c| c.name != **name)) {
         return Err(bad_param(format!("`exclude`: there is no check `{name}`")));
     }
-    skipped_checks.extend(no_leader.then_some("leader"));
+    skipped_checks.extend(skips_leader_check.then_some("leader"));
     checks.retain(|check| !skipped_checks.contains(&check.name));
-    if sync {
-        let fault = match context.node.serving() {
+    if adds_read_check {
+        let problem = match context.node.raft_parts() {
             None => Some("not started yet".to_owned()),
-            Some(serving) => {
-                let barrier = serving.handle.read_barrier(Some(context.deadline)).await;
+            Some(raft_parts) => {
+                let barrier = raft_parts.handle.read_barrier(Some(context.deadline)).await;
                 barrier.err().map(|why| format!("not confirmed by a leader: {why:?}"))
             }
         };
-        checks.push(status::Check { name: "sync", fault });
+        checks.push(status::Check { name: "sync", problem });
     }
-    let ready = checks.iter().all(|check| check.fault.is_none());
-    let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let is_ready = checks.iter().all(|check| check.problem.is_none());
+    let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut text = String::new();
-    for check in checks.iter().filter(|check| verbose || check.fault.is_some()) {
-        match &check.fault {
+    for check in checks.iter().filter(|check| verbose || check.problem.is_some()) {
+        match &check.problem {
             None => text.push_str(&format!("[+]{} ok\n", check.name)),
-            Some(fault) => text.push_str(&format!("[-]{} failed: {fault}\n", check.name)),
+            Some(problem) => text.push_str(&format!("[-]{} failed: {problem}\n", check.name)),
         }
     }
-    text.push_str(if ready { "ok\n" } else { "not ready\n" });
+    text.push_str(if is_ready { "ok\n" } else { "not ready\n" });
     Ok(reply::text(status, text))
 }
 
-pub async fn cluster_status(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
-    let serving = context.serving()?;
-    Ok(reply::json(StatusCode::OK, &status::cluster(context.node, serving), context.pretty))
+pub async fn cluster_status(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let raft_parts = context.require_serving()?;
+    Ok(reply::json(
+        StatusCode::OK,
+        &status::cluster_status(context.node, raft_parts),
+        context.pretty,
+    ))
 }
 
-pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     #[derive(Serialize)]
-    struct Leader<'a> {
+    struct LeaderResponse<'a> {
         id: &'a str,
         node_id: String,
         address: &'a str,
         url: String,
         term: u64,
     }
-    context.refuse_more_params_or_conditions()?;
-    let status = context.serving()?.handle.status();
+    context.refuse_unknown_params_and_conditions()?;
+    let status = context.require_serving()?.handle.status();
     let member = status.leader().and_then(|id| status.core.membership.member(id).map(|m| (id, m)));
     let Some((id, member)) = member else {
-        return Err(Failure::without_outcome(Reason::NoLeader).into());
+        return Err(Failure::from_reason(Reason::NoLeader).into());
     };
-    let leader = Leader {
+    let leader = LeaderResponse {
         id: &member.name,
-        node_id: status::hex(id),
+        node_id: status::node_id_hex(id),
         address: &member.address,
         url: context.node.tls.url(&member.address),
         term: status.core.term.0,
@@ -104,35 +108,35 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, Refused
 }
 
 /// `POST /cluster/snapshot`: takes a snapshot now and compacts the log.
-pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     #[derive(Serialize)]
-    struct Taken {
+    struct SnapshotResponse {
         index: u64,
         bytes: u64,
         took_ms: u128,
     }
-    context.refuse_more_params_or_conditions()?;
-    let serving = context.serving()?;
+    context.refuse_unknown_params_and_conditions()?;
+    let raft_parts = context.require_serving()?;
     let started = Instant::now();
     let deadline = tokio::time::Instant::from_std(context.deadline);
-    let taken = tokio::time::timeout_at(deadline, serving.handle.snapshot_now()).await;
-    let failure = match taken {
+    let result = tokio::time::timeout_at(deadline, raft_parts.handle.snapshot_now()).await;
+    let failure = match result {
         Ok(Ok(meta)) => {
-            let taken = Taken {
+            let body = SnapshotResponse {
                 index: meta.position.index.0,
                 bytes: meta.body_bytes,
                 took_ms: started.elapsed().as_millis(),
             };
-            return Ok(reply::json(StatusCode::OK, &taken, context.pretty));
+            return Ok(reply::json(StatusCode::OK, &body, context.pretty));
         }
         Ok(Err(SnapshotFailure::NothingNew)) => {
             // The newest snapshot is up to date, so the request has succeeded.
-            let index = serving.handle.status().core.snapshot.index.0;
-            let taken = Taken { index, bytes: 0, took_ms: 0 };
-            return Ok(reply::json(StatusCode::OK, &taken, context.pretty));
+            let index = raft_parts.handle.status().core.snapshot.index.0;
+            let body = SnapshotResponse { index, bytes: 0, took_ms: 0 };
+            return Ok(reply::json(StatusCode::OK, &body, context.pretty));
         }
         Ok(Err(failure)) => failure,
-        Err(_) => return Err(Failure::without_outcome(Reason::Deadline).into()),
+        Err(_) => return Err(Failure::from_reason(Reason::Deadline).into()),
     };
     Err(match failure {
         SnapshotFailure::InProgress => Problem::new(
@@ -141,8 +145,8 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refus
             "a snapshot is being written",
             "Wait for it to finish.",
         )
-        .retry(std::time::Duration::from_secs(1)),
-        SnapshotFailure::Restoring => Failure::without_outcome(Reason::Restoring).into(),
+        .with_retry_after(std::time::Duration::from_secs(1)),
+        SnapshotFailure::Restoring => Failure::from_reason(Reason::Restoring).into(),
         SnapshotFailure::Failed(why) => Problem::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             "snapshot",
@@ -150,28 +154,28 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refus
             format!("{why}."),
         ),
         SnapshotFailure::Stopped | SnapshotFailure::NothingNew => {
-            Failure::without_outcome(Reason::ShuttingDown).into()
+            Failure::from_reason(Reason::ShuttingDown).into()
         }
     })
 }
 
-pub async fn metrics(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
-    let mut text = Text::default();
-    metrics::write(context.node, &mut text);
-    context.api.metrics.write(&mut text);
-    context.api.shared.etcd_calls.write(&mut text);
-    Ok(reply::with_type(StatusCode::OK, &reply::PROMETHEUS, text.finish()))
+pub async fn metrics(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let mut writer = MetricsWriter::default();
+    metrics::write(context.node, &mut writer);
+    context.api.metrics.write(&mut writer);
+    context.api.shared.etcd_call_metrics.write_metrics(&mut writer);
+    Ok(reply::with_content_type(StatusCode::OK, &reply::PROMETHEUS, writer.finish()))
 }
 
 /// `GET /config`: the settings, the name of the cluster, and the epoch (version) of its shard map.
-pub async fn config(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn config(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     Ok(reply::json(StatusCode::OK, &status::config(context.node), context.pretty))
 }
 
-pub async fn version(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn version(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let version = json!({
         "name": env!("CARGO_PKG_NAME"),
         "version": env!("CARGO_PKG_VERSION"),

@@ -1,5 +1,5 @@
 //! The body of `PUT /api/v1/kv/{key}`: JSON with the value in base64, which is the format that
-//! older clients send. The paths below `/api/v1` have no handlers of their own:
+//! older clients send. The paths under `/api/v1` have no handlers of their own:
 //! [`super::routes::find`] maps them to the normal routes.
 
 use base64::Engine;
@@ -8,29 +8,30 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use super::keys::SMALL_VALUE_BYTES_MAX;
-use super::request::{Refused, RequestContext, bad_param, parse_json};
-use crate::connection::body::{Body, BodyFault};
+use super::request::{HttpError, RequestContext, bad_param, parse_json};
+use crate::connection::body::{Body, BodyError};
 
 /// Reads a JSON body with the fields `value` and, optionally, `key`. The returned `Body` holds the
 /// decoded value instead of the JSON.
-pub async fn read_value(context: &mut RequestContext<'_>, key: &Bytes) -> Result<Body, Refused> {
+pub async fn read_value(context: &mut RequestContext<'_>, key: &Bytes) -> Result<Body, HttpError> {
     let bytes_max = context.node.value_bytes_max;
-    // A value grows by a third in base64, and the body may also contain the key.
-    let mut body = context.body(2 * bytes_max + (8 << 10)).await?;
+    // The body may be larger than the value: base64 adds a third, and the body may also contain
+    // the key.
+    let mut body = context.read_body(2 * bytes_max + (8 << 10)).await?;
     body.bytes = if body.bytes.len() <= SMALL_VALUE_BYTES_MAX {
-        value_of(&body.bytes, key)?
+        parse_value(&body.bytes, key)?
     } else {
         let (json, key) = (body.bytes.clone(), key.clone());
-        context.api.shared.in_background(async move { value_of(&json, &key) }).await?
+        context.api.shared.run_in_background(async move { parse_value(&json, &key) }).await?
     };
     if bytes_max < body.bytes.len() as u64 {
-        return Err(BodyFault::TooLarge { bytes_max }.into());
+        return Err(BodyError::TooLarge { bytes_max }.into());
     }
     Ok(body)
 }
 
 /// Extracts the value from the JSON body of a `PUT`. A key named in the body must equal `key`.
-fn value_of(json: &[u8], key: &[u8]) -> Result<Bytes, Refused> {
+fn parse_value(json: &[u8], key: &[u8]) -> Result<Bytes, HttpError> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Fields {
@@ -38,7 +39,7 @@ fn value_of(json: &[u8], key: &[u8]) -> Result<Bytes, Refused> {
         value: String,
     }
     let body: Fields = parse_json(json, r#"{"value":"SGk="}"#)?;
-    if body.key.is_some_and(|named| named.as_bytes() != key) {
+    if body.key.is_some_and(|body_key| body_key.as_bytes() != key) {
         return Err(bad_param("`key` does not match the key in the path".to_owned()));
     }
     let value = STANDARD.decode(body.value);

@@ -1,4 +1,5 @@
-//! `GET /backup`: the whole store of this cluster as a file (`kv_service::backup`).
+//! `GET /backup`: sends the whole store of this cluster as a file. `kv_service::backup` defines
+//! the file format.
 
 use std::convert::Infallible;
 
@@ -9,17 +10,17 @@ use warp::http::header::{CONTENT_TYPE, ETAG};
 
 use super::condition;
 use super::reply::Response;
-use super::request::{Refused, RequestContext};
+use super::request::{HttpError, RequestContext};
 use kv_client::headers::REVISION;
 
-static BACKUP: HeaderValue = HeaderValue::from_static("application/vnd.kv.backup");
+static BACKUP_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/vnd.kv.backup");
 
-pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let (revision, pieces) = context.api.shared.backup(context.deadline).await?;
     let mut response = warp::reply::stream(pieces.map(Ok::<_, Infallible>)).into_response();
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, BACKUP.clone());
+    headers.insert(CONTENT_TYPE, BACKUP_CONTENT_TYPE.clone());
     headers.insert(ETAG, condition::etag(revision));
     headers.insert(&REVISION, HeaderValue::from(revision));
     Ok(response)

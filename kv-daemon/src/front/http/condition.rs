@@ -20,8 +20,8 @@ pub fn etag(revision: u64) -> HeaderValue {
     HeaderValue::from_bytes(text).expect("digits and quotes are visible ASCII")
 }
 
-/// The condition of a write, from its headers and its `?cas=` (compare-and-swap). `cas` is the
-/// revision that the key must have; 0 means that the key must not exist.
+/// The condition of a write, from its headers and its query parameter `cas` (compare-and-swap).
+/// `cas` is the revision that the key must have; 0 means that the key must not exist.
 pub fn from_write_request(headers: &HeaderMap, cas: Option<u64>) -> Result<Condition, BadParam> {
     let condition = from_headers(headers)?;
     match cas {
@@ -40,23 +40,26 @@ pub fn from_write_request(headers: &HeaderMap, cas: Option<u64>) -> Result<Condi
 }
 
 pub fn from_headers(headers: &HeaderMap) -> Result<Condition, BadParam> {
-    let mut conditions = headers.keys().filter(|name| name.as_str().starts_with("if-")).peekable();
-    if conditions.peek().is_none() {
+    let mut conditional_headers =
+        headers.keys().filter(|name| name.as_str().starts_with("if-")).peekable();
+    if conditional_headers.peek().is_none() {
         return Ok(Condition::default());
     }
-    if let Some(name) = conditions.find(|name| **name != IF_MATCH && **name != IF_NONE_MATCH) {
+    if let Some(name) =
+        conditional_headers.find(|name| **name != IF_MATCH && **name != IF_NONE_MATCH)
+    {
         return Err(BadParam(format!("`{name}` is not supported; use If-Match or If-None-Match")));
     }
-    // RFC 9110: If-Match compares strongly (a weak tag matches nothing), If-None-Match weakly.
+    // RFC 9110: a weak ETag such as `W/"7"` never matches in If-Match, but can in If-None-Match.
     Ok(Condition {
-        if_match: parse_tags(headers, IF_MATCH, false)?,
-        if_none_match: parse_tags(headers, IF_NONE_MATCH, true)?,
+        if_match: parse_etag_header(headers, IF_MATCH, false)?,
+        if_none_match: parse_etag_header(headers, IF_NONE_MATCH, true)?,
         retry_key: None,
     })
 }
 
 /// Refuses conditional headers, for requests that do not support them.
-pub fn refuse(headers: &HeaderMap) -> Result<(), BadParam> {
+pub fn refuse_conditional_headers(headers: &HeaderMap) -> Result<(), BadParam> {
     match headers.keys().find(|name| name.as_str().starts_with("if-")) {
         None => Ok(()),
         Some(name) => {
@@ -74,7 +77,7 @@ pub fn matches(wanted: &RevisionMatch, revision: Option<u64>) -> bool {
     }
 }
 
-fn parse_tags(
+fn parse_etag_header(
     headers: &HeaderMap,
     name: warp::http::HeaderName,
     accepts_weak: bool,
@@ -116,26 +119,26 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_quoted_revisions() {
+    fn etags_are_quoted_revisions() {
         assert_eq!(if_match("\"7\""), revisions(&[7]));
         assert_eq!(if_match("\"7\", \"9\""), revisions(&[7, 9]));
         assert_eq!(if_match("*"), Ok(Some(RevisionMatch::Any)));
         assert_eq!(if_match("\"abc\""), revisions(&[]));
         assert_eq!(if_match("\"07\""), revisions(&[]));
-        for wrong in ["7", "\"7", "\"7\" \"8\"", "\"7\",", "*, \"7\"", "w/\"7\""] {
-            assert!(if_match(wrong).unwrap_err().0.contains("in quotes"), "{wrong}");
+        for malformed in ["7", "\"7", "\"7\" \"8\"", "\"7\",", "*, \"7\"", "w/\"7\""] {
+            assert!(if_match(malformed).unwrap_err().0.contains("in quotes"), "{malformed}");
         }
     }
 
     #[test]
-    fn weak_tags_match_only_in_if_none_match() {
+    fn weak_etags_match_only_in_if_none_match() {
         assert_eq!(if_match("W/\"7\""), revisions(&[]));
         let condition = from_headers(&headers(&[("if-none-match", "W/\"7\"")])).unwrap();
         assert_eq!(condition.if_none_match, Some(RevisionMatch::Revisions(vec![7])));
     }
 
     #[test]
-    fn several_lines_are_one_list() {
+    fn repeated_header_lines_form_one_list() {
         let lines = headers(&[("if-match", "\"1\""), ("if-match", "\"2\"")]);
         assert_eq!(
             from_headers(&lines).unwrap().if_match,
@@ -145,28 +148,33 @@ mod tests {
 
     #[test]
     fn cas_is_a_condition_and_zero_means_create() {
-        let none = HeaderMap::new();
-        assert_eq!(from_write_request(&none, None).unwrap(), Condition::default());
+        let no_headers = HeaderMap::new();
+        assert_eq!(from_write_request(&no_headers, None).unwrap(), Condition::default());
         assert_eq!(
-            from_write_request(&none, Some(0)).unwrap().if_none_match,
+            from_write_request(&no_headers, Some(0)).unwrap().if_none_match,
             Some(RevisionMatch::Any)
         );
-        let seven = from_write_request(&none, Some(7)).unwrap();
-        assert_eq!(seven.if_match, Some(RevisionMatch::Revisions(vec![7])));
-        let both = headers(&[("if-match", "*")]);
-        assert!(from_write_request(&both, Some(7)).unwrap_err().0.contains("not both"));
+        let at_revision_7 = from_write_request(&no_headers, Some(7)).unwrap();
+        assert_eq!(at_revision_7.if_match, Some(RevisionMatch::Revisions(vec![7])));
+        let if_match_any = headers(&[("if-match", "*")]);
+        assert!(from_write_request(&if_match_any, Some(7)).unwrap_err().0.contains("not both"));
     }
 
     #[test]
     fn unknown_conditions_are_refused_by_name() {
-        let since = headers(&[("if-unmodified-since", "Sat, 29 Oct 1994 19:43:31 GMT")]);
-        assert!(from_headers(&since).unwrap_err().0.contains("if-unmodified-since"));
-        assert!(refuse(&headers(&[("if-match", "*")])).unwrap_err().0.contains("if-match"));
-        assert!(refuse(&headers(&[("accept", "*/*")])).is_ok());
+        let unsupported = headers(&[("if-unmodified-since", "Sat, 29 Oct 1994 19:43:31 GMT")]);
+        assert!(from_headers(&unsupported).unwrap_err().0.contains("if-unmodified-since"));
+        assert!(
+            refuse_conditional_headers(&headers(&[("if-match", "*")]))
+                .unwrap_err()
+                .0
+                .contains("if-match")
+        );
+        assert!(refuse_conditional_headers(&headers(&[("accept", "*/*")])).is_ok());
     }
 
     #[test]
-    fn tags_match_their_revision_and_never_a_missing_key() {
+    fn etags_match_their_revision_and_never_a_missing_key() {
         assert!(!matches(&RevisionMatch::Any, None));
         assert!(matches(&RevisionMatch::Any, Some(3)));
         assert!(matches(&RevisionMatch::Revisions(vec![1, 3]), Some(3)));

@@ -14,22 +14,22 @@ use warp::http::{Method, StatusCode};
 
 use super::leader_request::LeaderRequest;
 use super::reply::{self, Problem, Response};
-use super::request::{Refused, RequestContext, bad_param, internal};
+use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use kv_service::request::{Failure, Reason};
 use kv_service::store::LogCommand;
 use raft_core::proposals::Outcome;
 use raft_core::types::Index;
 
-/// How often `show` checks whether this node has applied the checkpoint entry.
+/// How often `get_digest` checks whether this node has applied the checkpoint entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// `POST /cluster/digest`
-pub async fn begin(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
-    let (serving, deadline) = (context.serving()?, context.deadline);
+pub async fn create_checkpoint(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let (serving, deadline) = (context.require_serving()?, context.deadline);
     let hops = context.origin()?.hops;
-    let (path, flag, body) = ("/cluster/digest", None, Bytes::new());
-    let request = LeaderRequest { method: Method::POST, path, flag, body, hops, deadline };
+    let (path, query_flag, body) = ("/cluster/digest", None, Bytes::new());
+    let request = LeaderRequest { method: Method::POST, path, query_flag, body, hops, deadline };
     if let Some(response) = request.forward(context.node, serving, context.headers).await? {
         return Ok(response);
     }
@@ -43,32 +43,32 @@ pub async fn begin(mut context: RequestContext<'_>) -> Result<Response, Refused>
             "the leader did not confirm the new entry",
             "Try again; GET /health of the leader shows whether something is wrong.",
         )
-        .retry(Duration::from_secs(1))),
+        .with_retry_after(Duration::from_secs(1))),
     }
 }
 
 /// `GET /cluster/digest?index=`
-pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn get_digest(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let index = context.params.take_number("index")?;
-    context.refuse_more_params_or_conditions()?;
+    context.refuse_unknown_params_and_conditions()?;
     let index = index.ok_or_else(|| bad_param("pass the `index` that POST returned".to_owned()))?;
-    let (serving, index) = (context.serving()?, Index(index));
+    let (serving, index) = (context.require_serving()?, Index(index));
     let store = loop {
-        let applied = serving.handle.status().core.applied;
-        match serving.store.take_checkpoint(index) {
+        let applied_index = serving.handle.status().core.applied;
+        match serving.store.remove_checkpoint(index) {
             Some(store) => break store,
-            None if index <= applied => {
+            None if index <= applied_index => {
                 return Err(Problem::no_digest(index.0));
             }
             None if context.deadline <= Instant::now() => {
-                return Err(Failure::without_outcome(Reason::Deadline).into());
+                return Err(Failure::from_reason(Reason::Deadline).into());
             }
             None => sleep(POLL_INTERVAL).await,
         }
     };
     let revision = store.revision();
     let digest =
-        tokio::task::spawn_blocking(move || store.digest()).await.map_err(|_| internal())?;
+        tokio::task::spawn_blocking(move || store.digest()).await.map_err(|_| internal_error())?;
     let json =
         json!({ "index": index.0, "revision": revision, "digest": format!("{digest:016x}") });
     Ok(reply::json(StatusCode::OK, &json, context.pretty))

@@ -13,11 +13,11 @@ use warp::{Filter, Rejection};
 
 use super::redirect;
 use super::reply::{self, Problem, ProblemContext, Response};
-use super::request::{HttpApi, Refused, RequestContext, bad_param, has_only_common_headers};
+use super::request::{HttpApi, HttpError, RequestContext, bad_param, has_only_basic_headers};
 use super::routes::{self, Permission, Route};
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
-use crate::connection::tls::{Caller, ONLY_FOR_NODES};
-use crate::front::access::{Access, Role, audit};
+use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
+use crate::front::access::{Access, Role, write_audit_log};
 use kv_client::headers::{EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
 use kv_service::params::{BadParam, Params};
@@ -27,7 +27,7 @@ use kv_service::units::parse_duration;
 /// The longest `?timeout=`. A higher limit would keep abandoned requests in memory for longer.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The warp filter for the requests of clients.
+/// The warp filter that handles client requests.
 pub fn client_filter(
     api: Arc<HttpApi>,
 ) -> impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static {
@@ -42,12 +42,12 @@ pub fn client_filter(
             let api = Arc::clone(&api);
             async move {
                 let body = std::pin::pin!(TryStreamExt::map_ok(body, into_bytes));
-                answer(&api, &method, (path.as_str(), &query), &headers, caller, body).await
+                handle_request(&api, &method, (path.as_str(), &query), &headers, caller, body).await
             }
         })
 }
 
-async fn answer<'a>(
+async fn handle_request<'a>(
     api: &'a Arc<HttpApi>,
     method: &'a Method,
     (path, query): (&'a str, &'a str),
@@ -55,53 +55,60 @@ async fn answer<'a>(
     caller: Option<Caller>,
     body: Pin<&'a mut BodyStream<'a>>,
 ) -> Response {
-    let start = Instant::now();
-    let _inflight = api.metrics.begin();
-    let found = routes::find(path);
-    let (mut pretty, mut client) = (false, None);
-    let request = IncomingRequest { found, path, query, headers, caller, body, start };
-    let result = match dispatch(api, method, request, &mut pretty, &mut client) {
-        Ok(answer) => answer.await.and_then(|response| reserve_memory(api, method, response)),
-        Err(refused) => Err(refused),
+    let received_at = Instant::now();
+    let _inflight = api.metrics.begin_request();
+    let route_match = routes::find(path);
+    let (mut pretty, mut access) = (false, None);
+    let request = IncomingRequest { route_match, path, query, headers, caller, body, received_at };
+    let result = match dispatch(api, method, request, &mut pretty, &mut access) {
+        Ok(response_future) => {
+            response_future.await.and_then(|response| reserve_memory(api, method, response))
+        }
+        Err(error) => Err(error),
     };
     let mut response = result.unwrap_or_else(|mut problem| {
         // Tell the client whether a failed write was applied. If the error does not state an
         // outcome yet, it occurred before the write was proposed, so the write was not applied. The
         // exception is an internal error, after which the outcome is unknown.
         let is_write_method = !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
-        if is_write_method && found.is_some_and(|(route, _)| route.accesses_keys) {
+        if is_write_method && route_match.is_some_and(|(route, _)| route.accesses_keys) {
             let is_internal_error = problem.status == StatusCode::INTERNAL_SERVER_ERROR;
             let outcome = if is_internal_error { Outcome::Unknown } else { Outcome::NotApplied };
             problem.outcome.get_or_insert(outcome);
         }
         let mut response = problem.into_response(&ProblemContext::of(&api.shared.node), pretty);
-        // `x-requested-with` marks a request from a script in a web page. The script asks the user
-        // for the token. Offer only `Bearer`, because `Basic` would open the browser's login
-        // dialog.
+        // A 401 response normally offers `Basic` authentication, which makes a browser open its
+        // login dialog. A script in a web page asks the user for the token itself, and does not
+        // want that dialog. So offer only `Bearer` to scripts, which send `x-requested-with`.
         if response.status() == StatusCode::UNAUTHORIZED && headers.contains_key("x-requested-with")
         {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response
     });
-    if let (Some((route, _)), Some(caller)) = (found, caller)
+    if let (Some((route, _)), Some(caller)) = (route_match, caller)
         && is_audited(route, method)
     {
         let (separator, status) = (if query.is_empty() { "" } else { "?" }, response.status());
-        audit(
+        write_audit_log(
             caller,
-            client.as_deref(),
+            access.as_deref(),
             format_args!("{method} {path}{separator}{query}: {status}"),
         );
     }
-    api.metrics.record(found.map(|(route, _)| route), method, response.status(), start.elapsed());
-    add_headers(api, response.headers_mut());
+    api.metrics.record(
+        route_match.map(|(route, _)| route),
+        method,
+        response.status(),
+        received_at.elapsed(),
+    );
+    add_common_headers(api, response.headers_mut());
     response
 }
 
 struct IncomingRequest<'a> {
-    /// The result of [`routes::find`].
-    found: Option<(&'static Route, &'a str)>,
+    /// The route that matches the path, and the path parameter, such as the key in `/kv/{key}`.
+    route_match: Option<(&'static Route, &'a str)>,
     path: &'a str,
     query: &'a str,
     headers: &'a HeaderMap,
@@ -109,43 +116,44 @@ struct IncomingRequest<'a> {
     /// requests that need no access check.
     caller: Option<Caller>,
     body: Pin<&'a mut BodyStream<'a>>,
-    start: Instant,
+    received_at: Instant,
 }
 
-/// Calls the handler of a request, or refuses the request if there is none. `pretty` and `client`
-/// are out-parameters, because [`answer`] needs them even if the request fails. `client` is set
+/// Calls the handler of a request, or refuses the request if it has no handler or is not allowed.
+/// `pretty` (whether to indent JSON) and `access` (the rights of the client's token) are
+/// out-parameters, because [`handle_request`] needs them even if the request fails. `access` is set
 /// only if the request needs a token.
 fn dispatch<'a>(
     api: &'a Arc<HttpApi>,
     method: &Method,
     request: IncomingRequest<'a>,
     pretty: &mut bool,
-    client: &mut Option<Arc<Access>>,
-) -> Result<routes::ResponseFuture<'a>, Refused> {
-    let IncomingRequest { found, path, query, headers, caller, body, start } = request;
-    let (route, path_param) = found.ok_or_else(|| Problem::no_route(path))?;
+    access: &mut Option<Arc<Access>>,
+) -> Result<routes::ResponseFuture<'a>, HttpError> {
+    let IncomingRequest { route_match, path, query, headers, caller, body, received_at } = request;
+    let (route, path_param) = route_match.ok_or_else(|| Problem::no_route(path))?;
     if let Some(caller) = caller {
-        authorize(api, route.required_permission(method.as_str()), caller, headers, client)?;
+        authorize(api, route.required_permission(method.as_str()), caller, headers, access)?;
     }
     // A stopping node refuses only new requests. Requests in progress are completed.
     if route.accesses_keys && api.shared.node.is_stopping() {
-        return Err(Failure::without_outcome(Reason::ShuttingDown).into());
+        return Err(Failure::from_reason(Reason::ShuttingDown).into());
     }
     let Some(handler) = route.handler(method.as_str()) else {
-        let allow = route.allow();
+        let allowed_methods = route.allow_header();
         if *method != Method::OPTIONS {
-            return Err(Problem::wrong_method(method.as_str(), allow));
+            return Err(Problem::wrong_method(method.as_str(), allowed_methods));
         }
         let mut response = reply::empty(StatusCode::NO_CONTENT);
-        response.headers_mut().insert(ALLOW, allow);
+        response.headers_mut().insert(ALLOW, allowed_methods);
         return Ok(Box::pin(std::future::ready(Ok(response))));
     };
     let mut params = Params::parse(query)?;
     *pretty = params.take_flag("pretty")?;
-    let deadline = start + timeout(route, &mut params)?;
+    let deadline = received_at + take_timeout(route, &mut params)?;
     let node = &*api.shared.node;
     let pretty = *pretty;
-    let has_only_common_headers = has_only_common_headers(headers);
+    let can_skip_header_lookups = has_only_basic_headers(headers);
     let encoding = match path.starts_with(routes::API_V1) {
         true => ValueEncoding::Base64,
         false => ValueEncoding::Text,
@@ -154,18 +162,18 @@ fn dispatch<'a>(
         api,
         node,
         headers,
-        has_only_common_headers,
+        can_skip_header_lookups,
         path_param,
         params,
         deadline,
         pretty,
         encoding,
-        access: client.clone(),
+        access: access.clone(),
         body_stream: body,
     };
     let writes_key = matches!(*method, Method::PUT | Method::DELETE) && route.path == "/kv/{key}";
     if writes_key
-        && redirect::is_wanted(&mut context)?
+        && redirect::is_requested(&mut context)?
         && let Some(response) = redirect::to_leader(&context, path, query)
     {
         return Ok(Box::pin(std::future::ready(Ok(response))));
@@ -173,24 +181,24 @@ fn dispatch<'a>(
     Ok(handler(context))
 }
 
-/// Refuses the request if the caller lacks the `needed` permission. If the request needs a token,
-/// stores the token's rights in `client`, so that the handler can check access to the keys.
+/// Refuses the request if the caller lacks the `required` permission. If the request needs a token,
+/// stores the token's rights in `access`, so that the handler can check access to the keys.
 fn authorize(
     api: &HttpApi,
-    needed: Permission,
+    required: Permission,
     caller: Caller,
     headers: &HeaderMap,
-    client: &mut Option<Arc<Access>>,
-) -> Result<(), Refused> {
-    if needed == Permission::Node && !caller.may_act_as_node {
-        let (title, detail) = ONLY_FOR_NODES;
+    access: &mut Option<Arc<Access>>,
+) -> Result<(), HttpError> {
+    if required == Permission::Node && !caller.may_use_node_routes {
+        let (title, detail) = ONLY_FOR_NODES_ERROR;
         return Err(Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail));
     }
-    let Some(tokens) = api.shared.tokens.as_ref().filter(|_| !caller.is_node) else {
+    let Some(tokens) = api.shared.tokens.as_ref().filter(|_| !caller.has_node_certificate) else {
         return Ok(());
     };
-    let Permission::Role(role) = needed else { return Ok(()) };
-    Ok(client.insert(tokens.get().authenticate(headers.get(AUTHORIZATION))?).check_role(role)?)
+    let Permission::Role(role) = required else { return Ok(()) };
+    Ok(access.insert(tokens.get().authenticate(headers.get(AUTHORIZATION))?).check_role(role)?)
 }
 
 /// Whether a request is written to the audit log: it needs the admin role, or deletes a key range.
@@ -199,13 +207,14 @@ fn is_audited(route: &Route, method: &Method) -> bool {
         || (*method == Method::DELETE && route.path == "/kv")
 }
 
-/// Reserves memory for a large response, because the client may take long to read it. The answer to
-/// a write is sent even if there is no memory left, because the write has been applied.
+/// Counts a large JSON response against the memory budget, because the client may take long to read
+/// it. If the budget is exhausted, a GET or HEAD request is refused. The answer to a write is sent
+/// anyway, because the write has already been applied.
 fn reserve_memory(
     api: &HttpApi,
     method: &Method,
     mut response: Response,
-) -> Result<Response, Refused> {
+) -> Result<Response, HttpError> {
     let bytes = response.body().size_hint().lower();
     if SMALL_BODY_BYTES < bytes && response.headers().get(CONTENT_TYPE) == Some(&reply::JSON) {
         let memory = match api.shared.response_budget.reserve(bytes) {
@@ -222,9 +231,9 @@ fn reserve_memory(
     Ok(response)
 }
 
-fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> {
+fn take_timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, HttpError> {
     let Some(text) = params.take_text("timeout")? else {
-        return Ok(route.timeout);
+        return Ok(route.default_timeout);
     };
     match parse_duration(&text).map_err(BadParam)? {
         Duration::ZERO => Err(bad_param("`timeout` must be longer than zero".to_owned())),
@@ -236,12 +245,14 @@ fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> 
 }
 
 /// Adds the headers that every response carries.
-fn add_headers(api: &HttpApi, headers: &mut HeaderMap) {
-    // With so few headers, a linear search is faster than a hash lookup.
+fn add_common_headers(api: &HttpApi, headers: &mut HeaderMap) {
+    // A response has only a few headers, so a linear search is faster than a hash lookup.
     if headers.keys().all(|name| name != REVISION) {
         headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));
     }
-    if let Some(epoch) = api.shared.node.serving().and_then(|serving| serving.store.map_epoch()) {
+    if let Some(epoch) =
+        api.shared.node.raft_parts().and_then(|raft_parts| raft_parts.store.map_epoch())
+    {
         headers.insert(&EPOCH, HeaderValue::from(epoch));
     }
     headers.insert(&SERVED_BY, api.served_by.clone());
@@ -256,20 +267,20 @@ mod tests {
     /// hyper and warp move them several times.
     #[test]
     fn the_futures_of_a_request_are_small() {
-        fn size_of_answer<F>(_: fn(RequestContext<'static>) -> F) -> usize {
+        fn size_of_handler_future<F>(_: fn(RequestContext<'static>) -> F) -> usize {
             size_of::<F>()
         }
-        for (size, of) in [
-            (size_of_answer(keys::get), "GET"),
-            (size_of_answer(keys::put), "PUT"),
-            (size_of_future(answer), "what warp moves"),
+        for (size, label) in [
+            (size_of_handler_future(keys::get), "GET"),
+            (size_of_handler_future(keys::put), "PUT"),
+            (size_of_request_future(handle_request), "what warp moves"),
         ] {
-            assert!(size <= 1024, "{of}: {size} bytes");
+            assert!(size <= 1024, "{label}: {size} bytes");
         }
     }
 
-    #[expect(clippy::type_complexity, reason = "the arguments of `answer`")]
-    fn size_of_future<F>(
+    #[expect(clippy::type_complexity, reason = "the arguments of `handle_request`")]
+    fn size_of_request_future<F>(
         _: fn(
             &'static Arc<HttpApi>,
             &'static Method,

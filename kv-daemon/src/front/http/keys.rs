@@ -16,7 +16,7 @@ use crate::front::access::Role;
 use crate::front::http::api_v1;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
-use crate::front::http::request::{Refused, RequestContext, bad_param, internal};
+use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::watch;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
@@ -40,20 +40,20 @@ static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
 
 /// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or uses the `/api/v1` prefix.
-pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    let level = read_level(&mut context)?;
+pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let level = take_read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
     let wait = context.params.take_text("wait")?;
-    let index = context.params.take_number("index")?;
-    context.refuse_more_params()?;
+    let wait_index = context.params.take_number("index")?;
+    context.refuse_unknown_params()?;
     let Condition { if_match, if_none_match, .. } = condition::from_headers(context.headers)?;
     let origin = context.origin()?;
     let key = context.key()?;
     context.check_key_access(&key, Role::Read)?;
-    match (wait, index) {
+    match (wait, wait_index) {
         (None, None) => {}
-        (Some(wait), Some(index)) => {
-            Box::pin(watch::wait_for_change(&mut context, &key, index, &wait)).await?;
+        (Some(wait), Some(wait_index)) => {
+            Box::pin(watch::wait_for_change(&mut context, &key, wait_index, &wait)).await?;
         }
         _ => return Err(bad_param("give both `wait` and `index`, or neither".to_owned())),
     }
@@ -63,16 +63,17 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         false => context.node.serve_request(request, context.deadline, origin).await?,
         true => serve_in_background(&context, request, origin).await?,
     };
-    let Answer::Got { record, revision } = answer else { return Err(internal()) };
+    let Answer::Got { record, revision } = answer else { return Err(internal_error()) };
 
-    let current = record.as_ref().map(|record| record.mod_revision);
-    if if_match.is_some_and(|wanted| !condition::matches(&wanted, current)) {
-        return Err(Problem::condition_failed(current, revision));
+    let current_mod_revision = record.as_ref().map(|record| record.mod_revision);
+    if if_match.is_some_and(|wanted| !condition::matches(&wanted, current_mod_revision)) {
+        return Err(Problem::condition_failed(current_mod_revision, revision));
     }
     let Some(record) = record else { return Err(Problem::no_key(revision, level)) };
-    let is_unchanged = if_none_match.is_some_and(|wanted| condition::matches(&wanted, current));
+    let is_unchanged =
+        if_none_match.is_some_and(|wanted| condition::matches(&wanted, current_mod_revision));
     let etag = condition::etag(record.mod_revision);
-    let (created, version, lease) = (record.create_revision, record.version, record.lease);
+    let (create_revision, version, lease) = (record.create_revision, record.version, record.lease);
     let encoding = context.encoding;
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
@@ -83,7 +84,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
             context.pretty,
         )
     } else {
-        reply::with_type(StatusCode::OK, &reply::BYTES, record.value)
+        reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, record.value)
     };
     let headers = response.headers_mut();
     // A browser must never treat a stored value as a page or a script.
@@ -91,16 +92,16 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     // A cache must not answer a request for JSON with the raw value, or the other way round.
     headers.insert(VARY, HeaderValue::from_static("Accept"));
     headers.insert(ETAG, etag);
-    headers.insert(&CREATE_REVISION, HeaderValue::from(created));
+    headers.insert(&CREATE_REVISION, HeaderValue::from(create_revision));
     headers.insert(&VERSION, HeaderValue::from(version));
     // A read at an old revision gets no TTL header, because the store knows only the current TTL.
-    if !has_revision && let Some((_, ttl_ms)) = context.serving()?.store.lease_of(&key) {
+    if !has_revision && let Some((_, ttl_ms)) = context.require_serving()?.store.lease_of(&key) {
         headers.insert(&TTL, HeaderValue::from(ttl_ms));
     }
     if lease != 0 {
         headers.insert(&LEASE, HeaderValue::from(lease));
     }
-    add_freshness(context.node, headers, level, revision);
+    add_freshness_headers(context.node, headers, level, revision);
     Ok(response)
 }
 
@@ -116,27 +117,27 @@ pub fn serve_in_background(
     context
         .api
         .shared
-        .in_background(async move { node.serve_request(request, deadline, origin).await })
+        .run_in_background(async move { node.serve_request(request, deadline, origin).await })
 }
 
 /// `PUT /kv/{key}`: the body is the value, whatever its content type. With the `/api/v1` prefix,
 /// the body is JSON that contains the value.
-pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let key = context.key()?;
     context.check_key_access(&key, Role::Write)?;
     let (with_previous, expiry) = match context.params.is_empty() {
         true => (false, Expiry::Never),
-        false => (context.params.take_flag("prev")?, expiry(&mut context)?),
+        false => (context.params.take_flag("prev")?, take_expiry(&mut context)?),
     };
-    let condition = write_condition(&mut context)?;
+    let condition = take_write_condition(&mut context)?;
     let origin = context.origin()?;
-    // Both cases share one `await`. Holding `condition` across two separate `await`s would make
-    // this function's future larger.
-    let read = match context.encoding {
-        ValueEncoding::Text => Either::Left(context.body(context.node.value_bytes_max)),
+    // `Either` lets both encodings share one `await`, which keeps this function's future small.
+    // With an `await` in each arm, the future would be larger, because `condition` must outlive both.
+    let body_future = match context.encoding {
+        ValueEncoding::Text => Either::Left(context.read_body(context.node.value_bytes_max)),
         ValueEncoding::Base64 => Either::Right(Box::pin(api_v1::read_value(&mut context, &key))),
     };
-    let body = read.await?;
+    let body = body_future.await?;
 
     let request = Request::Put { key: key.clone(), value: body.bytes.clone(), condition };
     if with_previous || expiry != Expiry::Never {
@@ -154,7 +155,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
             } else {
                 let status = if created { StatusCode::CREATED } else { StatusCode::OK };
                 let json = put_json(&key, revision, version, created, context.pretty);
-                reply::with_type(status, &reply::JSON, json)
+                reply::with_content_type(status, &reply::JSON, json)
             };
             response.headers_mut().insert(ETAG, condition::etag(revision));
             response.headers_mut().insert(&REVISION, HeaderValue::from(revision));
@@ -163,15 +164,15 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         Answer::ConditionFailed { current, revision } => {
             Err(Problem::condition_failed(current, revision))
         }
-        _ => Err(internal()),
+        _ => Err(internal_error()),
     }
 }
 
 /// `DELETE /kv/{key}`: deleting a key that does not exist is not an error, so that retries are
 /// safe.
-pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let with_previous = context.params.take_flag("prev")?;
-    let condition = write_condition(&mut context)?;
+    let condition = take_write_condition(&mut context)?;
     let request = Request::Delete { key: context.key()?, condition };
     context.check_access(&request)?;
     if with_previous {
@@ -191,12 +192,12 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, Refused
         Answer::ConditionFailed { current, revision } => {
             Err(Problem::condition_failed(current, revision))
         }
-        _ => Err(internal()),
+        _ => Err(internal_error()),
     }
 }
 
-/// How long a written key lives: `?ttl=` or `?lease=`.
-fn expiry(context: &mut RequestContext<'_>) -> Result<Expiry, Refused> {
+/// Parses `?ttl=` or `?lease=`, which say how long a written key lives.
+fn take_expiry(context: &mut RequestContext<'_>) -> Result<Expiry, HttpError> {
     let ttl = context.params.take_text("ttl")?;
     let lease = context.params.take_number("lease")?;
     match (ttl, lease) {
@@ -208,7 +209,7 @@ fn expiry(context: &mut RequestContext<'_>) -> Result<Expiry, Refused> {
 }
 
 /// Parses a time to live such as `30s`, and returns it in milliseconds.
-pub fn parse_ttl(text: &str) -> Result<u64, Refused> {
+pub fn parse_ttl(text: &str) -> Result<u64, HttpError> {
     let ttl = parse_duration(text).map_err(BadParam)?;
     let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ttl_ms| TTL_MS_RANGE.contains(ttl_ms));
     ttl_ms.ok_or_else(|| bad_param("a time to live must be 1 second to 10 years".to_owned()))
@@ -221,9 +222,9 @@ async fn write_by_transaction(
     request: Request,
     with_previous: bool,
     expiry: Expiry,
-) -> Result<Response, Refused> {
+) -> Result<Response, HttpError> {
     let (key, origin, retry_key) = (context.key()?, context.origin()?, context.retry_key()?);
-    let mut command = Command::of(&request).ok_or_else(internal)?;
+    let mut command = Command::from_request(&request).ok_or_else(internal_error)?;
     if with_previous {
         command.then.insert(0, Operation::Get(key.clone()));
     }
@@ -238,12 +239,17 @@ async fn write_by_transaction(
         _ => context.node.serve_request(transaction, context.deadline, origin).await?,
     };
     let Answer::Transaction(TransactionResult { succeeded, revision, operations }) = answer else {
-        return Err(internal());
+        return Err(internal_error());
     };
     let mut results = operations.into_iter();
     let mut body = Map::new();
+    // The results begin with a read of the key in two cases. With `?prev`, the read was inserted
+    // above. If the condition failed, the transaction has read the key instead of writing it, so
+    // that the error can report the key's current revision.
     if with_previous || !succeeded {
-        let Some(OperationResult::Got(record)) = results.next() else { return Err(internal()) };
+        let Some(OperationResult::Got(record)) = results.next() else {
+            return Err(internal_error());
+        };
         if !succeeded {
             let current = record.map(|record| record.mod_revision);
             return Err(Problem::condition_failed(current, revision));
@@ -253,7 +259,7 @@ async fn write_by_transaction(
             previous.map(|record| ItemJson { key: None, record, with_value: true, encoding });
         body.insert("previous".to_owned(), json!(previous));
     }
-    let is_new = match results.next() {
+    let was_created = match results.next() {
         Some(OperationResult::Put { created, version }) => {
             insert_bytes(&mut body, "key", &key);
             body.insert("version".to_owned(), json!(version));
@@ -264,10 +270,10 @@ async fn write_by_transaction(
             body.insert("deleted".to_owned(), json!(deleted));
             false
         }
-        _ => return Err(internal()),
+        _ => return Err(internal_error()),
     };
     body.insert("revision".to_owned(), json!(revision));
-    let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
+    let status = if was_created { StatusCode::CREATED } else { StatusCode::OK };
     // A client that asks for the previous record needs the body, so `Prefer: return=minimal` is
     // ignored.
     let minimal = minimal_response(&context).filter(|_| !with_previous);
@@ -279,13 +285,14 @@ async fn write_by_transaction(
     Ok(response)
 }
 
-/// The consistency of a read: `consistency=`, or `?stale` and `?consistent` as in Consul.
-pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused> {
+/// Parses the consistency level of a read from `?consistency=`, or from the flags `?stale` and
+/// `?consistent`, which HashiCorp Consul uses.
+pub fn take_read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, HttpError> {
     let params = &mut context.params;
     let level_name = params.take_text("consistency")?;
-    let stale = params.take_flag("stale")?;
-    let consistent = params.take_flag("consistent")?;
-    let stale = match (level_name.as_deref(), stale, consistent) {
+    let has_stale_flag = params.take_flag("stale")?;
+    let has_consistent_flag = params.take_flag("consistent")?;
+    let allows_stale = match (level_name.as_deref(), has_stale_flag, has_consistent_flag) {
         (None, false, _) => false,
         (None, true, false) => true,
         // Weaker levels such as `lease` are served as linearizable reads, which are at least as
@@ -301,19 +308,21 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
     };
     let max_stale = params.take_text("max_stale")?;
     let max_stale = max_stale.map(|text| parse_duration(&text)).transpose().map_err(BadParam)?;
-    match (stale, max_stale) {
+    match (allows_stale, max_stale) {
         (true, max_stale) => Ok(ReadLevel::Stale { max_stale }),
         (false, None) => Ok(ReadLevel::Linearizable),
         (false, Some(_)) => Err(bad_param("`max_stale` needs `consistency=stale`".to_owned())),
     }
 }
 
-fn write_condition(context: &mut RequestContext<'_>) -> Result<Condition, Refused> {
-    if context.has_only_common_headers && context.params.is_empty() {
+fn take_write_condition(context: &mut RequestContext<'_>) -> Result<Condition, HttpError> {
+    // Fast path: a request without parameters, and with only common headers such as `Host`, cannot
+    // contain a condition.
+    if context.can_skip_header_lookups && context.params.is_empty() {
         return Ok(Condition::default());
     }
     let cas = context.params.take_number("cas")?;
-    context.refuse_more_params()?;
+    context.refuse_unknown_params()?;
     Ok(Condition {
         retry_key: context.retry_key()?,
         ..condition::from_write_request(context.headers, cas)?
@@ -321,18 +330,23 @@ fn write_condition(context: &mut RequestContext<'_>) -> Result<Condition, Refuse
 }
 
 /// Adds the headers that say how fresh the result of a read is.
-pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, revision: u64) {
+pub fn add_freshness_headers(
+    node: &KvNode,
+    headers: &mut HeaderMap,
+    level: ReadLevel,
+    revision: u64,
+) {
     headers.insert(&REVISION, HeaderValue::from(revision));
     let name = match level {
         ReadLevel::Linearizable => "linearizable",
         ReadLevel::Stale { .. } => "stale",
     };
     headers.insert(&CONSISTENCY, HeaderValue::from_static(name));
-    if let (ReadLevel::Stale { .. }, Some(serving)) = (level, node.serving())
-        && let Some(contact) = serving.refresh_last_contact(&serving.handle.status())
+    if let (ReadLevel::Stale { .. }, Some(raft_parts)) = (level, node.raft_parts())
+        && let Some(last_contact) = raft_parts.last_leader_contact(&raft_parts.handle.status())
     {
-        let ago = serving.handle.now().since(contact);
-        let millis = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+        let since_contact = raft_parts.handle.now().since(last_contact);
+        let millis = u64::try_from(since_contact.as_millis()).unwrap_or(u64::MAX);
         headers.insert(&LAST_CONTACT, HeaderValue::from(millis));
     }
 }
@@ -340,7 +354,7 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
 /// The empty 204 response to a successful write; `None` unless the client sent
 /// `Prefer: return=minimal`.
 fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
-    if context.has_only_common_headers || !prefers(context.headers, "return=minimal") {
+    if context.can_skip_header_lookups || !prefers(context.headers, "return=minimal") {
         return None;
     }
     let mut response = reply::empty(StatusCode::NO_CONTENT);
@@ -351,26 +365,29 @@ fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
 /// Whether the header `Prefer` (RFC 7240) lists the preference `wanted`. Unknown preferences are
 /// ignored, as the RFC says.
 pub fn prefers(headers: &HeaderMap, wanted: &str) -> bool {
-    let lists_wanted =
-        |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case(wanted));
+    let lists_wanted = |value: &str| {
+        value.split(',').any(|preference| preference.trim().eq_ignore_ascii_case(wanted))
+    };
     headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(lists_wanted))
 }
 
 /// Whether `Accept` names the media type `wanted` explicitly. Wildcards do not count.
 pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
     headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).any(|value| {
-        value.split(',').any(|one| one.split(';').next().is_some_and(|kind| kind.trim() == wanted))
+        value.split(',').any(|media_range| {
+            media_range.split(';').next().is_some_and(|media_type| media_type.trim() == wanted)
+        })
     })
 }
 
-/// The body of the answer to a PUT: `{"key","revision","version","created"}`. It is the most
-/// frequent body by far and is formatted by hand, which is five times faster than using serde.
+/// The body of the answer to a PUT: `{"key","revision","version","created"}`. This is by far the
+/// most frequent JSON body, so it is formatted by hand, which is five times faster than serde.
 fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool) -> Vec<u8> {
     // A key needs no JSON escaping if it is printable ASCII without quotes and backslashes.
-    let is_plain = key.iter().fold(true, |all, byte| {
+    let needs_no_escaping = key.iter().fold(true, |all, byte| {
         all & (b' '..=b'~').contains(byte) & (*byte != b'"') & (*byte != b'\\')
     });
-    let (name, text): (&str, Cow<'_, [u8]>) = match is_plain {
+    let (field_name, encoded_key): (&str, Cow<'_, [u8]>) = match needs_no_escaping {
         true => ("key", key.into()),
         false => match std::str::from_utf8(key) {
             Ok(text) => {
@@ -380,7 +397,7 @@ fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool
             Err(_) => ("key_b64", STANDARD.encode(key).into_bytes().into()),
         },
     };
-    let [open, colon, then_revision, then_version, then_created, close] = if pretty {
+    let [open, colon, revision_label, version_label, created_label, close] = if pretty {
         [
             "{\n  \"",
             "\": \"",
@@ -393,21 +410,22 @@ fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool
         ["{\"", "\":\"", "\",\"revision\":", ",\"version\":", ",\"created\":", "}\n"]
     };
     let (mut revision_digits, mut version_digits) = (itoa::Buffer::new(), itoa::Buffer::new());
-    let before_key = [open, name, colon];
+    let before_key = [open, field_name, colon];
     let after_key = [
-        then_revision,
+        revision_label,
         revision_digits.format(revision),
-        then_version,
+        version_label,
         version_digits.format(version),
-        then_created,
+        created_label,
         if created { "true" } else { "false" },
         close,
     ];
     // With the exact capacity, the vector becomes the body without another allocation.
-    let length = |parts: &[&str]| parts.iter().map(|part| part.len()).sum::<usize>();
-    let mut out = Vec::with_capacity(length(&before_key) + text.len() + length(&after_key));
+    let total_len = |parts: &[&str]| parts.iter().map(|part| part.len()).sum::<usize>();
+    let mut out =
+        Vec::with_capacity(total_len(&before_key) + encoded_key.len() + total_len(&after_key));
     before_key.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
-    out.extend_from_slice(&text);
+    out.extend_from_slice(&encoded_key);
     after_key.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
     out
 }
@@ -418,7 +436,7 @@ mod tests {
 
     #[test]
     fn the_answer_to_a_put_is_json() {
-        for (key, shown) in [
+        for (key, expected_key_field) in [
             (&b"color"[..], json!({ "key": "color" })),
             (b"a\"b\\c\n", json!({ "key": "a\"b\\c\n" })),
             ("\u{e9}\u{7f}".as_bytes(), json!({ "key": "\u{e9}\u{7f}" })),
@@ -426,7 +444,7 @@ mod tests {
         ] {
             for pretty in [false, true] {
                 let body = put_json(key, u64::MAX, 2, true, pretty);
-                let mut expected = shown.clone();
+                let mut expected = expected_key_field.clone();
                 expected["revision"] = json!(u64::MAX);
                 expected["version"] = json!(2);
                 expected["created"] = json!(true);

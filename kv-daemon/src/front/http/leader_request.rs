@@ -1,5 +1,5 @@
-//! Forwards administrative requests that only the leader can carry out. Requests for keys are
-//! forwarded by the rules in `kv_service::call`.
+//! Forwards administrative requests that only the leader can carry out. Requests for keys do not
+//! pass through this module: `kv_service::call` forwards them.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,9 @@ use warp::http::header::{AUTHORIZATION, RETRY_AFTER};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::reply::{self, Problem, Response};
-use super::request::Refused;
+use super::request::HttpError;
 use crate::cluster::discovery::{self, NodeAnswer, SendError};
-use crate::node::{FORWARD_GRACE, KvNode, Serving};
+use crate::node::{FORWARD_GRACE, KvNode, RaftParts};
 use kv_client::headers::FORWARDED;
 use kv_client::tls::ClientTls;
 use kv_service::call::LEADER_WAIT_MAX;
@@ -21,7 +21,7 @@ pub struct LeaderRequest<'a> {
     pub method: Method,
     pub path: &'a str,
     /// A query parameter without a value, to append to the forwarded URL.
-    pub flag: Option<&'a str>,
+    pub query_flag: Option<&'a str>,
     pub body: Bytes,
     /// How many times the request has been forwarded. A request that was already forwarded is not
     /// forwarded again.
@@ -31,34 +31,36 @@ pub struct LeaderRequest<'a> {
 
 impl LeaderRequest<'_> {
     /// Forwards the request to the leader, with the token from the client's `headers`. Returns
-    /// `None` if this node leads. If there is no leader, waits up to [`LEADER_WAIT_MAX`] for one.
+    /// `None` if this node leads: the caller then carries out the request itself. If there is no
+    /// leader, waits up to [`LEADER_WAIT_MAX`] for one.
     pub async fn forward(
         self,
         node: &KvNode,
-        serving: &Serving,
+        raft_parts: &RaftParts,
         headers: &HeaderMap,
-    ) -> Result<Option<Response>, Refused> {
+    ) -> Result<Option<Response>, HttpError> {
         let give_up_at = self.deadline.min(Instant::now() + LEADER_WAIT_MAX);
         loop {
-            let status = serving.handle.status();
+            let status = raft_parts.handle.status();
             if status.is_leader() {
                 return Ok(None);
             }
             let leader = status.leader().and_then(|id| status.core.membership.member(id));
             if let Some(leader) = leader.filter(|_| self.hops == 0)
-                && let Some(response) =
-                    self.send_to(&leader.address, node.tls.nodes.as_deref(), headers).await?
+                && let Some(response) = self
+                    .send_to(&leader.address, node.tls.between_nodes.as_deref(), headers)
+                    .await?
             {
                 return Ok(Some(response));
             }
-            if status.stopped {
+            if status.is_stop_requested {
                 return Err(not_applied(Reason::ShuttingDown));
             }
             let time_left = give_up_at.saturating_duration_since(Instant::now());
             if time_left.is_zero() || self.hops != 0 {
                 return Err(not_applied(Reason::NoLeader));
             }
-            node.wait_for_leader(serving, status.leader(), time_left).await;
+            node.wait_for_leader_change(raft_parts, status.leader(), time_left).await;
         }
     }
 
@@ -69,12 +71,12 @@ impl LeaderRequest<'_> {
         address: &str,
         tls: Option<&ClientTls>,
         headers: &HeaderMap,
-    ) -> Result<Option<Response>, Refused> {
+    ) -> Result<Option<Response>, HttpError> {
         let time_left = self.deadline.saturating_duration_since(Instant::now());
-        let flag = self.flag.map(|flag| format!("&{flag}")).unwrap_or_default();
+        let flag = self.query_flag.map(|flag| format!("&{flag}")).unwrap_or_default();
         let target = format!("{}?timeout={}ms{flag}", self.path, time_left.as_millis().max(1));
-        // Wait a little past the deadline: the leader answers at the deadline, and its answer might
-        // say whether the change was applied.
+        // Wait a little past the deadline: if the request times out, the leader answers only at the
+        // deadline, and that answer might say whether the change was applied.
         let timeout = time_left + FORWARD_GRACE;
         let (method, body) = (self.method.clone(), self.body.clone());
         let mut forward_headers = HeaderMap::from_iter([(FORWARDED.clone(), HeaderValue::from(1))]);
@@ -84,7 +86,7 @@ impl LeaderRequest<'_> {
         match discovery::send_request(address, tls, method, &target, body, forward_headers, timeout)
             .await
         {
-            Ok(answer) => Ok(Some(response(answer))),
+            Ok(answer) => Ok(Some(to_client_response(answer))),
             Err(SendError::NothingSent(_)) => Ok(None),
             Err(SendError::NoAnswer(why)) => {
                 log::warn!("the leader at {address} did not answer a forwarded request: {why}");
@@ -95,22 +97,22 @@ impl LeaderRequest<'_> {
 }
 
 /// Converts the leader's answer to a response for the client.
-fn response(NodeAnswer { status, body }: NodeAnswer) -> Response {
+fn to_client_response(NodeAnswer { status, body }: NodeAnswer) -> Response {
     if body.is_empty() {
         return reply::empty(status);
     }
-    let content_type = if status.is_success() { &reply::JSON } else { &reply::PROBLEM };
-    let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-    let mut response = reply::with_type(status, content_type, body);
-    if let Some(ms) = problem["retry_after_ms"].as_u64() {
+    let content_type = if status.is_success() { &reply::JSON } else { &reply::PROBLEM_JSON };
+    let body_json = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+    let mut response = reply::with_content_type(status, content_type, body);
+    if let Some(ms) = body_json["retry_after_ms"].as_u64() {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(ms.div_ceil(1000)));
     }
     response
 }
 
-/// The error for losing the leader during a membership change. [`Reason::LeaderLost`] does not fit,
-/// because its message talks about keys.
-pub fn leader_lost(outcome: Outcome) -> Refused {
+/// The error for losing the leader during a membership change. [`Reason::LeaderLost`] does not fit
+/// here: its message is about writes to keys, and advises the client to read the key.
+pub fn leader_lost(outcome: Outcome) -> HttpError {
     let (title, detail) = match outcome {
         Outcome::NotApplied => ("the leader was lost before the change", "Nothing was changed."),
         Outcome::Unknown => (
@@ -119,12 +121,12 @@ pub fn leader_lost(outcome: Outcome) -> Refused {
         ),
     };
     let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "leader-lost", title, detail);
-    let problem = problem.retry(Duration::from_secs(1));
+    let problem = problem.with_retry_after(Duration::from_secs(1));
     Box::new(Problem { outcome: Some(outcome), ..*problem })
 }
 
 /// An error with this reason that also tells the client that nothing was changed.
-pub fn not_applied(reason: Reason) -> Refused {
+pub fn not_applied(reason: Reason) -> HttpError {
     Failure { reason, outcome: Some(Outcome::NotApplied) }.into()
 }
 
@@ -137,19 +139,21 @@ mod tests {
     /// Regression: errors relayed from the leader used to have the content type `application/json`
     /// instead of `application/problem+json`.
     #[test]
-    fn a_problem_of_the_leader_keeps_its_content_type() {
+    fn an_error_relayed_from_the_leader_keeps_its_content_type() {
         for (status, content_type) in
-            [(StatusCode::OK, &reply::JSON), (StatusCode::CONFLICT, &reply::PROBLEM)]
+            [(StatusCode::OK, &reply::JSON), (StatusCode::CONFLICT, &reply::PROBLEM_JSON)]
         {
-            let response = response(NodeAnswer { status, body: Bytes::from_static(b"{}") });
+            let response =
+                to_client_response(NodeAnswer { status, body: Bytes::from_static(b"{}") });
             assert_eq!(response.headers()[CONTENT_TYPE], content_type);
         }
     }
 
     #[test]
-    fn a_problem_of_the_leader_keeps_its_retry_after() {
+    fn an_error_relayed_from_the_leader_keeps_its_retry_after() {
         let body = Bytes::from_static(br#"{"retry_after_ms":1500}"#);
-        let response = response(NodeAnswer { status: StatusCode::SERVICE_UNAVAILABLE, body });
+        let response =
+            to_client_response(NodeAnswer { status: StatusCode::SERVICE_UNAVAILABLE, body });
         assert_eq!(response.headers()[RETRY_AFTER], "2");
     }
 }

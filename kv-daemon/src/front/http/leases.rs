@@ -1,5 +1,5 @@
-//! `/leases`: grants, renews, shows and revokes leases. A lease is a time to live that several keys
-//! share, and that a client renews.
+//! `/leases`: grants, renews, shows and revokes leases. A lease is an expiry timer that several
+//! keys share. A client keeps the keys alive by renewing the lease.
 
 use bytes::Bytes;
 use serde_json::json;
@@ -7,7 +7,7 @@ use warp::http::{HeaderValue, StatusCode};
 
 use super::keys::parse_ttl;
 use super::reply::{self, Problem, Response};
-use super::request::{Refused, RequestContext, bad_param, internal, parse_json};
+use super::request::{HttpError, RequestContext, bad_param, internal_error, parse_json};
 use kv_client::headers::REVISION;
 use kv_client::json::lease::{GrantRequest, LeaseJson};
 use kv_service::key_range::KeyRange;
@@ -17,23 +17,23 @@ use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, Request};
 const BODY_BYTES_MAX: u64 = 64 << 10;
 
 /// `POST /leases`
-pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    let body = context.body(BODY_BYTES_MAX).await?;
+pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let body = context.read_body(BODY_BYTES_MAX).await?;
     let body: GrantRequest = parse_json(&body.bytes, r#"{"ttl":"30s"}"#)?;
     let action = LeaseAction::Grant { id: body.id, ttl_ms: parse_ttl(&body.ttl)? };
     let pretty = context.pretty;
     let Answer::LeaseGranted { id, ttl_ms } = run_action(context, action).await? else {
-        return Err(internal());
+        return Err(internal_error());
     };
     Ok(reply::json(StatusCode::CREATED, &json!({ "id": id, "ttl_ms": ttl_ms }), pretty))
 }
 
 /// `GET /leases`
-pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let after = context.params.take_number("after")?.unwrap_or(0);
     let pretty = context.pretty;
     let Answer::Leases(ids) = run_action(context, LeaseAction::List { after }).await? else {
-        return Err(internal());
+        return Err(internal_error());
     };
     // The client passes `next` as `?after=` to get the next page.
     let next = ids.last().filter(|_| ids.len() == LIST_ITEMS_MAX as usize);
@@ -41,34 +41,37 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 }
 
 /// `GET /leases/{id}`
-pub async fn show(context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn show(context: RequestContext<'_>) -> Result<Response, HttpError> {
     let id = parse_id(context.path_param)?;
-    info(context, LeaseAction::Show { id }).await
+    respond_with_lease_info(context, LeaseAction::Show { id }).await
 }
 
 /// `POST /leases/{id}/keepalive`
-pub async fn renew(context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn renew(context: RequestContext<'_>) -> Result<Response, HttpError> {
     let id = context.path_param.strip_suffix("/keepalive");
     let id = id.ok_or_else(|| Problem::no_route(&format!("/leases/{}", context.path_param)))?;
     let id = parse_id(id)?;
-    info(context, LeaseAction::Renew { id }).await
+    respond_with_lease_info(context, LeaseAction::Renew { id }).await
 }
 
 /// `DELETE /leases/{id}`
-pub async fn revoke(context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn revoke(context: RequestContext<'_>) -> Result<Response, HttpError> {
     let (id, pretty) = (parse_id(context.path_param)?, context.pretty);
     let answer = run_action(context, LeaseAction::Revoke { id }).await?;
-    let Answer::LeaseRevoked { deleted, revision } = answer else { return Err(internal()) };
+    let Answer::LeaseRevoked { deleted, revision } = answer else { return Err(internal_error()) };
     let body = json!({ "deleted": deleted, "revision": revision });
     let mut response = reply::json(StatusCode::OK, &body, pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));
     Ok(response)
 }
 
-async fn info(context: RequestContext<'_>, action: LeaseAction) -> Result<Response, Refused> {
+async fn respond_with_lease_info(
+    context: RequestContext<'_>,
+    action: LeaseAction,
+) -> Result<Response, HttpError> {
     let (pretty, access) = (context.pretty, context.access.clone());
     let Answer::Lease(mut info) = run_action(context, action).await? else {
-        return Err(internal());
+        return Err(internal_error());
     };
     if let Some(access) = access {
         // A lease may have keys of other clients. Hide the keys that this client is not allowed to
@@ -81,17 +84,18 @@ async fn info(context: RequestContext<'_>, action: LeaseAction) -> Result<Respon
 async fn run_action(
     mut context: RequestContext<'_>,
     action: LeaseAction,
-) -> Result<Answer, Refused> {
-    // If several clusters share a shard map, `?key=` selects the cluster that has the lease.
+) -> Result<Answer, HttpError> {
+    // If the keys are sharded over several clusters, the request goes to the cluster that owns the
+    // key in `?key=`.
     let key = context.params.take("key").map(|key| Bytes::from(key.into_owned()));
-    context.refuse_more_params_or_conditions()?;
+    context.refuse_unknown_params_and_conditions()?;
     let (origin, retry_key) = (context.origin()?, context.retry_key()?);
     let request = Request::Lease { action, key, retry_key };
     context.check_access(&request)?;
     Ok(context.node.serve_request(request, context.deadline, origin).await?)
 }
 
-fn parse_id(text: &str) -> Result<u64, Refused> {
+fn parse_id(text: &str) -> Result<u64, HttpError> {
     let id = text.parse().ok().filter(|id| *id != 0);
     id.ok_or_else(|| bad_param(format!("`{text}` is not a lease id; give a positive number")))
 }

@@ -12,9 +12,9 @@ use warp::Reply;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::keys::{accepts, add_freshness, read_level, serve_in_background};
+use super::keys::{accepts, add_freshness_headers, serve_in_background, take_read_level};
 use super::reply::{self, Response};
-use super::request::{Refused, RequestContext, bad_param, internal};
+use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::node::KvNode;
 use crate::sharding::scatter;
 use kv_client::headers::{CLUSTER, REVISION};
@@ -25,41 +25,43 @@ use kv_service::request::{
     Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Reason,
     Request,
 };
-use kv_service::store::command::{Command, Keys, Operation};
+use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::folders::FolderPage;
 
 static NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
-/// How many NDJSON lines are produced before yielding to other tasks.
-const LINES_PER_STEP: u32 = 1000;
+/// The maximum number of lines in one chunk of an NDJSON response. Between chunks, other tasks get
+/// to run.
+const LINES_PER_CHUNK: u32 = 1000;
 
-/// `GET /kv`: one page of this cluster's keys, in order. With `?scatter`, it covers all clusters.
-pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    let level = read_level(&mut context)?;
+/// `GET /kv`: one page of this cluster's keys, in order. With `?scatter`, the page has the keys of
+/// all clusters that share the shard map.
+pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let level = take_read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
-    let all_clusters = context.params.take_flag("scatter")?;
+    let wants_all_clusters = context.params.take_flag("scatter")?;
     let separator = context.params.take("separator");
     let limit = context.params.take_number("limit")?;
     let wants_ndjson = accepts(context.headers, "application/x-ndjson");
-    let query = list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
-    context.refuse_more_params_or_conditions()?;
+    let query = take_list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
+    context.refuse_unknown_params_and_conditions()?;
     context.check_range_access(&query.range)?;
     let origin = context.origin()?;
-    if all_clusters && revision.is_some() {
+    if wants_all_clusters && revision.is_some() {
         return Err(bad_param(
             "each cluster has its own revisions; give `rev` or `scatter`".to_owned(),
         ));
     }
     if wants_ndjson || separator.is_some() {
-        if all_clusters || revision.is_some() || query.shape == ListShape::Count {
+        if wants_all_clusters || revision.is_some() || query.shape == ListShape::Count {
             return Err(bad_param(
                 "`scatter`, `rev` and `count` cannot be used with `separator` or NDJSON".to_owned(),
             ));
         }
         return match (separator.as_deref(), wants_ndjson) {
-            (None, _) => Box::pin(lines(context, query, limit, level)).await,
+            (None, _) => Box::pin(stream_ndjson(context, query, limit, level)).await,
             (Some([separator]), false) if separator.is_ascii() => {
-                Box::pin(folder(context, query, *separator, level)).await
+                Box::pin(list_folder(context, query, *separator, level)).await
             }
             (Some(_), false) => {
                 Err(bad_param("`separator` must be one ASCII character".to_owned()))
@@ -67,7 +69,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
             (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
         };
     }
-    let listed = if all_clusters {
+    let listed = if wants_all_clusters {
         scatter::list(context.node, query, level, context.deadline, origin).await?
     } else {
         let request = Request::List { query, revision, level };
@@ -75,28 +77,29 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
             None => context.node.serve_request(request, context.deadline, origin).await?,
             Some(_) => serve_in_background(&context, request, origin).await?,
         };
-        let Answer::Listed(listed) = answer else { return Err(internal()) };
+        let Answer::Listed(listed) = answer else { return Err(internal_error()) };
         listed
     };
-    let ownership = if all_clusters { None } else { ownership_if_sharded(context.node) };
+    let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
     let cluster = ownership.as_deref().map(Ownership::cluster);
-    let page = PageJson { listed: &listed, cluster, encoding: context.encoding };
+    let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
     let mut response = reply::json(StatusCode::OK, &page, context.pretty);
-    add_freshness(context.node, response.headers_mut(), level, listed.revision);
+    add_freshness_headers(context.node, response.headers_mut(), level, listed.revision);
     Ok(response)
 }
 
-/// `?separator=/`: a page of keys and folders. A folder is an item that has only a key.
-async fn folder(
+/// `?separator=/`: a page of keys and folders. For example, the keys `a/1` and `a/2` are listed as
+/// the one folder `a/`. In the JSON, a folder is an item that has only a key.
+async fn list_folder(
     context: RequestContext<'_>,
     query: ListQuery,
     separator: u8,
     level: ReadLevel,
-) -> Result<Response, Refused> {
+) -> Result<Response, HttpError> {
     let store = context.api.shared.view(context.deadline, level).await?;
-    let FolderPage { items, next } = store.folder(&query, separator);
+    let FolderPage { items, next } = store.list_folder(&query, separator);
     let (with_value, encoding) = (query.shape == ListShape::Items, context.encoding);
-    let item = |(key, record): &(Bytes, Option<_>)| match record {
+    let item_json = |(key, record): &(Bytes, Option<_>)| match record {
         Some(record) => json!(ItemJson { key: Some(key), record, with_value, encoding }),
         None => {
             let mut fields = serde_json::Map::new();
@@ -104,7 +107,7 @@ async fn folder(
             Value::Object(fields)
         }
     };
-    let items: Vec<Value> = items.iter().map(item).collect();
+    let items: Vec<Value> = items.iter().map(item_json).collect();
     let (count, next) = (items.len(), next.as_deref().map(encode_cursor));
     let mut body =
         json!({ "items": items, "next": next, "count": count, "revision": store.revision() });
@@ -112,43 +115,46 @@ async fn folder(
         body["cluster"] = json!(ownership.cluster());
     }
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
-    add_freshness(context.node, response.headers_mut(), level, store.revision());
+    add_freshness_headers(context.node, response.headers_mut(), level, store.revision());
     Ok(response)
 }
 
 /// `Accept: application/x-ndjson`: streams all keys of a range, as of the start of the request,
 /// with one JSON object per line.
-async fn lines(
+async fn stream_ndjson(
     context: RequestContext<'_>,
     query: ListQuery,
     limit: Option<u64>,
     level: ReadLevel,
-) -> Result<Response, Refused> {
+) -> Result<Response, HttpError> {
     // Limit the number of such streams: each holds a view (a read-only copy) of the store, which
     // keeps deleted values in memory until the last line is sent.
     let permit = Arc::clone(&context.api.ndjson_permits).try_acquire_owned();
-    let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
+    let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
     let (revision, encoding) = (store.revision(), context.encoding);
-    // The query for the next step and the number of lines still allowed; `None` at the end.
-    let rest = Some((query, limit.unwrap_or(u64::MAX)));
-    let parts = stream::unfold((store, rest, permit), move |(store, rest, permit)| async move {
-        tokio::task::yield_now().await;
-        let (mut query, lines_left) = rest.filter(|(_, lines_left)| *lines_left != 0)?;
-        query.limit = u32::try_from(lines_left).unwrap_or(u32::MAX).min(LINES_PER_STEP);
-        let page = store.list(&query);
-        let mut text = Vec::new();
-        for (key, record) in &page.items {
-            let with_value = query.shape == ListShape::Items;
-            let item = ItemJson { key: Some(key), record, with_value, encoding };
-            serde_json::to_writer(&mut text, &item).expect("writing to a Vec cannot fail");
-            text.push(b'\n');
-        }
-        let lines_left = lines_left - page.count;
-        let rest = page.next.map(|last| (ListQuery { after: Some(last), ..query }, lines_left));
-        Some((Ok::<_, Infallible>(text), (store, rest, permit)))
-    });
-    let mut response = warp::reply::stream(parts).into_response();
+    // The query for the next chunk and the number of lines still allowed; `None` at the end.
+    let remaining = Some((query, limit.unwrap_or(u64::MAX)));
+    let chunks =
+        stream::unfold((store, remaining, permit), move |(store, remaining, permit)| async move {
+            tokio::task::yield_now().await;
+            let (mut query, lines_left) = remaining.filter(|(_, lines_left)| *lines_left != 0)?;
+            query.limit = u32::try_from(lines_left).unwrap_or(u32::MAX).min(LINES_PER_CHUNK);
+            let page = store.list(&query);
+            let mut chunk = Vec::new();
+            for (key, record) in &page.items {
+                let with_value = query.shape == ListShape::Items;
+                let item = ItemJson { key: Some(key), record, with_value, encoding };
+                serde_json::to_writer(&mut chunk, &item).expect("writing to a Vec cannot fail");
+                chunk.push(b'\n');
+            }
+            let lines_left = lines_left - page.count;
+            let remaining = page
+                .next
+                .map(|last_key| (ListQuery { after: Some(last_key), ..query }, lines_left));
+            Some((Ok::<_, Infallible>(chunk), (store, remaining, permit)))
+        });
+    let mut response = warp::reply::stream(chunks).into_response();
     response.headers_mut().insert(CONTENT_TYPE, NDJSON.clone());
     if let Some(ownership) = ownership_if_sharded(context.node) {
         let cluster = HeaderValue::from_str(ownership.cluster().as_str());
@@ -156,38 +162,38 @@ async fn lines(
             .headers_mut()
             .insert(&CLUSTER, cluster.expect("the name of a cluster is visible ASCII"));
     }
-    add_freshness(context.node, response.headers_mut(), level, revision);
+    add_freshness_headers(context.node, response.headers_mut(), level, revision);
     Ok(response)
 }
 
 /// `DELETE /kv?prefix=`: deletes a range of keys in this cluster. With `?scatter`, it deletes the
 /// range in all clusters.
-pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    let range = key_range(&mut context)?;
-    let all_keys = context.params.take_flag("all")?;
-    let all_clusters = context.params.take_flag("scatter")?;
-    context.refuse_more_params_or_conditions()?;
+pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let range = take_key_range(&mut context)?;
+    let wants_all_keys = context.params.take_flag("all")?;
+    let wants_all_clusters = context.params.take_flag("scatter")?;
+    context.refuse_unknown_params_and_conditions()?;
     // Deleting all keys requires `?all`, so that an accidentally empty prefix does not delete
     // everything.
-    if (range == KeyRange::default()) != all_keys {
+    if (range == KeyRange::default()) != wants_all_keys {
         return Err(bad_param(
             "give a `prefix`, or a `start` or `end`; to delete all keys, give only `all`"
                 .to_owned(),
         ));
     }
-    let then = vec![Operation::Delete(Keys::Range(range))];
+    let then = vec![Operation::Delete(KeyOrRange::Range(range))];
     let request = Command { then, ..Command::default() }.into_request();
     let request = request.with_retry_key(context.retry_key()?);
     context.check_access(&request)?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
-    let (deleted, revision) = if all_clusters {
+    let (deleted, revision) = if wants_all_clusters {
         scatter::delete(node, request, deadline, origin).await?
     } else {
         let answer = node.serve_request(request, deadline, origin).await?;
-        scatter::deleted_count_and_revision(&answer).ok_or_else(internal)?
+        scatter::deleted_count_and_revision(&answer).ok_or_else(internal_error)?
     };
     let mut body = json!({ "deleted": deleted, "revision": revision });
-    if !all_clusters && let Some(ownership) = ownership_if_sharded(node) {
+    if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {
         body["cluster"] = json!(ownership.cluster());
     }
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
@@ -195,32 +201,36 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
     Ok(response)
 }
 
-/// This cluster's part of the shard map; `None` if no other cluster shares the keys.
+/// Which keys this cluster owns according to the shard map; `None` if the map has no other cluster,
+/// or there is no map.
 fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
-    let ownership = node.serving()?.store.ownership()?;
+    let ownership = node.raft_parts()?.store.ownership()?;
     ownership.has_other_clusters().then_some(ownership)
 }
 
-/// The keys that `prefix`, `start` and `end` select together.
-pub fn key_range(context: &mut RequestContext<'_>) -> Result<KeyRange, Refused> {
-    let mut key = |name: &str| match context.params.take(name) {
+/// Takes the parameters `prefix`, `start` and `end`, and returns the keys that satisfy all three.
+pub fn take_key_range(context: &mut RequestContext<'_>) -> Result<KeyRange, HttpError> {
+    let mut take_bound = |name: &str| match context.params.take(name) {
         Some(key) if KEY_BYTES_MAX < key.len() => {
             Err(bad_param(format!("`{name}` exceeds the key limit of {KEY_BYTES_MAX} bytes")))
         }
         key => Ok(Bytes::from(key.unwrap_or_default().into_owned())),
     };
-    let (prefix, start, end) = (key("prefix")?, key("start")?, key("end")?);
+    let (prefix, start, end) = (take_bound("prefix")?, take_bound("start")?, take_bound("end")?);
     Ok(KeyRange { start, end }.intersection(KeyRange::with_prefix(&prefix)))
 }
 
 /// Builds the query from the parameters. `limit` is the value of `?limit=`. For NDJSON, the caller
-/// passes `None` and applies the limit itself, because `LIST_ITEMS_MAX` does not apply.
-fn list_query(context: &mut RequestContext<'_>, limit: Option<u64>) -> Result<ListQuery, Refused> {
-    let range = key_range(context)?;
+/// passes `None` and applies the limit itself, because a stream may exceed `LIST_ITEMS_MAX`.
+fn take_list_query(
+    context: &mut RequestContext<'_>,
+    limit: Option<u64>,
+) -> Result<ListQuery, HttpError> {
+    let range = take_key_range(context)?;
     let params = &mut context.params;
-    let keys = params.take_flag("keys")?;
-    let count = params.take_flag("count")?;
-    let shape = match (keys, count) {
+    let wants_keys_only = params.take_flag("keys")?;
+    let wants_count_only = params.take_flag("count")?;
+    let shape = match (wants_keys_only, wants_count_only) {
         (true, true) => return Err(bad_param("give `keys` or `count`, not both".to_owned())),
         (true, false) => ListShape::Keys,
         (false, true) => ListShape::Count,
@@ -234,9 +244,9 @@ fn list_query(context: &mut RequestContext<'_>, limit: Option<u64>) -> Result<Li
     let after = match params.take("cursor") {
         None => None,
         Some(cursor) => {
-            let wrong =
+            let invalid_cursor =
                 || bad_param("`cursor` must be the `next` field of an earlier page".to_owned());
-            Some(decode_cursor(&cursor).ok_or_else(wrong)?)
+            Some(decode_cursor(&cursor).ok_or_else(invalid_cursor)?)
         }
     };
     Ok(ListQuery { range, reverse, after, limit, shape })

@@ -6,13 +6,13 @@ use std::time::Duration;
 use warp::http::{Method, StatusCode};
 
 use super::routes::{ROUTES, Route};
-use crate::observe::prometheus::{BUCKETS_MICROS, Histogram, Text};
+use crate::observe::prometheus::{BUCKET_BOUNDS_MICROS, Histogram, MetricsWriter};
 
 /// The methods that are counted separately. All others are counted as `other`.
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS", "other"];
 
 /// The status codes that are counted separately, in ascending order. All others are counted as 500.
-const CODES: [u16; 24] = [
+const STATUS_CODES: [u16; 24] = [
     200, 201, 202, 204, 304, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 414, 421, 422,
     429, 500, 503, 504, 507,
 ];
@@ -20,17 +20,19 @@ const CODES: [u16; 24] = [
 /// Counts requests by route, method and status code, and records their durations.
 #[derive(Debug)]
 pub struct HttpMetrics {
-    requests: Vec<AtomicU64>,
+    request_counts: Vec<AtomicU64>,
     durations: Vec<Histogram>,
     inflight: AtomicU64,
 }
 
 impl Default for HttpMetrics {
     fn default() -> HttpMetrics {
-        // There is one pair for each route and method. An extra route stands for all unknown paths.
+        // The number of (route, method) pairs. One extra route stands for all unknown paths.
         let pair_count = (ROUTES.len() + 1) * METHODS.len();
         HttpMetrics {
-            requests: (0..pair_count * CODES.len()).map(|_| AtomicU64::new(0)).collect(),
+            request_counts: (0..pair_count * STATUS_CODES.len())
+                .map(|_| AtomicU64::new(0))
+                .collect(),
             durations: (0..pair_count).map(|_| Histogram::default()).collect(),
             inflight: AtomicU64::new(0),
         }
@@ -39,9 +41,9 @@ impl Default for HttpMetrics {
 
 impl HttpMetrics {
     /// Counts a request as in progress until the returned value is dropped.
-    pub fn begin(&self) -> InFlight<'_> {
+    pub fn begin_request(&self) -> InflightGuard<'_> {
         self.inflight.fetch_add(1, Ordering::Relaxed);
-        InFlight(&self.inflight)
+        InflightGuard(&self.inflight)
     }
 
     pub fn inflight(&self) -> u64 {
@@ -53,22 +55,25 @@ impl HttpMetrics {
         route: Option<&'static Route>,
         method: &Method,
         status: StatusCode,
-        took: Duration,
+        duration: Duration,
     ) {
-        let pair = pair_index(route, method);
-        let code = CODES
+        let pair_index = route_method_index(route, method);
+        let code_index = STATUS_CODES
             .binary_search(&status.as_u16())
-            .unwrap_or_else(|_| CODES.binary_search(&500).expect("500 is in the list"));
-        self.requests[pair * CODES.len() + code].fetch_add(1, Ordering::Relaxed);
-        self.durations[pair].observe(took);
+            .unwrap_or_else(|_| STATUS_CODES.binary_search(&500).expect("500 is in the list"));
+        self.request_counts[pair_index * STATUS_CODES.len() + code_index]
+            .fetch_add(1, Ordering::Relaxed);
+        self.durations[pair_index].observe(duration);
     }
 
-    /// Writes all metrics. Counts of 0 are left out.
-    pub fn write(&self, text: &mut Text) {
-        text.family("kv_http_requests_total", "counter", "Requests answered.");
-        for (route, method, pair) in pairs() {
-            for (at, code) in CODES.iter().enumerate() {
-                let count = self.requests[pair * CODES.len() + at].load(Ordering::Relaxed);
+    /// Writes all metrics in the Prometheus format. Counters and histograms that have recorded no
+    /// request are left out.
+    pub fn write(&self, text: &mut MetricsWriter) {
+        text.start_family("kv_http_requests_total", "counter", "Requests answered.");
+        for (route, method, pair_index) in route_method_pairs() {
+            for (code_index, code) in STATUS_CODES.iter().enumerate() {
+                let count = self.request_counts[pair_index * STATUS_CODES.len() + code_index]
+                    .load(Ordering::Relaxed);
                 if 0 < count {
                     let labels =
                         [("route", route), ("method", method), ("code", &code.to_string())];
@@ -77,12 +82,12 @@ impl HttpMetrics {
             }
         }
         let name = "kv_http_request_duration_seconds";
-        text.family(name, "histogram", "Time from the request headers to the response.");
-        for (route, method, pair) in pairs() {
-            let (counts, micros) = self.durations[pair].read();
+        text.start_family(name, "histogram", "Time from the request headers to the response.");
+        for (route, method, pair_index) in route_method_pairs() {
+            let (counts, sum_micros) = self.durations[pair_index].counts_and_sum();
             if counts.iter().any(|count| 0 < *count) {
                 let labels = [("route", route), ("method", method)];
-                text.histogram(name, &labels, &BUCKETS_MICROS, &counts, micros);
+                text.histogram(name, &labels, &BUCKET_BOUNDS_MICROS, &counts, sum_micros);
             }
         }
         text.gauge("kv_http_inflight", "Requests being answered.", self.inflight());
@@ -90,27 +95,32 @@ impl HttpMetrics {
 }
 
 #[derive(Debug)]
-pub struct InFlight<'a>(&'a AtomicU64);
+pub struct InflightGuard<'a>(&'a AtomicU64);
 
-impl Drop for InFlight<'_> {
+impl Drop for InflightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The index of a route and a method in `durations`. Unknown paths come last.
-fn pair_index(route: Option<&'static Route>, method: &Method) -> usize {
-    let route = route.and_then(|wanted| ROUTES.iter().position(|it| std::ptr::eq(it, wanted)));
-    let method = METHODS[..METHODS.len() - 1].iter().position(|name| *name == method.as_str());
-    route.unwrap_or(ROUTES.len()) * METHODS.len() + method.unwrap_or(METHODS.len() - 1)
+fn route_method_index(route: Option<&'static Route>, method: &Method) -> usize {
+    let route_index =
+        route.and_then(|wanted| ROUTES.iter().position(|it| std::ptr::eq(it, wanted)));
+    let method_index =
+        METHODS[..METHODS.len() - 1].iter().position(|name| *name == method.as_str());
+    route_index.unwrap_or(ROUTES.len()) * METHODS.len() + method_index.unwrap_or(METHODS.len() - 1)
 }
 
 /// Each pair of a route and a method, with its index in `durations`.
-fn pairs() -> impl Iterator<Item = (&'static str, &'static str, usize)> {
+fn route_method_pairs() -> impl Iterator<Item = (&'static str, &'static str, usize)> {
     let paths = ROUTES.iter().map(|route| route.path).chain(["other"]);
-    paths.enumerate().flat_map(|(route, path)| {
-        let first = route * METHODS.len();
-        METHODS.into_iter().enumerate().map(move |(at, method)| (path, method, first + at))
+    paths.enumerate().flat_map(|(route_index, path)| {
+        let first_index = route_index * METHODS.len();
+        METHODS
+            .into_iter()
+            .enumerate()
+            .map(move |(method_index, method)| (path, method, first_index + method_index))
     })
 }
 
@@ -122,12 +132,12 @@ mod tests {
     #[test]
     fn requests_are_counted_by_route_method_and_code() {
         let metrics = HttpMetrics::default();
-        let micros = Duration::from_micros(300);
-        metrics.record(Some(find("/kv/a").unwrap().0), &Method::PUT, StatusCode::CREATED, micros);
-        metrics.record(None, &Method::TRACE, StatusCode::NOT_FOUND, micros);
-        metrics.record(Some(find("/").unwrap().0), &Method::GET, StatusCode::IM_A_TEAPOT, micros);
-        let in_flight = metrics.begin();
-        let mut text = Text::default();
+        let duration = Duration::from_micros(300);
+        metrics.record(Some(find("/kv/a").unwrap().0), &Method::PUT, StatusCode::CREATED, duration);
+        metrics.record(None, &Method::TRACE, StatusCode::NOT_FOUND, duration);
+        metrics.record(Some(find("/").unwrap().0), &Method::GET, StatusCode::IM_A_TEAPOT, duration);
+        let in_flight = metrics.begin_request();
+        let mut text = MetricsWriter::default();
         metrics.write(&mut text);
         drop(in_flight);
         let text = text.finish();
@@ -143,12 +153,13 @@ mod tests {
         assert_eq!(metrics.inflight(), 0);
     }
 
-    /// Regression: requests without a valid token used to be counted as status 500.
+    /// Regression: requests without a valid token used to be counted as status 500, because their
+    /// status code was missing from `STATUS_CODES`.
     #[test]
     fn all_our_codes_and_methods_have_their_own_counts() {
-        assert!(CODES.is_sorted());
+        assert!(STATUS_CODES.is_sorted());
         for code in [202, 307, 401, 403] {
-            assert!(CODES.contains(&code), "{code}");
+            assert!(STATUS_CODES.contains(&code), "{code}");
         }
         for method in ROUTES.iter().flat_map(Route::methods) {
             assert!(METHODS.contains(&method), "{method}");

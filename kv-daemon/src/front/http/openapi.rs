@@ -5,20 +5,20 @@ use serde_json::{Map, Value, json};
 use warp::http::StatusCode;
 
 use super::reply::{self, Response};
-use super::request::{Refused, RequestContext};
+use super::request::{HttpError, RequestContext};
 use super::routes::{ROUTES, Route};
 
 /// A path, a method, and the name and meaning of each parameter.
-type Params = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
+type RouteParams = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const KEY_OF_LEASE: (&str, &str) =
+const LEASE_KEY_PARAM: (&str, &str) =
     ("key", "with sharding: any key owned by the cluster that holds the lease");
 
-const REDIRECT: (&str, &str) =
+const REDIRECT_PARAM: (&str, &str) =
     ("redirect", "on a follower, redirect to the leader (307) instead of forwarding");
 
-/// The query parameters of the requests for keys, besides the common `timeout` and `pretty`.
-const PARAMS: [Params; 12] = [
+/// The query parameters of each route, except `timeout` and `pretty`, which all routes accept.
+const QUERY_PARAMS: [RouteParams; 12] = [
     (
         "/kv/{key}",
         "get",
@@ -38,7 +38,7 @@ const PARAMS: [Params; 12] = [
             ("prev", "return the record that was replaced"),
             ("ttl", "delete the key if it is not written again within this time"),
             ("lease", "delete the key when this lease ends"),
-            REDIRECT,
+            REDIRECT_PARAM,
         ],
     ),
     (
@@ -47,7 +47,7 @@ const PARAMS: [Params; 12] = [
         &[
             ("cas", "delete only if the key is at this revision"),
             ("prev", "return the record that was deleted"),
-            REDIRECT,
+            REDIRECT_PARAM,
         ],
     ),
     (
@@ -90,11 +90,11 @@ const PARAMS: [Params; 12] = [
             ("prev", "include the previous record with each change"),
         ],
     ),
-    ("/leases", "get", &[("after", "continue after this id"), KEY_OF_LEASE]),
-    ("/leases", "post", &[KEY_OF_LEASE]),
-    ("/leases/{id}", "get", &[KEY_OF_LEASE]),
-    ("/leases/{id}", "delete", &[KEY_OF_LEASE]),
-    ("/leases/{id}", "post", &[KEY_OF_LEASE]),
+    ("/leases", "get", &[("after", "continue after this id"), LEASE_KEY_PARAM]),
+    ("/leases", "post", &[LEASE_KEY_PARAM]),
+    ("/leases/{id}", "get", &[LEASE_KEY_PARAM]),
+    ("/leases/{id}", "delete", &[LEASE_KEY_PARAM]),
+    ("/leases/{id}", "post", &[LEASE_KEY_PARAM]),
     (
         "/carp/members/{id}",
         "delete",
@@ -102,22 +102,22 @@ const PARAMS: [Params; 12] = [
     ),
 ];
 
-pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     Ok(reply::json(StatusCode::OK, &document(), context.pretty))
 }
 
 fn document() -> Value {
     let mut paths: Map<String, Value> =
         ROUTES.iter().map(|route| (route.path.to_owned(), path_item(route))).collect();
-    // Move these requests to their real paths. The route table lists them under the parent path,
-    // because it cannot express a suffix after a variable, as in `/leases/{id}/keepalive`.
+    // The route table cannot express a suffix after a variable, as in `/leases/{id}/keepalive`, so
+    // it lists two POST requests under their parent paths. Move them to their real paths.
     for (path, action) in [("/leases/{id}", "keepalive"), ("/cluster/nodes/{id}", "promote")] {
         if let Some(post) = paths.get_mut(path).and_then(|it| it.as_object_mut()?.remove("post")) {
             paths.insert(format!("{path}/{action}"), json!({ "post": post }));
         }
     }
-    let problem = json!({
+    let problem_schema = json!({
         "type": "object",
         "description": "RFC 9457",
         "properties": {
@@ -132,32 +132,32 @@ fn document() -> Value {
             "description": "A replicated key-value store. Every node accepts every request.",
         },
         "paths": paths,
-        "components": { "schemas": { "Problem": problem } },
+        "components": { "schemas": { "Problem": problem_schema } },
     })
 }
 
 fn path_item(route: &Route) -> Value {
     let path = route.path;
-    let variable = path.split_once('{').and_then(|(_, rest)| rest.strip_suffix('}'));
+    let path_variable = path.split_once('{').and_then(|(_, rest)| rest.strip_suffix('}'));
     let mut item = Map::new();
     for method in route.methods() {
         let method = method.to_lowercase();
         let mut parameters: Vec<Value> =
-            variable.iter().map(|name| parameter(name, "path", "percent-encoded")).collect();
-        let route_params = PARAMS
+            path_variable.iter().map(|name| parameter(name, "path", "percent-encoded")).collect();
+        let route_params = QUERY_PARAMS
             .iter()
-            .filter(|(its_path, its_method, _)| *its_path == path && *its_method == method);
+            .filter(|(entry_path, entry_method, _)| *entry_path == path && *entry_method == method);
         parameters.extend(
             route_params
-                .flat_map(|(_, _, all)| all.iter())
-                .map(|(name, about)| parameter(name, "query", about)),
+                .flat_map(|(_, _, params)| params.iter())
+                .map(|(name, description)| parameter(name, "query", description)),
         );
         parameters.push(parameter("timeout", "query", "how long the request may take, such as 5s"));
         parameters.push(parameter("pretty", "query", "indent JSON"));
         if route.accesses_keys && method != "get" {
-            let about =
+            let description =
                 "a unique id for this write; retries with the same id are applied only once";
-            parameters.push(parameter("Idempotency-Key", "header", about));
+            parameters.push(parameter("Idempotency-Key", "header", description));
         }
         if path == "/kv/{key}" {
             parameters.push(parameter(
@@ -171,13 +171,13 @@ fn path_item(route: &Route) -> Value {
                 "only if the key is not at this revision; `*`: only if it does not exist",
             ));
         }
-        let problem = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
+        let problem_content = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
         let mut operation = json!({
-            "summary": route.about,
+            "summary": route.description,
             "parameters": parameters,
             "responses": {
                 "2XX": { "description": "success" },
-                "default": { "description": "failure", "content": { "application/problem+json": problem } },
+                "default": { "description": "failure", "content": { "application/problem+json": problem_content } },
             },
         });
         if ["put", "post", "patch"].contains(&method.as_str()) {
@@ -188,9 +188,9 @@ fn path_item(route: &Route) -> Value {
     item.into()
 }
 
-fn parameter(name: &str, location: &str, about: &str) -> Value {
+fn parameter(name: &str, location: &str, description: &str) -> Value {
     json!({
-        "name": name, "in": location, "required": location == "path", "description": about,
+        "name": name, "in": location, "required": location == "path", "description": description,
         "schema": { "type": "string" },
     })
 }
@@ -200,26 +200,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_belong_to_routes() {
+    fn every_listed_query_parameter_is_in_the_document() {
         let document = document();
-        for (path, method, params) in PARAMS {
+        for (path, method, params) in QUERY_PARAMS {
             let is_renewal = (path, method) == ("/leases/{id}", "post");
             let path = if is_renewal { "/leases/{id}/keepalive" } else { path };
-            let described = &document["paths"][path][method]["parameters"];
-            let names = described.as_array().unwrap().iter().filter(|it| it["in"] == "query");
+            let parameters = &document["paths"][path][method]["parameters"];
+            let query_params =
+                parameters.as_array().unwrap().iter().filter(|it| it["in"] == "query");
             // Every route also has `timeout` and `pretty`.
-            assert_eq!(names.count(), params.len() + 2, "{method} {path}");
+            assert_eq!(query_params.count(), params.len() + 2, "{method} {path}");
         }
     }
 
     #[test]
     fn only_writes_of_keys_have_an_idempotency_key() {
         let document = document();
-        let has_key = |path: &str, method: &str| {
+        let has_idempotency_key = |path: &str, method: &str| {
             let parameters = document["paths"][path][method]["parameters"].as_array().unwrap();
             parameters.iter().any(|it| it["name"] == "Idempotency-Key")
         };
-        assert!(has_key("/kv/{key}", "put") && has_key("/txn", "post"));
-        assert!(!has_key("/kv/{key}", "get") && !has_key("/cluster/nodes", "post"));
+        assert!(has_idempotency_key("/kv/{key}", "put") && has_idempotency_key("/txn", "post"));
+        assert!(
+            !has_idempotency_key("/kv/{key}", "get")
+                && !has_idempotency_key("/cluster/nodes", "post")
+        );
     }
 }

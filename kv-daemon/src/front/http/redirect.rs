@@ -1,29 +1,29 @@
-//! Redirects a write of a key to the leader, if the client asks for that with `?redirect` or
-//! `Prefer: redirect`. By default, a follower forwards the write itself.
+//! Answers a write request with an HTTP redirect to the leader, if the client asks for that with
+//! `?redirect` or `Prefer: redirect`. By default, a follower forwards the write itself.
 
 use warp::http::header::LOCATION;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::keys::prefers;
 use super::reply::{self, Response};
-use super::request::{Refused, RequestContext};
+use super::request::{HttpError, RequestContext};
 
 /// Whether the client asks for a redirect. Consumes the query parameter `redirect`.
-pub fn is_wanted(context: &mut RequestContext<'_>) -> Result<bool, Refused> {
+pub fn is_requested(context: &mut RequestContext<'_>) -> Result<bool, HttpError> {
     Ok(context.params.take_flag("redirect")?
-        || (!context.has_only_common_headers && prefers(context.headers, "redirect")))
+        || (!context.can_skip_header_lookups && prefers(context.headers, "redirect")))
 }
 
-/// The redirect to the same path and query at the leader. Returns `None` if this node leads or
-/// knows no leader; the write is then handled as usual.
+/// The redirect to the same path and query at the leader. Returns `None` if this node is the
+/// leader or does not know the leader; the write is then handled as usual.
 pub fn to_leader(context: &RequestContext<'_>, path: &str, query: &str) -> Option<Response> {
-    let status = context.node.serving()?.handle.status();
+    let status = context.node.raft_parts()?.handle.status();
     if status.leader()? == context.node.me.node_id {
         return None;
     }
-    let leader = context.node.tls.leader_url(&status)?;
+    let leader_url = context.node.tls.leader_url(&status)?;
     let separator = if query.is_empty() { "" } else { "?" };
-    let location = HeaderValue::try_from(format!("{leader}{path}{separator}{query}")).ok()?;
+    let location = HeaderValue::try_from(format!("{leader_url}{path}{separator}{query}")).ok()?;
     // Unlike 301 and 302, the status 307 makes the client repeat the same method and body.
     let mut response = reply::empty(StatusCode::TEMPORARY_REDIRECT);
     response.headers_mut().insert(LOCATION, location);

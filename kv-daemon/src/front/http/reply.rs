@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::MemberId;
+use carp::ClusterName;
 use serde::Serialize;
 use serde_json::{Value, json};
 use warp::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use warp::http::{HeaderValue, StatusCode};
 
-use crate::connection::body::BodyFault;
+use crate::connection::body::BodyError;
 use crate::front::access::Denied;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
@@ -19,10 +19,10 @@ use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 
 pub static JSON: HeaderValue = HeaderValue::from_static("application/json");
-pub static PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
+pub static PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 static TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// Raw bytes: values, and messages between clusters.
-pub static BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
+pub static OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 pub static PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
@@ -33,8 +33,8 @@ pub type Response = warp::reply::Response;
 #[derive(Debug)]
 pub struct Problem {
     pub status: StatusCode,
-    /// The machine-readable error code: the part of `type` after `urn:kv:`. It does not change
-    /// between versions.
+    /// The machine-readable error code: the part of the JSON field `type` after `urn:kv:`. It does
+    /// not change between versions.
     pub kind: &'static str,
     /// A human-readable description of `kind`.
     pub title: &'static str,
@@ -44,37 +44,37 @@ pub struct Problem {
     pub outcome: Option<Outcome>,
     /// How long a client should wait before it tries again.
     pub retry_after: Option<Duration>,
-    /// The value of `Allow` in a 405.
-    pub allow: Option<HeaderValue>,
-    /// The `mod_revision` of the key, if a condition failed.
-    pub current: Option<u64>,
+    /// The value of the `Allow` header in a 405 response.
+    pub allowed_methods: Option<HeaderValue>,
+    /// The revision at which the key was last changed. Set only if a condition on the key failed.
+    pub mod_revision: Option<u64>,
     /// The revision of the store at which the request failed, if known.
     pub revision: Option<u64>,
     /// Additional machine-readable fields of the body.
-    pub more: Option<Value>,
+    pub extra_fields: Option<Value>,
 }
 
 /// Information about this node that is included in every problem response.
 #[derive(Clone, Debug, Default)]
 pub struct ProblemContext {
-    pub node: String,
+    pub node_name: String,
     /// The leader's URL, if this node knows the leader.
-    pub leader: Option<String>,
+    pub leader_url: Option<String>,
     pub term: u64,
     pub revision: u64,
 }
 
 impl ProblemContext {
     pub fn of(node: &KvNode) -> ProblemContext {
-        let Some(serving) = node.serving() else {
-            return ProblemContext { node: node.me.name.clone(), ..ProblemContext::default() };
+        let Some(raft_parts) = node.raft_parts() else {
+            return ProblemContext { node_name: node.me.name.clone(), ..ProblemContext::default() };
         };
-        let status = serving.handle.status();
+        let status = raft_parts.handle.status();
         ProblemContext {
-            node: node.me.name.clone(),
-            leader: node.tls.leader_url(&status),
+            node_name: node.me.name.clone(),
+            leader_url: node.tls.leader_url(&status),
             term: status.core.term.0,
-            revision: serving.store.revision(),
+            revision: raft_parts.store.revision(),
         }
     }
 }
@@ -93,10 +93,10 @@ impl Problem {
             detail: detail.into(),
             outcome: None,
             retry_after: None,
-            allow: None,
-            current: None,
+            allowed_methods: None,
+            mod_revision: None,
             revision: None,
-            more: None,
+            extra_fields: None,
         })
     }
 
@@ -112,14 +112,15 @@ impl Problem {
     }
 
     /// The path exists, but does not accept the method.
-    pub fn wrong_method(method: &str, allow: HeaderValue) -> Box<Problem> {
-        let known = allow.to_str().unwrap_or_default();
-        let detail = format!("This path accepts {known}, not `{method}`.");
+    pub fn wrong_method(method: &str, allowed_methods: HeaderValue) -> Box<Problem> {
+        let allowed = allowed_methods.to_str().unwrap_or_default();
+        let detail = format!("This path accepts {allowed}, not `{method}`.");
         let title = "method not allowed for this path";
         let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method", title, detail);
-        Box::new(Problem { allow: Some(allow), ..*problem })
+        Box::new(Problem { allowed_methods: Some(allowed_methods), ..*problem })
     }
 
+    /// This node has no digest (checksum of the store) for the log entry at `index`.
     pub fn no_digest(index: u64) -> Box<Problem> {
         Problem::new(
             StatusCode::CONFLICT,
@@ -145,15 +146,16 @@ impl Problem {
         Box::new(Problem { revision: Some(revision), ..*problem })
     }
 
-    /// A condition was not met; `current` is the key's `mod_revision`, if it exists.
-    pub fn condition_failed(current: Option<u64>, revision: u64) -> Box<Problem> {
-        let detail = match current {
+    /// A condition on a key was not met. `mod_revision` is the revision at which the key was last
+    /// changed, or `None` if the key does not exist. `revision` is the store's revision.
+    pub fn condition_failed(mod_revision: Option<u64>, revision: u64) -> Box<Problem> {
+        let detail = match mod_revision {
             Some(current) => format!("The key is at revision {current}: read it and try again."),
             None => "The key does not exist.".to_owned(),
         };
         let title = "the condition is not met";
         let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "precondition", title, detail);
-        Box::new(Problem { current, revision: Some(revision), ..*problem })
+        Box::new(Problem { mod_revision, revision: Some(revision), ..*problem })
     }
 
     /// 429: the memory budget for responses is used up by responses that clients have not read yet.
@@ -164,18 +166,18 @@ impl Problem {
             "too many large responses at the same time",
             "Try again in a moment, lower ?limit=, or request the raw value.",
         )
-        .retry(Duration::from_secs(1))
+        .with_retry_after(Duration::from_secs(1))
     }
 
     /// Tells the client when to try again.
-    pub fn retry(mut self: Box<Problem>, after: Duration) -> Box<Problem> {
-        self.retry_after = Some(after);
+    pub fn with_retry_after(mut self: Box<Problem>, delay: Duration) -> Box<Problem> {
+        self.retry_after = Some(delay);
         self
     }
 
     /// Adds fields to the body.
-    fn with_fields(mut self: Box<Problem>, more: Value) -> Box<Problem> {
-        self.more = Some(more);
+    fn with_fields(mut self: Box<Problem>, fields: Value) -> Box<Problem> {
+        self.extra_fields = Some(fields);
         self
     }
 
@@ -208,29 +210,30 @@ impl Problem {
                 Outcome::NotApplied => "not_applied",
                 Outcome::Unknown => "unknown",
             }),
-            current_revision: self.current,
-            leader: context.leader.as_deref(),
-            node: &context.node,
+            current_revision: self.mod_revision,
+            leader: context.leader_url.as_deref(),
+            node: &context.node_name,
             term: context.term,
             revision: self.revision.unwrap_or(context.revision),
             retry_after_ms: self.retry_after.map(|after| after.as_millis()),
-            more: self.more.as_ref(),
+            more: self.extra_fields.as_ref(),
         };
         let mut response = json(self.status, &problem, pretty);
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, PROBLEM.clone());
+        headers.insert(CONTENT_TYPE, PROBLEM_JSON.clone());
         headers.insert(&REVISION, HeaderValue::from(problem.revision));
-        if let Some(allow) = self.allow {
+        if let Some(allow) = self.allowed_methods {
             headers.insert(ALLOW, allow);
         }
         if self.status == StatusCode::UNAUTHORIZED {
-            // `Basic` makes a browser ask the user for a name and a password, which is the token.
+            // `Basic` makes a browser ask for a name and a password. The user enters the token as
+            // the password.
             headers
                 .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"kv\", Bearer"));
         }
-        if let Some(after) = self.retry_after {
+        if let Some(delay) = self.retry_after {
             // The header is rounded up to whole seconds; the body has the time in milliseconds.
-            headers.insert(RETRY_AFTER, HeaderValue::from(after.as_millis().div_ceil(1000) as u64));
+            headers.insert(RETRY_AFTER, HeaderValue::from(delay.as_millis().div_ceil(1000) as u64));
         }
         response
     }
@@ -262,7 +265,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "too many requests at the same time",
             "Try again in a moment, and send fewer requests at a time.",
         )
-        .retry(DEFAULT_RETRY_AFTER),
+        .with_retry_after(DEFAULT_RETRY_AFTER),
         Reason::Deadline => Problem::new(
             StatusCode::GATEWAY_TIMEOUT,
             "deadline",
@@ -275,14 +278,14 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "the leader's disk is full",
             "Free some space on it. Reads still work.",
         )
-        .retry(5 * SECOND),
+        .with_retry_after(5 * SECOND),
         Reason::Quota => Problem::new(
             StatusCode::INSUFFICIENT_STORAGE,
             "quota",
             "the store has reached its quota",
             "Delete keys, or raise --quota on all nodes. Reads, deletes and smaller values still work.",
         )
-        .retry(5 * SECOND),
+        .with_retry_after(5 * SECOND),
         Reason::TooLarge { bytes_max } => too_large(bytes_max),
         Reason::TooStale { last_contact } => {
             let detail = match last_contact {
@@ -331,28 +334,28 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "too many answers are kept for retries",
             "Each is kept for ten minutes. Write without Idempotency-Key, or less often.",
         )
-        .retry(10 * SECOND),
+        .with_retry_after(10 * SECOND),
         Reason::TooManyHops => unavailable(
             "too-many-hops",
             "the request was forwarded too many times",
             "The nodes do not agree on the leader yet; try again in a moment.",
         ),
         Reason::ShuttingDown => {
-            unavailable("shutting-down", "this node is stopping", "Ask another node.").retry(SECOND)
+            unavailable("shutting-down", "this node is stopping", "Ask another node.").with_retry_after(SECOND)
         }
         Reason::Forming => unavailable(
             "forming",
             "this node belongs to no cluster yet",
             "GET /health lists the nodes that it is waiting for.",
         )
-        .retry(SECOND),
+        .with_retry_after(SECOND),
         Reason::Restoring => unavailable(
             "restoring",
             "this node is still reading its log or a snapshot",
             "Ask another node, or try again in a moment.",
         )
-        .retry(SECOND),
-        Reason::MemberOfOtherCluster { cluster } => unavailable(
+        .with_retry_after(SECOND),
+        Reason::ExpectedByOtherCluster { cluster } => unavailable(
             "expected-elsewhere",
             "this node has lost its data",
             format!("Cluster {cluster} expects it as a member; GET /health says what to do."),
@@ -369,11 +372,11 @@ fn problem_of(reason: Reason) -> Box<Problem> {
                 .with_fields(json!(moved))
         }
         Reason::SeveralClusters { owners } => {
-            let texts = |keys: &Vec<Bytes>| -> Vec<String> {
+            let escape_keys = |keys: &Vec<Bytes>| -> Vec<String> {
                 keys.iter().map(|key| key.escape_ascii().to_string()).collect()
             };
-            let owners: BTreeMap<&MemberId, Vec<String>> =
-                owners.iter().map(|(owner, keys)| (owner, texts(keys))).collect();
+            let owners: BTreeMap<&ClusterName, Vec<String>> =
+                owners.iter().map(|(owner, keys)| (owner, escape_keys(keys))).collect();
             Problem::new(
                 StatusCode::CONFLICT,
                 "keys-apart",
@@ -408,7 +411,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
-        Reason::NoKey => Problem::invalid("The transaction updates a key that does not exist."),
+        Reason::KeyNotFound => Problem::invalid("The transaction updates a key that does not exist."),
         Reason::DuplicateKey { key } => Problem::invalid(format!(
             "A transaction may put each key at most once, but `{}` is put twice.",
             key.escape_ascii()
@@ -428,37 +431,38 @@ const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// 503: the same request may succeed soon.
 fn unavailable(kind: &'static str, title: &'static str, detail: impl Into<String>) -> Box<Problem> {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, kind, title, detail).retry(DEFAULT_RETRY_AFTER)
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, kind, title, detail)
+        .with_retry_after(DEFAULT_RETRY_AFTER)
 }
 
 fn too_large(bytes_max: u64) -> Box<Problem> {
-    let allowed = kv_service::units::format_size(bytes_max);
+    let limit = kv_service::units::format_size(bytes_max);
     Problem::new(
         StatusCode::PAYLOAD_TOO_LARGE,
         "too-large",
         "the body is larger than allowed",
-        format!("The limit is {allowed}. For values, --max-value-size sets it."),
+        format!("The limit is {limit}. For values, --max-value-size sets it."),
     )
 }
 
-impl From<BodyFault> for Box<Problem> {
-    fn from(fault: BodyFault) -> Box<Problem> {
-        match fault {
-            BodyFault::TooLarge { bytes_max } => too_large(bytes_max),
-            BodyFault::TooSlow => Problem::new(
+impl From<BodyError> for Box<Problem> {
+    fn from(error: BodyError) -> Box<Problem> {
+        match error {
+            BodyError::TooLarge { bytes_max } => too_large(bytes_max),
+            BodyError::TooSlow => Problem::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "too-slow",
                 "the body arrived too slowly",
                 "Send it again over a faster connection.",
             ),
-            BodyFault::Busy => Problem::new(
+            BodyError::Busy => Problem::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "busy",
                 "too many large uploads at the same time",
                 "Try again in a moment, with fewer uploads at a time.",
             )
-            .retry(Duration::from_secs(1)),
-            BodyFault::Broken => {
+            .with_retry_after(Duration::from_secs(1)),
+            BodyError::Broken => {
                 Problem::invalid("The body is incomplete, or has an invalid chunk.")
             }
         }
@@ -480,14 +484,14 @@ impl From<Denied> for Box<Problem> {
 }
 
 impl From<BadParam> for Box<Problem> {
-    fn from(BadParam(fault): BadParam) -> Box<Problem> {
-        Problem::invalid(format!("{fault}."))
+    fn from(BadParam(message): BadParam) -> Box<Problem> {
+        Problem::invalid(format!("{message}."))
     }
 }
 
 impl From<KeyError> for Box<Problem> {
-    fn from(fault: KeyError) -> Box<Problem> {
-        match fault {
+    fn from(error: KeyError) -> Box<Problem> {
+        match error {
             KeyError::Empty => {
                 Problem::invalid("The key is empty; use /kv/KEY for one key, or /kv to list keys.")
             }
@@ -505,11 +509,11 @@ impl From<KeyError> for Box<Problem> {
 }
 
 /// Turns `text` into a sentence: capitalizes the first letter and adds a missing full stop.
-pub fn sentence(text: &str) -> String {
+pub fn to_sentence(text: &str) -> String {
     let mut letters = text.chars();
     let first = letters.next().map(char::to_uppercase);
-    let end = if text.ends_with('.') { "" } else { "." };
-    first.into_iter().flatten().chain(letters).chain(end.chars()).collect()
+    let full_stop = if text.ends_with('.') { "" } else { "." };
+    first.into_iter().flatten().chain(letters).chain(full_stop.chars()).collect()
 }
 
 /// A JSON response, indented if `pretty`, ending in a newline.
@@ -517,11 +521,11 @@ pub fn json(status: StatusCode, value: &impl Serialize, pretty: bool) -> Respons
     let text = if pretty { serde_json::to_vec_pretty(value) } else { serde_json::to_vec(value) };
     let mut text = text.expect("our types have string keys, and their serializers never fail");
     text.push(b'\n');
-    with_type(status, &JSON, text)
+    with_content_type(status, &JSON, text)
 }
 
 pub fn text(status: StatusCode, text: impl Into<String>) -> Response {
-    with_type(status, &TEXT, text.into().into_bytes())
+    with_content_type(status, &TEXT, text.into().into_bytes())
 }
 
 pub fn empty(status: StatusCode) -> Response {
@@ -530,7 +534,7 @@ pub fn empty(status: StatusCode) -> Response {
     response
 }
 
-pub fn with_type(
+pub fn with_content_type(
     status: StatusCode,
     content_type: &HeaderValue,
     body: impl Into<Bytes>,
@@ -545,11 +549,11 @@ pub fn with_type(
 mod tests {
     use super::*;
 
-    /// Checks the status and kind of each reason, which clients rely on, and that the outcome is
-    /// passed on unchanged.
+    /// Checks the status and kind of each reason, because clients rely on them. Also checks that
+    /// the problem has the same `outcome` as the failure.
     #[test]
     fn each_reason_has_its_status() {
-        let (cluster, why) = (MemberId::new("b").unwrap(), "x".to_owned());
+        let (cluster, why) = (ClusterName::new("b").unwrap(), "x".to_owned());
         let (slot, epoch, urls) = (carp::Slot(7), carp::Epoch(2), Vec::new());
         let moved = carp::Moved { slot, owner: cluster.clone(), slot_epoch: 1, epoch, urls };
         let rows = [
@@ -580,12 +584,13 @@ mod tests {
             (Reason::MapBehind { epoch: 2 }, 503, "map-behind"),
             (Reason::MapMissing { cluster }, 503, "map-missing"),
             (Reason::MapRefused { why }, 409, "map-refused"),
-            (Reason::MemberOfOtherCluster { cluster: String::new() }, 503, "expected-elsewhere"),
+            (Reason::ExpectedByOtherCluster { cluster: String::new() }, 503, "expected-elsewhere"),
             (Reason::Removed { others: Vec::new() }, 503, "removed"),
-            (Reason::NoKey, 400, "invalid"),
+            (Reason::KeyNotFound, 400, "invalid"),
             (Reason::DuplicateKey { key: "a".into() }, 400, "invalid"),
         ];
-        // Check that `rows` is complete. serde's error for an unknown variant lists all variants.
+        // Check that `rows` has every variant of `Reason`. To get their names, parse an unknown
+        // variant: serde's error message then lists all variants, each in backticks.
         let error = serde_json::from_str::<Reason>("\"?\"").unwrap_err().to_string();
         let (_, names) = error.split_once("expected one of ").expect("the names of all reasons");
         for name in names.split('`').skip(1).step_by(2) {

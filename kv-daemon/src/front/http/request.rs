@@ -21,15 +21,15 @@ use super::reply::Problem;
 use crate::connection::body::{self, Body, BodyStream};
 use crate::front::access::{Access, Role};
 use crate::front::shared::Shared;
-use crate::node::{KvNode, RequestOrigin, Serving};
+use crate::node::{KvNode, RaftParts, RequestOrigin};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
 
-/// The error type of handlers. Boxed, because it is large and rare.
-pub type Refused = Box<Problem>;
+/// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
+pub type HttpError = Box<Problem>;
 
 /// How many key listings may be streamed as NDJSON at a time.
 const NDJSON_STREAMS_MAX: usize = 4;
@@ -54,14 +54,15 @@ pub struct RequestContext<'a> {
     pub api: &'a Arc<HttpApi>,
     pub node: &'a KvNode,
     pub headers: &'a HeaderMap,
-    /// Whether the request has only common headers, such as `Host`. If so, the most frequently used
-    /// handlers save time by not looking up other headers.
-    pub has_only_common_headers: bool,
+    /// True if the request has only basic headers, such as `Host`. The busiest handlers then save
+    /// time by not looking for optional headers, such as `KV-Forwarded`.
+    pub can_skip_header_lookups: bool,
     /// The part of the path that matches `{...}` of the route, still percent-encoded.
     pub path_param: &'a str,
-    /// The query parameters that no handler has taken yet. Any that are left over are refused.
+    /// The query parameters that have not been read yet. The handler removes those that it knows,
+    /// and refuses the request if any remain.
     pub params: Params<'a>,
-    /// The client does not wait for an answer after this time.
+    /// The time at which the client stops waiting for an answer.
     pub deadline: Instant,
     /// Whether the client wants indented JSON (`?pretty`).
     pub pretty: bool,
@@ -69,7 +70,7 @@ pub struct RequestContext<'a> {
     pub encoding: ValueEncoding,
     /// The client's permissions; `None` if the client is not restricted.
     pub access: Option<Arc<Access>>,
-    /// The body; read it with [`RequestContext::body`].
+    /// The body; read it with [`RequestContext::read_body`].
     pub body_stream: Pin<&'a mut BodyStream<'a>>,
 }
 
@@ -87,56 +88,56 @@ impl HttpApi {
 
 impl<'a> RequestContext<'a> {
     /// The key in the path of the request, percent-decoded.
-    pub fn key(&self) -> Result<Bytes, Refused> {
-        params::key(self.path_param).map_err(Refused::from)
+    pub fn key(&self) -> Result<Bytes, HttpError> {
+        params::decode_key(self.path_param).map_err(HttpError::from)
     }
 
     /// Refuses a request that the client is not allowed to send.
-    pub fn check_access(&self, request: &Request) -> Result<(), Refused> {
-        self.access.as_ref().map_or(Ok(()), |access| Ok(access.check(request)?))
+    pub fn check_access(&self, request: &Request) -> Result<(), HttpError> {
+        self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_request(request)?))
     }
 
-    /// Refuses the request unless the client has the `needed` role and may use `key`. Unlike
+    /// Refuses the request unless the client has `required_role` and may use `key`. Unlike
     /// `check_access`, this can be called before the request body is read.
-    pub fn check_key_access(&self, key: &Bytes, needed: Role) -> Result<(), Refused> {
+    pub fn check_key_access(&self, key: &Bytes, required_role: Role) -> Result<(), HttpError> {
         let Some(access) = &self.access else { return Ok(()) };
-        access.check_role(needed)?;
+        access.check_role(required_role)?;
         Ok(access.check_range(&KeyRange::of_key(key))?)
     }
 
     /// Refuses the request unless the client may use all keys in `range`.
-    pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Refused> {
+    pub fn check_range_access(&self, range: &KeyRange) -> Result<(), HttpError> {
         self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_range(range)?))
     }
 
     /// The parts of the node that exist once the Raft node has started.
-    pub fn serving(&self) -> Result<&'a Serving, Refused> {
-        let serving = self.node.require_serving();
-        serving.map_err(|reason| Failure::without_outcome(reason).into())
+    pub fn require_serving(&self) -> Result<&'a RaftParts, HttpError> {
+        let raft_parts = self.node.require_serving();
+        raft_parts.map_err(|reason| Failure::from_reason(reason).into())
     }
 
-    /// Like `serving`, for a request that changes the cluster: the error also tells the client that
-    /// nothing was changed.
-    pub fn serving_for_change(&self) -> Result<&'a Serving, Refused> {
-        let serving = self.node.require_serving();
-        serving.map_err(|reason| Failure { reason, outcome: Some(Outcome::NotApplied) }.into())
+    /// Like `require_serving`, for a request that changes the cluster: the error also tells the
+    /// client that nothing was changed.
+    pub fn require_serving_for_change(&self) -> Result<&'a RaftParts, HttpError> {
+        let raft_parts = self.node.require_serving();
+        raft_parts.map_err(|reason| Failure { reason, outcome: Some(Outcome::NotApplied) }.into())
     }
 
-    /// Refuses the parameters that the handler has not taken.
-    pub fn refuse_more_params(&mut self) -> Result<(), BadParam> {
+    /// Refuses the request if it has query parameters that the handler has not read.
+    pub fn refuse_unknown_params(&mut self) -> Result<(), BadParam> {
         std::mem::take(&mut self.params).finish()
     }
 
-    /// Like [`refuse_more_params`](RequestContext::refuse_more_params), but also refuses
-    /// conditional headers.
-    pub fn refuse_more_params_or_conditions(&mut self) -> Result<(), BadParam> {
-        self.refuse_more_params()?;
-        condition::refuse(self.headers)
+    /// Like [`refuse_unknown_params`](RequestContext::refuse_unknown_params), but also refuses
+    /// conditional headers such as `If-Match`.
+    pub fn refuse_unknown_params_and_conditions(&mut self) -> Result<(), BadParam> {
+        self.refuse_unknown_params()?;
+        condition::refuse_conditional_headers(self.headers)
     }
 
     /// Reads the body. The deadline is extended by the time spent reading, because the upload has
     /// its own limit, `body_timeout`.
-    pub async fn body(&mut self, bytes_max: u64) -> Result<Body, Refused> {
+    pub async fn read_body(&mut self, bytes_max: u64) -> Result<Body, HttpError> {
         let read = body::read(
             self.body_stream.as_mut(),
             self.headers,
@@ -147,34 +148,34 @@ impl<'a> RequestContext<'a> {
         let body = read.await?;
         // Check the token again: a body can take hours to arrive, and the token may have been
         // revoked meanwhile.
-        self.api.shared.check_token(self.access.as_deref())?;
-        self.deadline += body.took;
+        self.api.shared.check_token_still_valid(self.access.as_deref())?;
+        self.deadline += body.upload_time;
         Ok(body)
     }
 
     /// How many times the request was forwarded, and the epoch (version) of the client's shard map,
     /// if the client sent one.
-    pub fn origin(&self) -> Result<RequestOrigin, Refused> {
-        if self.has_only_common_headers {
+    pub fn origin(&self) -> Result<RequestOrigin, HttpError> {
+        if self.can_skip_header_lookups {
             return Ok(RequestOrigin::default());
         }
         Ok(RequestOrigin {
-            hops: self.number(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
-            epoch: self
-                .number(&EPOCH, "Carp-Epoch")?
+            hops: self.parse_number_header(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
+            map_epoch: self
+                .parse_number_header(&EPOCH, "Carp-Epoch")?
                 .map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
         })
     }
 
     /// The key by which the store recognizes a repeated write, derived from `Idempotency-Key`.
-    pub fn retry_key(&self) -> Result<Option<Bytes>, Refused> {
+    pub fn retry_key(&self) -> Result<Option<Bytes>, HttpError> {
         let key = self.headers.get(&IDEMPOTENCY_KEY);
         match key.map(HeaderValue::as_bytes) {
             Some(key) if !(1..=RETRY_KEY_BYTES_MAX).contains(&key.len()) => {
                 Err(bad_param("`Idempotency-Key` must be 1 to 128 bytes long".to_owned()))
             }
             key => Ok(key.map(|key| match &self.access {
-                Some(access) => access.retry_key(key),
+                Some(access) => access.scoped_retry_key(key),
                 None => Bytes::copy_from_slice(key),
             })),
         }
@@ -182,37 +183,38 @@ impl<'a> RequestContext<'a> {
 
     /// Parses the header `name` as a number. `display_name` is how the error spells the header's
     /// name.
-    fn number<T: std::str::FromStr>(
+    fn parse_number_header<T: std::str::FromStr>(
         &self,
         name: &HeaderName,
         display_name: &str,
-    ) -> Result<Option<T>, Refused> {
+    ) -> Result<Option<T>, HttpError> {
         let Some(value) = self.headers.get(name) else { return Ok(None) };
         let number = value.to_str().ok().and_then(|value| value.parse().ok());
         number.map(Some).ok_or_else(|| bad_param(format!("`{display_name}` must be a number")))
     }
 }
 
-pub fn has_only_common_headers(headers: &HeaderMap) -> bool {
-    const COMMON: [HeaderName; 7] =
+/// Whether every header is one that HTTP clients routinely send, such as `Host` or `User-Agent`.
+pub fn has_only_basic_headers(headers: &HeaderMap) -> bool {
+    const BASIC_HEADERS: [HeaderName; 7] =
         [AUTHORIZATION, HOST, CONTENT_LENGTH, USER_AGENT, ACCEPT, CONTENT_TYPE, CONNECTION];
-    headers.keys().all(|name| COMMON.contains(name))
+    headers.keys().all(|name| BASIC_HEADERS.contains(name))
 }
 
-/// 400, for an invalid parameter or header. `fault` is a sentence without its full stop.
-pub fn bad_param(fault: String) -> Refused {
-    BadParam(fault).into()
+/// A 400 error for an invalid parameter or header. `message` is a sentence without its full stop.
+pub fn bad_param(message: String) -> HttpError {
+    BadParam(message).into()
 }
 
-/// Reads a JSON body. The error shows an example of a valid one.
-pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Refused> {
+/// Parses a JSON body. `example` is a valid body, which the error message shows.
+pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, HttpError> {
     serde_json::from_slice(body)
         .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
 }
 
-/// 500, for an `Answer` whose type does not match the request. This node does not panic in that
-/// case, because the answer might come from another node.
-pub fn internal() -> Refused {
+/// A 500 error for a bug, such as an `Answer` whose type does not match the request. Handlers
+/// return this error instead of panicking, because the wrong answer might come from another node.
+pub fn internal_error() -> HttpError {
     let title = "internal error";
     Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", title, "This is a bug; report it.")
 }

@@ -11,8 +11,8 @@ use warp::http::{HeaderValue, StatusCode};
 
 use super::dispatch::TIMEOUT_MAX;
 use super::reply::{self, Response};
-use super::request::{Refused, RequestContext};
-use super::sharding::{ask, change, moves, show};
+use super::request::{HttpError, RequestContext};
+use super::sharding::{change, inter_cluster, moves, show};
 use super::{
     admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, watch,
 };
@@ -22,13 +22,14 @@ use crate::sharding::change::MapChange;
 
 /// The future that a handler returns. It is boxed so that all handlers have the same type, and so
 /// that the enclosing request future stays small.
-pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Result<Response, Refused>> + Send + 'a>>;
+pub type ResponseFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Response, HttpError>> + Send + 'a>>;
 
 type Handler = for<'a> fn(RequestContext<'a>) -> ResponseFuture<'a>;
 
 /// A path, and the handler of each of its methods.
 pub struct Route {
-    /// `{...}` at the end matches the rest of the path.
+    /// The path pattern. A placeholder at the end, as in `/kv/{key}`, matches the rest of the path.
     pub path: &'static str,
     /// An alternative path for this route; equal to `path` if there is none.
     alias: &'static str,
@@ -36,14 +37,14 @@ pub struct Route {
     prefix_len: usize,
     methods: &'static [(&'static str, Handler)],
     /// The description on the page at `GET /`.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The timeout of requests without `?timeout=`.
-    pub timeout: Duration,
+    pub default_timeout: Duration,
     /// Whether the route reads or writes keys. A stopping node refuses new requests for such
     /// routes.
     pub accesses_keys: bool,
     /// Who may use the route.
-    users: AllowedUsers,
+    allowed_users: AllowedUsers,
 }
 
 /// Who is allowed to use a route on a node that requires tokens.
@@ -63,7 +64,7 @@ enum AllowedUsers {
 /// The authorization that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    Nothing,
+    Public,
     Role(Role),
     /// The request must come from another node.
     Node,
@@ -121,27 +122,27 @@ pub static ROUTES: &[Route] = &[
         &[("GET", |it| Box::pin(watch::watch(it)))],
     )
     .accesses_keys(),
-    Route::new("/", "this page", &[("GET", |it| Box::pin(page(it)))]),
-    Route::new("/ui", "the web page", &[("GET", |it| Box::pin(ui::page(it)))])
-        .users(AllowedUsers::Everybody),
-    Route::new("/ui/{file}", "the web page's files", &[("GET", |it| Box::pin(ui::file(it)))])
-        .users(AllowedUsers::Everybody),
+    Route::new("/", "this page", &[("GET", |it| Box::pin(index_page(it)))]),
+    Route::new("/ui", "the web page", &[("GET", |it| Box::pin(ui::get_page(it)))])
+        .allowed_users(AllowedUsers::Everybody),
+    Route::new("/ui/{file}", "the web page's files", &[("GET", |it| Box::pin(ui::get_file(it)))])
+        .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/events",
         "elections, new log entries and the status, as they happen",
-        &[("GET", |it| Box::pin(events::events(it)))],
+        &[("GET", |it| Box::pin(events::stream_events(it)))],
     ),
     Route::new("/health", "the health of this node", &[("GET", |it| Box::pin(admin::health(it)))]),
     Route::new("/livez", "whether the process is up", &[("GET", |it| Box::pin(admin::livez(it)))])
         .alias("/health/live")
-        .users(AllowedUsers::Everybody),
+        .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/readyz",
         "whether the node can serve clients",
         &[("GET", |it| Box::pin(admin::readyz(it)))],
     )
     .alias("/health/ready")
-    .users(AllowedUsers::Everybody),
+    .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/cluster/status",
         "the members",
@@ -152,8 +153,8 @@ pub static ROUTES: &[Route] = &[
         "the members; POST adds one",
         &[("GET", |it| Box::pin(members::list(it))), ("POST", |it| Box::pin(members::add(it)))],
     )
-    // Adding a node takes a few seconds even if the cluster has little data.
-    .timeout(Duration::from_secs(30)),
+    // The timeout is long because adding a node takes a few seconds, even with little data.
+    .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/nodes/{id}",
         "one member; DELETE removes it, POST /cluster/nodes/{id}/promote makes it a voter",
@@ -164,7 +165,7 @@ pub static ROUTES: &[Route] = &[
             ("DELETE", |it| Box::pin(members::remove(it))),
         ],
     )
-    .timeout(Duration::from_secs(30)),
+    .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/leader",
         "the leader; POST transfers leadership",
@@ -176,103 +177,119 @@ pub static ROUTES: &[Route] = &[
     Route::new(
         "/cluster/digest",
         "a hash of the data, to compare nodes",
-        &[("GET", |it| Box::pin(digest::show(it))), ("POST", |it| Box::pin(digest::begin(it)))],
+        &[
+            ("GET", |it| Box::pin(digest::get_digest(it))),
+            ("POST", |it| Box::pin(digest::create_checkpoint(it))),
+        ],
     )
     // Even GET needs the admin role, because the node discards a digest once it is fetched.
-    .users(AllowedUsers::Admins)
-    .timeout(Duration::from_secs(30)),
+    .allowed_users(AllowedUsers::Admins)
+    .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/snapshot",
         "takes a snapshot",
         &[("POST", |it| Box::pin(admin::snapshot(it)))],
     )
-    // The timeout is long because snapshots are written slowly, to avoid delaying clients.
-    .timeout(TIMEOUT_MAX),
+    // The timeout is long because the node throttles snapshot writes, to avoid delaying clients.
+    .default_timeout(TIMEOUT_MAX),
     Route::new(
         "/backup",
         "all keys of this cluster as a file",
         &[("GET", |it| Box::pin(backup::backup(it)))],
     )
     .accesses_keys()
-    .users(AllowedUsers::Admins),
+    .allowed_users(AllowedUsers::Admins),
     Route::new(
         "/carp",
         "the shard map",
-        &[("GET", |it| Box::pin(show::map(it))), ("PUT", |it| Box::pin(change::put(it)))],
+        &[("GET", |it| Box::pin(show::get_map(it))), ("PUT", |it| Box::pin(change::put(it)))],
     ),
     Route::new(
         "/carp.txt",
         "the shard map in the CARP draft's table format",
-        &[("GET", |it| Box::pin(show::text(it)))],
+        &[("GET", |it| Box::pin(show::get_table(it)))],
     ),
-    Route::new("/carp/route", "the owner of ?key=", &[("GET", |it| Box::pin(show::route(it)))]),
-    Route::new("/carp/slots/{n}", "one slot", &[("GET", |it| Box::pin(show::slot(it)))]),
+    Route::new("/carp/route", "the owner of ?key=", &[("GET", |it| Box::pin(show::get_route(it)))]),
+    Route::new("/carp/slots/{n}", "one slot", &[("GET", |it| Box::pin(show::get_slot(it)))]),
     Route::new(
         "/carp/stats",
         "keys and bytes of this cluster",
-        &[("GET", |it| Box::pin(show::stats(it)))],
+        &[("GET", |it| Box::pin(show::get_stats(it)))],
     ),
     Route::new(
         "/carp/plan",
         "what a change would move",
         &[("POST", |it| Box::pin(change::plan(it)))],
     ),
-    Route::new("/carp/members", "adds a cluster", &[("POST", |it| Box::pin(moves::add(it)))]),
+    Route::new(
+        "/carp/members",
+        "adds a cluster",
+        &[("POST", |it| Box::pin(moves::add_cluster(it)))],
+    ),
     Route::new(
         "/carp/members/{id}",
         "PATCH drains a cluster or sets its weight, DELETE removes it",
         &[
-            ("PATCH", |it| Box::pin(moves::update(it))),
-            ("DELETE", |it| Box::pin(moves::remove(it))),
+            ("PATCH", |it| Box::pin(moves::update_cluster(it))),
+            ("DELETE", |it| Box::pin(moves::remove_cluster(it))),
         ],
     ),
     Route::new(
         "/carp/moves",
         "the progress of slot moves",
-        &[("GET", |it| Box::pin(moves::show(it)))],
+        &[("GET", |it| Box::pin(moves::show_progress(it)))],
     ),
     Route::new(
         "/carp/moves/pause",
         "pauses slot moves",
-        &[("POST", |it| Box::pin(moves::control(it, MapChange::Pause(true))))],
+        &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::SetPaused(true))))],
     ),
     Route::new(
         "/carp/moves/resume",
         "resumes slot moves",
-        &[("POST", |it| Box::pin(moves::control(it, MapChange::Pause(false))))],
+        &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::SetPaused(false))))],
     ),
     Route::new(
         "/carp/moves/cancel",
         "cancels the remaining slot moves",
-        &[("POST", |it| Box::pin(moves::control(it, MapChange::Cancel)))],
+        &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::CancelMoves)))],
     ),
-    Route::new("/carp/limit", "limits the move rate", &[("PUT", |it| Box::pin(moves::limit(it)))]),
+    Route::new(
+        "/carp/limit",
+        "limits the move rate",
+        &[("PUT", |it| Box::pin(moves::set_rate_limit(it)))],
+    ),
     Route::new(
         "/carp/check",
         "whether all clusters have the same map",
         &[("POST", |it| Box::pin(change::check(it)))],
     ),
-    Route::new("/carp/ask", "between clusters only", &[("POST", |it| Box::pin(ask::ask(it)))])
-        .accesses_keys()
-        .users(AllowedUsers::Nodes),
+    Route::new(
+        "/carp/ask",
+        "between clusters only",
+        &[("POST", |it| Box::pin(inter_cluster::handle_request(it)))],
+    )
+    .accesses_keys()
+    .allowed_users(AllowedUsers::Nodes),
     Route::new(
         "/openapi.json",
         "this API in OpenAPI format",
         &[("GET", |it| Box::pin(openapi::openapi(it)))],
     ),
     Route::new("/config", "the settings", &[("GET", |it| Box::pin(admin::config(it)))])
-        .users(AllowedUsers::Admins),
+        .allowed_users(AllowedUsers::Admins),
     Route::new("/metrics", "Prometheus metrics", &[("GET", |it| Box::pin(admin::metrics(it)))]),
     Route::new("/version", "the program's version", &[("GET", |it| Box::pin(admin::version(it)))])
-        .users(AllowedUsers::Everybody),
+        .allowed_users(AllowedUsers::Everybody),
 ];
 
 /// Finds the route for `path` (without a query string). Also returns the part of the path that
 /// matches `{...}`, still percent-encoded.
 pub fn find(path: &str) -> Option<(&'static Route, &str)> {
     let path = if path.is_empty() { "/" } else { path };
-    let found = find_exactly(path);
-    found.or_else(|| path.strip_prefix(API_V1).filter(|rest| rest.len() > 1).and_then(find_exactly))
+    let exact_match = find_exactly(path);
+    exact_match
+        .or_else(|| path.strip_prefix(API_V1).filter(|rest| rest.len() > 1).and_then(find_exactly))
 }
 
 fn find_exactly(path: &str) -> Option<(&'static Route, &str)> {
@@ -287,23 +304,23 @@ fn find_exactly(path: &str) -> Option<(&'static Route, &str)> {
 impl Route {
     const fn new(
         path: &'static str,
-        about: &'static str,
+        description: &'static str,
         methods: &'static [(&'static str, Handler)],
     ) -> Route {
         let mut prefix_len = 0;
         while prefix_len < path.len() && path.as_bytes()[prefix_len] != b'{' {
             prefix_len += 1;
         }
-        let timeout = Duration::from_secs(5);
+        let default_timeout = Duration::from_secs(5);
         Route {
             path,
             alias: path,
             prefix_len,
             methods,
-            about,
-            timeout,
+            description,
+            default_timeout,
             accesses_keys: false,
-            users: AllowedUsers::ClientsReadAdminsWrite,
+            allowed_users: AllowedUsers::ClientsReadAdminsWrite,
         }
     }
 
@@ -313,21 +330,21 @@ impl Route {
 
     /// Marks the route as reading or writing keys, and allows every client to use it.
     const fn accesses_keys(self) -> Route {
-        Route { accesses_keys: true, users: AllowedUsers::Clients, ..self }
+        Route { accesses_keys: true, allowed_users: AllowedUsers::Clients, ..self }
     }
 
-    const fn users(self, users: AllowedUsers) -> Route {
-        Route { users, ..self }
+    const fn allowed_users(self, allowed_users: AllowedUsers) -> Route {
+        Route { allowed_users, ..self }
     }
 
-    const fn timeout(self, timeout: Duration) -> Route {
-        Route { timeout, ..self }
+    const fn default_timeout(self, default_timeout: Duration) -> Route {
+        Route { default_timeout, ..self }
     }
 
     /// The authorization that a request with this method needs.
     pub fn required_permission(&self, method: &str) -> Permission {
-        match self.users {
-            AllowedUsers::Everybody => Permission::Nothing,
+        match self.allowed_users {
+            AllowedUsers::Everybody => Permission::Public,
             AllowedUsers::Clients => Permission::Role(Role::Read),
             AllowedUsers::ClientsReadAdminsWrite
                 if ["GET", "HEAD", "OPTIONS"].contains(&method) =>
@@ -353,7 +370,7 @@ impl Route {
     }
 
     /// The methods that this route accepts, as the header `Allow` lists them.
-    pub fn allow(&self) -> HeaderValue {
+    pub fn allow_header(&self) -> HeaderValue {
         let mut allow = String::new();
         for (method, _) in self.methods {
             allow += method;
@@ -365,12 +382,12 @@ impl Route {
 }
 
 /// `GET /`: the state of this node, examples of requests, and all endpoints.
-async fn page(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
-    let mut text = status::welcome(context.node);
+async fn index_page(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let mut text = status::root_page(context.node);
     for route in ROUTES {
         let methods: Vec<&str> = route.methods.iter().map(|(method, _)| *method).collect();
-        let _ = writeln!(text, "{:16} {:18} {}", methods.join(" "), route.path, route.about);
+        let _ = writeln!(text, "{:16} {:18} {}", methods.join(" "), route.path, route.description);
     }
     Ok(reply::text(StatusCode::OK, text))
 }
@@ -379,13 +396,13 @@ async fn page(mut context: RequestContext<'_>) -> Result<Response, Refused> {
 mod tests {
     use super::*;
 
-    fn path_of(path: &str) -> Option<(&'static str, &str)> {
+    fn route_and_rest(path: &str) -> Option<(&'static str, &str)> {
         find(path).map(|(route, rest)| (route.path, rest))
     }
 
     #[test]
     fn paths_find_their_routes() {
-        for (path, wanted) in [
+        for (path, expected) in [
             ("/kv", Some(("/kv", ""))),
             ("/kv/", Some(("/kv/{key}", ""))),
             ("/kv/a/b", Some(("/kv/{key}", "a/b"))),
@@ -398,13 +415,13 @@ mod tests {
             ("/api/v1/cluster/nodes", Some(("/cluster/nodes", ""))),
             ("/api/v1/", None),
         ] {
-            assert_eq!(path_of(path), wanted, "{path}");
+            assert_eq!(route_and_rest(path), expected, "{path}");
         }
     }
 
     #[test]
     fn get_implies_head_and_options_is_always_allowed() {
-        let allow = |path| find(path).unwrap().0.allow();
+        let allow = |path| find(path).unwrap().0.allow_header();
         assert_eq!(allow("/kv/a"), "GET, HEAD, PUT, DELETE, OPTIONS");
         assert_eq!(allow("/carp/plan"), "POST, OPTIONS");
         assert!(find("/kv/a").unwrap().0.handler("HEAD").is_some());
@@ -414,13 +431,14 @@ mod tests {
     /// The server gets the same key that was given to the client library.
     #[test]
     fn keys_survive_encoding_and_decoding() {
-        let all: Vec<u8> = (0..=255).collect();
-        let keys: [&[u8]; 7] = [b"color", b"app/color", b"/a", b"a/", b"..", b"a b?c#d%+", &all];
-        for wanted in keys {
-            let path = kv_client::url::key_path(wanted);
-            let (route, rest) = path_of(&path).unwrap();
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        let keys: [&[u8]; 7] =
+            [b"color", b"app/color", b"/a", b"a/", b"..", b"a b?c#d%+", &all_bytes];
+        for key in keys {
+            let path = kv_client::url::key_path(key);
+            let (route, rest) = route_and_rest(&path).unwrap();
             assert_eq!(route, "/kv/{key}");
-            assert_eq!(kv_service::params::key(rest).unwrap(), wanted);
+            assert_eq!(kv_service::params::decode_key(rest).unwrap(), key);
             assert!(path.parse::<hyper::Uri>().is_ok(), "{path}");
         }
     }

@@ -8,54 +8,57 @@ use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::reply::{self, Problem, Response};
-use super::request::{Refused, RequestContext, internal};
+use super::request::{HttpError, RequestContext, internal_error};
 use crate::front::access::Access;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::REVISION;
 use kv_client::json::ValueEncoding;
-use kv_client::json::transaction::parse_with;
-use kv_client::json::transaction_result::ResultJson;
+use kv_client::json::transaction::parse_with_encoding;
+use kv_client::json::transaction_result::TransactionResultJson;
 use kv_service::request::Answer;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
-/// Bodies above this size are parsed on a background thread, not on the connection's thread: 1 MiB
-/// of JSON takes about 10 ms.
+/// Bodies above this size are parsed on a background thread. Parsing 1 MiB of JSON takes about
+/// 10 ms, which would block the connection's thread for too long.
 const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
-pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let (origin, retry_key) = (context.origin()?, context.retry_key()?);
-    // Double the limit, because base64 and escapes make the JSON larger than the log entry.
-    let bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
-    let body = context.body(bytes_max).await?;
+    // The body may be twice as large as the transaction's log entry, because base64 and escapes
+    // make JSON larger.
+    let body_bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
+    let body = context.read_body(body_bytes_max).await?;
     let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());
     let caller = (context.access.clone(), retry_key, origin);
-    let answer = answer(node, json, caller, context.deadline, context.encoding, context.pretty);
+    let response_future =
+        parse_and_execute(node, json, caller, context.deadline, context.encoding, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
-        return Box::pin(answer).await;
+        return Box::pin(response_future).await;
     }
-    context.api.shared.in_background(answer).await
+    context.api.shared.run_in_background(response_future).await
 }
 
 /// Parses the JSON body, checks that the caller is allowed to use its keys, and runs the
 /// transaction.
-async fn answer(
+async fn parse_and_execute(
     node: Arc<KvNode>,
     json: Bytes,
     (access, retry_key, origin): (Option<Arc<Access>>, Option<Bytes>, RequestOrigin),
     deadline: Instant,
     encoding: ValueEncoding,
-    pretty: bool,
-) -> Result<Response, Refused> {
-    let command = parse_with(&json, encoding)
+    is_pretty: bool,
+) -> Result<Response, HttpError> {
+    let command = parse_with_encoding(&json, encoding)
         .map_err(|why| Problem::invalid(format!("The body is not a valid transaction: {why}.")))?;
     let request = command.into_request().with_retry_key(retry_key);
     if let Some(access) = access {
-        access.check(&request)?;
+        access.check_request(&request)?;
     }
     let answer = node.serve_request(request, deadline, origin).await?;
-    let Answer::Transaction(result) = answer else { return Err(internal()) };
-    let mut response = reply::json(StatusCode::OK, &ResultJson(&result, encoding), pretty);
+    let Answer::Transaction(result) = answer else { return Err(internal_error()) };
+    let mut response =
+        reply::json(StatusCode::OK, &TransactionResultJson(&result, encoding), is_pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(result.revision));
     Ok(response)
 }

@@ -7,38 +7,41 @@ use warp::http::header::{
 use warp::http::{HeaderValue, StatusCode};
 
 use super::reply::{self, Problem, Response};
-use super::request::{Refused, RequestContext};
+use super::request::{HttpError, RequestContext};
 use crate::front::web;
 use kv_client::json::ValueEncoding;
 
-pub async fn page(context: RequestContext<'_>) -> Result<Response, Refused> {
-    serve(context, Some(web::PAGE))
+pub async fn get_page(context: RequestContext<'_>) -> Result<Response, HttpError> {
+    serve_file(context, Some(web::PAGE))
 }
 
-pub async fn file(context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn get_file(context: RequestContext<'_>) -> Result<Response, HttpError> {
     if context.path_param.is_empty() {
-        // The page uses relative URLs, which would resolve incorrectly from `/ui/`.
+        // The page uses relative URLs, which work only from `/ui`. So redirect `/ui/` to `/ui`.
         let mut response = reply::empty(StatusCode::TEMPORARY_REDIRECT);
         response.headers_mut().insert(LOCATION, HeaderValue::from_static("../ui"));
         return Ok(response);
     }
     let file = web::FILES.iter().find(|file| file.name == context.path_param);
-    serve(context, file.copied())
+    serve_file(context, file.copied())
 }
 
-fn serve(mut context: RequestContext<'_>, file: Option<web::File>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+fn serve_file(
+    mut context: RequestContext<'_>,
+    file: Option<web::File>,
+) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let not_found =
         |detail| Problem::new(StatusCode::NOT_FOUND, "no-route", "no such path", detail);
     if !context.api.has_ui {
         return Err(not_found("This node was started with --no-ui."));
     }
-    // The page is not served under `/api/v1`, because values are base64 there and the page expects
-    // text.
+    // The page expects values as text. Under `/api/v1` values are base64, so the page is not served
+    // there.
     let file = file.filter(|_| matches!(context.encoding, ValueEncoding::Text));
     let file = file.ok_or_else(|| not_found("The web page is at /ui."))?;
     let content_type = HeaderValue::from_static(file.content_type());
-    let mut response = reply::with_type(StatusCode::OK, &content_type, file.text);
+    let mut response = reply::with_content_type(StatusCode::OK, &content_type, file.text);
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, web::CONTENT_SECURITY_POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),

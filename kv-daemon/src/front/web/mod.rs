@@ -1,8 +1,9 @@
 //! The files of the web page, embedded in the program without a build step. `front::http::ui`
 //! serves them. Begin reading at `main.js`; `docs/web.md` says what the page shows.
 
-/// The page loads only its own files and talks only to its own node. Browsers with Trusted Types
-/// also refuse to parse any string as HTML, so no key or value can become a script.
+/// Lets the page load only its own files, and talk only to the node that served it. Browsers that
+/// support Trusted Types also refuse to parse any string as HTML, so a stored key or value cannot
+/// inject a script.
 pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; \
     style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";

@@ -11,11 +11,12 @@ use raft_core::types::NodeId;
 static NAMES: RwLock<BTreeMap<String, String>> = RwLock::new(BTreeMap::new());
 
 /// From now on, these nodes appear in the log with their names.
-pub fn learn<'a>(nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
+pub fn register<'a>(nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
     let mut names = NAMES.write().unwrap_or_else(PoisonError::into_inner);
     for (id, name) in nodes {
-        // A node that has lost its disk returns with a new id. Remove the name from the old id.
-        names.retain(|_, other| other != name);
+        // A node that has lost its disk returns with a new id. Remove the name from the old id, so
+        // that the log does not show two different ids under one name.
+        names.retain(|_, known_name| known_name != name);
         names.insert(id.to_string(), name.to_owned());
     }
 }
@@ -24,24 +25,24 @@ pub fn learn<'a>(nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
 /// because it already follows the name, as in `node1 (n8d75)`.
 pub fn replace_ids(line: &str) -> Cow<'_, str> {
     let names = NAMES.read().unwrap_or_else(PoisonError::into_inner);
-    replace(line, |id| names.get(id).map(String::as_str))
+    replace_ids_with(line, |id| names.get(id).map(String::as_str))
 }
 
-fn replace<'a>(line: &str, name_of: impl Fn(&str) -> Option<&'a str>) -> Cow<'_, str> {
-    let is_in_word = |c: char| c.is_alphanumeric() || "_-.".contains(c);
+fn replace_ids_with<'a>(line: &str, name_of: impl Fn(&str) -> Option<&'a str>) -> Cow<'_, str> {
+    let is_word_char = |c: char| c.is_alphanumeric() || "_-.".contains(c);
     let (mut replaced, mut copied_up_to) = (String::new(), 0);
-    let mut at = 0;
-    for word in line.split_inclusive(|c| !is_in_word(c)) {
-        let id = word.trim_end_matches(|c| !is_in_word(c));
+    let mut word_start = 0;
+    for word in line.split_inclusive(|c| !is_word_char(c)) {
+        let id = word.trim_end_matches(|c| !is_word_char(c));
         if id.starts_with('n')
-            && !line[..at].ends_with('(')
+            && !line[..word_start].ends_with('(')
             && let Some(name) = name_of(id)
         {
-            replaced += &line[copied_up_to..at];
+            replaced += &line[copied_up_to..word_start];
             replaced += name;
-            copied_up_to = at + id.len();
+            copied_up_to = word_start + id.len();
         }
-        at += word.len();
+        word_start += word.len();
     }
     match copied_up_to {
         0 => Cow::Borrowed(line),
@@ -70,7 +71,7 @@ mod tests {
             ("a-n37 n37.x n371", "a-n37 n37.x n371"),
             ("", ""),
         ] {
-            assert_eq!(replace(line, name_of), expected);
+            assert_eq!(replace_ids_with(line, name_of), expected);
         }
     }
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::sandbox::Sandbox;
 use super::{TIMEOUT, poll, print_end_of_log};
 
-const FLAGS: &str = "--headless --remote-debugging-pipe --no-first-run --no-startup-window \
+const CHROMIUM_FLAGS: &str = "--headless --remote-debugging-pipe --no-first-run --no-startup-window \
     --disable-gpu --disable-background-networking --disable-component-update --disable-sync \
     --disable-extensions --disable-dev-shm-usage --disable-lcd-text --hide-scrollbars";
 
@@ -31,21 +31,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(40);
 pub struct Browser {
     process: RefCell<Child>,
     messages: Receiver<Value>,
-    last_id: RefCell<u64>,
+    last_command_id: RefCell<u64>,
     /// The errors and warnings in the consoles of all tabs.
-    console: RefCell<Vec<String>>,
+    console_lines: RefCell<Vec<String>>,
     sandbox: Sandbox,
 }
 
 /// One page in a window of its own.
 pub struct Tab<'a> {
     browser: &'a Browser,
-    session: Value,
+    session_id: Value,
 }
 
 impl Browser {
-    /// Returns `None` if Chromium is not installed, and the caller skips its test. With `NO_SKIPS`
-    /// set (as in `.ci/run`), this function panics instead.
+    /// Starts Chromium. Returns `None` if it is not installed; the caller then skips its test. With
+    /// `NO_SKIPS` set (as in `.ci/run`), this function panics instead.
     pub fn start() -> Option<Browser> {
         let program = std::env::var("CHROMIUM").unwrap_or_else(|_| "chromium".to_owned());
         if !Command::new(&program).arg("--version").output().is_ok_and(|it| it.status.success()) {
@@ -57,9 +57,9 @@ impl Browser {
         // Chromium reads commands from file descriptor 3 and answers on 4.
         let mut process = Command::new("sh")
             .args(["-c", r#"exec "$@" 3<&0 4>&1 </dev/null >&2"#, "sh", &program])
-            .args(FLAGS.split(' '))
+            .args(CHROMIUM_FLAGS.split(' '))
             .arg(format!("--user-data-dir={}", sandbox.path("profile").display()))
-            // As root, Chromium refuses to start with its sandbox.
+            // As root, Chromium starts only if its own security sandbox is turned off.
             .args(rustix::process::geteuid().is_root().then_some("--no-sandbox"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -72,11 +72,17 @@ impl Browser {
             let mut messages = output.split(0).map_while(Result::ok);
             messages.try_for_each(|it| sender.send(serde_json::from_slice(&it).unwrap()))
         });
-        let (last_id, console) = Default::default();
-        Some(Browser { process: RefCell::new(process), messages, last_id, console, sandbox })
+        let (last_command_id, console_lines) = Default::default();
+        Some(Browser {
+            process: RefCell::new(process),
+            messages,
+            last_command_id,
+            console_lines,
+            sandbox,
+        })
     }
 
-    /// Opens a panel of the web page of the node at this port.
+    /// Opens the web UI of the node at `port`, and shows the section named `panel`.
     pub fn open_panel(&self, port: u16, panel: &str) -> Tab<'_> {
         self.open(&format!("http://127.0.0.1:{port}/ui#{panel}"))
     }
@@ -84,9 +90,9 @@ impl Browser {
     pub fn open(&self, url: &str) -> Tab<'_> {
         let call = |method, params| self.call(&Value::Null, method, params);
         let target = call("Target.createTarget", json!({"url": "about:blank", "newWindow": true}));
-        let attach = json!({"targetId": target["targetId"], "flatten": true});
-        let session = call("Target.attachToTarget", attach)["sessionId"].clone();
-        let tab = Tab { browser: self, session };
+        let attach_params = json!({"targetId": target["targetId"], "flatten": true});
+        let session_id = call("Target.attachToTarget", attach_params)["sessionId"].clone();
+        let tab = Tab { browser: self, session_id };
         tab.call("Runtime.enable", json!({}));
         tab.call("Log.enable", json!({}));
         tab.call("Emulation.setFocusEmulationEnabled", json!({"enabled": true}));
@@ -104,27 +110,27 @@ impl Browser {
     }
 
     /// Fails if a console has an error or a warning. Chromium reports every refused request as an
-    /// error, so network errors that contain one of the `expected` strings are ignored.
-    pub fn assert_clean_console(&self, expected: &[&str]) {
-        // Console messages are collected only during a call, so make one to get the latest.
+    /// error, so network errors that contain one of the `expected_errors` strings are ignored.
+    pub fn assert_clean_console(&self, expected_errors: &[&str]) {
+        // Console messages are collected only during a DevTools call, so make a call to get them.
         self.call(&Value::Null, "Browser.getVersion", json!({}));
-        let mut lines = self.console.take();
+        let mut lines = self.console_lines.take();
         lines.retain(|line| {
-            !line.starts_with("network") || !expected.iter().any(|part| line.contains(part))
+            !line.starts_with("network") || !expected_errors.iter().any(|part| line.contains(part))
         });
         assert!(lines.is_empty(), "the console has {lines:#?}");
     }
 
-    fn call(&self, session: &Value, method: &str, params: Value) -> Value {
-        let answer = self.try_call(session, method, params);
+    fn call(&self, session_id: &Value, method: &str, params: Value) -> Value {
+        let answer = self.try_call(session_id, method, params);
         answer.unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
-    fn try_call(&self, session: &Value, method: &str, params: Value) -> Result<Value, Value> {
-        let id = self.last_id.replace_with(|id| *id + 1);
+    fn try_call(&self, session_id: &Value, method: &str, params: Value) -> Result<Value, Value> {
+        let id = self.last_command_id.replace_with(|id| *id + 1);
         let mut command = json!({"id": id, "method": method, "params": params});
-        if !session.is_null() {
-            command["sessionId"] = session.clone();
+        if !session_id.is_null() {
+            command["sessionId"] = session_id.clone();
         }
         let mut process = self.process.borrow_mut();
         let input = process.stdin.as_mut().unwrap();
@@ -144,7 +150,7 @@ impl Browser {
                 }
                 _ => continue,
             };
-            self.console.borrow_mut().push(line);
+            self.console_lines.borrow_mut().push(line);
         }
     }
 }
@@ -158,34 +164,34 @@ impl Drop for Browser {
             let _ = process.kill();
         }
         let log = || fs::read_to_string(self.sandbox.path("log")).unwrap_or_default();
-        print_end_of_log("Chromium", || log() + &self.console.take().join("\n"));
+        print_end_of_log("Chromium", || log() + &self.console_lines.take().join("\n"));
     }
 }
 
 impl Tab<'_> {
     pub fn call(&self, method: &str, params: Value) -> Value {
-        self.browser.call(&self.session, method, params)
+        self.browser.call(&self.session_id, method, params)
     }
 
     /// The value of a JavaScript expression, or of the promise that it returns. Null if it throws,
     /// or if the page is being loaded again.
     pub fn evaluate(&self, expression: &str) -> Value {
         let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
-        let answer = self.browser.try_call(&self.session, "Runtime.evaluate", params);
+        let answer = self.browser.try_call(&self.session_id, "Runtime.evaluate", params);
         let answer = answer.ok().filter(|answer| answer["exceptionDetails"].is_null());
         answer.map_or(Value::Null, |mut answer| answer["result"]["value"].take())
     }
 
     /// Waits until an expression is neither null nor false, and returns its value.
-    pub fn wait(&self, expression: &str) -> Value {
-        let found = poll(|| {
+    pub fn wait_for(&self, expression: &str) -> Value {
+        let result = poll(|| {
             let value = Some(self.evaluate(expression)).filter(|it| !it.is_null() && *it != false);
             value.or_else(|| {
                 std::thread::sleep(POLL_INTERVAL);
                 None
             })
         });
-        found.unwrap_or_else(|| panic!("timed out: {expression}\n{}", self.text("body")))
+        result.unwrap_or_else(|| panic!("timed out: {expression}\n{}", self.text("body")))
     }
 
     /// The visible text of the first element that matches a CSS selector.
@@ -196,19 +202,20 @@ impl Tab<'_> {
 
     /// Waits until an element that matches the selector shows this text.
     pub fn wait_text(&self, selector: &str, text: &str) {
-        self.wait(&format!("!!{}", find(selector, text)));
+        self.wait_for(&format!("!!{}", find_expression(selector, text)));
     }
 
     /// Waits until exactly this many elements match the selector.
     pub fn wait_count(&self, selector: &str, count: usize) {
-        self.wait(&format!("document.querySelectorAll({}).length == {count}", json!(selector)));
+        self.wait_for(&format!("document.querySelectorAll({}).length == {count}", json!(selector)));
     }
 
     /// Clicks the first element that matches the selector and shows this text, once it is enabled.
-    /// If the element moves before the click arrives, the stray click is suppressed and the click
-    /// is retried.
+    ///
+    /// The page may move the element before the click arrives. So this function installs a listener
+    /// that cancels a click on any other element, and clicks until the right element is hit.
     pub fn click(&self, selector: &str, text: &str) {
-        let aim = format!(
+        let aim_script = format!(
             "(target => {{
                 if (!target || target.disabled) return null;
                 target.scrollIntoView({{ block: 'nearest' }});
@@ -220,13 +227,13 @@ impl Tab<'_> {
                 const {{ x, y, width, height }} = target.getBoundingClientRect();
                 return [x + width / 2, y + height / 2];
             }})({})",
-            find(selector, text)
+            find_expression(selector, text)
         );
         let clicked = poll(|| {
-            let at = self.wait(&aim);
+            let center = self.wait_for(&aim_script);
             for kind in ["mousePressed", "mouseReleased"] {
                 let event = json!({
-                    "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1,
+                    "type": kind, "x": center[0], "y": center[1], "button": "left", "clickCount": 1,
                 });
                 self.call("Input.dispatchMouseEvent", event);
             }
@@ -277,8 +284,8 @@ impl Tab<'_> {
 
     /// Checks that the page fits the width of its window. With `UPDATE=1`, also saves a picture of
     /// the whole page as `docs/web/NAME.png`.
-    pub fn screenshot(&self, name: &str) {
-        let size = self.wait(
+    pub fn check_width_and_screenshot(&self, name: &str) {
+        let size = self.wait_for(
             "[document.documentElement.scrollWidth, innerWidth,
             Math.ceil(document.documentElement.getBoundingClientRect().height)]",
         );
@@ -291,14 +298,14 @@ impl Tab<'_> {
             let path = format!("{}/../docs/web/{name}.png", env!("CARGO_MANIFEST_DIR"));
             fs::write(&path, png).unwrap();
             // If pngquant is installed, the file shrinks to a third.
-            let shrink = ["--force", "--nofs", "--ext", ".png", "64", &path];
-            let _ = Command::new("pngquant").args(shrink).status();
+            let pngquant_args = ["--force", "--nofs", "--ext", ".png", "64", &path];
+            let _ = Command::new("pngquant").args(pngquant_args).status();
         }
     }
 }
 
 /// An expression for the first visible element that matches the selector and shows the text.
-fn find(selector: &str, text: &str) -> String {
+fn find_expression(selector: &str, text: &str) -> String {
     format!(
         "[...document.querySelectorAll({})]
             .find(it => it.checkVisibility() && it.innerText.includes({}))",

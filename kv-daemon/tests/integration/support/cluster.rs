@@ -21,15 +21,15 @@ pub struct Cluster {
 struct Node {
     setup: Setup,
     daemon: Option<Daemon>,
-    paused: bool,
+    is_paused: bool,
 }
 
 /// The fields of `/health` that tests use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     /// The HTTP status.
-    pub http: u16,
-    /// `ok`, or the first problem.
+    pub http_status: u16,
+    /// `ok`, or the name of the first problem that the node reports.
     pub status: String,
     /// `leader`, `follower`, `forming` ...
     pub role: String,
@@ -44,24 +44,24 @@ pub struct Health {
 
 impl Cluster {
     /// Prepares nodes `node1`, `node2` ... that have each other as peers, without starting them.
-    pub fn prepare(nodes: usize, flags: &[&str]) -> Cluster {
+    pub fn prepare(node_count: usize, flags: &[&str]) -> Cluster {
         let sandbox = Sandbox::new();
-        let ports: Vec<u16> = (0..nodes).map(|_| sandbox.port()).collect();
+        let ports: Vec<u16> = (0..node_count).map(|_| sandbox.reserve_port()).collect();
         let address = |port: &u16| format!("127.0.0.1:{port}");
         let node = |i: usize| {
             let mut setup = Setup::new(sandbox.root(), &format!("node{}", i + 1), ports[i]);
             let others = ports.iter().filter(|port| **port != ports[i]);
             setup.peers = others.map(address).collect();
             setup.flags = flags.iter().map(|flag| flag.to_string()).collect();
-            Node { setup, daemon: None, paused: false }
+            Node { setup, daemon: None, is_paused: false }
         };
-        let nodes = (0..nodes).map(node).collect();
+        let nodes = (0..node_count).map(node).collect();
         Cluster { nodes, sandbox }
     }
 
     /// Starts a cluster and waits for a leader.
-    pub fn start(nodes: usize, flags: &[&str]) -> Cluster {
-        let mut cluster = Cluster::prepare(nodes, flags);
+    pub fn start(node_count: usize, flags: &[&str]) -> Cluster {
+        let mut cluster = Cluster::prepare(node_count, flags);
         cluster.start_all();
         cluster.wait_leader();
         cluster
@@ -79,19 +79,19 @@ impl Cluster {
         let node = &mut self.nodes[i];
         if node.daemon.is_none() {
             node.daemon = Some(node.setup.start());
-            node.paused = false;
+            node.is_paused = false;
         }
     }
 
-    /// Starts a node through another program, such as `sh`.
-    pub fn start_node_through(&mut self, i: usize, program: Command) {
+    /// Starts a node through a wrapper program, such as `sh`.
+    pub fn start_node_with_wrapper(&mut self, i: usize, program: Command) {
         let node = &mut self.nodes[i];
-        assert!(node.daemon.is_none(), "the node is running");
-        node.daemon = Some(node.setup.start_through(program));
+        assert!(node.daemon.is_none(), "the node is already running");
+        node.daemon = Some(node.setup.start_with_wrapper(program));
     }
 
     /// The setup of a node, to change it before the node starts.
-    pub fn setup(&mut self, i: usize) -> &mut Setup {
+    pub fn node_setup_mut(&mut self, i: usize) -> &mut Setup {
         &mut self.nodes[i].setup
     }
 
@@ -102,8 +102,8 @@ impl Cluster {
 
     /// The index of the node with this name.
     pub fn index_of(&self, name: &str) -> usize {
-        let found = self.nodes.iter().position(|node| node.setup.name == name);
-        found.unwrap_or_else(|| panic!("no node is called {name}"))
+        let index = self.nodes.iter().position(|node| node.setup.name == name);
+        index.unwrap_or_else(|| panic!("no node is called {name}"))
     }
 
     pub fn name(&self, i: usize) -> &str {
@@ -142,14 +142,14 @@ impl Cluster {
 
     /// Sends SIGSTOP: the process stops, but its connections stay open.
     pub fn pause(&mut self, i: usize) {
-        self.daemon(i).freeze();
-        self.nodes[i].paused = true;
+        self.daemon(i).pause();
+        self.nodes[i].is_paused = true;
     }
 
     /// Sends SIGCONT, so that a paused node continues.
     pub fn resume(&mut self, i: usize) {
         self.daemon(i).signal(Signal::CONT);
-        self.nodes[i].paused = false;
+        self.nodes[i].is_paused = false;
     }
 
     /// Sends SIGTERM and waits until the node has ended, with exit code 0.
@@ -174,68 +174,83 @@ impl Cluster {
     }
 
     /// Waits until the health of a node meets a condition.
-    pub fn wait_health(&self, i: usize, what: &str, fits: impl Fn(&Health) -> bool) -> Health {
-        let mut last = None;
-        let found = poll(|| {
-            last = self.health(i);
-            last.clone().filter(&fits)
+    pub fn wait_health(
+        &self,
+        i: usize,
+        description: &str,
+        condition: impl Fn(&Health) -> bool,
+    ) -> Health {
+        let mut last_health = None;
+        let health = poll(|| {
+            last_health = self.health(i);
+            last_health.clone().filter(&condition)
         });
         let name = self.name(i);
-        found.unwrap_or_else(|| panic!("timed out waiting until {name} {what}: {last:?}"))
+        health.unwrap_or_else(|| {
+            panic!("timed out waiting until {name} {description}: {last_health:?}")
+        })
     }
 
-    /// Waits until all running nodes that are not paused are healthy and agree on the term and on
-    /// one of them as the leader. Returns the index of the leader.
+    /// Waits until the running nodes are healthy, are in the same term, and name the same running
+    /// node as the leader. Paused nodes do not count as running. Returns the index of the leader.
     pub fn wait_leader(&mut self) -> usize {
-        for node in self.nodes.iter_mut().filter(|node| !node.paused) {
+        for node in self.nodes.iter_mut().filter(|node| !node.is_paused) {
             if let Some(daemon) = &mut node.daemon {
                 daemon.wait_alive();
             }
         }
-        let mut last = Vec::new();
-        let is_running = |i: &usize| self.nodes[*i].daemon.is_some() && !self.nodes[*i].paused;
+        let mut last_healths = Vec::new();
+        let is_running = |i: &usize| self.nodes[*i].daemon.is_some() && !self.nodes[*i].is_paused;
         let running: Vec<usize> = (0..self.nodes.len()).filter(is_running).collect();
-        let found = poll(|| {
-            last = running.iter().map(|i| self.health(*i)).collect::<Option<Vec<Health>>>()?;
-            let first = last.first()?;
+        let agreed_leader = poll(|| {
+            last_healths =
+                running.iter().map(|i| self.health(*i)).collect::<Option<Vec<Health>>>()?;
+            let first = last_healths.first()?;
             let agrees = |health: &Health| {
-                (health.http, &health.leader, health.term) == (200, &first.leader, first.term)
+                (health.http_status, &health.leader, health.term)
+                    == (200, &first.leader, first.term)
             };
             let leader = self.index_of(first.leader.as_deref()?);
-            let leads =
-                running.iter().zip(&last).any(|(i, it)| *i == leader && it.role == "leader");
-            (leads && last.iter().all(agrees)).then_some(leader)
+            let leader_confirms = running
+                .iter()
+                .zip(&last_healths)
+                .any(|(i, it)| *i == leader && it.role == "leader");
+            (leader_confirms && last_healths.iter().all(agrees)).then_some(leader)
         });
-        found.unwrap_or_else(|| panic!("timed out waiting for a common leader: {last:#?}"))
+        agreed_leader
+            .unwrap_or_else(|| panic!("timed out waiting for a common leader: {last_healths:#?}"))
     }
 
-    /// Waits until this node has applied everything that any other node knows to be committed now.
+    /// Reads the highest commit index of the other nodes, and waits until node `i` has applied the
+    /// log up to that index.
     pub fn wait_caught_up(&self, i: usize) {
-        let others = self.others(i).into_iter().filter(|other| !self.nodes[*other].paused);
-        let commits = others.filter_map(|other| Some(self.health(other)?.commit_index));
-        let goal = commits.max().unwrap_or(0);
-        let what = format!("has applied {goal}");
-        self.wait_health(i, &what, |health| health.http == 200 && goal <= health.applied_index);
+        let others = self.others(i).into_iter().filter(|other| !self.nodes[*other].is_paused);
+        let commit_indexes = others.filter_map(|other| Some(self.health(other)?.commit_index));
+        let target_index = commit_indexes.max().unwrap_or(0);
+        let description = format!("has applied {target_index}");
+        self.wait_health(i, &description, |health| {
+            health.http_status == 200 && target_index <= health.applied_index
+        });
     }
 
     /// Sends a request to a node. The test fails if there is no answer.
     pub fn call(&self, i: usize, request: &Request<'_>) -> Response {
-        let answer = self.running(i).call(request);
-        answer.unwrap_or_else(|failed| panic!("{} at {}: {failed:?}", request.target, self.name(i)))
+        let answer = self.running_daemon(i).call(request);
+        answer.unwrap_or_else(|error| panic!("{} at {}: {error:?}", request.target, self.name(i)))
     }
 
-    /// Writes a value through a node.
+    /// Writes a value through a node. `target` is the path and query of the HTTP request.
     pub fn put(&self, i: usize, target: &str, value: &[u8]) {
-        self.running(i).put(target, value);
+        self.running_daemon(i).put(target, value);
     }
 
     /// Reads a value through a node. The key must exist.
     pub fn get(&self, i: usize, target: &str) -> Vec<u8> {
-        let value = self.running(i).read(target);
+        let value = self.running_daemon(i).read_value(target);
         value.unwrap_or_else(|| panic!("{} has no {target}", self.name(i)))
     }
 
-    fn running(&self, i: usize) -> &Daemon {
+    fn running_daemon(&self, i: usize) -> &Daemon {
         self.nodes[i].daemon.as_ref().expect("the node must be running")
     }
 }
@@ -247,7 +262,7 @@ impl Health {
         let text = |name: &str| Some(json.get(name)?.as_str()?.to_owned());
         let number = |name: &str| json.get(name).and_then(Value::as_u64).unwrap_or(0);
         Some(Health {
-            http: response.status,
+            http_status: response.status,
             status: text("status")?,
             role: text("role")?,
             leader: text("leader"),

@@ -1,7 +1,7 @@
 //! Runs one `kv-daemon` process: its command line, signals, output and exit code.
 //!
-//! Signals go only to the process that was started here, by its process id, and no process is left
-//! running.
+//! A [`Daemon`] sends signals only to its own child process, by process id. It kills that process
+//! on drop, so that no test leaves a process running.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
-use super::http::{Failed, Request, Response, send_once};
+use super::http::{CallError, Request, Response, send_once};
 use super::{print_end_of_log, wait_for, wait_until};
 
 /// The command line of a node. A setup can be reused to restart the node.
@@ -20,12 +20,12 @@ pub struct Setup {
     pub port: u16,
     pub peers: Vec<String>,
     /// The data directory (`--data-dir`). The output of the process goes to the files
-    /// `<data>.stderr` and `<data>.stdout`.
-    pub data: PathBuf,
+    /// `<data_dir>.stderr` and `<data_dir>.stdout`.
+    pub data_dir: PathBuf,
     pub flags: Vec<String>,
-    /// The build of `kv-daemon` to run.
+    /// The path of the `kv-daemon` binary to run.
     pub program: PathBuf,
-    /// `RUST_LOG`, if the test reads lines that are not logged by default.
+    /// The value of `RUST_LOG`. A test sets it if it needs log lines that are hidden by default.
     pub log_filter: Option<String>,
 }
 
@@ -35,8 +35,8 @@ pub struct Daemon {
     child: Child,
     setup: Setup,
     /// The offsets at which this process's output begins. Restarts append to the same files.
-    stderr_from: u64,
-    stdout_from: u64,
+    stderr_offset: u64,
+    stdout_offset: u64,
 }
 
 /// How a process ended.
@@ -54,7 +54,7 @@ impl Setup {
             name: name.to_owned(),
             port,
             peers: Vec::new(),
-            data: root.join(name),
+            data_dir: root.join(name),
             flags: Vec::new(),
             program: env!("CARGO_BIN_EXE_kv-daemon").into(),
             log_filter: None,
@@ -66,7 +66,7 @@ impl Setup {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// The command that starts the node. `KV_...` variables of the environment are removed.
+    /// The command that starts the node. It does not inherit `KV_...` environment variables.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         for (name, _) in std::env::vars_os() {
@@ -78,7 +78,7 @@ impl Setup {
         // Form a cluster at once, without first waiting to be contacted by an existing one.
         command.env("KV_FORM_AFTER", "0s");
         command.args(["--id", &self.name, "--port", &self.port.to_string(), "--data-dir"]);
-        command.arg(&self.data);
+        command.arg(&self.data_dir);
         if !self.peers.is_empty() {
             command.args(["--peers", &self.peers.join(",")]);
         }
@@ -87,50 +87,51 @@ impl Setup {
     }
 
     pub fn start(&self) -> Daemon {
-        self.start_as(self.command())
+        self.start_with_command(self.command())
     }
 
     /// Starts the process with this command instead of [`Setup::command`].
-    pub fn start_as(&self, command: Command) -> Daemon {
+    pub fn start_with_command(&self, command: Command) -> Daemon {
         self.spawn(command, None)
     }
 
     /// Starts the process through another program, such as `sh`: the node's command line is
-    /// appended to the arguments of `program`, which must execute that command line.
-    pub fn start_through(&self, mut program: Command) -> Daemon {
+    /// appended to the arguments of `wrapper`, which must execute that command line.
+    pub fn start_with_wrapper(&self, mut wrapper: Command) -> Daemon {
         let command = self.command();
-        program.arg(command.get_program()).args(command.get_args());
+        wrapper.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
-                Some(value) => program.env(name, value),
-                None => program.env_remove(name),
+                Some(value) => wrapper.env(name, value),
+                None => wrapper.env_remove(name),
             };
         }
-        self.start_as(program)
+        self.start_with_command(wrapper)
     }
 
-    /// Starts the process with this stderr, instead of a file that the [`Daemon`] can read.
+    /// Starts the process with this stderr instead of the usual file. [`Daemon::stderr`] then
+    /// returns nothing.
     pub fn start_with_stderr(&self, stderr: impl Into<Stdio>) -> Daemon {
         self.spawn(self.command(), Some(stderr.into()))
     }
 
-    fn spawn(&self, mut command: Command, own_stderr: Option<Stdio>) -> Daemon {
-        let open = |extension: &str| {
-            let path = self.data.with_extension(extension);
+    fn spawn(&self, mut command: Command, stderr_override: Option<Stdio>) -> Daemon {
+        let open_output_file = |extension: &str| {
+            let path = self.data_dir.with_extension(extension);
             let file = File::options().create(true).append(true).open(path).expect("a log file");
-            let from = file.metadata().expect("a log file has a length").len();
-            (file, from)
+            let offset = file.metadata().expect("a log file has a length").len();
+            (file, offset)
         };
-        let (stderr, stderr_from) = open("stderr");
-        let (stdout, stdout_from) = open("stdout");
-        let stderr = own_stderr.unwrap_or_else(|| stderr.into());
+        let (stderr, stderr_offset) = open_output_file("stderr");
+        let (stdout, stdout_offset) = open_output_file("stdout");
+        let stderr = stderr_override.unwrap_or_else(|| stderr.into());
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         let child = command.spawn().expect("the program starts");
-        Daemon { child, setup: self.clone(), stderr_from, stdout_from }
+        Daemon { child, setup: self.clone(), stderr_offset, stdout_offset }
     }
 
     /// Starts the process and waits until it exits by itself.
-    pub fn run(&self) -> (Exit, Daemon) {
+    pub fn run_until_exit(&self) -> (Exit, Daemon) {
         let mut daemon = self.start();
         (daemon.wait(), daemon)
     }
@@ -142,7 +143,7 @@ impl Daemon {
     }
 
     /// The process id.
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -155,7 +156,7 @@ impl Daemon {
 
     /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine the signal takes a
     /// moment to act, and until then the process can still answer requests.
-    pub fn freeze(&mut self) {
+    pub fn pause(&mut self) {
         self.signal(Signal::STOP);
         let id = WaitId::Pid(Pid::from_child(&self.child));
         let what = format!("{} has stopped", self.setup.name);
@@ -184,7 +185,7 @@ impl Daemon {
     }
 
     pub fn wait(&mut self) -> Exit {
-        let what = format!("{} (process {}) ends", self.setup.name, self.id());
+        let what = format!("{} (process {}) ends", self.setup.name, self.pid());
         wait_for(&what, || self.exit_status())
     }
 
@@ -207,12 +208,12 @@ impl Daemon {
     }
 
     /// Sends one request on a new connection.
-    pub fn call(&self, request: &Request<'_>) -> Result<Response, Failed> {
+    pub fn call(&self, request: &Request<'_>) -> Result<Response, CallError> {
         send_once(self.setup.port, request)
     }
 
     /// Sends `GET target` on a new connection.
-    pub fn get(&self, target: &str) -> Result<Response, Failed> {
+    pub fn get(&self, target: &str) -> Result<Response, CallError> {
         self.call(&Request::get(target))
     }
 
@@ -223,14 +224,14 @@ impl Daemon {
     }
 
     /// Reads a value; `None` if the key does not exist.
-    pub fn read(&self, target: &str) -> Option<Vec<u8>> {
+    pub fn read_value(&self, target: &str) -> Option<Vec<u8>> {
         let response = self.call_until_served(&Request::get(target));
         assert!(matches!(response.status, 200 | 404), "GET {target}: {response:?}");
         (response.status == 200).then_some(response.body)
     }
 
-    /// Sends a request again while the answer is 503 or 504: a busy machine can cause an election
-    /// at any time.
+    /// Repeats a request while the answer is 503 or 504. A node can give these answers during an
+    /// election, and a busy machine can cause an election at any time.
     fn call_until_served(&self, request: &Request<'_>) -> Response {
         let what = format!("{} serves {} {}", self.setup.name, request.method, request.target);
         wait_for(&what, || {
@@ -239,31 +240,31 @@ impl Daemon {
         })
     }
 
-    /// The body of `/health`, with any HTTP status; `None` if there is no answer.
+    /// The body of `/health`, whatever the HTTP status is; `None` if there is no answer.
     pub fn health(&self) -> Option<Value> {
         self.get("/health").ok().map(|response| response.json()).filter(Value::is_object)
     }
 
     /// The log: what the process has written to stderr since this start.
     pub fn stderr(&self) -> String {
-        self.read_output("stderr", self.stderr_from)
+        self.read_output("stderr", self.stderr_offset)
     }
 
     /// What the process has written to stdout since this start.
     pub fn stdout(&self) -> String {
-        self.read_output("stdout", self.stdout_from)
+        self.read_output("stdout", self.stdout_offset)
     }
 
     /// Waits until the node's log contains this text.
-    pub fn wait_log(&self, part: &str) {
-        let what = format!("the log of {} says {part:?}", self.setup.name);
-        wait_until(&what, || self.stderr().contains(part));
+    pub fn wait_for_log_text(&self, text: &str) {
+        let what = format!("the log of {} says {text:?}", self.setup.name);
+        wait_until(&what, || self.stderr().contains(text));
     }
 
-    fn read_output(&self, extension: &str, from: u64) -> String {
-        let path = self.setup.data.with_extension(extension);
+    fn read_output(&self, extension: &str, offset: u64) -> String {
+        let path = self.setup.data_dir.with_extension(extension);
         let bytes = fs::read(path).expect("the log file we made");
-        String::from_utf8_lossy(&bytes[from as usize..]).into_owned()
+        String::from_utf8_lossy(&bytes[offset as usize..]).into_owned()
     }
 }
 
@@ -272,7 +273,7 @@ impl Drop for Daemon {
         // Nothing here may panic, because a failed test may already be unwinding.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        if self.setup.data.parent().is_some_and(Path::exists) {
+        if self.setup.data_dir.parent().is_some_and(Path::exists) {
             print_end_of_log(&self.setup.name, || self.stderr());
         }
     }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use kv_client::grpc::{Channel, Streaming};
+use kv_client::grpc::{Channel, StreamingCall};
 use kv_client::{Client, ServerUrl, Settings};
 use kv_proto::encoding::Message;
 use kv_proto::status::Status;
@@ -22,53 +22,60 @@ pub fn base64(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// Builds a message of the etcd API from JSON.
-pub fn message<T: Message>(json: Value) -> T {
+pub fn message_from_json<T: Message>(json: Value) -> T {
     serde_json::from_value(json).expect("a valid message")
 }
 
 /// Calls a method of the etcd API through its JSON gateway (`POST /v3/<path>`).
-pub fn post(port: u16, path: &str, request: Value) -> Value {
+pub fn post_json(port: u16, path: &str, request: Value) -> Value {
     let (target, body) = (format!("/v3/{path}"), request.to_string());
     send_once(port, &Request::post(&target, body.as_bytes())).expect("an answer").json()
 }
 
-/// Whether this command succeeds. If it fails, the caller skips its test. With `NO_SKIPS` set (as
-/// in `.ci/run`), a failure panics instead.
+/// Whether `program` runs successfully with these arguments. If not, the caller skips its test.
+///
+/// # Panics
+/// Panics instead of returning false if the environment variable `NO_SKIPS` is set, as in
+/// `.ci/run`.
 pub fn is_installed(program: &str, arguments: &[&str]) -> bool {
-    let works = Command::new(program).args(arguments).output().is_ok_and(|it| it.status.success());
-    if !works {
+    let has_succeeded =
+        Command::new(program).args(arguments).output().is_ok_and(|it| it.status.success());
+    if !has_succeeded {
         assert!(std::env::var_os("NO_SKIPS").is_none(), "{program} {arguments:?} fails");
         eprintln!("skipped: {program} {arguments:?} fails; docs/etcd.md says what to install");
     }
-    works
+    has_succeeded
 }
 
 /// A blocking gRPC connection. It does IO only while one of its methods is running.
-pub struct Grpc {
+pub struct GrpcClient {
     runtime: Runtime,
     pub channel: Channel,
 }
 
-impl Grpc {
-    pub fn to(port: u16) -> Grpc {
+impl GrpcClient {
+    pub fn connect(port: u16) -> GrpcClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let url = ServerUrl::local(port);
         let client = Client::new(Settings::new(vec![url.clone()]));
-        Grpc { channel: runtime.block_on(client.channel(&url)).expect("a connection"), runtime }
+        GrpcClient {
+            channel: runtime.block_on(client.channel(&url)).expect("a connection"),
+            runtime,
+        }
     }
 
-    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, future).await })
             .expect("the call finishes in time")
     }
 
     pub fn call<R: Message>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
-        self.wait(self.channel.call(method, request))
+        self.block_on(self.channel.call(method, request))
     }
 
-    pub fn open(&self, method: &str) -> Streaming {
-        self.wait(self.channel.open(method)).expect("the connection is open")
+    pub fn open_stream(&self, method: &str) -> StreamingCall {
+        self.block_on(self.channel.open(method)).expect("the connection is open")
     }
 
     /// Writes a key and returns the revision of the write.
@@ -81,17 +88,19 @@ impl Grpc {
         self.call::<PutResponse>("KV/Put", &put).expect("a stored key").header.unwrap().revision
     }
 
-    /// Opens a watch stream and creates one watch on it, with `create` as the `create_request`.
-    pub fn watch(&self, create: Value) -> Streaming {
-        let mut stream = self.open("Watch/Watch");
-        stream.send(&message::<WatchRequest>(json!({ "create_request": create })));
-        let first = self.next(&mut stream);
-        assert!(first.created && !first.canceled, "{first:?}");
+    /// Opens a watch stream and creates one watch on it. `create_request` is a `WatchCreateRequest`
+    /// as JSON.
+    pub fn watch(&self, create_request: Value) -> StreamingCall {
+        let mut stream = self.open_stream("Watch/Watch");
+        stream
+            .send(&message_from_json::<WatchRequest>(json!({ "create_request": create_request })));
+        let first_response = self.next_response(&mut stream);
+        assert!(first_response.created && !first_response.canceled, "{first_response:?}");
         stream
     }
 
-    pub fn next(&self, watch: &mut Streaming) -> WatchResponse {
-        self.wait(watch.receive()).expect("no error").expect("the stream is still open")
+    pub fn next_response(&self, watch: &mut StreamingCall) -> WatchResponse {
+        self.block_on(watch.receive()).expect("no error").expect("the stream is still open")
     }
 }
 
@@ -109,16 +118,16 @@ impl Etcd {
             return None;
         }
         let sandbox = Sandbox::new();
-        let port = sandbox.port();
-        let [clients, peers] =
-            [port, sandbox.port()].map(|port| format!("http://127.0.0.1:{port}"));
+        let port = sandbox.reserve_port();
+        let [client_url, peer_url] =
+            [port, sandbox.reserve_port()].map(|port| format!("http://127.0.0.1:{port}"));
         let process = Command::new("etcd")
             .current_dir(sandbox.root())
-            .args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
-            .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
+            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
+            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             .args([
                 "--name=node1",
-                &format!("--initial-cluster=node1={peers}"),
+                &format!("--initial-cluster=node1={peer_url}"),
                 "--unsafe-no-fsync",
             ])
             .stdout(Stdio::null())

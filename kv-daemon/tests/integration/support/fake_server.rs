@@ -12,7 +12,7 @@ pub struct ReceivedRequest {
     pub target: String,
     headers: Headers,
     /// The number of the connection on which the request arrived, starting at 0.
-    pub connection: usize,
+    pub connection_number: usize,
 }
 
 impl ReceivedRequest {
@@ -54,8 +54,9 @@ pub fn get_succeeded(value: &str) -> Reaction {
     Reaction::Answer(200, headers.map(str::to_owned).to_vec(), value.to_owned())
 }
 
-/// An error response with a JSON problem body, like those of the daemon.
-pub fn problem(status: u16, kind: &str, outcome: Option<&str>) -> Reaction {
+/// An error response with a JSON body, like those of the daemon. `outcome` says whether a failed
+/// write may have been applied.
+pub fn error_answer(status: u16, kind: &str, outcome: Option<&str>) -> Reaction {
     let outcome = outcome.map_or(String::new(), |it| format!(",\"outcome\":\"{it}\""));
     answer(status, format!("{{\"type\":\"urn:kv:{kind}\",\"title\":\"{kind}\"{outcome}}}"))
 }
@@ -75,12 +76,14 @@ impl FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let (log, react) = (Arc::clone(&requests), Arc::new(react));
+        let (request_log, react) = (Arc::clone(&requests), Arc::new(react));
         std::thread::spawn(move || {
-            for (connection, stream) in listener.incoming().enumerate() {
-                let (log, react) = (Arc::clone(&log), Arc::clone(&react));
+            for (connection_number, stream) in listener.incoming().enumerate() {
+                let (request_log, react) = (Arc::clone(&request_log), Arc::clone(&react));
                 let stream = stream.expect("a connection");
-                std::thread::spawn(move || serve(stream.into(), connection, &log, &*react));
+                std::thread::spawn(move || {
+                    serve(stream.into(), connection_number, &request_log, &*react)
+                });
             }
         });
         FakeServer { address, requests }
@@ -92,7 +95,7 @@ impl FakeServer {
     }
 
     /// All requests to this path, whatever their query.
-    pub fn requests(&self, path: &str) -> Vec<ReceivedRequest> {
+    pub fn requests_to(&self, path: &str) -> Vec<ReceivedRequest> {
         let requests = self.requests.lock().expect("no panic");
         requests.iter().filter(|request| request.path() == path).cloned().collect()
     }
@@ -100,18 +103,19 @@ impl FakeServer {
 
 fn serve(
     mut client: Connection,
-    connection: usize,
-    log: &Mutex<Vec<ReceivedRequest>>,
+    connection_number: usize,
+    request_log: &Mutex<Vec<ReceivedRequest>>,
     react: &(dyn Fn(&ReceivedRequest, usize) -> Reaction + Send + Sync),
 ) {
-    while let Some(request) = receive(&mut client, connection) {
-        let earlier = {
-            let mut log = log.lock().expect("no panic");
-            let earlier = log.iter().filter(|other| other.path() == request.path()).count();
-            log.push(request.clone());
-            earlier
+    while let Some(request) = read_request(&mut client, connection_number) {
+        let earlier_count = {
+            let mut request_log = request_log.lock().expect("no panic");
+            let earlier_count =
+                request_log.iter().filter(|other| other.path() == request.path()).count();
+            request_log.push(request.clone());
+            earlier_count
         };
-        let (status, headers, body, closes) = match react(&request, earlier) {
+        let (status, headers, body, should_close) = match react(&request, earlier_count) {
             Reaction::Answer(status, headers, body) => (status, headers, body, false),
             Reaction::AnswerAndClose(status, headers, body) => (status, headers, body, true),
             Reaction::Close => return,
@@ -119,23 +123,23 @@ fn serve(
                 std::thread::park();
             },
         };
-        let mut text = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n", body.len());
-        headers.iter().for_each(|line| text += &format!("{line}\r\n"));
-        if client.send(format!("{text}\r\n{body}").as_bytes()).is_err() || closes {
+        let mut head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n", body.len());
+        headers.iter().for_each(|line| head += &format!("{line}\r\n"));
+        if client.send(format!("{head}\r\n{body}").as_bytes()).is_err() || should_close {
             return;
         }
     }
 }
 
-fn receive(client: &mut Connection, connection: usize) -> Option<ReceivedRequest> {
-    let (first, headers) = client.read_head().ok()?;
+fn read_request(client: &mut Connection, connection_number: usize) -> Option<ReceivedRequest> {
+    let (request_line, headers) = client.read_head().ok()?;
     client.read_body(&headers).ok()?;
-    let mut words = first.split(' ');
+    let mut words = request_line.split(' ');
     words.next()?;
-    Some(ReceivedRequest { target: words.next()?.to_owned(), headers, connection })
+    Some(ReceivedRequest { target: words.next()?.to_owned(), headers, connection_number })
 }
 
 /// An address at which nothing listens: the port is bound and released at once.
-pub fn closed_port() -> SocketAddr {
+pub fn closed_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address")
 }

@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The size of a disk sector, which is written completely or not at all.
-pub const SECTOR: u64 = 512;
-/// Batches in the log start at multiples of this.
-pub const PAGE: u64 = 4096;
+pub const SECTOR_BYTES: u64 = 512;
+/// The size of a page. In the write-ahead log, each batch of records starts at a page boundary.
+pub const PAGE_BYTES: u64 = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilePosition {
@@ -17,17 +17,17 @@ pub struct FilePosition {
     pub offset: u64,
 }
 
-/// Reads all files below a directory, except the lock file, which belongs to the running process.
-pub fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    collect(directory, &mut found);
-    found.retain(|path, _| !path.ends_with("LOCK"));
-    found
+/// Reads all files below a directory, except the lock file, which holds no data of the node.
+pub fn read_all(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    collect_files(directory, &mut files);
+    files.retain(|path, _| !path.ends_with("LOCK"));
+    files
 }
 
-pub fn copy(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory can be created");
-    for (file, bytes) in contents(from) {
+    for (file, bytes) in read_all(from) {
         let path = to.join(file.strip_prefix(from).expect("the file is below `from`"));
         fs::create_dir_all(path.parent().expect("the path has a parent")).expect("a folder");
         fs::write(path, bytes).expect("a file can be written");
@@ -35,23 +35,23 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 /// Finds these bytes in the log of this data directory. Panics unless they occur exactly once.
-pub fn find_in_log(data: &Path, bytes: &[u8]) -> FilePosition {
-    let mut found = Vec::new();
-    for (file, content) in contents(&data.join("wal")) {
-        let mut from = 0;
-        while let Some(at) = position(&content[from..], bytes) {
-            found.push(FilePosition { file: file.clone(), offset: (from + at) as u64 });
-            from += at + 1;
+pub fn find_in_log(data_dir: &Path, bytes: &[u8]) -> FilePosition {
+    let mut positions = Vec::new();
+    for (file, content) in read_all(&data_dir.join("wal")) {
+        let mut search_start = 0;
+        while let Some(at) = find_bytes(&content[search_start..], bytes) {
+            positions.push(FilePosition { file: file.clone(), offset: (search_start + at) as u64 });
+            search_start += at + 1;
         }
     }
-    assert_eq!(found.len(), 1, "these bytes must occur once in the log: {found:?}");
-    found.remove(0)
+    assert_eq!(positions.len(), 1, "these bytes must occur once in the log: {positions:?}");
+    positions.remove(0)
 }
 
 impl FilePosition {
     /// The position this many bytes later.
-    pub fn plus(&self, bytes: u64) -> FilePosition {
-        FilePosition { file: self.file.clone(), offset: self.offset + bytes }
+    pub fn plus(&self, byte_count: u64) -> FilePosition {
+        FilePosition { file: self.file.clone(), offset: self.offset + byte_count }
     }
 
     /// This position, rounded up to a multiple of `boundary`.
@@ -60,7 +60,7 @@ impl FilePosition {
     }
 
     /// Flips one bit of the byte at this position.
-    pub fn flip(&self) {
+    pub fn flip_bit(&self) {
         let file = File::options().read(true).write(true).open(&self.file).expect("a file");
         let mut byte = [0];
         file.read_exact_at(&mut byte, self.offset).expect("the file has this byte");
@@ -69,15 +69,15 @@ impl FilePosition {
     }
 
     /// Overwrites this many bytes with zeroes, as if they had never been written.
-    pub fn zero(&self, bytes: u64) {
+    pub fn write_zeroes(&self, byte_count: u64) {
         let file = File::options().write(true).open(&self.file).expect("a file");
-        file.write_all_at(&vec![0; bytes as usize], self.offset).expect("zeroes written");
+        file.write_all_at(&vec![0; byte_count as usize], self.offset).expect("zeroes written");
     }
 
     /// Overwrites everything from here to the end of the file with zeroes.
-    pub fn zero_rest(&self) {
+    pub fn zero_to_end(&self) {
         let length = fs::metadata(&self.file).expect("a file").len();
-        self.zero(length.saturating_sub(self.offset));
+        self.write_zeroes(length.saturating_sub(self.offset));
     }
 
     /// Truncates the file at this position.
@@ -86,24 +86,24 @@ impl FilePosition {
         file.set_len(self.offset).expect("the file can be truncated");
     }
 
-    pub fn name(&self) -> String {
+    pub fn file_name(&self) -> String {
         let name = self.file.file_name().expect("a file has a name");
         name.to_string_lossy().into_owned()
     }
 }
 
-fn collect(directory: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) {
+fn collect_files(directory: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            collect(&path, found);
+            collect_files(&path, files);
         } else {
             let bytes = fs::read(&path).expect("a file");
-            found.insert(path, bytes);
+            files.insert(path, bytes);
         }
     }
 }
 
-fn position(content: &[u8], bytes: &[u8]) -> Option<usize> {
+fn find_bytes(content: &[u8], bytes: &[u8]) -> Option<usize> {
     content.windows(bytes.len()).position(|window| window == bytes)
 }

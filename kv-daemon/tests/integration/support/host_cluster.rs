@@ -12,10 +12,11 @@ use super::wait_for;
 pub const PORT: u16 = 8001;
 
 pub struct HostCluster {
-    // Fields are dropped in this order: first the processes end.
-    nodes: Vec<Mutex<Option<Daemon>>>,
+    // Fields are dropped from top to bottom, so the processes end before their hosts and their
+    // directory are removed.
+    processes: Vec<Mutex<Option<Daemon>>>,
     pub hosts: Hosts,
-    /// Used only for the nodes' setups and their directory. The processes are in `nodes`.
+    /// Used only for the nodes' setups and their directory. The processes are in `processes`.
     cluster: Cluster,
 }
 
@@ -29,24 +30,24 @@ impl HostCluster {
             .map_err(|why| format!("skipped, cannot create network namespaces: {why}"))?;
         let mut cluster = Cluster::prepare(count, &["--host", "0.0.0.0", "--insecure"]);
         let address = |i: usize| format!("{}:{PORT}", hosts.address(i));
-        let start = |i: usize| {
+        let start_node = |i: usize| {
             let others = cluster.others(i);
-            let setup = cluster.setup(i);
+            let setup = cluster.node_setup_mut(i);
             setup.port = PORT;
             setup.peers = others.into_iter().map(address).collect();
             setup.flags.extend(["--advertise".to_owned(), address(i)]);
-            Mutex::new(Some(setup.start_through(hosts.program_on(i))))
+            Mutex::new(Some(setup.start_with_wrapper(hosts.command_on(i))))
         };
-        let nodes = (0..count).map(start).collect();
-        Ok(HostCluster { nodes, hosts, cluster })
+        let processes = (0..count).map(start_node).collect();
+        Ok(HostCluster { processes, hosts, cluster })
     }
 
     pub fn others(&self, i: usize) -> Vec<usize> {
         self.cluster.others(i)
     }
 
-    /// Sends a request to node `i` from its own host, so that partitions do not affect it; `None`
-    /// if there is no answer.
+    /// Sends a request to node `i` from the node's own host, so that no partition can block the
+    /// request. Returns `None` if there is no answer.
     pub fn ask(&self, i: usize, request: &Request<'_>) -> Option<Response> {
         let call = || Connection::open(PORT, Duration::from_secs(5)).ok()?.call(request).ok();
         self.hosts.run_on(i, call)
@@ -56,15 +57,16 @@ impl HostCluster {
     pub fn wait_leader(&self) -> usize {
         wait_for("a leader that all nodes know", || {
             let health = |i| Some(self.ask(i, &Request::get("/health"))?.json());
-            let all: Vec<_> = (0..self.nodes.len()).map(health).collect::<Option<_>>()?;
-            let leader = all.iter().position(|health| health["role"] == "leader")?;
+            let health_reports: Vec<_> =
+                (0..self.processes.len()).map(health).collect::<Option<_>>()?;
+            let leader = health_reports.iter().position(|health| health["role"] == "leader")?;
             let name = self.cluster.name(leader);
-            all.iter().all(|health| health["leader"] == name).then_some(leader)
+            health_reports.iter().all(|health| health["leader"] == name).then_some(leader)
         })
     }
 
     /// Sends SIGKILL to a node.
     pub fn kill(&self, i: usize) {
-        *self.nodes[i].lock().expect("no thread panicked") = None;
+        *self.processes[i].lock().expect("no thread panicked") = None;
     }
 }

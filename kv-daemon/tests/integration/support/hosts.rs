@@ -14,9 +14,10 @@ use std::thread;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Simulated hosts, numbered from 0. They are removed on drop.
+/// Simulated hosts, numbered from 0. Each is a network namespace, and one more namespace holds the
+/// switch (a Linux bridge) that connects them. The namespaces are removed on drop.
 pub struct Hosts {
-    prefix: String,
+    namespace_prefix: String,
     count: usize,
 }
 
@@ -27,26 +28,26 @@ impl Hosts {
     /// Returns the reason if the `ip` program is missing or fails, for example for lack of
     /// permission.
     pub fn create(count: usize) -> Result<Hosts, String> {
-        static CREATED: AtomicUsize = AtomicUsize::new(0);
-        let number = CREATED.fetch_add(1, Ordering::Relaxed);
-        let hosts = Hosts { prefix: format!("kv{}-{number}", std::process::id()), count };
-        let switch = hosts.switch();
-        ip(&format!("netns add {switch}"))?;
-        ip(&format!("-n {switch} link add br0 type bridge"))?;
-        ip(&format!("-n {switch} link set br0 up"))?;
+        static CREATED_COUNT: AtomicUsize = AtomicUsize::new(0);
+        let number = CREATED_COUNT.fetch_add(1, Ordering::Relaxed);
+        let hosts = Hosts { namespace_prefix: format!("kv{}-{number}", std::process::id()), count };
+        let switch = hosts.switch_namespace();
+        run_ip(&format!("netns add {switch}"))?;
+        run_ip(&format!("-n {switch} link add br0 type bridge"))?;
+        run_ip(&format!("-n {switch} link set br0 up"))?;
         for i in 0..count {
-            let (host, address) = (hosts.name(i), hosts.address(i));
-            ip(&format!("netns add {host}"))?;
-            ip(&format!("-n {host} link set lo up"))?;
-            ip(&format!(
+            let (host, address) = (hosts.namespace(i), hosts.address(i));
+            run_ip(&format!("netns add {host}"))?;
+            run_ip(&format!("-n {host} link set lo up"))?;
+            run_ip(&format!(
                 "-n {switch} link add port{i} type veth peer name eth0 address {} netns {host}",
                 mac(i)
             ))?;
-            ip(&format!("-n {switch} link set port{i} master br0 up"))?;
-            ip(&format!("-n {host} addr add {address}/24 dev eth0"))?;
-            ip(&format!("-n {host} link set eth0 up"))?;
-            // Use static ARP entries, because after a disconnection, resolving the address again
-            // would take seconds.
+            run_ip(&format!("-n {switch} link set port{i} master br0 up"))?;
+            run_ip(&format!("-n {host} addr add {address}/24 dev eth0"))?;
+            run_ip(&format!("-n {host} link set eth0 up"))?;
+            // Use static ARP entries, because a host would otherwise need seconds to resolve an
+            // address again after a disconnection.
             for other in (0..count).filter(|other| *other != i) {
                 hosts.set_arp_entry(i, other, &mac(other))?;
             }
@@ -58,19 +59,19 @@ impl Hosts {
         format!("10.77.0.{}", i + 1)
     }
 
-    /// A command prefix: the command line appended to it runs on host `i`.
-    pub fn program_on(&self, i: usize) -> Command {
-        let mut program = Command::new("ip");
-        program.args(["netns", "exec", &self.name(i)]);
-        program
+    /// Returns an incomplete command. Append a program and its arguments to run them on host `i`.
+    pub fn command_on(&self, i: usize) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace(i)]);
+        command
     }
 
-    /// Runs `work` on a host, so that 127.0.0.1 is the loopback address of that host.
+    /// Runs `work` on host `i`, so that 127.0.0.1 is the loopback address of that host.
     pub fn run_on<T: Send>(&self, i: usize, work: impl FnOnce() -> T + Send) -> T {
-        let host =
-            File::open(format!("/run/netns/{}", self.name(i))).expect("the namespace was created");
+        let namespace_file = File::open(format!("/run/netns/{}", self.namespace(i)))
+            .expect("the namespace was created");
         let work = move || {
-            move_into_link_name_space(host.as_fd(), Some(LinkNameSpaceType::Network))
+            move_into_link_name_space(namespace_file.as_fd(), Some(LinkNameSpaceType::Network))
                 .expect("creating a namespace requires the same permission as entering it");
             work()
         };
@@ -78,48 +79,49 @@ impl Hosts {
     }
 
     /// Disconnects host `i` from all other hosts.
-    pub fn cut(&self, i: usize) {
-        ip(&format!("-n {} link set port{i} nomaster", self.switch()))
+    pub fn disconnect(&self, i: usize) {
+        run_ip(&format!("-n {} link set port{i} nomaster", self.switch_namespace()))
             .expect("the host was connected");
     }
 
-    /// Reconnects host `i` after `cut`.
-    pub fn heal(&self, i: usize) {
-        ip(&format!("-n {} link set port{i} master br0", self.switch())).expect("the host exists");
+    /// Reconnects host `i` after `disconnect`.
+    pub fn reconnect(&self, i: usize) {
+        run_ip(&format!("-n {} link set port{i} master br0", self.switch_namespace()))
+            .expect("the host exists");
     }
 
-    /// Disconnects two hosts from each other, but not from the others: they send their packets to an
-    /// Ethernet address that nobody has.
-    pub fn cut_between(&self, a: usize, b: usize) {
-        let nobody = mac(self.count);
-        self.set_arp_entry(a, b, &nobody).expect("both hosts exist");
-        self.set_arp_entry(b, a, &nobody).expect("both hosts exist");
+    /// Disconnects two hosts from each other, but not from the others: they send their packets to
+    /// an Ethernet address that nobody has.
+    pub fn disconnect_pair(&self, a: usize, b: usize) {
+        let unused_mac = mac(self.count);
+        self.set_arp_entry(a, b, &unused_mac).expect("both hosts exist");
+        self.set_arp_entry(b, a, &unused_mac).expect("both hosts exist");
     }
 
-    pub fn heal_between(&self, a: usize, b: usize) {
+    pub fn reconnect_pair(&self, a: usize, b: usize) {
         self.set_arp_entry(a, b, &mac(b)).expect("both hosts exist");
         self.set_arp_entry(b, a, &mac(a)).expect("both hosts exist");
     }
 
-    /// Sets the ARP entry for host `to` on host `from`, so that those packets go to `mac`.
+    /// Sets the ARP entry for host `to` on host `from`: packets for `to` are then sent to `mac`.
     fn set_arp_entry(&self, from: usize, to: usize, mac: &str) -> Result<(), String> {
-        let (host, address) = (self.name(from), self.address(to));
-        ip(&format!("-n {host} neigh replace {address} lladdr {mac} dev eth0 nud permanent"))
+        let (host, address) = (self.namespace(from), self.address(to));
+        run_ip(&format!("-n {host} neigh replace {address} lladdr {mac} dev eth0 nud permanent"))
     }
 
-    fn switch(&self) -> String {
-        format!("{}-switch", self.prefix)
+    fn switch_namespace(&self) -> String {
+        format!("{}-switch", self.namespace_prefix)
     }
 
-    fn name(&self, i: usize) -> String {
-        format!("{}-{i}", self.prefix)
+    fn namespace(&self, i: usize) -> String {
+        format!("{}-{i}", self.namespace_prefix)
     }
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        for name in (0..self.count).map(|i| self.name(i)).chain([self.switch()]) {
-            let _ = ip(&format!("netns del {name}"));
+        for name in (0..self.count).map(|i| self.namespace(i)).chain([self.switch_namespace()]) {
+            let _ = run_ip(&format!("netns del {name}"));
         }
     }
 }
@@ -128,7 +130,7 @@ fn mac(i: usize) -> String {
     format!("02:00:00:00:00:{:02x}", i + 1)
 }
 
-fn ip(arguments: &str) -> Result<(), String> {
+fn run_ip(arguments: &str) -> Result<(), String> {
     let output = Command::new("ip").args(arguments.split(' ')).output();
     let output = output.map_err(|error| format!("cannot run `ip`: {error}"))?;
     if output.status.success() {

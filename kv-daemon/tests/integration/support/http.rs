@@ -1,5 +1,5 @@
 //! An HTTP/1.1 client that can also send incomplete and invalid requests. It never retries and does
-//! not follow redirects. Its errors tell whether part of the request was sent.
+//! not follow redirects. Its errors tell whether the request might have been sent.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -32,11 +32,11 @@ pub struct Response {
 /// Why a request got no response.
 #[derive(Debug)]
 #[expect(dead_code, reason = "the errors are shown by `Debug`")]
-pub enum Failed {
+pub enum CallError {
     /// There was no connection, so nothing was sent.
     NothingSent(io::Error),
     /// The connection failed or timed out after it was opened, so the request might have been sent.
-    Broken(io::Error),
+    MaybeSent(io::Error),
 }
 
 impl<'a> Request<'a> {
@@ -57,7 +57,7 @@ impl<'a> Request<'a> {
     }
 
     /// Sets the header lines.
-    pub fn with(self, headers: &'a [&'a str]) -> Request<'a> {
+    pub fn with_headers(self, headers: &'a [&'a str]) -> Request<'a> {
         Request { headers, ..self }
     }
 }
@@ -68,8 +68,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to this port of 127.0.0.1, where a node must be listening.
-    pub fn to(port: u16) -> Connection {
+    /// Connects to this port of 127.0.0.1, and panics if no node is listening there.
+    pub fn to_port(port: u16) -> Connection {
         Connection::open(port, TIMEOUT).unwrap_or_else(|error| panic!("port {port}: {error}"))
     }
 
@@ -97,10 +97,10 @@ impl Connection {
         let mut head = format!("{method} {target}{timeout} HTTP/1.1\r\nHost: localhost\r\n");
         headers.iter().for_each(|line| head += &format!("{line}\r\n"));
         head += &format!("Content-Length: {}\r\n\r\n", body.len());
-        let sent = self.send(&[head.as_bytes(), body].concat());
+        let send_result = self.send(&[head.as_bytes(), body].concat());
         // A node may respond and close the connection before it has read the whole body. That
         // response is valid.
-        match (self.receive(method), sent) {
+        match (self.receive(method), send_result) {
             (Ok(response), _) => Ok(response),
             (Err(_), Err(error)) | (Err(error), Ok(())) => Err(error),
         }
@@ -135,12 +135,12 @@ impl Connection {
     /// Reads the first line and the headers of a request or response. Header names are converted to
     /// lower case.
     pub fn read_head(&mut self) -> io::Result<(String, Headers)> {
-        let first = self.read_line()?;
+        let first_line = self.read_line()?;
         let mut headers = Headers::new();
         loop {
             let line = self.read_line()?;
             if line.is_empty() {
-                return Ok((first, headers));
+                return Ok((first_line, headers));
             }
             let (name, value) = line.split_once(':').ok_or_else(|| malformed(&line))?;
             headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
@@ -168,7 +168,7 @@ impl Connection {
         let (line, mut chunk) = (self.read_line()?, Vec::new());
         let length = u64::from_str_radix(&line, 16).map_err(|_| malformed(&line))?;
         self.read_exactly(length, &mut chunk)?;
-        // The last chunk may have trailers.
+        // Read the line break that ends the chunk. After the last chunk, skip any trailers first.
         while !self.read_line()?.is_empty() {}
         Ok(chunk)
     }
@@ -176,13 +176,14 @@ impl Connection {
     /// Whether the node has closed the connection while no request was in progress.
     pub fn is_closed(&self) -> bool {
         let stream = self.stream.get_ref();
-        let unread = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
-        let open = matches!(&unread, Err(error) if error.kind() == io::ErrorKind::WouldBlock);
-        stream.set_nonblocking(false).is_err() || !open
+        let peek_result = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+        let is_open =
+            matches!(&peek_result, Err(error) if error.kind() == io::ErrorKind::WouldBlock);
+        stream.set_nonblocking(false).is_err() || !is_open
     }
 
-    /// Waits until the node closes the connection. Returns false if it sends more data instead, or
-    /// does neither in time.
+    /// Waits until the node closes the connection. Returns false if the node sends more data
+    /// instead, or if the read times out.
     pub fn wait_closed(&mut self) -> bool {
         match self.stream.fill_buf() {
             Ok(bytes) => bytes.is_empty(),
@@ -191,8 +192,8 @@ impl Connection {
     }
 
     fn read_exactly(&mut self, length: u64, into: &mut Vec<u8>) -> io::Result<()> {
-        let read = (&mut self.stream).take(length).read_to_end(into)?;
-        if read as u64 == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        let bytes_read = (&mut self.stream).take(length).read_to_end(into)?;
+        if bytes_read as u64 == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
     fn read_line(&mut self) -> io::Result<String> {
@@ -234,7 +235,7 @@ impl Response {
 
     /// The kind of error: the part of the `type` field after `urn:kv:`. Panics if the body is not a
     /// valid `application/problem+json` document.
-    pub fn problem(&self) -> String {
+    pub fn problem_kind(&self) -> String {
         assert_eq!(self.header("content-type"), "application/problem+json", "{self:?}");
         let json = self.json();
         assert_eq!(json["status"], self.status, "{json}");
@@ -247,29 +248,29 @@ impl Response {
 }
 
 /// Sends one request on a new connection.
-pub fn send_once(port: u16, request: &Request<'_>) -> Result<Response, Failed> {
-    Connections::new(TIMEOUT).call(port, request)
+pub fn send_once(port: u16, request: &Request<'_>) -> Result<Response, CallError> {
+    ConnectionPool::new(TIMEOUT).call(port, request)
 }
 
 /// Open connections, by port.
-pub struct Connections {
+pub struct ConnectionPool {
     timeout: Duration,
-    open: BTreeMap<u16, Connection>,
+    by_port: BTreeMap<u16, Connection>,
 }
 
-impl Connections {
-    pub fn new(timeout: Duration) -> Connections {
-        Connections { timeout, open: BTreeMap::new() }
+impl ConnectionPool {
+    pub fn new(timeout: Duration) -> ConnectionPool {
+        ConnectionPool { timeout, by_port: BTreeMap::new() }
     }
 
-    pub fn call(&mut self, port: u16, request: &Request<'_>) -> Result<Response, Failed> {
-        let mut connection = match self.open.remove(&port) {
-            Some(kept) if !kept.is_closed() => kept,
-            _ => Connection::open(port, self.timeout).map_err(Failed::NothingSent)?,
+    pub fn call(&mut self, port: u16, request: &Request<'_>) -> Result<Response, CallError> {
+        let mut connection = match self.by_port.remove(&port) {
+            Some(pooled_connection) if !pooled_connection.is_closed() => pooled_connection,
+            _ => Connection::open(port, self.timeout).map_err(CallError::NothingSent)?,
         };
-        let response = connection.call(request).map_err(Failed::Broken)?;
+        let response = connection.call(request).map_err(CallError::MaybeSent)?;
         if response.header("connection") != "close" {
-            self.open.insert(port, connection);
+            self.by_port.insert(port, connection);
         }
         Ok(response)
     }

@@ -1,29 +1,29 @@
-//! Runs the program `kv`.
+//! Runs the command-line client `kv`.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
-/// The result of a run.
+/// The exit code and the output of one run of `kv`.
 #[derive(Debug)]
 pub struct KvOutput {
     pub code: Option<i32>,
-    pub out: Vec<u8>,
-    pub err: String,
+    pub stdout: Vec<u8>,
+    pub stderr: String,
 }
 
 impl KvOutput {
     pub fn text(&self) -> &str {
-        std::str::from_utf8(&self.out).expect("text")
+        std::str::from_utf8(&self.stdout).expect("text")
     }
 
     pub fn json(&self) -> serde_json::Value {
-        serde_json::from_slice(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+        serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
 /// A command that runs `kv` with an empty environment. Requests get a timeout of 100 s, because the
 /// default of 5 s can be too short on a busy machine.
-pub fn command(args: &[&str]) -> Command {
+pub fn kv_command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
     command.env_clear().stdin(Stdio::null());
     if args.first() != Some(&"serve") && !args.contains(&"--timeout") {
@@ -35,12 +35,12 @@ pub fn command(args: &[&str]) -> Command {
 
 /// Runs `kv` and waits until it exits.
 pub fn kv(args: &[&str]) -> KvOutput {
-    kv_output(command(args).output().expect("kv starts"))
+    kv_output(kv_command(args).output().expect("kv starts"))
 }
 
-/// Runs `kv` with this input.
+/// Runs `kv` with these bytes as its standard input, and waits until it exits.
 pub fn kv_with_stdin(args: &[&str], stdin: &[u8]) -> KvOutput {
-    let mut command = command(args);
+    let mut command = kv_command(args);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("kv starts");
     child.stdin.take().expect("a pipe").write_all(stdin).expect("kv reads its input");
@@ -49,11 +49,14 @@ pub fn kv_with_stdin(args: &[&str], stdin: &[u8]) -> KvOutput {
 
 /// Collects the exit code and the output of a finished run.
 pub fn kv_output(output: Output) -> KvOutput {
-    let err = String::from_utf8_lossy(&output.stderr).into_owned();
-    KvOutput { code: output.status.code(), out: output.stdout, err }
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    KvOutput { code: output.status.code(), stdout: output.stdout, stderr }
 }
 
 /// Creates a token with `kv token new`, which adds it to the token file. Returns the token.
-pub fn new_token(file: &str, name: &str, arguments: &[&str]) -> String {
-    kv(&[&["token", "new", name, "--file", file], arguments].concat()).text().trim().to_owned()
+pub fn new_token(token_file: &str, name: &str, arguments: &[&str]) -> String {
+    kv(&[&["token", "new", name, "--file", token_file], arguments].concat())
+        .text()
+        .trim()
+        .to_owned()
 }

@@ -1,7 +1,8 @@
 //! Clients that read and write the same keys through all nodes while a test injects failures. The
 //! answers are verified with the consistency checkers of the simulator (`sim-tests`).
 //!
-//! Each client is a thread. It sends each request only once.
+//! Each client is a thread, and never retries a request. The *history* records every request with
+//! its answer, its start time and its end time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,14 +16,13 @@ use raft_core::types::{Index, Time};
 use sim_tests::kv::history::{Ending, History, Operation};
 use sim_tests::kv::{Inconsistency, black_box, values, white_box};
 
-use super::http::{self, Connections, Failed, Response};
+use super::http::{self, CallError, ConnectionPool, Response};
 use super::random::Random;
 use super::{TIMEOUT, wait_for, wait_until};
 
-/// The number of clients. It is small, because many clients would keep the machine so busy that
-/// elections are delayed.
-const CLIENTS: usize = 9;
-const KEYS: usize = 16;
+/// Kept small, because many clients would make the machine so busy that elections are delayed.
+const CLIENT_COUNT: usize = 9;
+const KEY_COUNT: usize = 16;
 /// The average pause of a client between two requests.
 const PAUSE_AVERAGE: Duration = Duration::from_millis(2);
 
@@ -36,9 +36,9 @@ pub struct Load {
 struct Shared {
     ports: Vec<u16>,
     timeout: Duration,
-    /// The start time of the history.
-    origin: Instant,
-    stop: AtomicBool,
+    /// All times in the history are relative to this instant.
+    started_at: Instant,
+    should_stop: AtomicBool,
     history: Mutex<History>,
 }
 
@@ -46,87 +46,91 @@ struct Client {
     shared: Arc<Shared>,
     number: usize,
     random: Random,
-    connections: Connections,
+    connections: ConnectionPool,
     /// The last known revision of each key; `None` if the key does not exist.
-    revisions: [Option<u64>; KEYS],
+    revisions: [Option<u64>; KEY_COUNT],
 }
 
 impl Load {
     pub fn start(ports: &[u16]) -> Load {
-        Load::start_with(ports, TIMEOUT)
+        Load::start_with_timeout(ports, TIMEOUT)
     }
 
-    /// Like [`Load::start`], but clients wait only this long for an answer.
-    pub fn start_with(ports: &[u16], timeout: Duration) -> Load {
+    /// Like [`Load::start`], but each client waits at most `timeout` for an answer.
+    pub fn start_with_timeout(ports: &[u16], timeout: Duration) -> Load {
         let shared = Arc::new(Shared {
             ports: ports.to_vec(),
             timeout,
-            origin: Instant::now(),
-            stop: AtomicBool::new(false),
+            started_at: Instant::now(),
+            should_stop: AtomicBool::new(false),
             history: Mutex::default(),
         });
-        let start = |number| {
+        let spawn_client = |number| {
             let client = Client::new(&shared, number);
             std::thread::spawn(move || client.run())
         };
-        let load = Load { clients: (0..CLIENTS).map(start).collect(), shared };
-        load.wait_acknowledged();
+        let load = Load { clients: (0..CLIENT_COUNT).map(spawn_client).collect(), shared };
+        load.wait_for_acknowledged_write();
         load
     }
 
     /// Waits for the acknowledgement of a write that begins after this call. Returns the time of
     /// the acknowledgement.
-    pub fn wait_acknowledged(&self) -> Instant {
-        let earlier = self.shared.history().operations().len();
+    pub fn wait_for_acknowledged_write(&self) -> Instant {
+        let earlier_count = self.shared.history().operations().len();
         let end = wait_for("a write is acknowledged", || {
             let history = self.shared.history();
-            let mut new = history.operations()[earlier..].iter();
-            new.find_map(|it| {
-                it.end.filter(|_| matches!(it.answered(), Some((Answer::Put { .. }, _))))
+            let mut new_operations = history.operations()[earlier_count..].iter();
+            new_operations.find_map(|it| {
+                it.end.filter(|_| matches!(it.answer_and_index(), Some((Answer::Put { .. }, _))))
             })
         });
-        self.shared.origin + Duration::from_nanos(end.time.0)
+        self.shared.started_at + Duration::from_nanos(end.time.0)
     }
 
-    /// The longest time without an acknowledged write, between `begin` and the latest acknowledged
-    /// write.
+    /// The longest time for which no write was acknowledged. Only the period from `begin` to the
+    /// latest acknowledgement counts.
     pub fn longest_gap_since(&self, begin: Instant) -> Duration {
         let history = self.shared.history();
-        let writes = history.operations().iter().filter_map(|it| match it.answered()? {
-            (Answer::Put { .. }, _) => {
-                Some(self.shared.origin + Duration::from_nanos(it.end?.time.0))
-            }
-            _ => None,
-        });
-        let mut times: Vec<Instant> = writes.filter(|time| begin < *time).chain([begin]).collect();
+        let acknowledgement_times =
+            history.operations().iter().filter_map(|it| match it.answer_and_index()? {
+                (Answer::Put { .. }, _) => {
+                    Some(self.shared.started_at + Duration::from_nanos(it.end?.time.0))
+                }
+                _ => None,
+            });
+        let mut times: Vec<Instant> =
+            acknowledgement_times.filter(|time| begin < *time).chain([begin]).collect();
         times.sort();
         times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(Duration::ZERO)
     }
 
     /// Stops the clients, reads every key once more from every node, and fails the test if the
     /// answers break a guarantee. All nodes must be healthy.
-    pub fn check(self) {
+    pub fn stop_and_check(self) {
         let ports = self.shared.ports.clone();
-        self.check_at(&ports);
+        self.stop_and_check_at(&ports);
     }
 
-    /// Like [`Load::check`], but reads only from the nodes at `ports`. For tests that remove nodes.
-    pub fn check_at(self, ports: &[u16]) {
-        self.shared.stop.store(true, Ordering::Relaxed);
+    /// Like [`Load::stop_and_check`], but reads only from the nodes at `ports`. For tests that
+    /// remove nodes.
+    pub fn stop_and_check_at(self, ports: &[u16]) {
+        self.shared.should_stop.store(true, Ordering::Relaxed);
         for client in self.clients {
             client.join().expect("no client panicked");
         }
-        let mut reader = Client::new(&self.shared, CLIENTS);
+        let mut reader = Client::new(&self.shared, CLIENT_COUNT);
         for &port in ports {
-            for key in 0..KEYS {
+            for key in 0..KEY_COUNT {
                 wait_until("every key can be read", || reader.get(port, key));
             }
         }
         let history = self.shared.history();
         let operations = history.operations();
-        let is_write = |it: &&Operation| it.request.is_write() && it.answered().is_some();
-        let writes = operations.iter().filter(is_write).count();
-        println!("{} operations, {writes} writes answered", operations.len());
+        let is_answered_write =
+            |it: &&Operation| it.request.is_write() && it.answer_and_index().is_some();
+        let write_count = operations.iter().filter(is_answered_write).count();
+        println!("{} operations, {write_count} writes answered", operations.len());
         if let Err(inconsistency) = check(&history) {
             panic!("{}", inconsistency.explain(&history));
         }
@@ -135,18 +139,20 @@ impl Load {
 
 /// Finds answers that break a guarantee:
 ///
-/// - A read returns only what a client wrote, and never a write that was reported as not applied.
+/// - A read returns only what a client wrote, and never the value of a write that was reported
+///   as not applied.
 /// - For each key, some order of all operations explains every answer: no acknowledged write is
-///   lost or applied twice, no read is stale, and no condition is judged wrongly.
+///   lost or applied twice, no read is stale, and each conditional write succeeds exactly if its
+///   condition holds.
 /// - The store's revision never goes back, and no two writes have the same revision.
 pub fn check(history: &History) -> Result<(), Inconsistency> {
     values::check(history)?;
     black_box::check(history, &[], black_box::STEPS_MAX)?;
-    let mut writes = BTreeMap::new();
+    let mut write_by_revision = BTreeMap::new();
     for operation in history.operations() {
         white_box::check_order(operation)?;
-        if let Some((Answer::Put { revision, .. }, _)) = operation.answered()
-            && let Some(other) = writes.insert(*revision, operation.id)
+        if let Some((Answer::Put { revision, .. }, _)) = operation.answer_and_index()
+            && let Some(other) = write_by_revision.insert(*revision, operation.id)
         {
             let what = format!("two writes have revision {revision}");
             let operations = vec![other, operation.id];
@@ -162,7 +168,7 @@ impl Shared {
     }
 
     fn now(&self) -> Time {
-        Time(self.origin.elapsed().as_nanos() as u64)
+        Time(self.started_at.elapsed().as_nanos() as u64)
     }
 }
 
@@ -172,37 +178,33 @@ impl Client {
             shared: Arc::clone(shared),
             number,
             random: Random::new(number as u64),
-            connections: Connections::new(shared.timeout),
-            revisions: [None; KEYS],
+            connections: ConnectionPool::new(shared.timeout),
+            revisions: [None; KEY_COUNT],
         }
     }
 
-    /// Reads and writes until the load is stopped. After a failure it uses the next node.
+    /// Reads and writes until the load is stopped. Switches to the next node after a failure.
     fn run(mut self) {
-        let nodes = self.shared.ports.len();
-        let mut node = self.number % nodes;
-        while !self.shared.stop.load(Ordering::Relaxed) {
+        let node_count = self.shared.ports.len();
+        let mut node = self.number % node_count;
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
             std::thread::sleep(PAUSE_AVERAGE.mul_f64(self.random.below(200) as f64 / 100.0));
             if self.random.below(16) == 0 {
-                node = self.random.below(nodes);
+                node = self.random.below(node_count);
             }
-            let (port, key) = (self.shared.ports[node], self.random.below(KEYS));
+            let (port, key) = (self.shared.ports[node], self.random.below(KEY_COUNT));
             let succeeded = match self.random.below(4) {
                 0 | 1 => self.get(port, key),
                 2 => self.put(port, key, Condition::default()),
                 _ => {
-                    let known = self.revisions[key]
+                    let if_match = self.revisions[key]
                         .map(|revision| RevisionMatch::Revisions(vec![revision]));
-                    let if_none_match = known.is_none().then_some(RevisionMatch::Any);
-                    self.put(
-                        port,
-                        key,
-                        Condition { if_match: known, if_none_match, retry_key: None },
-                    )
+                    let if_none_match = if_match.is_none().then_some(RevisionMatch::Any);
+                    self.put(port, key, Condition { if_match, if_none_match, retry_key: None })
                 }
             };
             if !succeeded {
-                node = (node + 1) % nodes;
+                node = (node + 1) % node_count;
             }
         }
     }
@@ -215,15 +217,15 @@ impl Client {
             level: ReadLevel::Linearizable,
         };
         let target = format!("/kv/load/{key}?timeout=5s");
-        self.record(port, key, request, &http::Request::get(&target), parse_get_response)
+        self.send_and_record(port, key, request, &http::Request::get(&target), parse_get_response)
     }
 
     /// Writes a value that no other request writes. The value has a random length. Returns whether
     /// the write was answered.
     fn put(&mut self, port: u16, key: usize, condition: Condition) -> bool {
-        let head = format!("{} {:?} ", self.number, self.shared.now());
-        let length = head.len() + self.random.below(1500);
-        let value: Bytes = head.bytes().cycle().take(length).collect();
+        let unique_prefix = format!("{} {:?} ", self.number, self.shared.now());
+        let length = unique_prefix.len() + self.random.below(1500);
+        let value: Bytes = unique_prefix.bytes().cycle().take(length).collect();
         let header = match &condition {
             Condition { if_match: Some(RevisionMatch::Revisions(revisions)), .. } => {
                 Some(format!("If-Match: \"{}\"", revisions[0]))
@@ -233,24 +235,24 @@ impl Client {
         };
         let target = format!("/kv/load/{key}?timeout=5s");
         let headers: Vec<&str> = header.iter().map(String::as_str).collect();
-        let sent = http::Request::put(&target, &value).with(&headers);
+        let http_request = http::Request::put(&target, &value).with_headers(&headers);
         let request =
             Request::Put { key: format!("load/{key}").into(), value: value.clone(), condition };
-        self.record(port, key, request, &sent, parse_put_response)
+        self.send_and_record(port, key, request, &http_request, parse_put_response)
     }
 
     /// Sends a request and records it with its answer. Returns whether there was an answer.
-    fn record(
+    fn send_and_record(
         &mut self,
         port: u16,
         key: usize,
         request: Request,
-        sent: &http::Request<'_>,
-        parse: fn(Result<Response, Failed>) -> Result<Answer, Outcome>,
+        http_request: &http::Request<'_>,
+        parse: fn(Result<Response, CallError>) -> Result<Answer, Outcome>,
     ) -> bool {
         let shared = Arc::clone(&self.shared);
         let id = shared.history().begin(shared.now(), self.number as u32, request);
-        let answer = parse(self.connections.call(port, sent));
+        let answer = parse(self.connections.call(port, http_request));
         match &answer {
             Ok(Answer::Got { record, .. }) => {
                 self.revisions[key] = record.as_ref().map(|record| record.mod_revision);
@@ -263,9 +265,10 @@ impl Client {
         let mut history = shared.history();
         let now = shared.now();
         let ending = match answer {
-            // Clients do not learn the log index of their requests. So the time of the answer is
-            // used instead. Like the index, that time orders a request after all requests that were
-            // answered before it began.
+            // The checkers use `at`, the log index at which a request took effect, to order
+            // requests. An HTTP client does not learn that index, so use the time of the answer.
+            // If request A was answered before request B began, A then has the lower `at`, as the
+            // checkers require.
             Ok(answer) => Ending::Answered { answer, at: Index(now.0).into() },
             Err(outcome) => Ending::Failed { outcome: Some(outcome) },
         };
@@ -279,7 +282,7 @@ impl Client {
 ///
 /// # Panics
 /// If the server reports a failure without an outcome.
-pub fn parse_put_response(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
+pub fn parse_put_response(response: Result<Response, CallError>) -> Result<Answer, Outcome> {
     let response = response.map_err(outcome_of_failure)?;
     let json = response.json();
     let number = |name: &str| json[name].as_u64().unwrap_or_else(|| panic!("{name}: {json}"));
@@ -299,7 +302,7 @@ pub fn parse_put_response(response: Result<Response, Failed>) -> Result<Answer, 
     }
 }
 
-fn parse_get_response(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
+fn parse_get_response(response: Result<Response, CallError>) -> Result<Answer, Outcome> {
     let response = response.map_err(outcome_of_failure)?;
     let number = |name: &str| {
         let text = response.header(name).trim_matches('"');
@@ -319,9 +322,9 @@ fn parse_get_response(response: Result<Response, Failed>) -> Result<Answer, Outc
     Ok(Answer::Got { record, revision: number("kv-revision") })
 }
 
-fn outcome_of_failure(failed: Failed) -> Outcome {
-    match failed {
-        Failed::NothingSent(_) => Outcome::NotApplied,
-        Failed::Broken(_) => Outcome::Unknown,
+fn outcome_of_failure(error: CallError) -> Outcome {
+    match error {
+        CallError::NothingSent(_) => Outcome::NotApplied,
+        CallError::MaybeSent(_) => Outcome::Unknown,
     }
 }

@@ -8,14 +8,14 @@ use super::kv::{KvOutput, kv};
 use super::wait_until;
 
 impl Cluster {
-    /// Prepares `nodes` nodes and starts only the first, as a single-node cluster. The other nodes
+    /// Prepares the nodes and starts only the first, as a single-node cluster. The other nodes
     /// are set up to join that cluster when they are started.
-    pub fn start_only_first(nodes: usize) -> Cluster {
-        let mut cluster = Cluster::prepare(nodes, &[]);
-        for i in 1..nodes {
+    pub fn start_only_first(node_count: usize) -> Cluster {
+        let mut cluster = Cluster::prepare(node_count, &[]);
+        for i in 1..node_count {
             cluster.join_through(i, 0);
         }
-        let first = cluster.setup(0);
+        let first = cluster.node_setup_mut(0);
         first.peers.clear();
         first.flags = vec!["--form-after".to_owned(), "1500ms".to_owned()];
         cluster.start_node(0);
@@ -23,28 +23,29 @@ impl Cluster {
         cluster
     }
 
-    /// Sets up the stopped node `i` so that it joins the cluster through `member` when it starts.
-    pub fn join_through(&mut self, i: usize, member: usize) {
-        let address = self.setup(member).address();
-        let setup = self.setup(i);
+    /// Sets up a stopped node so that it joins the cluster through node `member` when it starts.
+    pub fn join_through(&mut self, joining_node: usize, member: usize) {
+        let address = self.node_setup_mut(member).address();
+        let setup = self.node_setup_mut(joining_node);
         setup.peers.clear();
         setup.flags = vec!["--join".to_owned(), address];
     }
 
-    /// The members that node `at` lists in `GET /cluster/nodes`.
-    pub fn members(&self, at: usize) -> Vec<Value> {
-        let response = self.call(at, &Request::get("/cluster/nodes"));
+    /// The members that this node lists in `GET /cluster/nodes`.
+    pub fn members(&self, node: usize) -> Vec<Value> {
+        let response = self.call(node, &Request::get("/cluster/nodes"));
         response.json().as_array().cloned().unwrap_or_default()
     }
 
     /// Waits until exactly these nodes are members, and all of them are voters and ready for
     /// requests.
     pub fn wait_voters(&mut self, voters: &[usize]) {
-        let mut wanted: Vec<String> = voters.iter().map(|i| self.name(*i).to_owned()).collect();
-        wanted.sort();
+        let mut expected_names: Vec<String> =
+            voters.iter().map(|i| self.name(*i).to_owned()).collect();
+        expected_names.sort();
         for i in voters {
             self.daemon(*i).wait_alive();
-            wait_until(&format!("{wanted:?} are the voters"), || {
+            wait_until(&format!("{expected_names:?} are the voters"), || {
                 let members = self.members(*i);
                 let mut names: Vec<&str> = members
                     .iter()
@@ -52,25 +53,25 @@ impl Cluster {
                     .filter_map(|member| member["id"].as_str())
                     .collect();
                 names.sort();
-                names == wanted && members.len() == wanted.len()
+                names == expected_names && members.len() == expected_names.len()
             });
             self.daemon(*i).wait_ready();
         }
     }
 
-    /// Runs `kv member ...` at a node.
-    pub fn kv_member(&self, at: usize, args: &[&str]) -> KvOutput {
-        let port = self.ports()[at].to_string();
+    /// Runs `kv member ...` against this node.
+    pub fn kv_member(&self, node: usize, args: &[&str]) -> KvOutput {
+        let port = self.ports()[node].to_string();
         kv(&[&["-p", &port, "member"], args].concat())
     }
 
     /// Repeats `kv member ...` until it succeeds, because the command is refused while another
     /// change or an election is in progress. "No such member" counts as success: an earlier attempt
-    /// may have removed the member without being confirmed.
-    pub fn repeat_kv_member(&self, at: usize, args: &[&str]) {
+    /// may have removed the member even though that attempt got no confirmation.
+    pub fn retry_kv_member(&self, node: usize, args: &[&str]) {
         wait_until(&format!("kv member {args:?} is done"), || {
-            let answer = self.kv_member(at, args);
-            answer.code == Some(0) || answer.err.contains("is not among the members")
+            let output = self.kv_member(node, args);
+            output.code == Some(0) || output.stderr.contains("is not among the members")
         });
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `http` | a client that sends exactly what a test wants to send |
+//! | `http` | an HTTP client that gives a test full control over the request |
 //! | `one_node` | a node in the test process |
 //! | `daemon`, `cluster` | a `kv-daemon` process, and a cluster of such processes |
 //! | `members` | adding and removing the members of such a cluster |
 //! | `load` | clients that read and write while nodes fail, and a check of the answers they get |
-//! | `array`, `client_load` | clusters that share a shard map, and clients that test them |
+//! | `sharded_clusters`, `client_load` | clusters that share a shard map, and clients that put load on them |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
@@ -16,7 +16,6 @@
 //! | `hosts`, `host_cluster` | simulated hosts that can be disconnected, and a cluster on them |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
 
-pub mod array;
 pub mod browser;
 pub mod client_load;
 pub mod cluster;
@@ -37,6 +36,7 @@ pub mod one_node;
 pub mod peers;
 pub mod random;
 pub mod sandbox;
+pub mod sharded_clusters;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -47,8 +47,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Calls `ask` until it returns a value. Returns `None` after [`TIMEOUT`].
 pub fn poll<T>(mut ask: impl FnMut() -> Option<T>) -> Option<T> {
-    let begin = Instant::now();
-    while begin.elapsed() < TIMEOUT {
+    let started_at = Instant::now();
+    while started_at.elapsed() < TIMEOUT {
         let answer = ask();
         if answer.is_some() {
             return answer;
@@ -59,13 +59,13 @@ pub fn poll<T>(mut ask: impl FnMut() -> Option<T>) -> Option<T> {
 }
 
 /// Calls `ask` until it returns a value. The test fails after [`TIMEOUT`].
-pub fn wait_for<T>(what: &str, ask: impl FnMut() -> Option<T>) -> T {
-    poll(ask).unwrap_or_else(|| panic!("timed out after {TIMEOUT:?} waiting until {what}"))
+pub fn wait_for<T>(description: &str, ask: impl FnMut() -> Option<T>) -> T {
+    poll(ask).unwrap_or_else(|| panic!("timed out after {TIMEOUT:?} waiting until {description}"))
 }
 
-/// Like [`wait_for`], for a condition.
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    wait_for(what, || holds().then_some(()));
+/// Calls `condition` until it returns true. The test fails after [`TIMEOUT`].
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(description, || condition().then_some(()));
 }
 
 /// Sets a flag when it is dropped, so that other threads stop even if the test fails.
@@ -78,12 +78,12 @@ impl Drop for SetOnDrop<'_> {
 }
 
 /// Prints the last lines of a log if the test has failed.
-pub fn print_end_of_log(name: &str, log: impl FnOnce() -> String) {
+pub fn print_end_of_log(name: &str, read_log: impl FnOnce() -> String) {
     if std::thread::panicking() {
-        let log = log();
+        let log = read_log();
         let lines: Vec<&str> = log.lines().collect();
-        let end = &lines[lines.len().saturating_sub(150)..];
-        eprintln!("---- the end of the log of {name} ----\n{}", end.join("\n"));
+        let last_lines = &lines[lines.len().saturating_sub(150)..];
+        eprintln!("---- the end of the log of {name} ----\n{}", last_lines.join("\n"));
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use super::http::{Connection, Request, Response};
 use super::wait_until;
 
-/// The exit code for a data directory in use.
+/// The exit code of a server whose data directory is locked by another server.
 const EXIT_CODE_DIR_IN_USE: u8 = 11;
 
 /// A single node in this process. Its data directory is deleted on drop.
@@ -51,21 +51,21 @@ impl OneNode {
     }
 
     pub fn connect(&self) -> Connection {
-        Connection::to(self.port())
+        Connection::to_port(self.port())
     }
 
     /// Sends one request on a new connection.
-    pub fn ask(&self, method: &str, target: &str, headers: &[&str], body: &[u8]) -> Response {
+    pub fn request(&self, method: &str, target: &str, headers: &[&str], body: &[u8]) -> Response {
         let answer = self.connect().call(&Request { method, target, headers, body });
         answer.unwrap_or_else(|error| panic!("{method} {target}: {error}"))
     }
 
     pub fn get(&self, target: &str) -> Response {
-        self.ask("GET", target, &[], b"")
+        self.request("GET", target, &[], b"")
     }
 
     pub fn put(&self, target: &str, value: &[u8]) -> Response {
-        self.ask("PUT", target, &[], value)
+        self.request("PUT", target, &[], value)
     }
 
     fn start_server(&mut self) {
@@ -79,7 +79,7 @@ impl OneNode {
         wait_until("the directory is free", || {
             self.server = match self.runtime.block_on(Server::start(config.clone())) {
                 Err(exit) if exit.code == EXIT_CODE_DIR_IN_USE => None,
-                started => Some(started.unwrap_or_else(|exit| panic!("{exit:?}"))),
+                result => Some(result.unwrap_or_else(|exit| panic!("{exit:?}"))),
             };
             self.server.is_some()
         });

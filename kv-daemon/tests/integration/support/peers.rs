@@ -14,10 +14,10 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use kv_client::stream::Stream;
 use kv_daemon::cluster::transport::{
-    Core, Endpoints, PeerThreads, Peers, PeersConfig, PeersTransport, Service, routes,
+    LocalNode, PeerServer, PeerThreads, Peers, PeersConfig, PeersTransport, Service, routes,
 };
 use kv_service::request::{Answer, Failure, Request};
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL};
+use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::membership::{Member, Membership};
 use raft_core::message::{AppendResult, Body, Message};
 use raft_core::transport::Transport;
@@ -44,56 +44,57 @@ pub struct FakeCore {
     membership: Membership,
     make_answer: MakeAnswer,
     transport: Mutex<PeersTransport>,
-    pub received: Mutex<Vec<Message>>,
-    /// When set, the next sync blocks until the sender of this channel is dropped.
-    pub held_sync: Mutex<Option<Receiver<()>>>,
+    pub received_messages: Mutex<Vec<Message>>,
+    /// If set, the next call of `receive_and_sync` blocks until the sender of this channel is
+    /// dropped. This imitates a slow disk.
+    pub sync_gate: Mutex<Option<Receiver<()>>>,
     /// The peers that the transport has reported as down.
-    pub down: Mutex<Vec<NodeId>>,
+    pub down_peers: Mutex<Vec<NodeId>>,
 }
 
-/// A fake key-value service. It records forwarded requests with their hop counts, and answers a put
-/// with the length of its value as the revision.
+/// A fake key-value service. It records each request with its hop count (how often the request was
+/// forwarded). Its answer to a put reports the length of the value as the revision.
 #[derive(Default)]
 pub struct FakeService {
     calls: Mutex<Vec<(Request, u8)>>,
-    hold: Mutex<Option<Arc<Notify>>>,
+    answer_gate: Mutex<Option<Arc<Notify>>>,
 }
 
 /// A listener for each node. The listeners are opened before any node starts, because every node
 /// must know all addresses.
-pub fn listeners(count: usize) -> Vec<TcpListener> {
+pub fn bind_listeners(count: usize) -> Vec<TcpListener> {
     (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect()
 }
 
 /// A membership with one voter per listener: `node1`, `node2`, and so on. The host name is
-/// `localhost`, which might resolve to several addresses (IPv4 and IPv6), although the nodes listen
-/// only on 127.0.0.1.
+/// `localhost`, which might resolve to several addresses (IPv4 and IPv6). The nodes listen only on
+/// 127.0.0.1, so the transport has to find the address that works.
 pub fn membership_at(listeners: &[TcpListener]) -> Membership {
-    let member = |(at, listener): (usize, &TcpListener)| {
+    let member = |(index, listener): (usize, &TcpListener)| {
         let port = listener.local_addr().expect("a bound socket").port();
         let member =
-            Member { name: format!("node{}", at + 1), address: format!("localhost:{port}") };
-        (NodeId(at as u64 + 1), member)
+            Member { name: format!("node{}", index + 1), address: format!("localhost:{port}") };
+        (NodeId(index as u64 + 1), member)
     };
     Membership::of_voters(listeners.iter().enumerate().map(member))
 }
 
 /// Starts `count` nodes of one cluster.
-pub fn nodes(count: usize, make_answer: impl Fn(NodeId) -> MakeAnswer) -> Vec<Node> {
-    let listeners = listeners(count);
+pub fn start_nodes(count: usize, make_answer: impl Fn(NodeId) -> MakeAnswer) -> Vec<Node> {
+    let listeners = bind_listeners(count);
     let membership = membership_at(&listeners);
-    let numbered = listeners.into_iter().enumerate();
-    numbered
-        .map(|(at, listener)| {
-            let id = NodeId(at as u64 + 1);
+    let indexed_listeners = listeners.into_iter().enumerate();
+    indexed_listeners
+        .map(|(index, listener)| {
+            let id = NodeId(index as u64 + 1);
             Node::start(id, CLUSTER, listener, membership.clone(), make_answer(id))
         })
         .collect()
 }
 
 /// Starts two nodes that answer every request with success.
-pub fn pair() -> (Node, Node) {
-    let mut nodes = nodes(2, |_| Box::new(answer_with_success));
+pub fn start_pair() -> (Node, Node) {
+    let mut nodes = start_nodes(2, |_| Box::new(answer_with_success));
     let second = nodes.pop().expect("there are two");
     (nodes.pop().expect("there are two"), second)
 }
@@ -108,40 +109,41 @@ impl Node {
     ) -> Node {
         let answer_timeout = Duration::from_secs(5);
         let config = PeersConfig { answer_timeout, ..PeersConfig::new(id, cluster) };
-        Node::start_with(config, listener, membership, make_answer)
+        Node::start_with_config(config, listener, membership, make_answer)
     }
 
-    pub fn start_with(
+    pub fn start_with_config(
         config: PeersConfig,
         listener: TcpListener,
         membership: Membership,
         make_answer: MakeAnswer,
     ) -> Node {
         let id = config.node_id;
-        let runtime = |threads| {
+        let build_runtime = |threads| {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.worker_threads(threads).enable_all().build().expect("a runtime")
         };
-        // As in the daemon, a separate thread reads appends, because handling an append may block.
-        let (runtime, log_runtime) = (runtime(2), runtime(1));
+        // As in the daemon, `Append` messages are read on a separate thread (`log_runtime`),
+        // because handling one may block on the disk.
+        let (runtime, log_runtime) = (build_runtime(2), build_runtime(1));
         let address = membership.member(id).map_or(String::new(), |member| member.address.clone());
-        let [answers, control, bulk] = [(); 3].map(|()| runtime.handle().clone());
+        let [outgoing, control, bulk] = [(); 3].map(|()| runtime.handle().clone());
         let log = log_runtime.handle().clone();
-        let peers = Peers::new(config, PeerThreads { answers, control, log, bulk });
+        let peers = Peers::new(config, PeerThreads { outgoing, control, log, bulk });
         let core = Arc::new(FakeCore {
             membership,
             make_answer,
             transport: Mutex::new(peers.transport()),
-            received: Mutex::default(),
-            held_sync: Mutex::default(),
-            down: Mutex::default(),
+            received_messages: Mutex::default(),
+            sync_gate: Mutex::default(),
+            down_peers: Mutex::default(),
         });
         let service = Arc::new(FakeService::default());
         peers.attach(core.clone(), service.clone());
         let hello = hello_of(id, &address);
-        let endpoints = Endpoints::new(move || hello.clone());
-        endpoints.open(peers.clone());
-        serve(&runtime, listener, endpoints);
+        let peer_server = PeerServer::new(move || hello.clone());
+        peer_server.accept_peer_messages(peers.clone());
+        serve(&runtime, listener, peer_server);
         Node {
             address,
             core,
@@ -153,11 +155,11 @@ impl Node {
     }
 
     pub fn send(&self, message: Message) {
-        self.send_together(vec![message]);
+        self.send_batch(vec![message]);
     }
 
     /// Sends messages in one call of the transport, as the core does for one step.
-    pub fn send_together(&self, messages: Vec<Message>) {
+    pub fn send_batch(&self, messages: Vec<Message>) {
         self.core.transport.lock().expect("not poisoned").send(messages);
     }
 
@@ -166,12 +168,12 @@ impl Node {
         to: NodeId,
         request: Request,
         time_left: Duration,
-    ) -> tokio::task::JoinHandle<kv_service::call::Forwarded> {
+    ) -> tokio::task::JoinHandle<kv_service::call::ForwardResult> {
         let (peers, deadline) = (self.peers.clone(), Instant::now() + time_left);
         let runtime = self.runtime.as_ref().expect("the node is running");
         runtime.spawn(async move {
-            let give_up = tokio::time::sleep_until(deadline.into());
-            peers.forward(to, &request, deadline, give_up, 1).await
+            let deadline_timer = tokio::time::sleep_until(deadline.into());
+            peers.forward(to, &request, deadline, deadline_timer, 1).await
         })
     }
 
@@ -186,7 +188,7 @@ impl Node {
         }
     }
 
-    pub fn socket(&self) -> TcpStream {
+    pub fn connect(&self) -> TcpStream {
         connect(&self.address)
     }
 }
@@ -209,9 +211,9 @@ pub fn connect(address: &str) -> TcpStream {
 pub fn send_http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
     let mut stream = connect(address);
     let mut request = head.replace('\n', "\r\n").into_bytes();
-    let length =
+    let final_headers =
         format!("\r\nhost: test\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
-    request.extend_from_slice(length.as_bytes());
+    request.extend_from_slice(final_headers.as_bytes());
     request.extend_from_slice(body);
     stream.write_all(&request).expect("the node accepts the bytes");
     let mut response = Vec::new();
@@ -222,11 +224,11 @@ pub fn send_http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
 }
 
 /// Serves the `/raft/` endpoints on this listener, with the same HTTP libraries as the daemon.
-pub fn serve(runtime: &Runtime, listener: TcpListener, endpoints: Endpoints) {
+pub fn serve(runtime: &Runtime, listener: TcpListener, peer_server: PeerServer) {
     listener.set_nonblocking(true).expect("a listener can be non-blocking");
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).expect("a bound socket");
-        let service = TowerToHyperService::new(warp::service(routes(endpoints)));
+        let service = TowerToHyperService::new(warp::service(routes(peer_server)));
         while let Ok((stream, _)) = listener.accept().await {
             let service = service.clone();
             tokio::spawn(async move {
@@ -251,24 +253,28 @@ pub fn hello_of(id: NodeId, address: &str) -> Hello {
         identity,
         state: NodeState::Formed { cluster: CLUSTER },
         peers: Vec::new(),
-        protocol: PROTOCOL,
+        protocol: PROTOCOL_VERSION,
         version: "0.0.0".to_owned(),
     }
 }
 
 impl FakeCore {
-    pub fn bodies(&self) -> Vec<Body> {
-        let received = self.received.lock().expect("not poisoned");
+    pub fn received_bodies(&self) -> Vec<Body> {
+        let received = self.received_messages.lock().expect("not poisoned");
         received.iter().map(|message| message.body.clone()).collect()
     }
 
-    pub fn ids(&self, which: impl Fn(&Body) -> bool) -> Vec<u64> {
-        let received = self.received.lock().expect("not poisoned");
-        received.iter().filter(|message| which(&message.body)).map(|message| message.id).collect()
+    pub fn received_ids(&self, is_selected: impl Fn(&Body) -> bool) -> Vec<u64> {
+        let received = self.received_messages.lock().expect("not poisoned");
+        received
+            .iter()
+            .filter(|message| is_selected(&message.body))
+            .map(|message| message.id)
+            .collect()
     }
 }
 
-impl Core for FakeCore {
+impl LocalNode for FakeCore {
     fn receive(&self, messages: Vec<Message>) {
         for message in messages {
             let answer = (self.make_answer)(&message).map(|body| Message {
@@ -278,7 +284,7 @@ impl Core for FakeCore {
                 id: message.id,
                 body,
             });
-            self.received.lock().expect("not poisoned").push(message);
+            self.received_messages.lock().expect("not poisoned").push(message);
             if let Some(answer) = answer {
                 self.transport.lock().expect("not poisoned").send(vec![answer]);
             }
@@ -287,14 +293,14 @@ impl Core for FakeCore {
 
     fn receive_and_sync(&self, messages: Vec<Message>) {
         self.receive(messages);
-        let held = self.held_sync.lock().expect("not poisoned").take();
-        if let Some(held) = held {
-            let _ = held.recv();
+        let sync_gate = self.sync_gate.lock().expect("not poisoned").take();
+        if let Some(gate) = sync_gate {
+            let _ = gate.recv();
         }
     }
 
     fn peer_down(&self, id: NodeId) {
-        self.down.lock().expect("not poisoned").push(id);
+        self.down_peers.lock().expect("not poisoned").push(id);
     }
 
     fn membership(&self) -> Membership {
@@ -309,9 +315,9 @@ impl FakeService {
 
     /// From now on, answers wait until the returned `Notify` is notified.
     pub fn hold_answers(&self) -> Arc<Notify> {
-        let hold = Arc::new(Notify::new());
-        *self.hold.lock().expect("not poisoned") = Some(hold.clone());
-        hold
+        let answer_gate = Arc::new(Notify::new());
+        *self.answer_gate.lock().expect("not poisoned") = Some(answer_gate.clone());
+        answer_gate
     }
 }
 
@@ -326,11 +332,11 @@ impl Service for FakeService {
             Request::Put { value, .. } => value.len() as u64,
             _ => 0,
         };
-        let hold = self.hold.lock().expect("not poisoned").clone();
+        let answer_gate = self.answer_gate.lock().expect("not poisoned").clone();
         self.calls().push((request, hops));
         Box::pin(async move {
-            if let Some(hold) = hold {
-                hold.notified().await;
+            if let Some(answer_gate) = answer_gate {
+                answer_gate.notified().await;
             }
             Ok(Answer::Put { revision, created: true, version: 1 })
         })
@@ -341,7 +347,7 @@ impl Service for FakeService {
 pub fn answer_with_success(message: &Message) -> Option<Body> {
     Some(match &message.body {
         Body::PreVote { .. } => {
-            Body::PreVoteReply { granted: true, request_term: message.term, removed: None }
+            Body::PreVoteReply { granted: true, request_term: message.term, removal_position: None }
         }
         Body::RequestVote { .. } => Body::VoteReply { granted: true },
         Body::Append { prev, entries, .. } => {
@@ -366,15 +372,15 @@ pub fn message(from: u64, to: u64, id: u64, body: Body) -> Message {
     Message { from: NodeId(from), to: NodeId(to), term: Term(3), id, body }
 }
 
-pub fn append(prev: u64, value_length: usize) -> Body {
-    let prev = LogPosition::new(Index(prev), Term(3));
+pub fn append(prev_index: u64, value_length: usize) -> Body {
+    let prev = LogPosition::new(Index(prev_index), Term(3));
     let position = LogPosition::new(prev.index.next(), Term(3));
     let payload = Payload::Command(vec![7; value_length].into());
     Body::Append { prev, entries: vec![Entry { position, payload }], commit: Index(0) }
 }
 
 pub fn heartbeat(round: u64) -> Body {
-    Body::Heartbeat { round, commit: Index(0), leader_commit: Index(0) }
+    Body::Heartbeat { round, capped_commit: Index(0), leader_commit: Index(0) }
 }
 
 pub fn put(value_length: usize) -> Request {

@@ -1,4 +1,4 @@
-//! Random numbers for tests, such as the clients in `load.rs`. A client's random choices depend
+//! Random numbers for tests, for example for the clients in `load.rs`. A client's choices depend
 //! only on its seed, but the timing and results of its requests vary between runs.
 
 use carp::spread::splitmix64;
@@ -11,13 +11,13 @@ impl Random {
         Random(splitmix64(seed))
     }
 
-    pub fn next(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(1);
         splitmix64(self.0)
     }
 
     /// A number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
+        (self.next_u64() % bound as u64) as usize
     }
 }

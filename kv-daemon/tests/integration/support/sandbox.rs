@@ -1,9 +1,11 @@
 //! A directory and TCP ports for one test, which no other test uses at the same time.
 //!
-//! The ports are below the range of ephemeral ports. Otherwise an outgoing connection could occupy
-//! the port of a killed node before the node restarts, or could even connect to itself when no
-//! process listens on the port. To keep other test processes from taking a port, the sandbox holds
-//! a UDP socket with the same number.
+//! The ports are below the range of ephemeral ports (those that the system gives to outgoing
+//! connections). Otherwise an outgoing connection could occupy the port of a killed node before the
+//! node restarts, or could even connect to itself when no process listens on the port.
+//!
+//! A sandbox reserves a TCP port by binding the UDP port with the same number. No other sandbox can
+//! then bind that UDP port, while the TCP port stays free for the node.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -13,12 +15,12 @@ use tempfile::TempDir;
 
 use super::random::Random;
 
-const PORTS: std::ops::Range<usize> = 10_000..32_000;
+const PORT_RANGE: std::ops::Range<usize> = 10_000..32_000;
 
 /// A directory and reserved ports. Both are released on drop.
 pub struct Sandbox {
     dir: TempDir,
-    reserved: Mutex<Vec<UdpSocket>>,
+    port_reservations: Mutex<Vec<UdpSocket>>,
 }
 
 impl Sandbox {
@@ -29,7 +31,7 @@ impl Sandbox {
             dir.disable_cleanup(true);
             println!("keeping {}", dir.path().display());
         }
-        Sandbox { dir, reserved: Mutex::default() }
+        Sandbox { dir, port_reservations: Mutex::default() }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -41,27 +43,30 @@ impl Sandbox {
     }
 
     /// Reserves a free port on the loopback interface until this sandbox is dropped.
-    pub fn port(&self) -> u16 {
-        self.ports(1)
+    pub fn reserve_port(&self) -> u16 {
+        self.reserve_ports(1)
     }
 
     /// Reserves `count` consecutive ports and returns the first.
-    pub fn ports(&self, count: u16) -> u16 {
+    pub fn reserve_ports(&self, count: u16) -> u16 {
         let nanos = std::time::UNIX_EPOCH.elapsed().expect("a clock after 1970").as_nanos() as u64;
         let mut random = Random::new(nanos ^ (u64::from(std::process::id()) << 32));
         for _ in 0..10_000 {
-            let first = (PORTS.start + random.below(PORTS.len())) as u16;
+            let first = (PORT_RANGE.start + random.below(PORT_RANGE.len())) as u16;
             let reserve = |port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
             let range = first..first + count;
-            let Ok(reserved) = range.clone().map(reserve).collect::<Result<Vec<_>, _>>() else {
+            let Ok(sockets) = range.clone().map(reserve).collect::<Result<Vec<_>, _>>() else {
                 continue;
             };
             let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
             if range.into_iter().all(is_free) {
-                self.reserved.lock().unwrap().extend(reserved);
+                self.port_reservations.lock().unwrap().extend(sockets);
                 return first;
             }
         }
-        panic!("no {count} free ports in a row between {} and {}", PORTS.start, PORTS.end);
+        panic!(
+            "no {count} free ports in a row between {} and {}",
+            PORT_RANGE.start, PORT_RANGE.end
+        );
     }
 }

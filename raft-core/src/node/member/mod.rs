@@ -1,20 +1,20 @@
 //! A node as a member of a cluster: it finds or forms the cluster, answers the requests of other
 //! nodes, and keeps track of their addresses.
 //!
-//! The rules are in `bootstrap`, which kv-daemon uses too. This module does the IO: it sends the
-//! requests, reads the clock, and writes the decision to disk.
+//! The module `bootstrap`, which kv-daemon uses too, decides whether to form or join a cluster.
+//! This module does the IO: it sends the requests, reads the clock, and stores the decision.
 //!
 //! | file | purpose |
 //! |---|---|
 //! | `options.rs` | the settings |
 //! | `discovery.rs` | a new node forms a cluster, or joins one |
 //! | `protocol.rs` | requests and answers as bytes |
-//! | `answers.rs` | what a node answers; the leader adds and removes members |
-//! | `addresses.rs` | where the other nodes are; calls to silent members |
+//! | `handlers.rs` | what a node answers; the leader adds and removes members |
+//! | `addresses.rs` | where the other nodes are; contacts members that have gone silent |
 
 mod addresses;
-mod answers;
 mod discovery;
+mod handlers;
 mod options;
 mod protocol;
 
@@ -31,14 +31,14 @@ use self::addresses::ReportedAddresses;
 use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
 use super::errors::{OpenError, RemoveError};
-use super::forming::store_decision;
+use super::forming::persist_decision;
 use super::handle::Handle;
 use super::open::{Node, OpenedNode, open_disk, random_bits};
 use super::submit::BatchAnswer;
 use super::{lock, worker};
 use crate::bootstrap::{
-    Bootstrap, BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, PeerSpec, Wording,
-    check_restart, identities_of,
+    Bootstrap, BootstrapDecision, Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION,
+    PeerSpec, check_restart, identities_of,
 };
 use crate::consensus::event::ProposalRefusal;
 use crate::membership::LearnerGoal;
@@ -52,22 +52,25 @@ use crate::types::{ClusterId, NodeId};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The timeout for a hello request, which asks another node who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// The leader has `CHANGE_TIMEOUT` to add or remove a member. The node that requested the change
-/// waits `CHANGE_ANSWER_TIMEOUT` for the answer.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The minimum timeout for forwarding a batch of commands to the leader. If two election timeouts
-/// are longer, they are used instead: by then a hung leader has been replaced. One second per MiB
-/// of commands is added.
+/// The leader has `MEMBER_CHANGE_TIMEOUT` to add or remove a member. The node that asked for the
+/// change waits `MEMBER_CHANGE_ANSWER_TIMEOUT` for the answer.
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+const MEMBER_CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The minimum timeout for forwarding a batch of commands to the leader. The actual timeout is the
+/// longer of this and two election timeouts, plus one second per MiB of commands. Waiting
+/// longer is pointless: the cluster replaces a hanging leader within two election timeouts.
 const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The size limit for an answer from another node. Our own answers can quote the error text in such
-/// an answer, so the limit keeps them small too. The answer to a full batch of commands needs less
-/// than a fifth of this limit.
+/// The size limit for an answer from another node. The answer to a full batch of commands needs
+/// less than a fifth of the limit.
+///
+/// The limit also keeps this node's own answers small, because they may quote an error text that
+/// another node has sent.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often to poll the status while waiting for a membership change.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A node and its transport, from before it has a cluster until it stops.
+/// A node and its transport. This value is created before the node has a cluster, and is used until
+/// the node stops.
 struct MemberNode<S: StateMachine, T> {
     me: Identity,
     transport: T,
@@ -78,16 +81,16 @@ struct MemberNode<S: StateMachine, T> {
     clock: Clock,
     /// Set if the data directory belonged to no cluster at startup.
     bootstrap: Option<Mutex<Bootstrap>>,
-    /// Set when the cluster is stored in the data directory.
+    /// Set as soon as the cluster's id is stored in the data directory.
     cluster: OnceLock<ClusterId>,
-    /// Set when the node runs.
+    /// Set once the node has started.
     node: OnceLock<Handle<S>>,
-    reported: Mutex<ReportedAddresses>,
+    reported_addresses: Mutex<ReportedAddresses>,
 }
 
 /// The interface through which a [`Node`] uses its [`MemberNode`]. It hides the transport type.
 pub(super) trait RunningMember: Send + Sync {
-    /// Asks the leader once to remove a member.
+    /// Asks the leader to remove a member. Does not retry.
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;
     fn close(&self);
 }
@@ -99,14 +102,15 @@ impl<S: StateMachine> Node<S> {
     /// | the directory | what happens | this call returns |
     /// |---|---|---|
     /// | has data | the node continues; the members are those in its log | at once |
-    /// | is new, like those of all other members | they form the cluster | when all of them have been started |
+    /// | is new, like those of all other members | the members form the cluster | when all members have been started |
     /// | is new, with [`MemberOptions::join`] | the leader adds the node | when it is a member |
     /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when the replacement is complete |
     ///
-    /// So to form a cluster within one process, call this on one thread for each member. A new node
-    /// gives up after [`MemberOptions::join_timeout`], and the error says what it has waited for.
+    /// To form a cluster within one process, call this on a separate thread for each member,
+    /// because each call waits for the other members. A new node gives up after
+    /// [`MemberOptions::join_timeout`], and the error says what the node was waiting for.
     ///
-    /// No acknowledged command is lost as long as a majority of the voters keeps its directory.
+    /// No acknowledged command is lost as long as a majority of the voters keep their directories.
     /// Never start a node on a *copy* or an old backup of a directory: the node would have
     /// forgotten its votes. Use an empty directory instead.
     ///
@@ -129,13 +133,13 @@ impl<S: StateMachine> Node<S> {
         transport: impl MemberTransport,
     ) -> Result<Node<S>, OpenError> {
         let address = transport.address();
-        let peers = options.peers(&address)?;
+        let peers = options.validated_peers(&address)?;
         let dir = DataDir::open(disk, options.name.as_deref(), random_bits())?;
         options.node.check(dir.meta().node_id)?;
         let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
         let (clock, cluster) = (Clock::start(), dir.meta().cluster);
         let bootstrap =
-            cluster.is_none().then(|| discovery::begin(&me, &peers, &options, clock.now()));
+            cluster.is_none().then(|| discovery::new_bootstrap(&me, &peers, &options, clock.now()));
         let member = Arc::new(MemberNode {
             me,
             transport,
@@ -145,7 +149,7 @@ impl<S: StateMachine> Node<S> {
             bootstrap: bootstrap.map(Mutex::new),
             cluster: cluster.map(OnceLock::from).unwrap_or_default(),
             node: OnceLock::new(),
-            reported: Mutex::default(),
+            reported_addresses: Mutex::default(),
         });
         member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
         let mut node = member.start(dir, options, state).inspect_err(|_| member.close())?;
@@ -162,17 +166,19 @@ impl<S: StateMachine> Node<S> {
         let Some(member) = &self.member else {
             return Err(RemoveError::Refused("start this node with Node::open_member".to_owned()));
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let result = match self.status().leader() {
                 Some(leader) => member.request_removal(leader, id),
                 None => Err(RemoveError::Unknown("there is no leader".to_owned())),
             };
-            let is_late = self.shared.request_timeout <= began.elapsed();
+            let has_timed_out = self.shared.request_timeout <= started_at.elapsed();
             match result {
                 // A node that has removed itself no longer finds a leader to confirm the removal.
-                Err(_) if id == self.id() && self.status().core.removed => return Ok(()),
-                Err(RemoveError::Unknown(_)) if !is_late => thread::sleep(CHECK_INTERVAL),
+                Err(_) if id == self.id() && self.status().core.is_removed => return Ok(()),
+                Err(RemoveError::Unknown(_)) if !has_timed_out => {
+                    thread::sleep(STATUS_POLL_INTERVAL)
+                }
                 result => return result,
             }
         }
@@ -188,28 +194,35 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         options: MemberOptions,
         state: S,
     ) -> Result<Node<S>, OpenError> {
-        let mut has_joined = false;
+        let mut is_joining = false;
         if let Some(bootstrap) = &self.bootstrap {
             let decision = discovery::run(self, bootstrap, &options)?;
-            has_joined = matches!(decision, BootstrapDecision::Join(_));
-            let cluster = store_decision(&mut dir, &decision, &options.node.storage)?;
+            is_joining = matches!(decision, BootstrapDecision::Join(_));
+            let cluster = persist_decision(&mut dir, &decision, &options.node.storage)?;
             self.cluster.get_or_init(|| cluster);
         }
         let opened = OpenedNode::read(options.node, dir)?;
-        let (peers, join) = match options.discovery {
+        let (peers, join_peers) = match options.discovery {
             Discovery::Form(_) => (&self.peers[..], &[][..]),
-            Discovery::Join(_) | Discovery::JoinAsReader(_) => (&[][..], &self.peers[..]),
+            Discovery::Join(_) | Discovery::JoinAsReadReplica(_) => (&[][..], &self.peers[..]),
         };
-        // Only the warning is used: `addresses::run` tells the leader if our address has changed.
-        let restart = check_restart(&self.me, peers, join, &opened.membership(), Wording::OPTIONS);
-        if let Some(warning) = restart.warning {
+        // We need only the warning from this check. If our address has changed, `addresses::run`
+        // tells the leader the new one.
+        let restart_check = check_restart(
+            &self.me,
+            peers,
+            join_peers,
+            &opened.membership(),
+            OptionNames::MEMBER_OPTIONS,
+        );
+        if let Some(warning) = restart_check.warning {
             log::warn!("{warning}");
         }
         let mut node = Node::start(opened, state, self.transport.clone())?;
         self.node.get_or_init(|| node.handle());
         // A weak reference avoids a cycle: the member holds a handle to the node.
         let member = Arc::downgrade(self);
-        node.shared.submissions.forward.get_or_init(|| {
+        node.shared.submissions.forward_batch.get_or_init(|| {
             Box::new(move |leader, commands| match member.upgrade() {
                 Some(member) => member.forward(leader, commands),
                 None => Err(RequestError::NotSent("the node has stopped".to_owned())),
@@ -218,19 +231,21 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let (member, handle) = (Arc::clone(self), node.handle());
         let run = move || addresses::run(&member, &handle);
         node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
-        if has_joined {
+        if is_joining {
             self.wait_until_joined(&node, options.join_timeout)?;
         }
         Ok(node)
     }
 
-    /// Waits until this node knows that a committed membership includes it. If this node replaces a
-    /// voter, also waits until it has taken that voter's place, because until then the cluster is
-    /// one working voter short.
+    /// Waits until this node knows that a committed membership includes it. A node that replaces a
+    /// voter also waits until it is a voter itself, because until then the cluster lacks one
+    /// working voter.
+    ///
+    /// A timeout is not an error: the method then logs a warning and returns `Ok`.
     fn wait_until_joined(&self, node: &Handle<S>, timeout: Duration) -> Result<(), OpenError> {
         loop {
             let status = node.status();
-            if let Some(failure) = &status.failed {
+            if let Some(failure) = &status.failure {
                 return Err(OpenError::Failed(failure.clone()));
             }
             let (members, id) = (&status.core.committed_membership, self.me.node_id);
@@ -243,7 +258,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
                 log::warn!("{} was added to its cluster, and is still catching up", self.me);
                 return Ok(());
             }
-            thread::sleep(CHECK_INTERVAL);
+            thread::sleep(STATUS_POLL_INTERVAL);
         }
     }
 
@@ -262,22 +277,22 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
                 .map(|it| identities_of(&it.core.committed_membership))
                 .unwrap_or_default(),
             peers: self.peers.iter().map(PeerSpec::to_string).collect(),
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             version: VERSION.to_owned(),
         }
     }
 
-    /// Asks the node at this address who it is. Set `expects_member` if our membership lists the
-    /// address.
-    fn request_hello(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
+    /// Asks the node at this address who it is. Set `lists_recipient` if our membership has a
+    /// member at this address. A recipient without a cluster then learns that it was a member.
+    fn request_hello(&self, address: &str, lists_recipient: bool) -> Result<Hello, String> {
         let caller = |cluster: &ClusterId| Caller {
             identity: self.me.clone(),
             cluster: *cluster,
-            expects_member,
+            lists_recipient,
         };
         let request = Request::Hello(self.cluster.get().map(caller));
         match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {
-            Answer::Hello(hello) => hello.check(),
+            Answer::Hello(hello) => hello.into_hello(),
             other => Err(other.into_error_text()),
         }
     }
@@ -304,8 +319,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         commands: &[Bytes],
         timeout: Duration,
     ) -> Result<Answer, RequestError> {
-        let unknown = || RequestError::NotSent(format!("the address of {id} is not known yet"));
-        self.ask(&self.address_of(id).ok_or_else(unknown)?, request, commands, timeout)
+        let no_address_error =
+            || RequestError::NotSent(format!("the address of {id} is not known yet"));
+        self.ask(&self.address_of(id).ok_or_else(no_address_error)?, request, commands, timeout)
     }
 
     fn ask(
@@ -327,10 +343,13 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
 impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError> {
         let answer = match leader == self.me.node_id {
-            true => Ok(answers::remove(self, leader, id)),
-            false => {
-                self.ask_member(leader, &Request::Remove { leader, id }, &[], CHANGE_ANSWER_TIMEOUT)
-            }
+            true => Ok(handlers::remove_member(self, leader, id)),
+            false => self.ask_member(
+                leader,
+                &Request::Remove { leader, id },
+                &[],
+                MEMBER_CHANGE_ANSWER_TIMEOUT,
+            ),
         };
         match answer.map_err(|error| RemoveError::Unknown(error.to_string()))? {
             Answer::Done => Ok(()),
@@ -355,7 +374,7 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
 
     fn address_of(&self, peer: NodeId) -> Option<String> {
         let status = self.node.get()?.status();
-        lock(&self.reported).address_of(peer, &status.core.membership)
+        lock(&self.reported_addresses).address_of(peer, &status.core.membership)
     }
 
     fn receive(&self, messages: Vec<Message>) {
@@ -366,7 +385,7 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
 
     fn answer(&self, request: Bytes) -> Bytes {
         match Request::decode(&request) {
-            Ok((request, commands)) => answers::answer(self, request, commands).encode(),
+            Ok((request, commands)) => handlers::answer_request(self, request, commands).encode(),
             Err(why) => {
                 Answer::Refused(format!("{why}; run the same version on all nodes")).encode()
             }

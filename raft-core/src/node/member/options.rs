@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::bootstrap::address::canonical;
+use crate::bootstrap::address::canonical_address;
 use crate::bootstrap::{ADDRESS_BYTES_MAX, PeerSpec};
 use crate::membership::MEMBERS_MAX;
 use crate::node::{NodeOptions, OpenError};
@@ -13,15 +13,17 @@ use crate::node::{NodeOptions, OpenError};
 #[derive(Clone, Debug)]
 pub struct MemberOptions {
     /// How a node with a new directory finds its cluster. A node that has data takes the members
-    /// from its log. It uses these addresses only to look for members that have moved.
+    /// from its log, and uses these addresses only to look for members whose address has changed.
     pub discovery: Discovery,
     /// A human-readable name, used in logs and in the membership: 1 to 63 bytes, different for each
-    /// member, and the same at each start. Default: the node's id. If a node loses its disk and
-    /// restarts at a *different* address, it replaces the member of the same name once that member
-    /// has been silent for 30 seconds.
+    /// member, and the same at each start. Default: the node's id.
+    ///
+    /// The name also identifies a node that has lost its disk and restarts at a *different*
+    /// address. Such a node has a new id, but the cluster still lists the old id under the same
+    /// name. The new id replaces the old one once the old one has been silent for 30 seconds.
     pub name: Option<String>,
     /// How long a node with a new directory tries to form or join a cluster. Default 60 s.
-    /// [`Duration::MAX`]: no limit.
+    /// [`Duration::MAX`] means no limit.
     pub join_timeout: Duration,
     /// How long a node with a new directory waits before it agrees to form a cluster. The node
     /// might be a member that has lost its disk, so its old cluster needs time to contact it.
@@ -38,32 +40,32 @@ pub enum Discovery {
     Form(Vec<String>),
     /// See [`MemberOptions::join`].
     Join(Vec<String>),
-    /// Like `Join`, but the node never votes or leads. It has all data, and serves reads and
-    /// submissions like any member, but a commit never waits for it.
-    JoinAsReader(Vec<String>),
+    /// Like `Join`, but the node becomes a read replica, which never votes or leads. It has all
+    /// data, and accepts reads and commands like any member, but a commit never waits for it.
+    JoinAsReadReplica(Vec<String>),
 }
 
 impl MemberOptions {
-    /// For the first members of a cluster. Give every node the same list: the addresses of all
-    /// first members, including its own. The cluster forms once all of them are running; after
-    /// that, a majority is enough. A list with only the node's own address forms a cluster of one,
-    /// which others can join. If the list lacks the node's own address, that address is added
-    /// automatically.
+    /// Options for a founding member of a cluster. Give every founding member the same list: the
+    /// addresses of all of them. If the list lacks the node's own address, that address is added
+    /// automatically. The cluster forms once all founding members are running; after that, a
+    /// majority is enough. A list with only the node's own address forms a cluster of one, which
+    /// others can join.
     ///
     /// After other nodes have joined a cluster of one, add their addresses to the first node's
     /// list. This matters if the first node loses its disk while the others are down. Without their
     /// addresses the first node cannot learn that it had a cluster, and would form a new, empty
     /// one.
     pub fn form(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
-        MemberOptions::new(Discovery::Form(owned(members)))
+        MemberOptions::new(Discovery::Form(to_strings(members)))
     }
 
-    /// For a node that is added to a running cluster. Pass the addresses of one or more members.
+    /// Options for a node that joins a running cluster. Pass the addresses of one or more members.
     /// The node gets all data, and then becomes a voter. Exception: a cluster with a single voter
     /// waits until two new nodes have caught up and promotes both together, because a cluster of
     /// two voters stops when either fails.
     pub fn join(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
-        MemberOptions::new(Discovery::Join(owned(members)))
+        MemberOptions::new(Discovery::Join(to_strings(members)))
     }
 
     /// The default options, with the given `discovery`.
@@ -77,14 +79,15 @@ impl MemberOptions {
         }
     }
 
-    /// Validates the configured addresses, and returns all except `own`, this node's address.
-    pub(super) fn peers(&self, own: &str) -> Result<Vec<PeerSpec>, OpenError> {
-        let (Discovery::Form(all) | Discovery::Join(all) | Discovery::JoinAsReader(all)) =
-            &self.discovery;
-        if !(1..=MEMBERS_MAX).contains(&all.len()) {
+    /// Validates the configured addresses, and returns all except this node's `own_address`.
+    pub(super) fn validated_peers(&self, own_address: &str) -> Result<Vec<PeerSpec>, OpenError> {
+        let (Discovery::Form(addresses)
+        | Discovery::Join(addresses)
+        | Discovery::JoinAsReadReplica(addresses)) = &self.discovery;
+        if !(1..=MEMBERS_MAX).contains(&addresses.len()) {
             return Err(OpenError::Config(format!(
                 "list 1 to {MEMBERS_MAX} member addresses, not {}",
-                all.len()
+                addresses.len()
             )));
         }
         let parse = |address: &str| match address.len() <= ADDRESS_BYTES_MAX {
@@ -93,25 +96,26 @@ impl MemberOptions {
                 "an address must have at most {ADDRESS_BYTES_MAX} bytes"
             ))),
         };
-        parse(own)?;
-        let mut peers = all.iter().map(|address| parse(address)).collect::<Result<Vec<_>, _>>()?;
-        let distinct: BTreeSet<String> =
-            peers.iter().map(|peer| canonical(&peer.address)).collect();
-        if distinct.len() < peers.len() {
+        parse(own_address)?;
+        let mut peers =
+            addresses.iter().map(|address| parse(address)).collect::<Result<Vec<_>, _>>()?;
+        let distinct_addresses: BTreeSet<String> =
+            peers.iter().map(|peer| canonical_address(&peer.address)).collect();
+        if distinct_addresses.len() < peers.len() {
             return Err(OpenError::Config(format!(
-                "{all:?} lists an address twice; members on one machine need different ports"
+                "{addresses:?} lists an address twice; members on one machine need different ports"
             )));
         }
-        peers.retain(|peer| canonical(&peer.address) != canonical(own));
+        peers.retain(|peer| canonical_address(&peer.address) != canonical_address(own_address));
         if peers.is_empty() && !matches!(self.discovery, Discovery::Form(_)) {
             return Err(OpenError::Config(format!(
-                "{own} cannot join itself: give the address of another member"
+                "{own_address} cannot join itself: give the address of another member"
             )));
         }
         Ok(peers)
     }
 }
 
-fn owned(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+fn to_strings(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
     addresses.into_iter().map(|address| address.as_ref().to_owned()).collect()
 }

@@ -1,6 +1,6 @@
-//! The requests between members and their answers, as bytes. A request is an encoded `Request`,
-//! followed by the raw commands if it carries a batch; an answer is just an encoded `Answer`. The
-//! transport has checked that the bytes are complete and unchanged.
+//! Encodes and decodes the requests that members send to each other, and the answers. A request is
+//! an encoded `Request`, followed by the raw commands if it is an `AppendCommands`; an answer is an
+//! encoded `Answer`. The transport has checked that the bytes are complete and unchanged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,43 +18,46 @@ use crate::types::{ClusterId, LogPosition, NodeId};
 pub(super) enum Request {
     /// Who are you? A sender that belongs to a cluster also identifies itself.
     Hello(Option<Caller>),
-    /// Add this node to your cluster: as a voter if `votes` is set, otherwise as a reader.
-    /// `is_forwarded` keeps the request from being forwarded to the leader a second time.
-    Admit { node: Identity, votes: bool, is_forwarded: bool },
-    /// Remove a member. `leader` is the intended recipient; it is named because a different node
-    /// might have taken over that address.
+    /// Add this node to your cluster: as a voter if `wants_to_vote` is set, otherwise as a reader
+    /// (a member that never votes). `is_forwarded` is set once a member has forwarded the request
+    /// to the leader, so that it is not forwarded a second time.
+    Admit { node: Identity, wants_to_vote: bool, is_forwarded: bool },
+    /// Remove the member `id`. `leader` is the intended recipient. The request names the recipient
+    /// because a different node might have taken over the leader's address.
     Remove { leader: NodeId, id: NodeId },
-    /// Append commands to the leader's log. Their bytes follow the encoded request, and `lengths`
-    /// gives the length of each.
+    /// Append a batch of commands to the leader's log. Their bytes follow the encoded request, and
+    /// `lengths` gives the length of each.
     AppendCommands { leader: NodeId, lengths: Vec<u64> },
 }
 
+/// The sender of a `Request::Hello`, if that sender belongs to a cluster.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Caller {
     pub(super) identity: Identity,
     pub(super) cluster: ClusterId,
     /// Whether the caller's membership lists the address that the request was sent to.
-    pub(super) expects_member: bool,
+    pub(super) lists_recipient: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
-    Hello(FlatHello),
+    Hello(BinaryHello),
     Done,
-    /// The request was not carried out, and repeating it will not help. Exception: for a batch of
-    /// commands, the outcome is unknown.
+    /// The request must not be repeated. After `AppendCommands`, the outcome is unknown: the commands
+    /// may be in the log. Any other request was not carried out, and would be refused again.
     Refused(String),
     /// The request is safe to repeat later. If it carried commands, none of them was appended.
     TryLater(String),
+    /// For each command of a batch, its position in the log or the reason why it was refused.
     Appended(Vec<Result<LogPosition, ProposalRefusal>>),
 }
 
 /// A [`Hello`] for the binary encoding. The serde attributes of `Hello` work only with JSON.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct FlatHello {
+pub(super) struct BinaryHello {
     identity: Identity,
     cluster: Option<ClusterId>,
-    digest: Option<ClusterId>,
+    proposed_cluster: Option<ClusterId>,
     known_nodes: Vec<Identity>,
     peers: Vec<String>,
     protocol: u32,
@@ -69,10 +72,10 @@ impl Request {
     }
 
     /// Returns the request and its commands. Each command is copied, because a slice would keep all
-    /// of `bytes` in memory for as long as its entry exists.
+    /// of `bytes` in memory for as long as the command's log entry exists.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Request, Vec<Bytes>), Malformed> {
-        let (request, used) = decode_head(bytes, "a request")?;
-        let (mut rest, mut commands) = (&bytes[used..], Vec::new());
+        let (request, request_len) = decode_head(bytes, "a request")?;
+        let (mut rest, mut commands) = (&bytes[request_len..], Vec::new());
         match &request {
             Request::Hello(Some(Caller { identity: node, .. })) | Request::Admit { node, .. } => {
                 node.check().map_err(|why| Malformed(format!("a request with {why}")))?;
@@ -92,7 +95,9 @@ impl Request {
         }
         match rest.len() {
             0 => Ok((request, commands)),
-            left => Err(Malformed(format!("a request with {left} trailing bytes"))),
+            trailing_bytes => {
+                Err(Malformed(format!("a request with {trailing_bytes} trailing bytes")))
+            }
         }
     }
 }
@@ -115,23 +120,31 @@ impl Answer {
     }
 }
 
-impl From<Hello> for FlatHello {
-    fn from(hello: Hello) -> FlatHello {
+impl From<Hello> for BinaryHello {
+    fn from(hello: Hello) -> BinaryHello {
         let Hello { identity, state, known_nodes, peers, protocol, version } = hello;
-        let (cluster, digest) = match state {
+        let (cluster, proposed_cluster) = match state {
             NodeState::Formed { cluster } => (Some(cluster), None),
-            NodeState::Fresh { digest } => (None, digest),
+            NodeState::Fresh { proposed_cluster } => (None, proposed_cluster),
         };
-        FlatHello { identity, cluster, digest, known_nodes, peers, protocol, version }
+        BinaryHello { identity, cluster, proposed_cluster, known_nodes, peers, protocol, version }
     }
 }
 
-impl FlatHello {
-    /// Converts back to a `Hello`. Fails if it exceeds the size limits.
-    pub(super) fn check(self) -> Result<Hello, String> {
-        let FlatHello { identity, cluster, digest, known_nodes, peers, protocol, version } = self;
-        let state =
-            cluster.map_or(NodeState::Fresh { digest }, |cluster| NodeState::Formed { cluster });
+impl BinaryHello {
+    /// Converts back to a `Hello`. Fails if the `Hello` exceeds the size limits.
+    pub(super) fn into_hello(self) -> Result<Hello, String> {
+        let BinaryHello {
+            identity,
+            cluster,
+            proposed_cluster,
+            known_nodes,
+            peers,
+            protocol,
+            version,
+        } = self;
+        let state = cluster
+            .map_or(NodeState::Fresh { proposed_cluster }, |cluster| NodeState::Formed { cluster });
         let hello = Hello { identity, state, known_nodes, peers, protocol, version };
         hello.check().map(|()| hello)
     }

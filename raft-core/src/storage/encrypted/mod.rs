@@ -2,12 +2,14 @@
 //! disk.
 //!
 //! The code that writes and recovers the log does not know about the encryption. This disk gives
-//! the same guarantees after a crash as an unencrypted one. `docs/disk-format.md` says what
-//! somebody who gets hold of the disk can still learn.
+//! the same guarantees after a crash as an unencrypted one. `docs/disk-format.md` lists what a
+//! stolen disk still reveals.
+//!
+//! The submodules are:
 //!
 //! ```text
 //! file       how a file is stored, and how a part of a sector is written
-//! cipher     the key of a file, and AES-256-XTS
+//! cipher     derives each file's key from the secret and a salt, and encrypts with AES-256-XTS
 //! key_file   the file KEY, which says that a directory is encrypted
 //! ```
 
@@ -23,18 +25,18 @@ use sha2::{Digest, Sha256};
 
 use self::cipher::Salt;
 use self::file::EncryptedFile;
-pub use self::file::{HEAD_BYTES, decrypt_file, encrypt_file};
+pub use self::file::{HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use self::key_file::KeyFile;
 use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
-use super::meta::{self, KEY};
+use super::meta::{self, KEY_FILE};
 
 /// The minimum length of a secret. The secret must be random, not a password: there is no key
 /// stretching, so a password could be found by brute force.
 pub const SECRET_BYTES_MIN: usize = 32;
 
-/// A data directory whose files are encrypted. Only the lock file and the marker file KEY are
-/// stored unencrypted.
+/// A data directory whose files are encrypted. Only the lock file and the file KEY, which marks the
+/// directory as encrypted, are stored unencrypted.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -60,7 +62,7 @@ pub struct EncryptedDisk {
 struct Secrets {
     secret: Vec<u8>,
     /// The random seed from which all salts are derived.
-    random: [u8; 32],
+    salt_seed: [u8; 32],
     /// How many salts have been derived so far.
     salt_count: AtomicU64,
 }
@@ -74,43 +76,45 @@ impl EncryptedDisk {
     /// this directory ([`StorageError::WrongSecret`]), or if the directory has unencrypted files
     /// ([`StorageError::NotEncrypted`]). In these cases nothing is changed.
     pub fn open(inner: Arc<dyn Disk>, secret: &[u8]) -> Result<EncryptedDisk, StorageError> {
-        let mut random = [0; 32];
-        getrandom::fill(&mut random).map_err(|error| {
+        let mut salt_seed = [0; 32];
+        getrandom::fill(&mut salt_seed).map_err(|error| {
             StorageError::io(
                 "the system's random source",
                 "read",
                 io::Error::other(error.to_string()),
             )
         })?;
-        EncryptedDisk::open_with_random(inner, secret, random)
+        EncryptedDisk::open_with_seed(inner, secret, salt_seed)
     }
 
-    /// Like [`EncryptedDisk::open`], for simulations: the same random bytes and the same calls give
-    /// the same files. `random` must be different each time a directory is opened.
-    pub fn open_with_random(
+    /// Like [`EncryptedDisk::open`], for simulations: the same `salt_seed` and the same calls give
+    /// the same files. `salt_seed` must be different each time a directory is opened, or else
+    /// different files would get the same salt and therefore the same key.
+    pub fn open_with_seed(
         inner: Arc<dyn Disk>,
         secret: &[u8],
-        random: [u8; 32],
+        salt_seed: [u8; 32],
     ) -> Result<EncryptedDisk, StorageError> {
         if secret.len() < SECRET_BYTES_MIN {
             let (bytes, bytes_min) = (secret.len(), SECRET_BYTES_MIN);
             return Err(StorageError::ShortSecret { bytes, bytes_min });
         }
-        let secrets = Secrets { secret: secret.to_vec(), random, salt_count: AtomicU64::new(0) };
-        let key = match KeyFile::load(&*inner)? {
-            Some(key) => key,
+        let secrets = Secrets { secret: secret.to_vec(), salt_seed, salt_count: AtomicU64::new(0) };
+        let key_file = match KeyFile::load(&*inner)? {
+            Some(key_file) => key_file,
             None => create_key_file(&*inner, &secrets)?,
         };
-        if !key.matches_secret(secret) {
-            return Err(StorageError::WrongSecret { file: inner.describe(KEY) });
+        if !key_file.matches_secret(secret) {
+            return Err(StorageError::WrongSecret { file: inner.display_path(KEY_FILE) });
         }
-        // If the process that created KEY died right afterwards, the file's name may be only in the
-        // page cache. KEY has to be durable before the first encrypted file is.
-        inner.sync_dir("").map_err(inner.failed("sync", KEY))?;
+        // KEY has to be durable before the first encrypted file is written. Otherwise a crash could
+        // leave encrypted files in a directory that looks unencrypted. Sync even if KEY existed:
+        // the process that created KEY may have died before it synced the directory.
+        inner.sync_dir("").map_err(inner.error_mapper("sync", KEY_FILE))?;
         Ok(EncryptedDisk { inner, secrets: Arc::new(secrets) })
     }
 
-    fn file(&self, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+    fn wrap_file(&self, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
         Box::new(EncryptedFile::new(inner, Arc::clone(&self.secrets)))
     }
 }
@@ -118,7 +122,11 @@ impl EncryptedDisk {
 impl Secrets {
     fn new_salt(&self) -> Salt {
         let number = self.salt_count.fetch_add(1, Ordering::Relaxed);
-        Sha256::new().chain_update(self.random).chain_update(number.to_le_bytes()).finalize().into()
+        Sha256::new()
+            .chain_update(self.salt_seed)
+            .chain_update(number.to_le_bytes())
+            .finalize()
+            .into()
     }
 }
 
@@ -127,35 +135,35 @@ fn create_key_file(disk: &dyn Disk, secrets: &Secrets) -> Result<KeyFile, Storag
     // Take the lock, because another process might be creating the directory right now, with or
     // without encryption.
     let _lock = meta::lock(disk)?;
-    if let Some(key) = KeyFile::load(disk)? {
-        return Ok(key);
+    if let Some(key_file) = KeyFile::load(disk)? {
+        return Ok(key_file);
     }
-    if let Some(path) = meta::find_data(disk)? {
-        let (key, found) = (disk.describe(KEY), disk.describe(&path));
-        return Err(StorageError::NotEncrypted { key, found });
+    if let Some(path) = meta::find_data_file(disk)? {
+        let (key_file, plaintext_file) = (disk.display_path(KEY_FILE), disk.display_path(&path));
+        return Err(StorageError::NotEncrypted { key_file, plaintext_file });
     }
-    let key = KeyFile::new(&secrets.secret, secrets.new_salt());
-    key.store(disk)?;
-    Ok(key)
+    let key_file = KeyFile::new(&secrets.secret, secrets.new_salt());
+    key_file.store(disk)?;
+    Ok(key_file)
 }
 
 /// Whether `path` is KEY, or the temporary file that becomes KEY. Both are hidden from users of
 /// this disk.
 fn is_key_file(path: &str) -> bool {
-    path.strip_suffix(".tmp").unwrap_or(path) == KEY
+    path.strip_suffix(".tmp").unwrap_or(path) == KEY_FILE
 }
 
 impl Disk for EncryptedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         assert!(!is_key_file(path), "only the encryption writes KEY");
-        self.inner.create(path).map(|inner| self.file(inner))
+        self.inner.create(path).map(|inner| self.wrap_file(inner))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         if is_key_file(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        self.inner.open(path).map(|inner| self.file(inner))
+        self.inner.open(path).map(|inner| self.wrap_file(inner))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -186,7 +194,7 @@ impl Disk for EncryptedDisk {
         self.inner.lock(path, note)
     }
 
-    fn describe(&self, path: &str) -> String {
-        self.inner.describe(path)
+    fn display_path(&self, path: &str) -> String {
+        self.inner.display_path(path)
     }
 }

@@ -1,5 +1,6 @@
-//! The contents of a file: its bytes as a process sees them and, for each sector with unsynced
-//! changes, the bytes that the sector had before those changes.
+//! Stores the contents of one simulated file. The file holds its current bytes, which a process
+//! reads. For each sector with unsynced changes, the file also keeps the old bytes, so that a
+//! simulated crash can undo the changes.
 //!
 //! Sectors that were never written take no memory, and the work of a sync or a crash depends only
 //! on the number of unsynced sectors. Nothing here is random: `crash.rs` or the caller decides
@@ -18,85 +19,88 @@ pub(super) const SECTORS_PER_PAGE: u64 = (PAGE / SECTOR_BYTES) as u64;
 
 pub(super) type Sector = [u8; SECTOR_BYTES];
 
-/// The earlier bytes of a sector; `None` stands for zeroes.
+/// The bytes that a sector had before its unsynced changes; `None` stands for zeroes.
 pub(super) type EarlierBytes = Option<Box<Sector>>;
 
 /// Sector numbers with their earlier bytes, sorted by number and without duplicates.
 #[derive(Clone, Default)]
-pub(super) struct Sectors(Vec<(u64, EarlierBytes)>);
+pub(super) struct UnsyncedSectors(Vec<(u64, EarlierBytes)>);
 
 /// A file, independent of its name, like an inode.
 #[derive(Clone)]
 pub(super) struct File {
-    /// Its newest name, for messages.
+    /// The file's newest name. It is used only in messages.
     pub(super) path: Arc<str>,
     /// The contents as a process sees them, including unsynced changes.
     pub(super) live: Contents,
     pub(super) durable_len: u64,
     /// Sectors that the next sync makes durable, with their durable bytes.
-    pub(super) dirty: Sectors,
+    pub(super) dirty: UnsyncedSectors,
     /// Sectors whose sync has failed, with their durable bytes. The new bytes can be read until the
     /// page cache drops them, but no later sync writes them.
-    pub(super) sync_failed: Sectors,
+    pub(super) sync_failed: UnsyncedSectors,
     /// What each sector contained before its last synced write, so that simulated bit rot can bring
     /// the old bytes back. Sectors that were all zero are left out.
-    pub(super) previous_bytes: BTreeMap<u64, Box<Sector>>,
-    /// Whether simulated bit rot (`rot.rs`) has damaged the file.
+    pub(super) overwritten_sectors: BTreeMap<u64, Box<Sector>>,
+    /// Whether simulated bit rot (`bit_rot.rs`) has damaged the file.
     pub(super) is_damaged: bool,
-    /// The number of open handles of running processes.
-    pub(super) handles: u32,
+    /// The number of handles to this file that running processes hold.
+    pub(super) open_handle_count: u32,
 }
 
 /// The bytes of a file. Only sectors into which something other than zeroes was written take
 /// memory.
 ///
 /// These sectors are stored in one vector, in the order of their first write. That avoids an
-/// allocation per sector. A small log batch fills only one of the eight sectors of its page, so a
-/// log of such batches needs only an eighth of its file size in memory.
+/// allocation per sector. A small batch of the write-ahead log fills one sector, and is padded with
+/// zeroes to a page of eight sectors. So a log of such batches needs only an eighth of its file
+/// size in memory.
 #[derive(Clone, Default)]
 pub(super) struct Contents {
     pub(super) len: u64,
-    /// Indexed by sector number: the sector's index in `stored`, plus one. A sector whose value is
-    /// 0 or missing is all zero and is not stored.
-    positions: Vec<u32>,
-    stored: Vec<Sector>,
+    /// Indexed by sector number: the sector's index in `stored_sectors`, plus one. If this value is
+    /// 0 or missing, the sector is all zero and is not stored.
+    stored_indexes: Vec<u32>,
+    stored_sectors: Vec<Sector>,
 }
 
 impl File {
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) {
         // A small log batch is padded with zeroes. In an unused part of the file these zeroes
         // change nothing, so only the first sector needs to be written.
-        let is_unused = self.sync_failed.is_empty() && self.live.end_of_stored() <= offset;
-        let is_padded = is_unused && data.get(SECTOR_BYTES..).is_some_and(is_zero);
+        let is_in_unused_part = self.sync_failed.is_empty() && self.live.end_of_stored() <= offset;
+        let is_padded = is_in_unused_part && data.get(SECTOR_BYTES..).is_some_and(is_zero);
         let changed_bytes = if is_padded { SECTOR_BYTES } else { data.len() };
-        if is_unused {
-            let sectors = changed_bytes / SECTOR_BYTES + PAGE / SECTOR_BYTES;
-            self.live.reserve(offset, sectors);
-            self.dirty.0.reserve(sectors);
+        if is_in_unused_part {
+            let sector_count = changed_bytes / SECTOR_BYTES + PAGE / SECTOR_BYTES;
+            self.live.reserve(offset, sector_count);
+            self.dirty.0.reserve(sector_count);
         }
         for part in sector_parts(offset, changed_bytes) {
-            self.write_sector(part.number, part.at, &data[part.in_data]);
+            self.write_sector(part.sector, part.offset_in_sector, &data[part.buffer_range]);
         }
         if !data.is_empty() {
             self.live.len = self.live.len.max(offset + data.len() as u64);
         }
     }
 
-    /// Writes `bytes` zeroes. Fast for a new log file: sectors that are not stored are zero
+    /// Writes `len` zeroes. Fast for a new log file: sectors that are not stored are zero
     /// already.
-    pub(super) fn write_zeroes(&mut self, offset: u64, bytes: u64) {
-        let end = offset + bytes;
-        let in_use = self.live.end_of_stored().min(end).max(offset);
-        self.write(offset, &vec![0; (in_use - offset) as usize]);
-        if 0 < bytes {
+    pub(super) fn write_zeroes(&mut self, offset: u64, len: u64) {
+        let end = offset + len;
+        let stored_end = self.live.end_of_stored().min(end).max(offset);
+        self.write(offset, &vec![0; (stored_end - offset) as usize]);
+        if 0 < len {
             self.live.len = self.live.len.max(end);
         }
     }
 
-    fn write_sector(&mut self, sector: u64, at: usize, bytes: &[u8]) {
+    fn write_sector(&mut self, sector: u64, offset_in_sector: usize, bytes: &[u8]) {
         let old = self.live.sector(sector);
-        let is_unchanged =
-            old.map_or_else(|| is_zero(bytes), |old| old[at..at + bytes.len()] == *bytes);
+        let is_unchanged = old.map_or_else(
+            || is_zero(bytes),
+            |old| old[offset_in_sector..offset_in_sector + bytes.len()] == *bytes,
+        );
         match self.sync_failed.take(sector) {
             // Writing makes the sector dirty again, even with the same bytes, so the next sync
             // writes it.
@@ -109,21 +113,22 @@ impl File {
                 self.dirty.insert(sector, earlier);
             }
         }
-        self.live.sector_mut(sector)[at..at + bytes.len()].copy_from_slice(bytes);
+        self.live.sector_mut(sector)[offset_in_sector..offset_in_sector + bytes.len()]
+            .copy_from_slice(bytes);
     }
 
     pub(super) fn sync(&mut self) {
         for (sector, earlier) in self.dirty.drain() {
             match earlier {
-                Some(bytes) => self.previous_bytes.insert(sector, bytes),
-                None => self.previous_bytes.remove(&sector),
+                Some(bytes) => self.overwritten_sectors.insert(sector, bytes),
+                None => self.overwritten_sectors.remove(&sector),
             };
         }
         self.durable_len = self.live.len;
     }
 
-    /// A sync that fails: the operating system marks the pages as clean, so no later sync writes
-    /// them.
+    /// Simulates a failed sync. The operating system marks the dirty pages as clean although it has
+    /// not written them, so no later sync writes them either.
     pub(super) fn fail_sync(&mut self) {
         for (sector, earlier) in self.dirty.drain() {
             self.sync_failed.insert(sector, earlier);
@@ -134,9 +139,9 @@ impl File {
         self.durable_len == self.live.len && self.dirty.is_empty() && self.sync_failed.is_empty()
     }
 
-    /// The file after a crash. `keeps_len` says whether its new length survives, and `keeps_sector`
-    /// which of its unsynced sectors do. The arguments of `keeps_sector` are the number of the
-    /// sector, and whether its sync has failed.
+    /// The file after a crash. `keeps_len` says whether the file's unsynced length survives.
+    /// `keeps_sector` decides whether an unsynced sector survives. Its arguments are the number of
+    /// the sector, and whether the sync of that sector has failed.
     pub(super) fn after_crash(
         &self,
         keeps_len: bool,
@@ -144,8 +149,9 @@ impl File {
     ) -> File {
         let mut surviving = self.live.clone();
         let dirty = self.dirty.iter().map(|(sector, earlier)| (sector, earlier, false));
-        let sync_failed = self.sync_failed.iter().map(|(sector, earlier)| (sector, earlier, true));
-        for (sector, earlier, sync_failed) in dirty.chain(sync_failed) {
+        let has_sync_failed =
+            self.sync_failed.iter().map(|(sector, earlier)| (sector, earlier, true));
+        for (sector, earlier, sync_failed) in dirty.chain(has_sync_failed) {
             if !keeps_sector(sector, sync_failed) {
                 surviving.set_sector(sector, earlier.as_deref());
             }
@@ -158,28 +164,29 @@ impl File {
         }
     }
 
-    pub(super) fn durable(&self) -> Contents {
+    pub(super) fn durable_contents(&self) -> Contents {
         self.after_crash(false, |_, _| false).live
     }
 
     /// Overwrites synced bytes directly on the disk: the change needs no sync.
-    pub(super) fn overwrite(&mut self, offset: u64, data: &[u8]) {
+    pub(super) fn overwrite_durable(&mut self, offset: u64, data: &[u8]) {
         let end = offset + data.len() as u64;
         assert!(end <= self.live.len, "{} ends before byte {end}", self.path);
         for part in sector_parts(offset, data.len()) {
-            let sector = part.number;
-            let durable = !self.dirty.contains(sector) && !self.sync_failed.contains(sector);
-            assert!(durable, "sector {sector} of {} is not durable", self.path);
-            let at = part.at..part.at + part.in_data.len();
-            self.live.sector_mut(sector)[at].copy_from_slice(&data[part.in_data]);
+            let sector = part.sector;
+            let is_durable = !self.dirty.contains(sector) && !self.sync_failed.contains(sector);
+            assert!(is_durable, "sector {sector} of {} is not durable", self.path);
+            let range_in_sector =
+                part.offset_in_sector..part.offset_in_sector + part.buffer_range.len();
+            self.live.sector_mut(sector)[range_in_sector].copy_from_slice(&data[part.buffer_range]);
         }
     }
 
-    pub(super) fn cut(&mut self, len: u64) {
-        assert!(len <= self.live.len, "`cut` cannot make a file longer");
-        let end = len.div_ceil(SECTOR_BYTES as u64);
+    pub(super) fn truncate(&mut self, len: u64) {
+        assert!(len <= self.live.len, "`truncate` cannot make a file longer");
+        let sector_count = len.div_ceil(SECTOR_BYTES as u64);
         for sectors in [&mut self.dirty, &mut self.sync_failed] {
-            sectors.0.retain(|(sector, _)| *sector < end);
+            sectors.0.retain(|(sector, _)| *sector < sector_count);
         }
         self.live.set_len(len);
         self.durable_len = self.durable_len.min(len);
@@ -195,11 +202,11 @@ impl File {
             path: "".into(),
             durable_len: contents.len,
             live: contents,
-            dirty: Sectors::default(),
-            sync_failed: Sectors::default(),
-            previous_bytes: BTreeMap::new(),
+            dirty: UnsyncedSectors::default(),
+            sync_failed: UnsyncedSectors::default(),
+            overwritten_sectors: BTreeMap::new(),
             is_damaged: false,
-            handles: 0,
+            open_handle_count: 0,
         }
     }
 }
@@ -207,32 +214,35 @@ impl File {
 impl Contents {
     /// Fills `buf` from `offset`. The caller checks that the file is long enough.
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) {
-        let in_use = self.end_of_stored().saturating_sub(offset).min(buf.len() as u64);
-        let (used, unused) = buf.split_at_mut(in_use as usize);
-        for part in sector_parts(offset, used.len()) {
-            let target = &mut used[part.in_data];
-            match self.sector(part.number) {
-                Some(sector) => target.copy_from_slice(&sector[part.at..part.at + target.len()]),
+        let stored_len = self.end_of_stored().saturating_sub(offset).min(buf.len() as u64);
+        let (stored_part, zero_part) = buf.split_at_mut(stored_len as usize);
+        for part in sector_parts(offset, stored_part.len()) {
+            let target = &mut stored_part[part.buffer_range];
+            match self.sector(part.sector) {
+                Some(sector) => target.copy_from_slice(
+                    &sector[part.offset_in_sector..part.offset_in_sector + target.len()],
+                ),
                 None => target.fill(0),
             }
         }
-        // The first write to untouched memory is expensive, so a buffer that is already zero is not
-        // filled again.
-        if !is_zero(unused) {
-            unused.fill(0);
+        // The first write to newly allocated memory causes a slow page fault. So a buffer that is
+        // already zero is not filled again.
+        if !is_zero(zero_part) {
+            zero_part.fill(0);
         }
     }
 
     /// The bytes of a sector; `None` stands for zeroes.
     pub(super) fn sector(&self, sector: u64) -> Option<&Sector> {
-        let position = *self.positions.get(sector as usize)?;
-        Some(&self.stored[position.checked_sub(1)? as usize])
+        let index_plus_one = *self.stored_indexes.get(sector as usize)?;
+        Some(&self.stored_sectors[index_plus_one.checked_sub(1)? as usize])
     }
 
     /// The sectors that are not all zero, in order, with their bytes.
-    pub(super) fn sectors_in_use(&self) -> impl Iterator<Item = (u64, &Sector)> {
-        let kept = (0..self.positions.len() as u64).filter_map(|it| Some((it, self.sector(it)?)));
-        kept.filter(|(_, bytes)| !is_zero(&bytes[..]))
+    pub(super) fn nonzero_sectors(&self) -> impl Iterator<Item = (u64, &Sector)> {
+        let stored =
+            (0..self.stored_indexes.len() as u64).filter_map(|it| Some((it, self.sector(it)?)));
+        stored.filter(|(_, bytes)| !is_zero(&bytes[..]))
     }
 
     pub(super) fn set_sector(&mut self, sector: u64, bytes: Option<&Sector>) {
@@ -246,41 +256,42 @@ impl Contents {
     /// Truncates the file, or extends it with zeroes.
     pub(super) fn set_len(&mut self, len: u64) {
         self.len = len;
-        let last = len / SECTOR_BYTES as u64;
-        self.positions.truncate(last as usize + 1);
+        let last_sector = len / SECTOR_BYTES as u64;
+        self.stored_indexes.truncate(last_sector as usize + 1);
         // If the file grows again, the bytes beyond this end must be zero.
-        if self.sector(last).is_some() {
-            self.sector_mut(last)[len as usize % SECTOR_BYTES..].fill(0);
+        if self.sector(last_sector).is_some() {
+            self.sector_mut(last_sector)[len as usize % SECTOR_BYTES..].fill(0);
         }
     }
 
-    /// Beyond this offset no sector is stored.
+    /// Returns a byte offset beyond which no sector is stored, so all later bytes are zero.
     fn end_of_stored(&self) -> u64 {
-        (self.positions.len() * SECTOR_BYTES) as u64
+        (self.stored_indexes.len() * SECTOR_BYTES) as u64
     }
 
-    /// Makes room for this many new sectors from `offset` on.
-    fn reserve(&mut self, offset: u64, sectors: usize) {
-        let end = offset as usize / SECTOR_BYTES + sectors;
-        self.positions.reserve(end.saturating_sub(self.positions.len()));
-        self.stored.reserve(sectors);
+    /// Reserves memory for `sector_count` new sectors, starting at the byte `offset`.
+    fn reserve(&mut self, offset: u64, sector_count: usize) {
+        let end = offset as usize / SECTOR_BYTES + sector_count;
+        self.stored_indexes.reserve(end.saturating_sub(self.stored_indexes.len()));
+        self.stored_sectors.reserve(sector_count);
     }
 
     fn sector_mut(&mut self, sector: u64) -> &mut Sector {
         let sector = sector as usize;
-        if self.positions.len() <= sector {
-            self.positions.resize(sector + 1, 0);
+        if self.stored_indexes.len() <= sector {
+            self.stored_indexes.resize(sector + 1, 0);
         }
-        let position = &mut self.positions[sector];
-        if *position == 0 {
-            self.stored.push([0; SECTOR_BYTES]);
-            *position = u32::try_from(self.stored.len()).expect("2 TiB cannot fit in memory");
+        let index_plus_one = &mut self.stored_indexes[sector];
+        if *index_plus_one == 0 {
+            self.stored_sectors.push([0; SECTOR_BYTES]);
+            *index_plus_one =
+                u32::try_from(self.stored_sectors.len()).expect("2 TiB cannot fit in memory");
         }
-        &mut self.stored[*position as usize - 1]
+        &mut self.stored_sectors[*index_plus_one as usize - 1]
     }
 }
 
-impl Sectors {
+impl UnsyncedSectors {
     pub(super) fn contains(&self, sector: u64) -> bool {
         self.find(sector).is_ok()
     }
@@ -325,23 +336,27 @@ impl Sectors {
 /// The part of a range of bytes that lies in one sector.
 struct SectorPart {
     /// The number of the sector.
-    number: u64,
+    sector: u64,
     /// Where in the sector the part begins.
-    at: usize,
+    offset_in_sector: usize,
     /// Which bytes of the caller's buffer belong to this part.
-    in_data: Range<usize>,
+    buffer_range: Range<usize>,
 }
 
 fn sector_parts(offset: u64, len: usize) -> impl Iterator<Item = SectorPart> {
-    let mut done = 0;
+    let mut bytes_done = 0;
     std::iter::from_fn(move || {
-        if done == len {
+        if bytes_done == len {
             return None;
         }
-        let from = offset + done as u64;
-        let at = (from % SECTOR_BYTES as u64) as usize;
-        let in_data = done..len.min(done + SECTOR_BYTES - at);
-        done = in_data.end;
-        Some(SectorPart { number: from / SECTOR_BYTES as u64, at, in_data })
+        let file_offset = offset + bytes_done as u64;
+        let offset_in_sector = (file_offset % SECTOR_BYTES as u64) as usize;
+        let buffer_range = bytes_done..len.min(bytes_done + SECTOR_BYTES - offset_in_sector);
+        bytes_done = buffer_range.end;
+        Some(SectorPart {
+            sector: file_offset / SECTOR_BYTES as u64,
+            offset_in_sector,
+            buffer_range,
+        })
     })
 }

@@ -1,15 +1,22 @@
-//! A random crash: everything durable survives, and chance decides what is left of the rest.
+//! Simulates a crash: everything durable survives, and each unsynced change may survive or be lost
+//! at random.
 //!
-//! A power failure can also tear a sector, so that it contains new bytes followed by old ones. The
-//! recovery of the log reports a torn sector as damage, with one exception. If the same batch (the
-//! records written with one sync) also lacks a whole sector, recovery treats the batch as an
-//! interrupted write. Therefore [`Crash::Power`] tears sectors only in a file that also loses whole
-//! sectors, and never the first sector of a page, which might contain the header of a batch.
+//! A power failure can also leave a sector *torn*: the sector has new bytes followed by old ones.
+//! A torn sector makes its batch (the log records written with one sync) invalid. If a whole sector
+//! of that batch is missing too, the recovery of the log sees an interrupted write and discards the
+//! batch. If no sector is missing, recovery fails and reports damage.
+//!
+//! Tests expect recovery to succeed after every [`Crash::Power`]. So `Crash::Power` tears a sector
+//! only if both of these conditions hold:
+//!
+//! - The same file also loses a whole sector.
+//! - The sector is not the first of its page. A first sector might hold the header of a batch, and
+//!   recovery reports an unreadable header as damage.
 
 use super::contents::{Contents, File, SECTOR_BYTES, SECTORS_PER_PAGE, Sector};
-use super::names::Tree;
 use super::rng::Rng;
 use super::state::State;
+use super::tree::Tree;
 
 /// The kind of crash that ends the processes which use the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +46,11 @@ pub struct CrashEffects {
     /// Unsynced sectors that contain random bytes.
     pub sectors_garbage: u64,
     /// Files that did not keep their new length: they have the old one, or one in between.
-    pub lengths_cut: u64,
+    pub lengths_lost: u64,
     /// Directory changes (creations, renames, removals) that were undone.
-    pub names_dropped: u64,
+    pub dir_changes_dropped: u64,
     /// Whether the crash caused damage that recovery might have to report.
-    pub damage: bool,
+    pub has_damage: bool,
 }
 
 /// Which unsynced items a crash keeps.
@@ -52,24 +59,25 @@ enum LossPattern {
     LoseAll,
     KeepAll,
     /// Keeps a random prefix of the items, as if later ones had not been written in time.
-    KeepFirst,
+    KeepPrefix,
     /// Keeps each item with this probability, in parts per million.
     KeepWithChance(u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum SectorFate {
     Kept,
     Dropped,
     Torn,
     Garbage,
 }
 
-const PPM: u64 = 1_000_000;
+/// A probability of 1, in parts per million.
+const PPM_CERTAIN: u64 = 1_000_000;
 
 /// Ends all processes and carries out the crash.
 pub(super) fn crash(state: &mut State, crash: Crash) -> CrashEffects {
-    state.end_processes();
+    state.close_files_and_unlock();
     match crash {
         Crash::Process => drop_sectors_of_failed_syncs(state),
         Crash::Power => power_failure(state, false),
@@ -81,15 +89,16 @@ impl CrashEffects {
     /// Whether anything that was written is lost.
     pub fn lost_anything(&self) -> bool {
         let sectors = self.sectors_dropped + self.sectors_torn + self.sectors_garbage;
-        0 < sectors + self.lengths_cut + self.names_dropped
+        0 < sectors + self.lengths_lost + self.dir_changes_dropped
     }
 }
 
-/// After a failed sync the cache may drop the unsynced pages at any time. Reads then return the
-/// old, durable bytes. This drops those pages for a random half of the files.
+/// After a failed sync, an operating system may drop the unsynced sectors from its cache at any
+/// time. Reads then return the old, durable bytes. This function simulates that loss: each file
+/// with a failed sync has a 50 % chance of losing all sectors of that sync.
 fn drop_sectors_of_failed_syncs(state: &mut State) -> CrashEffects {
     let mut effects = CrashEffects::default();
-    let rng = &mut state.random.crash;
+    let rng = &mut state.rngs.crash;
     for file in state.files.values_mut().filter(|file| !file.sync_failed.is_empty()) {
         if rng.coin() {
             continue;
@@ -102,30 +111,30 @@ fn drop_sectors_of_failed_syncs(state: &mut State) -> CrashEffects {
     effects
 }
 
-/// With `damage`, this is [`Crash::PowerAndDamage`]; without it, [`Crash::Power`].
-fn power_failure(state: &mut State, damage: bool) -> CrashEffects {
+/// With `may_damage`, this is [`Crash::PowerAndDamage`]; without it, [`Crash::Power`].
+fn power_failure(state: &mut State, may_damage: bool) -> CrashEffects {
     let mut effects = CrashEffects::default();
-    let rng = &mut state.random.crash;
+    let rng = &mut state.rngs.crash;
 
     let pattern = LossPattern::draw(rng);
     let mut tree: Tree = state.durable.clone();
-    let names = std::mem::take(&mut state.unsynced_changes);
-    for (change, kept) in names.iter().zip(pattern.choose(rng, names.len())) {
+    let dir_changes = std::mem::take(&mut state.unsynced_changes);
+    for (change, kept) in dir_changes.iter().zip(pattern.choose_kept(rng, dir_changes.len())) {
         if kept {
             tree.apply(change);
         } else {
-            effects.names_dropped += 1;
+            effects.dir_changes_dropped += 1;
         }
     }
     tree.drop_orphans();
 
-    // Draw a separate loss pattern for the contents: a name may survive without its contents, and
-    // vice versa.
+    // Draw a separate loss pattern for the contents: a file's name may survive without its
+    // contents, and vice versa.
     let pattern = LossPattern::draw(rng);
-    for (path, inode) in &tree.names {
+    for (path, inode) in &tree.inode_by_path {
         let file = state.files.get_mut(inode).expect("every name refers to a file");
         if !file.is_durable() {
-            let contents = contents_after_crash(file, pattern, damage, rng, &mut effects);
+            let contents = contents_after_crash(file, pattern, may_damage, rng, &mut effects);
             *file = File { is_damaged: file.is_damaged, ..File::from_durable(contents) };
         }
         file.path = path.as_str().into();
@@ -138,62 +147,70 @@ fn power_failure(state: &mut State, damage: bool) -> CrashEffects {
 fn contents_after_crash(
     file: &File,
     pattern: LossPattern,
-    damage: bool,
+    may_damage: bool,
     rng: &mut Rng,
     effects: &mut CrashEffects,
 ) -> Contents {
-    let mut surviving = file.live.clone();
+    let mut surviving_contents = file.live.clone();
     let len = length_after_crash(file, pattern, rng);
-    effects.lengths_cut += u64::from(len != file.live.len);
+    effects.lengths_lost += u64::from(len != file.live.len);
 
-    let mut fates = pattern.choose(rng, file.dirty.len());
-    // Sectors whose sync has failed were usually not written.
-    let chance = if rng.coin() { 0 } else { 250_000 };
-    fates.extend(LossPattern::KeepWithChance(chance).choose(rng, file.sync_failed.len()));
-    let fates: Vec<Fate> =
-        fates.iter().map(|kept| if *kept { Fate::Kept } else { Fate::Dropped }).collect();
-    let loses_sectors = fates.contains(&Fate::Dropped);
+    let mut is_kept = pattern.choose_kept(rng, file.dirty.len());
+    // Sectors whose sync has failed usually did not reach the disk, so few of them survive, if any.
+    let keep_chance_ppm = if rng.coin() { 0 } else { 250_000 };
+    is_kept.extend(
+        LossPattern::KeepWithChance(keep_chance_ppm).choose_kept(rng, file.sync_failed.len()),
+    );
+    let fates: Vec<SectorFate> = is_kept
+        .iter()
+        .map(|kept| if *kept { SectorFate::Kept } else { SectorFate::Dropped })
+        .collect();
+    let loses_sectors = fates.contains(&SectorFate::Dropped);
     let may_tear = rng.coin();
 
     for ((sector, durable), fate) in file.dirty.iter().chain(file.sync_failed.iter()).zip(fates) {
-        let fate = match (fate, damage) {
+        let fate = match (fate, may_damage) {
             // Tear only where recovery will not report damage (see the top of this file).
-            (Fate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && loses_sectors => {
-                if may_tear && rng.chance_ppm(250_000) { Fate::Torn } else { fate }
+            (SectorFate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && loses_sectors => {
+                if may_tear && rng.chance_ppm(250_000) {
+                    SectorFate::Torn
+                } else {
+                    fate
+                }
             }
             (_, true) if may_tear => match rng.below(4) {
-                0 => Fate::Torn,
-                1 => Fate::Garbage,
+                0 => SectorFate::Torn,
+                1 => SectorFate::Garbage,
                 _ => fate,
             },
             _ => fate,
         };
-        effects.damage |= damage && matches!(fate, Fate::Torn | Fate::Garbage);
+        effects.has_damage |= may_damage && matches!(fate, SectorFate::Torn | SectorFate::Garbage);
         let old = durable.as_deref();
         match fate {
-            Fate::Kept => effects.sectors_kept += 1,
-            Fate::Dropped => {
+            SectorFate::Kept => effects.sectors_kept += 1,
+            SectorFate::Dropped => {
                 effects.sectors_dropped += 1;
-                surviving.set_sector(sector, old);
+                surviving_contents.set_sector(sector, old);
             }
-            Fate::Torn => {
+            SectorFate::Torn => {
                 effects.sectors_torn += 1;
                 let mut bytes = file.live.sector(sector).copied().unwrap_or([0; SECTOR_BYTES]);
-                let from = rng.range(1..SECTOR_BYTES as u64) as usize;
+                let tear_offset = rng.range(1..SECTOR_BYTES as u64) as usize;
                 match old {
-                    Some(old) => bytes[from..].copy_from_slice(&old[from..]),
-                    None => bytes[from..].fill(0),
+                    Some(old) => bytes[tear_offset..].copy_from_slice(&old[tear_offset..]),
+                    None => bytes[tear_offset..].fill(0),
                 }
-                surviving.set_sector(sector, Some(&bytes));
+                surviving_contents.set_sector(sector, Some(&bytes));
             }
-            Fate::Garbage => {
+            SectorFate::Garbage => {
                 effects.sectors_garbage += 1;
-                surviving.set_sector(sector, Some(&garbage(rng)));
+                surviving_contents.set_sector(sector, Some(&garbage(rng)));
             }
         }
     }
-    surviving.set_len(len);
-    surviving
+    surviving_contents.set_len(len);
+    surviving_contents
 }
 
 /// The length of a file after the crash: the old one, the new one, or one in between.
@@ -205,13 +222,13 @@ fn length_after_crash(file: &File, pattern: LossPattern, rng: &mut Rng) -> u64 {
     match pattern {
         LossPattern::LoseAll => old,
         LossPattern::KeepAll => new,
-        LossPattern::KeepFirst | LossPattern::KeepWithChance(_) => match rng.below(3) {
+        LossPattern::KeepPrefix | LossPattern::KeepWithChance(_) => match rng.below(3) {
             0 => old,
             1 => new,
             _ => {
-                let sector = SECTOR_BYTES as u64;
+                let sector_bytes = SECTOR_BYTES as u64;
                 let (low, high) = (old.min(new), old.max(new));
-                (rng.range(low..high) / sector * sector).max(low)
+                (rng.range(low..high) / sector_bytes * sector_bytes).max(low)
             }
         },
     }
@@ -230,21 +247,21 @@ impl LossPattern {
         match rng.below(8) {
             0 | 1 => LossPattern::LoseAll,
             2 => LossPattern::KeepAll,
-            3 => LossPattern::KeepFirst,
-            _ => LossPattern::KeepWithChance(rng.below(PPM) as u32),
+            3 => LossPattern::KeepPrefix,
+            _ => LossPattern::KeepWithChance(rng.below(PPM_CERTAIN) as u32),
         }
     }
 
-    /// For each of `count` items whether it is kept.
-    fn choose(self, rng: &mut Rng, count: usize) -> Vec<bool> {
+    /// Returns, for each of `count` items, whether it is kept.
+    fn choose_kept(self, rng: &mut Rng, count: usize) -> Vec<bool> {
         let kept_count = match self {
             LossPattern::LoseAll => 0,
             LossPattern::KeepAll => count as u64,
-            LossPattern::KeepFirst => rng.below(count as u64 + 1),
+            LossPattern::KeepPrefix => rng.below(count as u64 + 1),
             LossPattern::KeepWithChance(chance) => {
                 return (0..count).map(|_| rng.chance_ppm(chance)).collect();
             }
         };
-        (0..count as u64).map(|at| at < kept_count).collect()
+        (0..count as u64).map(|index| index < kept_count).collect()
     }
 }

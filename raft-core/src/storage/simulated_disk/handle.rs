@@ -1,11 +1,14 @@
 //! Implements [`Disk`] for a simulated process. Every operation fails once that process has ended.
+//!
+//! Fields named `live` hold the directory tree or the file contents as a running process sees
+//! them, including changes that are not synced yet.
 
 use std::io;
 use std::sync::{MutexGuard, PoisonError};
 
 use super::contents::{File, SECTOR_BYTES};
-use super::names::{Change, folder, not_found_error};
 use super::state::{Failure, State, disk_full_error};
+use super::tree::{Change, not_found_error, parent_dir};
 use super::{OpKind, SimulatedDisk};
 use crate::storage::disk::{Disk, DiskFile};
 
@@ -33,7 +36,7 @@ impl SimulatedDisk {
     }
 
     fn open_inode(&self, state: &mut State, process: u64, inode: u64) -> Box<dyn DiskFile> {
-        state.file(inode).handles += 1;
+        state.file(inode).open_handle_count += 1;
         Box::new(OpenFile { disk: self.clone(), process, inode })
     }
 }
@@ -42,13 +45,13 @@ impl Disk for SimulatedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         let (mut state, process) = self.state_and_process();
         state.begin_op(process, OpKind::Create, path)?;
-        state.live.check_folder_of(path)?;
-        if state.live.names.contains_key(path) || state.live.dirs.contains(path) {
+        state.live.check_parent_exists(path)?;
+        if state.live.inode_by_path.contains_key(path) || state.live.dirs.contains(path) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} exists")));
         }
-        state.check_room(path)?;
-        let inode = state.new_file(File::new(path));
-        state.change(Change::Link { path: path.to_owned(), inode });
+        state.check_free_space(path)?;
+        let inode = state.insert_file(File::new(path));
+        state.apply_change(Change::Link { path: path.to_owned(), inode });
         Ok(self.open_inode(&mut state, process, inode))
     }
 
@@ -63,11 +66,11 @@ impl Disk for SimulatedDisk {
         let (mut state, process) = self.state_and_process();
         state.begin_op(process, OpKind::Rename, from)?;
         let inode = state.live.inode(from)?;
-        state.live.check_folder_of(to)?;
-        assert_eq!(folder(from), folder(to), "a rename stays in its folder");
-        state.check_room(to)?;
+        state.live.check_parent_exists(to)?;
+        assert_eq!(parent_dir(from), parent_dir(to), "a rename must stay in its folder");
+        state.check_free_space(to)?;
         state.file(inode).path = to.into();
-        state.change(Change::Rename { from: from.to_owned(), to: to.to_owned(), inode });
+        state.apply_change(Change::Rename { from: from.to_owned(), to: to.to_owned(), inode });
         Ok(())
     }
 
@@ -75,7 +78,7 @@ impl Disk for SimulatedDisk {
         let (mut state, process) = self.state_and_process();
         state.begin_op(process, OpKind::Remove, path)?;
         state.live.inode(path)?;
-        state.change(Change::Unlink { path: path.to_owned() });
+        state.apply_change(Change::Unlink { path: path.to_owned() });
         Ok(())
     }
 
@@ -84,12 +87,12 @@ impl Disk for SimulatedDisk {
         state.check_running(process)?;
         state.check_planned_faults(OpKind::Read)?;
         let tree = &state.live;
-        let in_dir = tree.names.keys().chain(&tree.dirs).filter(|path| {
-            // The data directory itself is in no folder.
-            !path.is_empty() && folder(path) == dir
+        let paths_in_dir = tree.inode_by_path.keys().chain(&tree.dirs).filter(|path| {
+            // Skip the data directory itself, whose path is empty.
+            !path.is_empty() && parent_dir(path) == dir
         });
         let mut names: Vec<String> =
-            in_dir.map(|path| path.rsplit('/').next().unwrap_or(path).to_owned()).collect();
+            paths_in_dir.map(|path| path.rsplit('/').next().unwrap_or(path).to_owned()).collect();
         names.sort();
         Ok(names)
     }
@@ -100,9 +103,9 @@ impl Disk for SimulatedDisk {
             return state.check_running(process);
         }
         state.begin_op(process, OpKind::CreateDir, dir)?;
-        state.live.check_folder_of(dir)?;
-        state.check_room(dir)?;
-        state.change(Change::MakeDir { path: dir.to_owned() });
+        state.live.check_parent_exists(dir)?;
+        state.check_free_space(dir)?;
+        state.apply_change(Change::MakeDir { path: dir.to_owned() });
         Ok(())
     }
 
@@ -119,14 +122,14 @@ impl Disk for SimulatedDisk {
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
         let (mut state, process) = self.state_and_process();
         state.check_running(process)?;
-        if let Some((_, holder)) = state.locks.get(path) {
-            return Err(io::Error::new(io::ErrorKind::WouldBlock, holder.clone()));
+        if let Some((_, holder_note)) = state.locks.get(path) {
+            return Err(io::Error::new(io::ErrorKind::WouldBlock, holder_note.clone()));
         }
         state.locks.insert(path.to_owned(), (process, note.trim().to_owned()));
         Ok(Box::new(Lock { disk: self.clone(), process, path: path.to_owned() }))
     }
 
-    fn describe(&self, path: &str) -> String {
+    fn display_path(&self, path: &str) -> String {
         path.to_owned()
     }
 }
@@ -149,22 +152,25 @@ impl DiskFile for OpenFile {
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         let write =
             |file: &mut File, byte_count: u64| file.write(offset, &data[..byte_count as usize]);
-        self.write(offset, data.len() as u64, write)
+        self.write_with_faults(offset, data.len() as u64, write)
     }
 
     fn write_zeroes(&mut self, offset: u64, bytes: u64) -> io::Result<()> {
-        self.write(offset, bytes, |file, byte_count| file.write_zeroes(offset, byte_count))
+        self.write_with_faults(offset, bytes, |file, byte_count| {
+            file.write_zeroes(offset, byte_count)
+        })
     }
 
     fn sync(&mut self) -> io::Result<()> {
         let shared = &self.disk.shared;
         let mut state = self.disk.state();
-        if state.hold_syncs && state.is_running(self.process) {
+        if state.is_holding_syncs && state.is_running(self.process) {
             let path = state.file(self.inode).path.clone();
             state.held_syncs.push(path);
-            shared.changed.notify_all();
-            while state.hold_syncs {
-                state = shared.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            shared.held_syncs_changed.notify_all();
+            while state.is_holding_syncs {
+                state =
+                    shared.held_syncs_changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
         }
         // Check the process before using the file: the files of a process that has ended might no
@@ -192,7 +198,12 @@ impl DiskFile for OpenFile {
 impl OpenFile {
     /// Carries out a write of `len` bytes. The closure `write` is called with the number of bytes
     /// that are really written: fewer if the write fails halfway, or if the disk is full.
-    fn write(&self, offset: u64, len: u64, write: impl FnOnce(&mut File, u64)) -> io::Result<()> {
+    fn write_with_faults(
+        &self,
+        offset: u64,
+        len: u64,
+        write: impl FnOnce(&mut File, u64),
+    ) -> io::Result<()> {
         let mut state = self.disk.state();
         state.check_running(self.process)?;
         let path = state.file(self.inode).path.clone();
@@ -200,16 +211,17 @@ impl OpenFile {
         let end = offset.checked_add(len).filter(|end| *end <= FILE_BYTES_MAX);
         let Some(end) = end else { return Err(io::Error::from(io::ErrorKind::FileTooLarge)) };
         state.check_planned_faults(OpKind::Write)?;
-        if state.fault_is_due(OpKind::Write, Failure::Partial) {
-            let sectors = len.div_ceil(SECTOR_BYTES as u64);
-            let written_bytes = state.random.fault.below(sectors.max(1)) * SECTOR_BYTES as u64;
+        if state.count_down_faults(OpKind::Write, Failure::PartialWrite) {
+            let sector_count = len.div_ceil(SECTOR_BYTES as u64);
+            let written_bytes = state.rngs.fault.below(sector_count.max(1)) * SECTOR_BYTES as u64;
             write(state.file(self.inode), written_bytes);
             return Err(io::Error::other("input/output error: the rest of a write failed"));
         }
-        let growth = if len == 0 { 0 } else { end.saturating_sub(state.file(self.inode).live.len) };
-        let missing_bytes = state.use_free_bytes(&path, growth);
-        write(state.file(self.inode), len.saturating_sub(missing_bytes));
-        if missing_bytes == 0 { Ok(()) } else { Err(disk_full_error()) }
+        let growth_bytes =
+            if len == 0 { 0 } else { end.saturating_sub(state.file(self.inode).live.len) };
+        let unwritten_bytes = state.use_free_bytes(&path, growth_bytes);
+        write(state.file(self.inode), len.saturating_sub(unwritten_bytes));
+        if unwritten_bytes == 0 { Ok(()) } else { Err(disk_full_error()) }
     }
 }
 
@@ -219,8 +231,8 @@ impl Drop for OpenFile {
         // The files of a process were closed when it ended.
         if state.is_running(self.process) {
             let file = state.file(self.inode);
-            file.handles -= 1;
-            if file.handles == 0 {
+            file.open_handle_count -= 1;
+            if file.open_handle_count == 0 {
                 state.free_unreachable();
             }
         }

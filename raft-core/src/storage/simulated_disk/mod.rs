@@ -1,43 +1,47 @@
 //! A disk in memory, for tests and simulation. A test can crash the disk at any time, and the disk
 //! might then lose anything that was not made durable by `sync` and `sync_dir`.
 //!
-//! For file contents and for directory entries (*names*) it keeps two states: what a process sees,
-//! and what is durable. It can crash with random data loss ([`SimulatedDisk::crash`]), or return
-//! copies of itself in the states that could result from a crash at this moment
-//! ([`SimulatedDisk::crash_images`]). It can stop after any operation, fail operations, block
-//! syncs, become full, and change stored bytes. The same seed and the same calls give the same
-//! bytes. It uses no clock, and waits only in a sync that a test blocks.
+//! For file contents and for directory entries (*names*), the disk keeps two states: the *live*
+//! state, which a process sees, and the durable state. The disk can crash with random data loss
+//! ([`SimulatedDisk::crash`]). It can also return *crash images*: copies of itself in the states
+//! that could result from a crash at this moment ([`SimulatedDisk::crash_images`]).
+//!
+//! The disk can stop after any operation, fail operations, block syncs, become full, and change
+//! stored bytes. The same seed and the same calls give the same bytes. The disk uses no clock,
+//! and waits only in a sync that a test blocks.
+//!
+//! The submodules:
 //!
 //! ```text
-//! contents   bytes, and which of them are durable       crash    a random crash
-//! names      names, and which of them are durable       images   the disks a crash may leave
-//! handle     the operations of a process                rot      stored bytes that change
-//! state      the whole state of the disk                rng      the source of randomness
+//! contents   bytes, and which of them are durable       crash     a random crash
+//! tree       names, and which of them are durable       images    the disks a crash may leave
+//! handle     the operations of a process                bit_rot   damage to stored bytes
+//! state      the whole state of the disk                rng       the source of randomness
 //! ```
 
+mod bit_rot;
 mod contents;
 mod crash;
 mod handle;
 mod images;
-mod names;
 pub mod rng;
-mod rot;
 mod state;
+mod tree;
 
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+pub use self::bit_rot::{BitRot, DamagedFile, FileEncoding, FileKind};
 pub use self::contents::SECTOR_BYTES;
 pub use self::crash::{Crash, CrashEffects};
 pub use self::images::Unsynced;
-use self::names::Tree;
-pub use self::rot::{DamagedFile, FileEncoding, FileKind, Rot};
 use self::state::{Failure, State};
+use self::tree::Tree;
 use super::disk::Disk;
 
 /// The disk. Clones refer to the same disk. When it is used directly as a [`Disk`], its operations
-/// belong to the newest simulated process. [`SimulatedDisk::handle`] returns a `Disk` that is bound
-/// to one specific process.
+/// belong to the newest simulated process. [`SimulatedDisk::start_process`] returns a `Disk` that
+/// is bound to one specific process.
 #[derive(Clone, Default)]
 pub struct SimulatedDisk {
     shared: Arc<Shared>,
@@ -49,7 +53,7 @@ pub struct SimulatedDisk {
 struct Shared {
     state: Mutex<State>,
     /// Notified when a sync starts to wait, and when syncs are released.
-    changed: Condvar,
+    held_syncs_changed: Condvar,
 }
 
 /// The kinds of operations on a disk. Each can be made to fail.
@@ -73,10 +77,11 @@ pub enum OpKind {
     SyncDir,
 }
 
-/// An operation that changes the disk, as it is logged. Prints as `17 write wal/1.log 4096+512`.
+/// A logged operation that changes the disk. Prints as `17 write wal/1.log 4096+512`: the number,
+/// the kind, the path and, for a write, the offset and length.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Op {
-    /// Counts from 1.
+    /// The sequence number of the operation, counted from 1.
     pub number: u64,
     /// Its kind.
     pub kind: OpKind,
@@ -92,14 +97,14 @@ impl SimulatedDisk {
     /// An empty disk whose random decisions all come from this seed. [`SimulatedDisk::default`] has
     /// seed 0.
     pub fn new(seed: u64) -> SimulatedDisk {
-        SimulatedDisk::with(State::new(seed))
+        SimulatedDisk::from_state(State::new(seed))
     }
 
     /// Starts a simulated process and returns its handle to the disk. The handle works until the
-    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::end_processes`] or [`SimulatedDisk::wipe`].
+    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::close_files_and_unlock`] or [`SimulatedDisk::wipe`].
     /// From then on every call fails, also on open files, and the locks of the process are free.
     /// Several processes may run at once.
-    pub fn handle(&self) -> Arc<dyn Disk> {
+    pub fn start_process(&self) -> Arc<dyn Disk> {
         let mut state = self.state();
         state.newest_process += 1;
         let process = Some(state.newest_process);
@@ -115,8 +120,8 @@ impl SimulatedDisk {
 
     /// Ends the processes on this disk. The machine and its cache are not affected, so nothing is
     /// lost.
-    pub fn end_processes(&self) {
-        self.state().end_processes();
+    pub fn close_files_and_unlock(&self) {
+        self.state().close_files_and_unlock();
     }
 
     /// Removes everything, durably, and ends the processes on this disk. Faults that are planned
@@ -125,7 +130,7 @@ impl SimulatedDisk {
         let mut state = self.state();
         state.unsynced_changes.clear();
         (state.live, state.durable) = (Tree::default(), Tree::default());
-        state.end_processes();
+        state.close_files_and_unlock();
     }
 
     /// Everything that a crash could lose now, in a fixed order.
@@ -138,7 +143,7 @@ impl SimulatedDisk {
     /// does not change. The copy has no faults, locks or processes, and counts its operations from
     /// 1.
     pub fn crash_image(&self, survives: impl FnMut(&Unsynced) -> bool) -> SimulatedDisk {
-        SimulatedDisk::with(self.state().image(survives))
+        SimulatedDisk::from_state(self.state().crash_image(survives))
     }
 
     /// A copy of this disk after a crash that loses everything that is not durable.
@@ -151,31 +156,33 @@ impl SimulatedDisk {
         self.crash_image(|_| true)
     }
 
-    /// The disks that a crash could leave now, each with the items of [`SimulatedDisk::unsynced`]
-    /// that survived. With at most 8 items there is one disk for each subset of them. With more
-    /// items, the disks are those in which exactly one item survives, exactly one item is lost, or
-    /// a prefix of the items survives.
+    /// Returns crash images for the different ways in which a crash could end now. Each image comes
+    /// with the items of [`SimulatedDisk::unsynced`] that survived in it.
+    ///
+    /// If at most 8 items are unsynced, there is an image for every subset of them. With more
+    /// items, only these cases are covered: one item survives, one item is lost, or the first few
+    /// items survive.
     pub fn crash_images(&self) -> Vec<(Vec<Unsynced>, SimulatedDisk)> {
         self.state()
-            .images()
+            .crash_images()
             .into_iter()
-            .map(|(kept, state)| (kept, SimulatedDisk::with(state)))
+            .map(|(kept, state)| (kept, SimulatedDisk::from_state(state)))
             .collect()
     }
 
     // Faults.
 
-    /// The running processes may carry out this many more operations that change the disk. After
-    /// that every call fails, even to read, as if the machine had stopped. Passing `None` or ending
+    /// Lets the running processes carry out this many more operations that change the disk. After
+    /// that every call fails, even a read, as if the machine had stopped. Passing `None` or ending
     /// the processes removes this limit.
     pub fn stop_after_ops(&self, operations: Option<u64>) {
         let mut state = self.state();
-        (state.ops_left, state.has_stopped) = (operations, false);
+        (state.ops_left, state.has_hit_op_limit) = (operations, false);
     }
 
     /// Whether a call has failed because of [`SimulatedDisk::stop_after_ops`].
     pub fn has_stopped(&self) -> bool {
-        self.state().has_stopped
+        self.state().has_hit_op_limit
     }
 
     /// Makes the `nth` operation of this kind from now on (1 is the next) fail once, with an
@@ -184,7 +191,7 @@ impl SimulatedDisk {
     /// After a failed sync the unsynced bytes can still be read, but no later sync writes them.
     /// Linux behaves like that.
     pub fn fail_nth(&self, kind: OpKind, nth: u64) {
-        self.state().plan_fault(kind, Failure::Error, nth);
+        self.state().plan_fault(kind, Failure::IoError, nth);
     }
 
     /// Like [`SimulatedDisk::fail_nth`], with the error of a full disk. With thin provisioning or
@@ -193,51 +200,53 @@ impl SimulatedDisk {
         self.state().plan_fault(kind, Failure::NoSpace, nth);
     }
 
-    /// Like [`SimulatedDisk::fail_nth`], for a write that fails halfway: a random number of its
-    /// first sectors are written.
+    /// Like [`SimulatedDisk::fail_nth`], for a write that fails halfway: it writes a random number
+    /// of sectors from the start of its data, and then fails.
     pub fn tear_nth_write(&self, nth: u64) {
-        self.state().plan_fault(OpKind::Write, Failure::Partial, nth);
+        self.state().plan_fault(OpKind::Write, Failure::PartialWrite, nth);
     }
 
     /// Sets how many bytes are free; `None`: no limit. If a write needs more, the part that fits is
-    /// written, and the write fails with `StorageFull`. With no byte left, no file, name or folder
-    /// can be created either. Removing files frees nothing, as if other programs used the space at
-    /// once.
+    /// written, and the write fails with `StorageFull`. When 0 bytes are free, creating a file, a
+    /// name or a folder fails too. Removing files frees nothing, as if other programs took the
+    /// space immediately.
     pub fn set_free_bytes(&self, bytes: Option<u64>) {
         self.state().free_bytes = bytes;
     }
 
     /// Lets some files be created and grow even when the disk is full (see
-    /// [`SimulatedDisk::set_free_bytes`]). `FileKind::Snapshot` exempts snapshots; any other kind
-    /// exempts all files except snapshots.
+    /// [`SimulatedDisk::set_free_bytes`]). There are only two groups of files:
+    /// `FileKind::Snapshot` exempts the snapshots, and `FileKind::Wal` or `FileKind::Meta` exempts
+    /// all the other files. `None` ends the exemption.
     pub fn exempt_from_space_limit(&self, kind: Option<FileKind>) {
         self.state().exempt_kind = kind;
     }
 
     /// From now on every sync of a file waits until [`SimulatedDisk::release_syncs`].
     pub fn hold_syncs(&self) {
-        self.state().hold_syncs = true;
+        self.state().is_holding_syncs = true;
     }
 
     /// Ends the effect of [`SimulatedDisk::hold_syncs`]: waiting syncs continue.
     pub fn release_syncs(&self) {
         let mut state = self.state();
-        state.hold_syncs = false;
+        state.is_holding_syncs = false;
         state.held_syncs.clear();
-        self.shared.changed.notify_all();
+        self.shared.held_syncs_changed.notify_all();
     }
 
     /// Waits until [`SimulatedDisk::hold_syncs`] has blocked the sync of a file whose path ends
-    /// with `path_end`.
-    pub fn wait_for_held_sync(&self, path_end: &str) {
+    /// with `path_suffix`.
+    pub fn wait_for_held_sync(&self, path_suffix: &str) {
         let mut state = self.state();
-        while !state.held_syncs.iter().any(|path| path.ends_with(path_end)) {
-            state = self.shared.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        while !state.held_syncs.iter().any(|path| path.ends_with(path_suffix)) {
+            state =
+                self.shared.held_syncs_changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
     /// Cancels all planned faults, and removes the limit on free bytes. Damaged files stay damaged.
-    pub fn heal(&self) {
+    pub fn clear_faults(&self) {
         let mut state = self.state();
         state.planned_faults.clear();
         state.free_bytes = None;
@@ -246,24 +255,26 @@ impl SimulatedDisk {
 
     // Changes from outside the simulated processes. They do not count as operations.
 
-    /// Damages a random file of this kind. At its next start the node must report the damage, or
-    /// recover without the file. Returns `None` if there is no suitable file. Only durable names
-    /// and bytes are changed, and never in a file that is damaged already. The last batch of the
-    /// log is never erased, because recovery could not distinguish that from a batch that was never
-    /// written.
-    pub fn rot(&self, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
-        rot::rot(&mut self.state(), rot, kind)
+    /// Damages a random file of this kind, to test that the node notices. At its next start, the
+    /// node must report the damage or recover without the file. Returns `None` if there is no
+    /// suitable file.
+    ///
+    /// This method changes only durable names and bytes, and skips files that are already damaged.
+    /// It never erases the last batch of records in the write-ahead log, because recovery could not
+    /// distinguish an erased batch from one that was never written.
+    pub fn damage_random_file(&self, rot: BitRot, kind: FileKind) -> Option<DamagedFile> {
+        bit_rot::rot(&mut self.state(), rot, kind)
     }
 
     /// Tells the disk how to decode its files if a process encrypts them. This is needed because
-    /// [`SimulatedDisk::rot`] has to read the log.
+    /// [`SimulatedDisk::damage_random_file`] has to read the write-ahead log.
     pub fn set_file_encoding(&self, encoding: FileEncoding) {
         self.state().file_encoding = encoding;
     }
 
     /// Creates a durable file, replacing any file with this name.
-    pub fn put(&self, path: &str, contents: &[u8]) {
-        self.state().put(path, contents);
+    pub fn put_file(&self, path: &str, contents: &[u8]) {
+        self.state().put_durable_file(path, contents);
     }
 
     /// Changes bytes that are durable.
@@ -272,7 +283,7 @@ impl SimulatedDisk {
     ///
     /// When the file does not exist or is too short, or when the bytes are not durable.
     pub fn overwrite(&self, path: &str, offset: u64, bytes: &[u8]) {
-        self.state().live_file(path).overwrite(offset, bytes);
+        self.state().live_file(path).overwrite_durable(offset, bytes);
     }
 
     /// Flips one bit, counted from the start of the file. Panics like [`SimulatedDisk::overwrite`].
@@ -281,50 +292,51 @@ impl SimulatedDisk {
         let mut byte = [0];
         let file = state.live_file(path);
         file.live.read(bit / 8, &mut byte);
-        file.overwrite(bit / 8, &[byte[0] ^ 1 << (bit % 8)]);
+        file.overwrite_durable(bit / 8, &[byte[0] ^ 1 << (bit % 8)]);
     }
 
     /// Truncates a file, durably.
-    pub fn cut(&self, path: &str, len: u64) {
-        self.state().live_file(path).cut(len);
+    pub fn truncate(&self, path: &str, len: u64) {
+        self.state().live_file(path).truncate(len);
     }
 
     // Inspection.
 
     /// How many operations that change the disk were started, including those that were made to
     /// fail.
-    pub fn ops(&self) -> u64 {
-        self.state().ops
+    pub fn op_count(&self) -> u64 {
+        self.state().op_count
     }
 
     /// The newest operations, oldest first (at most 100).
-    pub fn log(&self) -> Vec<Op> {
-        self.state().log.iter().cloned().collect()
+    pub fn recent_ops(&self) -> Vec<Op> {
+        self.state().recent_ops.iter().cloned().collect()
     }
 
     /// The paths of all files, sorted.
     pub fn paths(&self) -> Vec<String> {
-        self.state().live.names.keys().cloned().collect()
+        self.state().live.inode_by_path.keys().cloned().collect()
     }
 
-    /// The files of this kind that are durable, undamaged and shorter than `shorter_than`. Sorted.
+    /// The files of this kind that are durable, undamaged and shorter than `shorter_than` bytes,
+    /// sorted by path.
     pub fn intact_files(&self, kind: FileKind, shorter_than: u64) -> Vec<String> {
-        rot::intact_files(&self.state(), kind, shorter_than)
+        bit_rot::intact_files(&self.state(), kind, shorter_than)
     }
 
     /// The contents of a file as a process sees them; `None` when it does not exist.
     pub fn contents(&self, path: &str) -> Option<Vec<u8>> {
         let state = self.state();
-        let live = &state.files[state.live.names.get(path)?].live;
+        let live = &state.files[state.live.inode_by_path.get(path)?].live;
         let mut bytes = vec![0; usize::try_from(live.len).expect("the file fits in memory")];
         live.read(0, &mut bytes);
         Some(bytes)
     }
 
     /// The number of files that have a name, and their total size in bytes.
-    pub fn used(&self) -> (usize, u64) {
+    pub fn file_count_and_bytes(&self) -> (usize, u64) {
         let state = self.state();
-        let names = &state.live.names;
+        let names = &state.live.inode_by_path;
         (names.len(), names.values().map(|inode| state.files[inode].live.len).sum())
     }
 
@@ -334,7 +346,7 @@ impl SimulatedDisk {
         self.state().digest()
     }
 
-    fn with(state: State) -> SimulatedDisk {
+    fn from_state(state: State) -> SimulatedDisk {
         SimulatedDisk {
             shared: Arc::new(Shared { state: Mutex::new(state), ..Shared::default() }),
             process: None,
@@ -375,7 +387,7 @@ mod tests {
     #[test]
     fn files_without_name_or_handle_are_freed() {
         let disk = SimulatedDisk::default();
-        disk.put("a", &[1; 512]);
+        disk.put_file("a", &[1; 512]);
         let open_file = disk.open("a").unwrap();
         disk.remove("a").unwrap();
         disk.sync_dir("").unwrap();

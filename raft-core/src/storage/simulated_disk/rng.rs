@@ -1,8 +1,8 @@
 //! The only source of random numbers in a simulation: a small generator with independent streams.
 //!
 //! A run has one root seed. Every subsystem (network, each disk, each clock, the scheduler ...)
-//! draws from its own stream, which has a name and a number. An additional draw in one stream does
-//! not change the others.
+//! draws from its own stream, which is identified by a name and a number. Drawing one more random
+//! value from one stream does not change the values of the other streams.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -23,10 +23,10 @@ impl Rng {
         Rng { state }
     }
 
-    /// The stream of the subsystem `name` in the run with the seed `root`. `number` distinguishes
-    /// subsystems with the same name, such as several disks.
-    pub fn stream(root: u64, name: &str, number: u64) -> Rng {
-        let mut z = root ^ number.wrapping_mul(0xd6e8_feb8_6659_fd93);
+    /// The stream of the subsystem `name` in the run with the seed `root_seed`. `number`
+    /// distinguishes subsystems with the same name, such as several disks.
+    pub fn stream(root_seed: u64, name: &str, number: u64) -> Rng {
+        let mut z = root_seed ^ number.wrapping_mul(0xd6e8_feb8_6659_fd93);
         for byte in name.bytes() {
             z = split_mix(&mut z) ^ u64::from(byte);
         }
@@ -56,8 +56,8 @@ impl Rng {
 
     /// True with a probability of `ppm` parts per million.
     pub fn chance_ppm(&mut self, ppm: u32) -> bool {
-        // Nothing is drawn for a chance of 0, so a disabled fault does not affect the later
-        // numbers.
+        // A chance of 0 consumes no random number, so a disabled fault does not shift the numbers
+        // that this stream returns later.
         0 < ppm && self.below(1_000_000) < u64::from(ppm)
     }
 
@@ -74,9 +74,9 @@ impl Rng {
     /// A number from `low` to `high`, drawn so that each order of magnitude is equally likely.
     pub fn log_uniform(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "`low` must not exceed `high`");
-        let (from, to) = (((low + 1) as f64).ln(), ((high + 1) as f64).ln());
-        let at = from + (to - from) * self.fraction();
-        (at.exp() as u64 - 1).clamp(low, high)
+        let (ln_low, ln_high) = (((low + 1) as f64).ln(), ((high + 1) as f64).ln());
+        let exponent = ln_low + (ln_high - ln_low) * self.fraction();
+        (exponent.exp() as u64 - 1).clamp(low, high)
     }
 
     /// A duration from `low` to `high`, uniform, in whole nanoseconds.
@@ -112,12 +112,12 @@ mod tests {
     #[test]
     fn draws_cover_their_range_and_stay_in_it() {
         let mut rng = Rng::new(1);
-        let mut seen = [0; 3];
+        let mut counts = [0; 3];
         for _ in 0..300 {
-            seen[rng.below(3) as usize] += 1;
+            counts[rng.below(3) as usize] += 1;
             assert!((5..=500).contains(&rng.log_uniform(5, 500)));
         }
-        assert!(seen.iter().all(|count| 50 < *count), "{seen:?}");
+        assert!(counts.iter().all(|count| 50 < *count), "{counts:?}");
         let hits = (0..10_000).filter(|_| rng.chance_ppm(250_000)).count();
         assert!((2200..2800).contains(&hits), "{hits}");
         assert!(!rng.chance_ppm(0) && rng.chance_ppm(1_000_000));

@@ -1,5 +1,5 @@
-//! The whole state of a disk, and the small steps that change it. The operations of a process are
-//! in `handle.rs`, crashes in `crash.rs` and `images.rs`.
+//! The whole state of a simulated disk, and the helpers that change it. `handle.rs` implements the
+//! file operations that a simulated process calls. `crash.rs` and `images.rs` implement crashes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use twox_hash::XxHash64;
 
 use super::contents::File;
-use super::names::{Change, Tree, folder};
 use super::rng::Rng;
+use super::tree::{Change, Tree, parent_dir};
 use super::{FileEncoding, FileKind, Op, OpKind};
 
 pub(super) struct State {
@@ -24,31 +24,35 @@ pub(super) struct State {
     pub(super) durable: Tree,
     /// The changes that were applied to `live` but not yet to `durable`, oldest first.
     pub(super) unsynced_changes: Vec<Change>,
-    /// The newest process; the first is number 1.
+    /// The number of the newest process. Processes are numbered from 1.
     pub(super) newest_process: u64,
-    /// Processes up to this one have ended.
+    /// All processes up to and including this number have ended.
     last_ended_process: u64,
-    /// By path of the lock file: the process that holds the lock, and the note that it has left for
-    /// others who try to lock it.
+    /// Maps the path of each locked file to the process that holds the lock, and to a note for
+    /// other processes that try to take the lock.
     pub(super) locks: BTreeMap<String, (u64, String)>,
     /// How many more operations may change the disk; `None`: no limit.
     pub(super) ops_left: Option<u64>,
     /// Whether a call has failed because `ops_left` was 0.
-    pub(super) has_stopped: bool,
+    pub(super) has_hit_op_limit: bool,
     pub(super) planned_faults: Vec<PlannedFault>,
     /// How many bytes are free; `None`: no limit.
     pub(super) free_bytes: Option<u64>,
-    /// Which files are exempt from the `free_bytes` limit: snapshots (`FileKind::Snapshot`), or all
-    /// other files (any other kind).
+    /// Lets some files grow even on a full disk. The disk tells only two groups of files apart:
+    ///
+    /// - `Some(FileKind::Snapshot)`: snapshots ignore the `free_bytes` limit.
+    /// - `Some` of another kind: all files that are not snapshots ignore the limit.
+    /// - `None`: the limit applies to all files.
     pub(super) exempt_kind: Option<FileKind>,
-    pub(super) hold_syncs: bool,
-    /// The files whose syncs wait because of `hold_syncs`.
+    /// Whether syncs are made to wait, as on a disk that has stalled.
+    pub(super) is_holding_syncs: bool,
+    /// The files whose syncs wait because of `is_holding_syncs`.
     pub(super) held_syncs: Vec<Arc<str>>,
     pub(super) file_encoding: FileEncoding,
-    pub(super) random: RandomStreams,
+    pub(super) rngs: RandomStreams,
     /// How many operations that change the disk were started.
-    pub(super) ops: u64,
-    pub(super) log: VecDeque<Op>,
+    pub(super) op_count: u64,
+    pub(super) recent_ops: VecDeque<Op>,
     /// A digest of the operations so far.
     ops_digest: u64,
 }
@@ -58,29 +62,30 @@ pub(super) struct State {
 pub(super) struct RandomStreams {
     pub(super) crash: Rng,
     pub(super) fault: Rng,
+    /// For bit rot: damage to data that is already stored.
     pub(super) rot: Rng,
 }
 
 /// How an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// With an IO error, before anything is done.
-    Error,
-    /// With an IO error, after a part of the write is done.
-    Partial,
-    /// Because the disk is full.
+    /// The operation returns an IO error and has no effect.
+    IoError,
+    /// The operation writes a part of its data, and then returns an IO error.
+    PartialWrite,
+    /// The operation reports that the disk is full.
     NoSpace,
 }
 
 pub(super) struct PlannedFault {
     kind: OpKind,
     failure: Failure,
-    /// Which operation of this kind fails; 1 is the next.
-    nth: u64,
+    /// Which of the coming operations of this kind fails: 1 is the next one, 2 the one after it.
+    countdown: u64,
 }
 
-/// The maximum number of operations kept in `State::log`.
-const LOG_OPS_MAX: usize = 100;
+/// The maximum number of operations kept in `State::recent_ops`.
+const RECENT_OPS_MAX: usize = 100;
 
 impl State {
     pub(super) fn new(seed: u64) -> State {
@@ -95,28 +100,28 @@ impl State {
             last_ended_process: 0,
             locks: BTreeMap::new(),
             ops_left: None,
-            has_stopped: false,
+            has_hit_op_limit: false,
             planned_faults: Vec::new(),
             free_bytes: None,
             exempt_kind: None,
-            hold_syncs: false,
+            is_holding_syncs: false,
             held_syncs: Vec::new(),
             file_encoding: FileEncoding::default(),
-            random: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },
-            ops: 0,
-            log: VecDeque::new(),
+            rngs: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },
+            op_count: 0,
+            recent_ops: VecDeque::new(),
             ops_digest: 0,
         }
     }
 
     /// Ends every process: closes its files and releases its locks.
-    pub(super) fn end_processes(&mut self) {
+    pub(super) fn close_files_and_unlock(&mut self) {
         self.last_ended_process = self.newest_process;
         self.newest_process += 1;
         self.locks.clear();
-        (self.ops_left, self.has_stopped) = (None, false);
+        (self.ops_left, self.has_hit_op_limit) = (None, false);
         for file in self.files.values_mut() {
-            file.handles = 0;
+            file.open_handle_count = 0;
         }
         self.free_unreachable();
     }
@@ -128,9 +133,9 @@ impl State {
     /// Fails if this process has ended, or no more operations are allowed.
     pub(super) fn check_running(&mut self, process: u64) -> io::Result<()> {
         if self.ops_left == Some(0) {
-            self.has_stopped = true;
+            self.has_hit_op_limit = true;
         }
-        if self.has_stopped || !self.is_running(process) {
+        if self.has_hit_op_limit || !self.is_running(process) {
             Err(process_ended_error())
         } else {
             Ok(())
@@ -157,48 +162,48 @@ impl State {
         if let Some(left) = &mut self.ops_left {
             *left -= 1;
         }
-        self.ops += 1;
-        if self.log.len() == LOG_OPS_MAX {
-            self.log.pop_front();
+        self.op_count += 1;
+        if self.recent_ops.len() == RECENT_OPS_MAX {
+            self.recent_ops.pop_front();
         }
-        let numbers = offset.rotate_left(24) ^ (bytes << 3) ^ kind as u64;
-        self.ops_digest = XxHash64::oneshot(self.ops_digest ^ numbers, path.as_bytes());
-        self.log.push_back(Op { number: self.ops, kind, path, offset, bytes });
+        let packed_fields = offset.rotate_left(24) ^ (bytes << 3) ^ kind as u64;
+        self.ops_digest = XxHash64::oneshot(self.ops_digest ^ packed_fields, path.as_bytes());
+        self.recent_ops.push_back(Op { number: self.op_count, kind, path, offset, bytes });
         Ok(())
     }
 
-    pub(super) fn plan_fault(&mut self, kind: OpKind, failure: Failure, nth: u64) {
-        assert!(0 < nth, "the next operation is number 1");
-        self.planned_faults.push(PlannedFault { kind, failure, nth });
+    pub(super) fn plan_fault(&mut self, kind: OpKind, failure: Failure, countdown: u64) {
+        assert!(0 < countdown, "the next operation is number 1");
+        self.planned_faults.push(PlannedFault { kind, failure, countdown });
     }
 
     /// Fails if a fault was planned for this operation.
     pub(super) fn check_planned_faults(&mut self, kind: OpKind) -> io::Result<()> {
-        if self.fault_is_due(kind, Failure::NoSpace) {
+        if self.count_down_faults(kind, Failure::NoSpace) {
             return Err(disk_full_error());
         }
-        match self.fault_is_due(kind, Failure::Error) {
+        match self.count_down_faults(kind, Failure::IoError) {
             true => Err(io::Error::other(format!("input/output error: {kind:?} failed"))),
             false => Ok(()),
         }
     }
 
     /// Counts down the planned faults that match `kind` and `failure`. Returns whether one is due.
-    pub(super) fn fault_is_due(&mut self, kind: OpKind, failure: Failure) -> bool {
-        let mut fails = false;
+    pub(super) fn count_down_faults(&mut self, kind: OpKind, failure: Failure) -> bool {
+        let mut is_due = false;
         self.planned_faults.retain_mut(|fault| {
             if (fault.kind, fault.failure) != (kind, failure) {
                 return true;
             }
-            fault.nth -= 1;
-            fails |= fault.nth == 0;
-            0 < fault.nth
+            fault.countdown -= 1;
+            is_due |= fault.countdown == 0;
+            0 < fault.countdown
         });
-        fails
+        is_due
     }
 
-    /// Fails if there is no room for a new name, file or folder.
-    pub(super) fn check_room(&self, path: &str) -> io::Result<()> {
+    /// Fails if the disk is too full to create a directory entry at `path`.
+    pub(super) fn check_free_space(&self, path: &str) -> io::Result<()> {
         if self.free_bytes == Some(0) && !self.is_exempt_from_limit(path) {
             Err(disk_full_error())
         } else {
@@ -219,9 +224,9 @@ impl State {
             return 0;
         }
         let Some(free_bytes) = &mut self.free_bytes else { return 0 };
-        let missing = bytes.saturating_sub(*free_bytes);
-        *free_bytes -= bytes - missing;
-        missing
+        let missing_bytes = bytes.saturating_sub(*free_bytes);
+        *free_bytes -= bytes - missing_bytes;
+        missing_bytes
     }
 
     pub(super) fn file(&mut self, inode: u64) -> &mut File {
@@ -229,30 +234,31 @@ impl State {
     }
 
     pub(super) fn live_file(&mut self, path: &str) -> &mut File {
-        let inode = *self.live.names.get(path).unwrap_or_else(|| panic!("there is no {path}"));
+        let inode =
+            *self.live.inode_by_path.get(path).unwrap_or_else(|| panic!("there is no {path}"));
         self.file(inode)
     }
 
     /// Creates a durable file with these contents, replacing any file with this name.
-    pub(super) fn put(&mut self, path: &str, bytes: &[u8]) {
+    pub(super) fn put_durable_file(&mut self, path: &str, bytes: &[u8]) {
         let mut file = File::new(path);
         file.write(0, bytes);
         file.sync();
-        let inode = self.new_file(file);
+        let inode = self.insert_file(file);
         for tree in [&mut self.live, &mut self.durable] {
-            tree.dirs.insert(folder(path).to_owned());
-            tree.names.insert(path.to_owned(), inode);
+            tree.dirs.insert(parent_dir(path).to_owned());
+            tree.inode_by_path.insert(path.to_owned(), inode);
         }
         self.free_unreachable();
     }
 
-    pub(super) fn new_file(&mut self, file: File) -> u64 {
+    pub(super) fn insert_file(&mut self, file: File) -> u64 {
         self.last_inode += 1;
         self.files.insert(self.last_inode, file);
         self.last_inode
     }
 
-    pub(super) fn change(&mut self, change: Change) {
+    pub(super) fn apply_change(&mut self, change: Change) {
         self.live.apply(&change);
         self.unsynced_changes.push(change);
     }
@@ -260,7 +266,7 @@ impl State {
     pub(super) fn sync_dir(&mut self, dir: &str) {
         let durable = &mut self.durable;
         self.unsynced_changes.retain(|change| {
-            if change.dir() != dir {
+            if change.parent_dir() != dir {
                 return true;
             }
             durable.apply(change);
@@ -269,21 +275,26 @@ impl State {
         self.free_unreachable();
     }
 
-    /// Frees the files that no process has open, and that have no name, neither now nor after any
-    /// possible crash.
+    /// Frees the files that nothing can reach. A file is kept if a process has it open, if it has a
+    /// name, or if a crash could give it a name again.
     pub(super) fn free_unreachable(&mut self) {
-        let reachable = self.reachable();
-        self.files.retain(|inode, file| 0 < file.handles || reachable.binary_search(inode).is_ok());
+        let reachable = self.reachable_inodes();
+        self.files.retain(|inode, file| {
+            0 < file.open_handle_count || reachable.binary_search(inode).is_ok()
+        });
     }
 
-    /// Files that have a name, or may have one after a crash. Sorted, without duplicates.
-    pub(super) fn reachable(&self) -> Vec<u64> {
-        let named = self.live.names.values().chain(self.durable.names.values()).copied();
-        let mut all =
-            Vec::from_iter(named.chain(self.unsynced_changes.iter().filter_map(Change::inode)));
-        all.sort_unstable();
-        all.dedup();
-        all
+    /// The inodes of the files that have a name, or may have one after a crash. The list is sorted
+    /// and has no duplicates.
+    pub(super) fn reachable_inodes(&self) -> Vec<u64> {
+        let named_inodes =
+            self.live.inode_by_path.values().chain(self.durable.inode_by_path.values()).copied();
+        let mut inodes = Vec::from_iter(
+            named_inodes.chain(self.unsynced_changes.iter().filter_map(Change::inode)),
+        );
+        inodes.sort_unstable();
+        inodes.dedup();
+        inodes
     }
 
     pub(super) fn digest(&self) -> u64 {
@@ -293,7 +304,7 @@ impl State {
             for dir in &tree.dirs {
                 digest.write(dir.as_bytes());
             }
-            for (path, inode) in &tree.names {
+            for (path, inode) in &tree.inode_by_path {
                 digest.write(path.as_bytes());
                 digest.write_u64(*inode);
             }
@@ -302,15 +313,15 @@ impl State {
             for number in [*inode, file.live.len, file.durable_len] {
                 digest.write_u64(number);
             }
-            for (sector, bytes) in file.live.sectors_in_use() {
+            for (sector, bytes) in file.live.nonzero_sectors() {
                 digest.write_u64(sector);
                 digest.write(bytes);
             }
-            for (sector, earlier) in file.dirty.iter().chain(file.sync_failed.iter()) {
+            for (sector, earlier_bytes) in file.dirty.iter().chain(file.sync_failed.iter()) {
                 digest.write_u64(sector);
-                digest.write(earlier.as_ref().map_or(&[], |bytes| &bytes[..]));
+                digest.write(earlier_bytes.as_ref().map_or(&[], |bytes| &bytes[..]));
             }
-            for (sector, bytes) in &file.previous_bytes {
+            for (sector, bytes) in &file.overwritten_sectors {
                 digest.write_u64(*sector);
                 digest.write(&bytes[..]);
             }

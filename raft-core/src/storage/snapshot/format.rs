@@ -6,7 +6,7 @@
 //!
 //! header      0  magic         8  "RAFTSNAP"
 //!             8  format    u32 4
-//!            12  length    u32 4  of the header: a multiple of 4096
+//!            12  length    u32 4  the size of the header: a multiple of 4096
 //!            16  cluster   u64 8
 //!            24  node id   u64 8  the node that wrote this file
 //!            32  meta_len  u32 4
@@ -20,17 +20,22 @@
 //!             4  crc       u32 4  CRC-32 of `len` and the piece
 //!             8  piece            as the state machine returned it
 //!
-//! footer      0  zero      u32 4  no record has the length 0
+//! footer      0  zero      u32 4  marks the footer, since a record never has the length 0
 //!             4  crc       u32 4  CRC-32 of the other fields
 //!             8  pieces    u64 8  how many records there are
 //!            16  digest    u64 8  XXH64, seed 0, of all records
 //! ```
 //!
-//! The body is the same on every node that has the snapshot: it is transferred unchanged, by byte
-//! offset. The header is different on each node, because it contains the node id. The digest in the
-//! `SnapshotMeta` is XXH64 with seed 0 of the whole body, footer included. Integers are
-//! little-endian. In all future formats the magic, the format, the length and the position of the
-//! CRC stay the same, so that a newer file is not mistaken for a damaged one.
+//! The numbers before and after a field are its offset and its size. Integers are little-endian.
+//!
+//! The body is the same on every node that has the snapshot, because a leader sends the body to a
+//! follower unchanged. The header is different on each node, because it contains the node id.
+//!
+//! There are two digests, both XXH64 with seed 0. The one in the footer covers only the records.
+//! The one in the `SnapshotMeta` covers the whole body, footer included.
+//!
+//! Every future format must keep the header fields `magic`, `format`, `length` and `crc` at the
+//! same offsets, so that an older program can tell a newer file from a damaged one.
 
 use crate::codec;
 use crate::state_machine::PIECE_BYTES_MAX;
@@ -40,12 +45,12 @@ use crate::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use crate::write::SnapshotMeta;
 
 /// The newest snapshot format that this program reads, and the one it writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT_VERSION: u32 = 1;
 
 /// The length of the header is a multiple of this, in bytes.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Bytes of a record before its piece.
+/// The size of the fields `len` and `crc`, which precede the piece in a record.
 pub const RECORD_HEAD_BYTES: usize = 8;
 
 /// Bytes of the footer.
@@ -87,11 +92,11 @@ impl FileOwner {
 /// The first eight bytes of a record or of the footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordHead {
-    /// A piece of this many bytes follows, with this CRC.
+    /// A piece of `len` bytes follows.
     Piece {
         /// 1 to [`PIECE_BYTES_MAX`].
         len: usize,
-        /// To be compared with [`record_crc`].
+        /// The stored CRC. The caller must compare it with the [`record_crc`] of the piece.
         crc: u32,
     },
     /// The rest of the footer follows.
@@ -102,7 +107,7 @@ pub enum RecordHead {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Footer {
     /// How many records there are.
-    pub pieces: u64,
+    pub piece_count: u64,
     /// XXH64 of all records.
     pub digest: u64,
 }
@@ -115,21 +120,22 @@ pub fn file_name(position: LogPosition) -> String {
 /// The position in the name of a snapshot file; `None` for other names.
 pub fn parse_file_name(name: &str) -> Option<LogPosition> {
     let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
-    // Accept only the exact spelling of `file_name`: `05-2.snap` is not one of our files.
-    let number = |text: &str| match text.as_bytes() {
+    // Accept only the spelling that `file_name` produces: `05-2.snap` is not one of our files.
+    let parse_number = |text: &str| match text.as_bytes() {
         [b'0'] | [b'1'..=b'9', ..] => text.parse().ok(),
         _ => None,
     };
-    Some(LogPosition::new(Index(number(index)?), Term(number(term)?)))
+    Some(LogPosition::new(Index(parse_number(index)?), Term(parse_number(term)?)))
 }
 
-/// Encodes the header, in whole pages. Its length depends only on `meta.membership`.
+/// Encodes the header, padded to a multiple of [`PAGE_BYTES`]. Its length depends only on
+/// `meta.membership`.
 pub fn encode_header(owner: FileOwner, meta: &SnapshotMeta) -> Vec<u8> {
     let meta = codec::encode_snapshot_meta(meta);
     let length = (META_OFFSET + meta.len()).next_multiple_of(PAGE_BYTES);
     let mut bytes = vec![0; length];
     bytes[..8].copy_from_slice(MAGIC);
-    bytes[8..12].copy_from_slice(&FORMAT.to_le_bytes());
+    bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     bytes[12..16].copy_from_slice(&(length as u32).to_le_bytes());
     bytes[16..24].copy_from_slice(&owner.cluster.0.to_le_bytes());
     bytes[24..32].copy_from_slice(&owner.node.0.to_le_bytes());
@@ -141,7 +147,7 @@ pub fn encode_header(owner: FileOwner, meta: &SnapshotMeta) -> Vec<u8> {
 }
 
 /// Reads the header's length from its first page. `file` is the file name for error messages.
-pub fn header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
+pub fn decode_header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
     assert_eq!(page.len(), PAGE_BYTES, "the caller must pass exactly one page");
     if !page.starts_with(MAGIC) {
         let found = String::from_utf8_lossy(&page[..MAGIC.len()]).into_owned();
@@ -172,16 +178,25 @@ pub fn decode_header(
             format!("{stored:08x}"),
         ));
     }
-    // The CRC matches, so the bytes are as some version of this program wrote them.
+    // The CRC matches, so an unknown format number means a newer program, not damage.
     let format = u32_at(bytes, 8);
-    if FORMAT < format {
-        return Err(StorageError::NewerFormat { file: file.into(), found: format, known: FORMAT });
+    if FORMAT_VERSION < format {
+        return Err(StorageError::NewerFormat {
+            file: file.into(),
+            found: format,
+            supported_max: FORMAT_VERSION,
+        });
     }
     let (cluster, node) = (ClusterId(u64_at(bytes, 16)), NodeId(u64_at(bytes, 24)));
     owner.check(FileOwner { cluster, node }, file)?;
-    let end = META_OFFSET.saturating_add(u32_at(bytes, 32) as usize);
-    let meta = bytes.get(META_OFFSET..end).ok_or_else(|| {
-        StorageError::damage(file, 32, "metadata inside the header", format!("its end at {end}"))
+    let meta_end = META_OFFSET.saturating_add(u32_at(bytes, 32) as usize);
+    let meta = bytes.get(META_OFFSET..meta_end).ok_or_else(|| {
+        StorageError::damage(
+            file,
+            32,
+            "metadata inside the header",
+            format!("its end at {meta_end}"),
+        )
     })?;
     codec::decode_snapshot_meta(meta).map_err(|error| {
         StorageError::damage(file, META_OFFSET as u64, "valid metadata", error.to_string())
@@ -192,11 +207,11 @@ pub fn decode_header(
 ///
 /// # Panics
 ///
-/// When the piece is empty or longer than [`PIECE_BYTES_MAX`]: the state machine must keep its
+/// If the piece is empty or longer than [`PIECE_BYTES_MAX`]: the state machine must keep its
 /// pieces within these limits.
 pub fn encode_record(piece: &[u8], out: &mut Vec<u8>) {
-    let fits = !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX;
-    assert!(fits, "a piece has 1 to {PIECE_BYTES_MAX} bytes, not {}", piece.len());
+    let is_valid_length = !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX;
+    assert!(is_valid_length, "a piece has 1 to {PIECE_BYTES_MAX} bytes, not {}", piece.len());
     out.extend_from_slice(&(piece.len() as u32).to_le_bytes());
     out.extend_from_slice(&record_crc(piece).to_le_bytes());
     out.extend_from_slice(piece);
@@ -205,15 +220,15 @@ pub fn encode_record(piece: &[u8], out: &mut Vec<u8>) {
 /// Encodes the footer.
 pub fn encode_footer(footer: Footer) -> [u8; FOOTER_BYTES] {
     let mut bytes = [0; FOOTER_BYTES];
-    bytes[8..16].copy_from_slice(&footer.pieces.to_le_bytes());
+    bytes[8..16].copy_from_slice(&footer.piece_count.to_le_bytes());
     bytes[16..24].copy_from_slice(&footer.digest.to_le_bytes());
     let crc = crc_without_field(&bytes, 4);
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-/// Decodes the beginning of a record or of the footer. `Err` contains the stored length if that is
-/// too large for a piece.
+/// Decodes the beginning of a record or of the footer. If the stored length is too large for a
+/// piece, returns that length as the error.
 pub fn decode_record_head(bytes: &[u8]) -> Result<RecordHead, usize> {
     match u32_at(bytes, 0) as usize {
         0 => Ok(RecordHead::Footer),
@@ -234,5 +249,5 @@ pub fn record_crc(piece: &[u8]) -> u32 {
 pub fn decode_footer(bytes: &[u8]) -> Option<Footer> {
     let crc = crc_without_field(&bytes[..FOOTER_BYTES], 4);
     let is_valid = u32_at(bytes, 4) == crc && u32_at(bytes, 0) == 0;
-    is_valid.then(|| Footer { pieces: u64_at(bytes, 8), digest: u64_at(bytes, 16) })
+    is_valid.then(|| Footer { piece_count: u64_at(bytes, 8), digest: u64_at(bytes, 16) })
 }

@@ -4,7 +4,7 @@
 //! sends the body of such a file in *chunks*: ranges of bytes that may begin and end inside a piece
 //! ([`SnapshotStore::receive_chunk`]). In both cases the file is written under a temporary name,
 //! synced, read back and verified, and renamed; then the folder is synced. So a file with a final
-//! name was once complete, and only a fault of the disk can have damaged it since. The file is
+//! name was once intact, and only a fault of the disk can have damaged it since. The file is
 //! checked for damage whenever it is used.
 //!
 //! A snapshot is not valid until the log contains its *mark*, a record that names the snapshot. The
@@ -43,9 +43,9 @@ pub struct SnapshotStore {
 struct StoreInner {
     disk: Arc<dyn Disk>,
     owner: FileOwner,
-    receiving: Mutex<Option<SnapshotReceiver>>,
+    receiver: Mutex<Option<SnapshotReceiver>>,
     /// Verified files that are being sent to followers, the most recently used last.
-    sending: Mutex<Vec<SendingFile>>,
+    sending_files: Mutex<Vec<SendingFile>>,
 }
 
 struct SendingFile {
@@ -56,22 +56,23 @@ struct SendingFile {
 
 /// How many files stay open for sending, so that they are not verified again for each chunk.
 ///
-/// An open file can still become unreadable: a large file is removed by truncating it in steps
-/// (`disk::BYTES_PER_SYNC`). The transfer then begins again with a newer snapshot.
+/// Keeping a file open does not protect it from removal, because a large file is truncated in steps
+/// before it is deleted (see `disk::BYTES_PER_SYNC`). If that happens during a transfer, the
+/// transfer begins again with a newer snapshot.
 const SENDING_FILES_MAX: usize = 2;
 
 impl SnapshotStore {
     /// Opens the snapshots on this disk. Creates the folder, durably, if it does not exist.
     pub fn open(disk: Arc<dyn Disk>, owner: FileOwner) -> Result<SnapshotStore, StorageError> {
         let created = disk.create_dir(SNAPSHOT_DIR).and_then(|()| disk.sync_dir(""));
-        created.map_err(disk.failed("create", SNAPSHOT_DIR))?;
+        created.map_err(disk.error_mapper("create", SNAPSHOT_DIR))?;
         Ok(SnapshotStore::open_read_only(disk, owner))
     }
 
     /// Opens the snapshots on this disk without changing anything. Their folder need not exist.
     pub(super) fn open_read_only(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
-        let (receiving, sending) = (Mutex::new(None), Mutex::new(Vec::new()));
-        let shared = StoreInner { disk, owner, receiving, sending };
+        let (receiver, sending_files) = (Mutex::new(None), Mutex::new(Vec::new()));
+        let shared = StoreInner { disk, owner, receiver, sending_files };
         SnapshotStore { shared: Arc::new(shared) }
     }
 
@@ -85,18 +86,19 @@ impl SnapshotStore {
         offset: u64,
         data: &[u8],
     ) -> Result<(), ReceiveError> {
-        let mut receiving = self.receiving();
+        let mut receiver = self.lock_receiver();
         if offset == 0 {
-            *receiving = None;
-            *receiving = Some(SnapshotReceiver::begin(self, meta)?);
+            // Drop an unfinished transfer, which removes its file, before creating the new file.
+            *receiver = None;
+            *receiver = Some(SnapshotReceiver::begin(self, meta)?);
         }
-        let result = match &mut *receiving {
+        let result = match &mut *receiver {
             Some(receiving) if receiving.meta() == meta => receiving.add_chunk(offset, data),
             _ => return Err(ReceiveError::Gap { expected: 0, found: offset }),
         };
         // After any disk error, discard the file instead of retrying on it.
         if let Err(ReceiveError::Storage(_)) = result {
-            *receiving = None;
+            *receiver = None;
         }
         result
     }
@@ -104,12 +106,12 @@ impl SnapshotStore {
     /// Verifies the received snapshot `meta`, and makes it a durable snapshot file. If that fails,
     /// everything received is removed, and the leader has to send it again.
     pub fn finish_receive(&self, meta: &SnapshotMeta) -> Result<(), ReceiveError> {
-        let mut receiving = self.receiving();
-        match receiving.take_if(|receiving| receiving.meta() == meta) {
-            Some(complete) => complete.finish(),
+        let mut receiver = self.lock_receiver();
+        match receiver.take_if(|receiving| receiving.meta() == meta) {
+            Some(receiver) => receiver.finish(),
             None => {
-                let other = receiving.as_ref().map(|other| other.meta().position);
-                Err(ReceiveError::not_received(meta, other))
+                let other_position = receiver.as_ref().map(|other| other.meta().position);
+                Err(ReceiveError::not_received(meta, other_position))
             }
         }
     }
@@ -117,7 +119,7 @@ impl SnapshotStore {
     /// The positions of all snapshot files, in order. The files are not checked for damage.
     pub fn list(&self) -> Result<Vec<LogPosition>, StorageError> {
         let mut positions: Vec<LogPosition> =
-            self.names()?.iter().filter_map(|name| parse_file_name(name)).collect();
+            self.file_names()?.iter().filter_map(|name| parse_file_name(name)).collect();
         positions.sort();
         Ok(positions)
     }
@@ -132,7 +134,7 @@ impl SnapshotStore {
     /// format (this program is too old). Also fails on an IO error while reading a header, because
     /// the check is then impossible. A damaged header is ignored: recovery decides from the log
     /// whether that snapshot is needed.
-    pub fn refuse_foreign_files(&self) -> Result<(), StorageError> {
+    pub fn check_owners_and_formats(&self) -> Result<(), StorageError> {
         for position in self.list()? {
             if let Err(error) = self.meta(position)
                 && matches!(
@@ -155,17 +157,18 @@ impl SnapshotStore {
         self.reader(position)?.verify()
     }
 
-    /// Checks that the snapshot described by `mark` exists and is undamaged.
+    /// Checks the snapshot that `mark`, a record in the log, names. The file must exist, be
+    /// undamaged, and match the mark.
     pub(super) fn verify_marked(&self, mark: &SnapshotMeta) -> Result<(), StorageError> {
-        let describe = |path: &str| self.disk().describe(path);
+        let describe = |path: &str| self.disk().display_path(path);
         if !self.list()?.contains(&mark.position) {
             let expected = format!("the marked snapshot {}", mark.position);
             return Err(StorageError::damage(describe(SNAPSHOT_DIR), 0, expected, "no such file"));
         }
-        let found = self.verify(mark.position)?;
-        if found != *mark {
+        let file_meta = self.verify(mark.position)?;
+        if file_meta != *mark {
             let expected = format!("a snapshot with digest {:016x}", mark.digest);
-            let found = format!("digest {:016x}", found.digest);
+            let found = format!("digest {:016x}", file_meta.digest);
             return Err(StorageError::damage(
                 describe(&path_of(mark.position)),
                 0,
@@ -176,21 +179,22 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Reads a chunk of a snapshot's body for a follower. `None` when this snapshot does not exist
-    /// (any more), cannot be read, or does not have that range. The whole file is verified when a
-    /// transfer begins, so that a damaged snapshot is never sent.
+    /// Reads a chunk of a snapshot's body for a follower. Returns `None` if the snapshot does not
+    /// exist (any more), cannot be read, or does not contain the requested bytes. The whole file is
+    /// verified when a transfer begins, so that a damaged snapshot is never sent.
     pub fn read_chunk(&self, meta: &SnapshotMeta, offset: u64, length: u64) -> Option<Bytes> {
-        let mut sending = self.shared.sending.lock().unwrap_or_else(PoisonError::into_inner);
-        // A follower might ask for offset 0 again because it found damage. In that case do not
-        // reuse the open file, so that the file is verified again.
+        let mut sending_files =
+            self.shared.sending_files.lock().unwrap_or_else(PoisonError::into_inner);
+        // A follower that finds damage in the snapshot asks for offset 0 again. So if offset 0 is
+        // requested after a later chunk, the file is opened and verified again.
         let is_reusable = |file: &SendingFile| {
             file.reader.meta() == meta && (offset != 0 || !file.is_past_first_chunk)
         };
-        let mut read = || -> Result<Option<Bytes>, StorageError> {
-            let mut file = match sending.iter().position(is_reusable) {
-                Some(at) => sending.remove(at),
+        let mut try_read = || -> Result<Option<Bytes>, StorageError> {
+            let mut file = match sending_files.iter().position(is_reusable) {
+                Some(index) => sending_files.remove(index),
                 None => {
-                    sending.retain(|file| file.reader.meta() != meta);
+                    sending_files.retain(|file| file.reader.meta() != meta);
                     if self.verify(meta.position)? != *meta {
                         return Ok(None);
                     }
@@ -199,16 +203,20 @@ impl SnapshotStore {
             };
             let data = file.reader.read_body(offset, length)?;
             file.is_past_first_chunk |= offset != 0;
-            let is_last = offset.saturating_add(length) == meta.body_bytes;
-            if data.is_some() && !is_last {
-                sending.push(file);
-                let excess = sending.len().saturating_sub(SENDING_FILES_MAX);
-                sending.drain(..excess);
+            let is_last_chunk = offset.saturating_add(length) == meta.body_bytes;
+            if data.is_some() && !is_last_chunk {
+                sending_files.push(file);
+                let excess = sending_files.len().saturating_sub(SENDING_FILES_MAX);
+                sending_files.drain(..excess);
             }
             Ok(data)
         };
-        read().unwrap_or_else(|error| {
-            log::warn!("snapshot {} cannot be sent: {}", meta.position, error.without_advice());
+        try_read().unwrap_or_else(|error| {
+            log::warn!(
+                "snapshot {} cannot be sent: {}",
+                meta.position,
+                error.message_without_advice()
+            );
             None
         })
     }
@@ -221,9 +229,11 @@ impl SnapshotStore {
     /// Removes every snapshot that is not in `marked`, and all unfinished files. Only to be used
     /// before the node runs, when nothing is being written or received.
     pub fn remove_unmarked(&self, marked: &[LogPosition]) -> Result<(), StorageError> {
-        let unmarked = |position: LogPosition| !marked.contains(&position);
-        let mut names = self.names()?;
-        names.retain(|name| name.ends_with(".tmp") || parse_file_name(name).is_some_and(unmarked));
+        let is_unmarked = |position: LogPosition| !marked.contains(&position);
+        let mut names = self.file_names()?;
+        names.retain(|name| {
+            name.ends_with(".tmp") || parse_file_name(name).is_some_and(is_unmarked)
+        });
         self.remove_files(names)
     }
 
@@ -233,17 +243,17 @@ impl SnapshotStore {
         }
         for name in names {
             let path = path_in_snapshot_dir(&name);
-            self.disk().remove(&path).map_err(self.disk().failed("remove", &path))?;
+            self.disk().remove(&path).map_err(self.disk().error_mapper("remove", &path))?;
         }
         self.sync_dir()
     }
 
-    fn names(&self) -> Result<Vec<String>, StorageError> {
-        self.disk().list(SNAPSHOT_DIR).map_err(self.disk().failed("list", SNAPSHOT_DIR))
+    fn file_names(&self) -> Result<Vec<String>, StorageError> {
+        self.disk().list(SNAPSHOT_DIR).map_err(self.disk().error_mapper("list", SNAPSHOT_DIR))
     }
 
     fn sync_dir(&self) -> Result<(), StorageError> {
-        self.disk().sync_dir(SNAPSHOT_DIR).map_err(self.disk().failed("sync", SNAPSHOT_DIR))
+        self.disk().sync_dir(SNAPSHOT_DIR).map_err(self.disk().error_mapper("sync", SNAPSHOT_DIR))
     }
 
     fn disk(&self) -> &dyn Disk {
@@ -254,10 +264,10 @@ impl SnapshotStore {
         self.shared.owner
     }
 
-    fn receiving(&self) -> MutexGuard<'_, Option<SnapshotReceiver>> {
+    fn lock_receiver(&self) -> MutexGuard<'_, Option<SnapshotReceiver>> {
         // Poisoning can be ignored: a panic while receiving leaves an incomplete file, which
         // verification refuses.
-        self.shared.receiving.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.receiver.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,4 +1,7 @@
 //! Reads snapshots, and checks every byte before it is used.
+//!
+//! A snapshot file has a header and a body. The body has one record (a length, a CRC and the data)
+//! for each piece of the state, and ends with a footer.
 
 use std::hash::Hasher;
 
@@ -7,7 +10,7 @@ use twox_hash::XxHash64;
 
 use super::format::{
     FOOTER_BYTES, PAGE_BYTES, RECORD_HEAD_BYTES, RecordHead, decode_footer, decode_header,
-    decode_record_head, header_length, record_crc,
+    decode_header_length, decode_record_head, record_crc,
 };
 use super::{SnapshotStore, path_of};
 use crate::storage::disk::DiskFile;
@@ -23,14 +26,14 @@ const BUFFER_BYTES: u64 = 256 << 10;
 /// that the state machine returned) are read one after the other.
 pub struct SnapshotReader {
     file: Box<dyn DiskFile>,
-    name: String,
+    display_path: String,
     meta: SnapshotMeta,
     header_length: u64,
     /// Bytes of the body that were read ahead.
     buffer: Vec<u8>,
     /// How many bytes of `buffer` were already consumed.
     consumed_bytes: usize,
-    /// The position in the body of the first byte that is not consumed yet.
+    /// How many bytes of the whole body were already consumed.
     body_offset: u64,
     piece_count: u64,
     digest: XxHash64,
@@ -38,15 +41,15 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotStore {
-    /// Opens a snapshot to read its pieces. If the file is removed before the end, reading may
-    /// fail.
+    /// Opens a snapshot to read its pieces. Reading may fail if the file is removed in the
+    /// meantime.
     pub fn reader(&self, position: LogPosition) -> Result<SnapshotReader, StorageError> {
         let reader = SnapshotReader::open(self, &path_of(position), Vec::new())?;
         let found = reader.meta.position;
         if found != position {
             let expected = format!("the snapshot at {position}");
             return Err(StorageError::damage(
-                reader.name,
+                reader.display_path,
                 0,
                 expected,
                 format!("the one at {found}"),
@@ -57,44 +60,44 @@ impl SnapshotStore {
 }
 
 impl SnapshotReader {
-    /// Opens a file and reads its header. The reader uses the memory of the empty `buffer`.
+    /// Opens a file and reads its header. `buffer` must be empty; the reader reuses its memory.
     pub(super) fn open(
         snapshots: &SnapshotStore,
         path: &str,
         buffer: Vec<u8>,
     ) -> Result<SnapshotReader, StorageError> {
-        assert!(buffer.is_empty(), "bytes in the buffer would be taken for those of the file");
+        assert!(buffer.is_empty(), "bytes left in the buffer would be mistaken for file contents");
         let disk = snapshots.disk();
-        let name = disk.describe(path);
-        let file = disk.open(path).map_err(disk.failed("open", path))?;
-        let file_length = file.len().map_err(disk.failed("read", path))?;
-        let read = |length: usize| {
+        let display_path = disk.display_path(path);
+        let file = disk.open(path).map_err(disk.error_mapper("open", path))?;
+        let file_length = file.len().map_err(disk.error_mapper("read", path))?;
+        let read_prefix = |length: usize| {
             if file_length < length as u64 {
                 let expected = format!("a header of {length} bytes");
                 return Err(StorageError::damage(
-                    &name,
+                    &display_path,
                     file_length,
                     expected,
                     "the end of the file",
                 ));
             }
             let mut bytes = vec![0; length];
-            file.read_at(0, &mut bytes).map_err(disk.failed("read", path))?;
+            file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", path))?;
             Ok(bytes)
         };
-        let page = read(PAGE_BYTES)?;
-        let header_length = header_length(&page, &name)?;
-        let header = if header_length == PAGE_BYTES { page } else { read(header_length)? };
-        let meta = decode_header(&header, snapshots.owner(), &name)?;
+        let page = read_prefix(PAGE_BYTES)?;
+        let header_length = decode_header_length(&page, &display_path)?;
+        let header = if header_length == PAGE_BYTES { page } else { read_prefix(header_length)? };
+        let meta = decode_header(&header, snapshots.owner(), &display_path)?;
         let header_length = header_length as u64;
         if file_length - header_length != meta.body_bytes {
             let expected = format!("a body of {} bytes", meta.body_bytes);
             let found = format!("{}", file_length - header_length);
-            return Err(StorageError::damage(name, file_length, expected, found));
+            return Err(StorageError::damage(display_path, file_length, expected, found));
         }
         Ok(SnapshotReader {
             file,
-            name,
+            display_path,
             meta,
             header_length,
             buffer,
@@ -123,14 +126,14 @@ impl SnapshotReader {
 
     /// Like [`SnapshotReader::next_piece`], but without returning the piece; returns `false` at the
     /// end.
-    pub(super) fn check_piece(&mut self) -> Result<bool, StorageError> {
+    pub(super) fn check_next_piece(&mut self) -> Result<bool, StorageError> {
         let Some(record_length) = self.next_record()? else { return Ok(false) };
         self.consume_record(record_length);
         Ok(true)
     }
 
     pub(super) fn verify(mut self) -> Result<SnapshotMeta, StorageError> {
-        while self.check_piece()? {
+        while self.check_next_piece()? {
             self.yield_if_large();
         }
         Ok(self.meta)
@@ -142,20 +145,20 @@ impl SnapshotReader {
         if self.is_at_end {
             return Ok(None);
         }
-        self.fill(RECORD_HEAD_BYTES, "a record")?;
+        self.fill_buffer(RECORD_HEAD_BYTES, "a record")?;
         match decode_record_head(self.unconsumed()) {
             Ok(RecordHead::Footer) => self.check_footer().map(|()| None),
             Ok(RecordHead::Piece { len, crc }) => {
                 let record_length = RECORD_HEAD_BYTES + len;
-                self.fill(record_length, "a piece")?;
-                let computed = record_crc(&self.unconsumed()[RECORD_HEAD_BYTES..record_length]);
-                if computed != crc {
-                    let expected = format!("CRC {computed:08x} of a piece of {len} bytes");
-                    return Err(self.damage(expected, format!("{crc:08x}")));
+                self.fill_buffer(record_length, "a piece")?;
+                let computed_crc = record_crc(&self.unconsumed()[RECORD_HEAD_BYTES..record_length]);
+                if computed_crc != crc {
+                    let expected = format!("CRC {computed_crc:08x} of a piece of {len} bytes");
+                    return Err(self.damage_error(expected, format!("{crc:08x}")));
                 }
                 Ok(Some(record_length))
             }
-            Err(len) => Err(self.damage("a valid piece length".into(), len.to_string())),
+            Err(len) => Err(self.damage_error("a valid piece length".into(), len.to_string())),
         }
     }
 
@@ -186,30 +189,31 @@ impl SnapshotReader {
             return Ok(None);
         };
         let mut bytes = vec![0; length];
-        let read = self.file.read_at(self.header_length + offset, &mut bytes);
-        read.map_err(|error| StorageError::io(self.name.clone(), "read", error))?;
+        let result = self.file.read_at(self.header_length + offset, &mut bytes);
+        result.map_err(|error| StorageError::io(self.display_path.clone(), "read", error))?;
         Ok(Some(bytes.into()))
     }
 
     fn check_footer(&mut self) -> Result<(), StorageError> {
-        self.fill(FOOTER_BYTES, "the footer")?;
+        self.fill_buffer(FOOTER_BYTES, "the footer")?;
         let Some(footer) = decode_footer(self.unconsumed()) else {
-            return Err(self.damage("a footer with a valid CRC".into(), "another CRC".into()));
+            return Err(self.damage_error("a footer with a valid CRC".into(), "another CRC".into()));
         };
         let (piece_count, digest) = (self.piece_count, self.digest.finish());
-        if (footer.pieces, footer.digest) != (piece_count, digest) {
-            let expected = format!("{} pieces, digest {:016x}", footer.pieces, footer.digest);
+        if (footer.piece_count, footer.digest) != (piece_count, digest) {
+            let expected = format!("{} pieces, digest {:016x}", footer.piece_count, footer.digest);
             return Err(
-                self.damage(expected, format!("{piece_count} pieces, digest {digest:016x}"))
+                self.damage_error(expected, format!("{piece_count} pieces, digest {digest:016x}"))
             );
         }
         self.advance(FOOTER_BYTES);
         let digest = self.digest.finish();
         if self.body_offset != self.meta.body_bytes || digest != self.meta.digest {
-            let SnapshotMeta { body_bytes, digest: in_header, .. } = self.meta;
-            let expected = format!("the end at body byte {body_bytes}, digest {in_header:016x}");
+            let SnapshotMeta { body_bytes, digest: header_digest, .. } = self.meta;
+            let expected =
+                format!("the end at body byte {body_bytes}, digest {header_digest:016x}");
             return Err(
-                self.damage(expected, format!("{}, digest {digest:016x}", self.body_offset))
+                self.damage_error(expected, format!("{}, digest {digest:016x}", self.body_offset))
             );
         }
         self.is_at_end = true;
@@ -220,26 +224,27 @@ impl SnapshotReader {
         &self.buffer[self.consumed_bytes..]
     }
 
-    /// Makes sure that the buffer contains at least `needed_bytes` unconsumed bytes.
-    fn fill(&mut self, needed_bytes: usize, what: &str) -> Result<(), StorageError> {
+    /// Makes sure that the buffer contains at least `needed_bytes` unconsumed bytes. `part_name`
+    /// names the part of the file that is being read, for the error message.
+    fn fill_buffer(&mut self, needed_bytes: usize, part_name: &str) -> Result<(), StorageError> {
         let buffered_bytes = self.unconsumed().len();
         if needed_bytes <= buffered_bytes {
             return Ok(());
         }
         let bytes_left = self.meta.body_bytes - self.body_offset;
         if bytes_left < needed_bytes as u64 {
-            return Err(self.damage(
-                format!("{what} of {needed_bytes} bytes"),
+            return Err(self.damage_error(
+                format!("{part_name} of {needed_bytes} bytes"),
                 format!("only {bytes_left} bytes"),
             ));
         }
         self.buffer.drain(..self.consumed_bytes);
         self.consumed_bytes = 0;
-        let wanted = bytes_left.min(BUFFER_BYTES.max(needed_bytes as u64));
-        self.buffer.resize(wanted as usize, 0);
-        let from = self.header_length + self.body_offset + buffered_bytes as u64;
-        let read = self.file.read_at(from, &mut self.buffer[buffered_bytes..]);
-        read.map_err(|error| StorageError::io(self.name.clone(), "read", error))
+        let new_buffer_bytes = bytes_left.min(BUFFER_BYTES.max(needed_bytes as u64));
+        self.buffer.resize(new_buffer_bytes as usize, 0);
+        let file_offset = self.header_length + self.body_offset + buffered_bytes as u64;
+        let result = self.file.read_at(file_offset, &mut self.buffer[buffered_bytes..]);
+        result.map_err(|error| StorageError::io(self.display_path.clone(), "read", error))
     }
 
     fn advance(&mut self, bytes: usize) {
@@ -248,9 +253,9 @@ impl SnapshotReader {
         self.body_offset += bytes as u64;
     }
 
-    fn damage(&self, expected: String, found: String) -> StorageError {
+    fn damage_error(&self, expected: String, found: String) -> StorageError {
         StorageError::damage(
-            self.name.clone(),
+            self.display_path.clone(),
             self.header_length + self.body_offset,
             expected,
             found,

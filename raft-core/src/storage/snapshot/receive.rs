@@ -1,5 +1,6 @@
-//! Receives the leader's snapshot: takes chunks of its body, and creates a verified file with this
-//! node's own header.
+//! Receives the leader's snapshot. A snapshot file has a header and a body, and the leader sends
+//! only the body, in chunks. This node writes its own header, adds the chunks, and verifies the
+//! file.
 
 use std::error::Error;
 use std::fmt;
@@ -14,8 +15,8 @@ use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
 use crate::yielding::yield_if_due;
 
-/// How many bytes of a chunk are written before this thread yields to others. That is about 50 us
-/// of work.
+/// How many bytes of a chunk are written before this thread may yield to other threads. Writing
+/// that many takes about 50 microseconds.
 const BYTES_PER_YIELD: usize = 64 << 10;
 
 /// Why a received snapshot was not accepted.
@@ -29,7 +30,7 @@ pub enum ReceiveError {
         found: u64,
     },
     /// The bytes do not match the snapshot's `SnapshotMeta`.
-    Refused(Malformed),
+    Invalid(Malformed),
     /// Our own disk failed.
     Storage(StorageError),
 }
@@ -38,28 +39,29 @@ pub enum ReceiveError {
 pub(super) struct SnapshotReceiver {
     snapshots: SnapshotStore,
     meta: SnapshotMeta,
-    tmp: TemporaryFile,
-    header_length: u64,
+    temp_file: TemporaryFile,
+    header_bytes: u64,
     /// Everything before this offset of the body is in the file.
     received_bytes: u64,
 }
 
 impl SnapshotReceiver {
-    /// Creates the file and writes its header now, so that a full disk cannot prevent writing the
-    /// header after the whole body has arrived.
+    /// Creates the file and writes its header. If the header were written last, a full disk could
+    /// make that write fail after the whole body has arrived.
     pub(super) fn begin(
         snapshots: &SnapshotStore,
         meta: &SnapshotMeta,
     ) -> Result<SnapshotReceiver, StorageError> {
         assert!(meta.membership.is_valid(), "the codec accepts only valid memberships");
         let header = encode_header(snapshots.owner(), meta);
-        let mut tmp = TemporaryFile::create(snapshots, format!("{SNAPSHOT_DIR}/received.tmp"))?;
-        tmp.write(0, &header)?;
+        let mut temp_file =
+            TemporaryFile::create(snapshots, format!("{SNAPSHOT_DIR}/received.tmp"))?;
+        temp_file.write(0, &header)?;
         Ok(SnapshotReceiver {
             snapshots: snapshots.clone(),
             meta: meta.clone(),
-            tmp,
-            header_length: header.len() as u64,
+            temp_file,
+            header_bytes: header.len() as u64,
             received_bytes: 0,
         })
     }
@@ -76,14 +78,14 @@ impl SnapshotReceiver {
         if self.meta.body_bytes < end {
             let text =
                 format!("a chunk ends at {end}, but the body has {} bytes", self.meta.body_bytes);
-            return Err(ReceiveError::Refused(Malformed::new(text)));
+            return Err(ReceiveError::Invalid(Malformed::new(text)));
         }
-        for (number, step) in data.chunks(BYTES_PER_YIELD).enumerate() {
-            if 0 < number {
+        for (part_index, part) in data.chunks(BYTES_PER_YIELD).enumerate() {
+            if 0 < part_index {
                 yield_if_due();
             }
-            self.tmp
-                .write(self.header_length + offset + (number * BYTES_PER_YIELD) as u64, step)?;
+            self.temp_file
+                .write(self.header_bytes + offset + (part_index * BYTES_PER_YIELD) as u64, part)?;
         }
         self.received_bytes = self.received_bytes.max(end);
         Ok(())
@@ -93,30 +95,34 @@ impl SnapshotReceiver {
         if self.received_bytes < self.meta.body_bytes {
             let text =
                 format!("only {} of {} bytes arrived", self.received_bytes, self.meta.body_bytes);
-            return Err(ReceiveError::Refused(Malformed::new(text)));
+            return Err(ReceiveError::Invalid(Malformed::new(text)));
         }
-        self.tmp.sync()?;
-        match SnapshotReader::open(&self.snapshots, self.tmp.path(), Vec::new())?.verify() {
+        self.temp_file.sync()?;
+        match SnapshotReader::open(&self.snapshots, self.temp_file.path(), Vec::new())?.verify() {
             Ok(_) => {}
             // The damage may be on our disk, on the sender's, or in the network: the snapshot has
             // to be sent again in any case.
             Err(StorageError::Damage { offset, expected, found, .. }) => {
                 let text = format!("byte {offset} of the file: expected {expected}, found {found}");
-                return Err(ReceiveError::Refused(Malformed::new(text)));
+                return Err(ReceiveError::Invalid(Malformed::new(text)));
             }
             Err(error) => return Err(error.into()),
         }
-        Ok(self.tmp.publish(self.meta.position)?)
+        Ok(self.temp_file.publish(self.meta.position)?)
     }
 }
 
 impl ReceiveError {
-    /// Builds the error for a snapshot `meta` of which no bytes were received. `other` is the
-    /// snapshot that is being received instead.
-    pub(super) fn not_received(meta: &SnapshotMeta, other: Option<LogPosition>) -> ReceiveError {
-        let instead = other.map_or(String::new(), |position| format!(", only of {position}"));
+    /// The error for a snapshot (`meta`) of which no chunk has arrived. If this node is receiving a
+    /// different snapshot, `other_snapshot` is the position of that snapshot.
+    pub(super) fn not_received(
+        meta: &SnapshotMeta,
+        other_snapshot: Option<LogPosition>,
+    ) -> ReceiveError {
+        let instead =
+            other_snapshot.map_or(String::new(), |position| format!(", only of {position}"));
         let text = format!("no bytes of snapshot {} were received{instead}", meta.position);
-        ReceiveError::Refused(Malformed::new(text))
+        ReceiveError::Invalid(Malformed::new(text))
     }
 }
 
@@ -132,7 +138,7 @@ impl fmt::Display for ReceiveError {
             ReceiveError::Gap { expected, found } => {
                 write!(f, "a chunk at offset {found}, but the next expected offset is {expected}")
             }
-            ReceiveError::Refused(why) => {
+            ReceiveError::Invalid(why) => {
                 write!(f, "the snapshot does not match its metadata: {why}")
             }
             ReceiveError::Storage(error) => error.fmt(f),

@@ -1,6 +1,6 @@
-//! Writes a snapshot of our own state: takes the state machine's *pieces* (byte strings), and
-//! creates a verified file. The work is divided into short calls, so that the caller can pause or
-//! stop between them.
+//! Writes a snapshot of this node's own state. The state machine supplies *pieces* (byte strings).
+//! They are written to a temporary file, which is read back, verified and renamed. The work is
+//! divided into short calls, so that the caller can pause or stop between them.
 
 use std::hash::Hasher;
 
@@ -17,43 +17,44 @@ use crate::storage::error::StorageError;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
 
-/// About how many bytes of records are collected before they are written.
+/// About how many bytes of records (encoded pieces) are collected before they are written.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A snapshot that is being written. If it is dropped before [`SnapshotWriter::finish`], or after
-/// an error, its file is removed.
+/// A snapshot that is being written. Its file is removed if the writer is dropped before
+/// [`SnapshotWriter::finish`] has succeeded.
 pub struct SnapshotWriter {
     snapshots: SnapshotStore,
     meta: SnapshotMeta,
-    tmp: TemporaryFile,
-    header_length: u64,
+    temp_file: TemporaryFile,
+    header_bytes: u64,
     /// The newest bytes of the body, which are not written to the file yet.
     buffer: Vec<u8>,
-    pieces: u64,
-    digest: XxHash64,
+    piece_count: u64,
+    hasher: XxHash64,
 }
 
 impl SnapshotStore {
-    /// Starts to write a snapshot of our own state at `position`, where `membership` was in force.
-    pub fn writer(
+    /// Starts to write a snapshot of this node's state at `position`. `membership` is the
+    /// membership that was in force at that position.
+    pub fn new_writer(
         &self,
         position: LogPosition,
         membership: &Membership,
     ) -> Result<SnapshotWriter, StorageError> {
         assert!(membership.is_valid(), "a snapshot needs a valid membership: {membership}");
         let meta = SnapshotMeta { position, membership: membership.clone(), ..Default::default() };
-        let tmp = TemporaryFile::create(self, format!("{SNAPSHOT_DIR}/own.tmp"))?;
+        let temp_file = TemporaryFile::create(self, format!("{SNAPSHOT_DIR}/own.tmp"))?;
         // The header is written last, when the length and the digest of the body are known. The
-        // size of the header does not depend on them.
-        let header_length = encode_header(self.owner(), &meta).len() as u64;
+        // size of the header does not depend on them, so its space can be reserved now.
+        let header_bytes = encode_header(self.owner(), &meta).len() as u64;
         Ok(SnapshotWriter {
             snapshots: self.clone(),
             meta,
-            tmp,
-            header_length,
+            temp_file,
+            header_bytes,
             buffer: Vec::new(),
-            pieces: 0,
-            digest: XxHash64::with_seed(0),
+            piece_count: 0,
+            hasher: XxHash64::with_seed(0),
         })
     }
 }
@@ -63,14 +64,14 @@ impl SnapshotWriter {
     ///
     /// # Panics
     ///
-    /// When the piece is empty or longer than `PIECE_BYTES_MAX`.
+    /// Panics if the piece is empty or longer than `PIECE_BYTES_MAX`.
     pub fn write_piece(&mut self, piece: &[u8]) -> Result<(), StorageError> {
-        let before = self.buffer.len();
+        let record_start = self.buffer.len();
         self.buffer.reserve(RECORD_HEAD_BYTES + piece.len() + FOOTER_BYTES);
         encode_record(piece, &mut self.buffer);
-        self.digest.write(&self.buffer[before..]);
-        self.meta.body_bytes += (self.buffer.len() - before) as u64;
-        self.pieces += 1;
+        self.hasher.write(&self.buffer[record_start..]);
+        self.meta.body_bytes += (self.buffer.len() - record_start) as u64;
+        self.piece_count += 1;
         if BUFFER_BYTES <= self.buffer.len() {
             self.flush()?;
         }
@@ -78,71 +79,71 @@ impl SnapshotWriter {
     }
 
     /// Completes the snapshot in one call: runs [`SnapshotWriter::seal`], then
-    /// [`SealedSnapshot::check_piece`] for every piece, then [`SealedSnapshot::publish`].
+    /// [`SealedSnapshot::check_next_piece`] for every piece, then [`SealedSnapshot::publish`].
     pub fn finish(self) -> Result<SnapshotMeta, StorageError> {
         let mut sealed = self.seal()?;
-        while sealed.check_piece()? {}
+        while sealed.check_next_piece()? {}
         sealed.publish()
     }
 
-    /// Writes and syncs the rest of the file. The file still has to be read back, and has no final
-    /// name yet.
+    /// Writes and syncs the rest of the file. Afterwards the file still has to be verified and
+    /// given its final name.
     pub fn seal(mut self) -> Result<SealedSnapshot, StorageError> {
-        let footer = Footer { pieces: self.pieces, digest: self.digest.finish() };
+        let footer = Footer { piece_count: self.piece_count, digest: self.hasher.finish() };
         let footer = encode_footer(footer);
         self.buffer.extend_from_slice(&footer);
-        self.digest.write(&footer);
+        self.hasher.write(&footer);
         self.meta.body_bytes += footer.len() as u64;
-        self.meta.digest = self.digest.finish();
+        self.meta.digest = self.hasher.finish();
         self.flush()?;
 
         let header = encode_header(self.snapshots.owner(), &self.meta);
-        assert_eq!(header.len() as u64, self.header_length, "the header's length must not change");
-        self.tmp.write(0, &header)?;
-        self.tmp.sync()?;
-        let reader = SnapshotReader::open(&self.snapshots, self.tmp.path(), self.buffer)?;
+        assert_eq!(header.len() as u64, self.header_bytes, "the header's length must not change");
+        self.temp_file.write(0, &header)?;
+        self.temp_file.sync()?;
+        let reader = SnapshotReader::open(&self.snapshots, self.temp_file.path(), self.buffer)?;
         assert_eq!(
             *reader.meta(),
             self.meta,
             "the header that was read back differs from the one just written"
         );
-        Ok(SealedSnapshot { tmp: self.tmp, reader, is_checked: false })
+        Ok(SealedSnapshot { temp_file: self.temp_file, reader, is_fully_checked: false })
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
-        let written = self.meta.body_bytes - self.buffer.len() as u64;
-        self.tmp.write(self.header_length + written, &self.buffer)?;
+        let flushed_bytes = self.meta.body_bytes - self.buffer.len() as u64;
+        self.temp_file.write(self.header_bytes + flushed_bytes, &self.buffer)?;
         self.buffer.clear();
         Ok(())
     }
 }
 
-/// A snapshot that is written and synced, and has to be read back, because a disk may return
-/// different bytes from those written. If it is dropped before [`SealedSnapshot::publish`], its
-/// file is removed.
+/// A snapshot that is written and synced. It still has to be read back, because a disk may return
+/// different bytes from those written. If this value is dropped before [`SealedSnapshot::publish`],
+/// the file is removed.
 pub struct SealedSnapshot {
-    tmp: TemporaryFile,
+    temp_file: TemporaryFile,
     reader: SnapshotReader,
-    is_checked: bool,
+    is_fully_checked: bool,
 }
 
 impl SealedSnapshot {
     /// Reads the next piece back and checks it; returns `false` when no piece is left. A damaged
     /// piece is an error.
-    pub fn check_piece(&mut self) -> Result<bool, StorageError> {
-        self.is_checked = !self.reader.check_piece()?;
-        Ok(!self.is_checked)
+    pub fn check_next_piece(&mut self) -> Result<bool, StorageError> {
+        self.is_fully_checked = !self.reader.check_next_piece()?;
+        Ok(!self.is_fully_checked)
     }
 
     /// Gives the snapshot its final name, durably.
     ///
     /// # Panics
     ///
-    /// When not everything was read back.
+    /// Panics if [`SealedSnapshot::check_next_piece`] has not returned `false` yet.
     pub fn publish(mut self) -> Result<SnapshotMeta, StorageError> {
-        assert!(self.is_checked, "a snapshot must be verified before it is published");
+        assert!(self.is_fully_checked, "a snapshot must be verified before it is published");
         let meta = self.reader.meta().clone();
-        self.tmp.publish(meta.position)?;
+        self.temp_file.publish(meta.position)?;
         Ok(meta)
     }
 }
@@ -163,8 +164,8 @@ impl TemporaryFile {
         path: String,
     ) -> Result<TemporaryFile, StorageError> {
         let disk = snapshots.disk();
-        disk.remove_if_exists(&path).map_err(disk.failed("remove", &path))?;
-        let file = disk.create(&path).map_err(disk.failed("create", &path))?;
+        disk.remove_if_exists(&path).map_err(disk.error_mapper("remove", &path))?;
+        let file = disk.create(&path).map_err(disk.error_mapper("create", &path))?;
         let snapshots = snapshots.clone();
         Ok(TemporaryFile { snapshots, path, file, unsynced_bytes: 0, is_published: false })
     }
@@ -173,24 +174,24 @@ impl TemporaryFile {
         &self.path
     }
 
-    /// Writes `bytes`, and syncs after every `BYTES_PER_SYNC`, so that other files never wait long
-    /// for the disk.
+    /// Writes `bytes`, and syncs whenever `BYTES_PER_SYNC` bytes have accumulated. One large sync
+    /// at the end would occupy the disk for a long time, and delay the syncs of other files.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        let written = self.file.write_at(offset, bytes);
-        written.map_err(self.snapshots.disk().failed("write", &self.path))?;
+        let result = self.file.write_at(offset, bytes);
+        result.map_err(self.snapshots.disk().error_mapper("write", &self.path))?;
         self.unsynced_bytes += bytes.len() as u64;
         if BYTES_PER_SYNC <= self.unsynced_bytes { self.sync() } else { Ok(()) }
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StorageError> {
         self.unsynced_bytes = 0;
-        self.file.sync().map_err(self.snapshots.disk().failed("sync", &self.path))
+        self.file.sync().map_err(self.snapshots.disk().error_mapper("sync", &self.path))
     }
 
-    /// Renames the file to its final name, durably. It must already be synced and verified.
+    /// Renames the file to its final name, durably. The file must already be synced and verified.
     pub(super) fn publish(&mut self, position: LogPosition) -> Result<(), StorageError> {
         let (disk, path) = (self.snapshots.disk(), path_of(position));
-        disk.rename(&self.path, &path).map_err(disk.failed("rename", &path))?;
+        disk.rename(&self.path, &path).map_err(disk.error_mapper("rename", &path))?;
         self.is_published = true;
         self.snapshots.sync_dir()
     }
@@ -204,7 +205,7 @@ impl Drop for TemporaryFile {
         let disk = self.snapshots.disk();
         if let Err(error) = disk.remove(&self.path) {
             // The file is then removed at the next start.
-            log::warn!("could not remove {}: {error}", disk.describe(&self.path));
+            log::warn!("could not remove {}: {error}", disk.display_path(&self.path));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::recorder::{Addresses, Recorder, reply_to};
+use super::recorder::{Recorder, SharedAddresses, reply_to};
 use super::{BrokenRule, ensure, eventually, run_with_timeout};
 use crate::membership::{Member, Membership};
 use crate::message::{Body, Message};
@@ -20,70 +20,76 @@ use crate::write::SnapshotMeta;
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 /// This many appends of 1 MiB are sent to a peer that has stopped reading. A bounded queue must
 /// drop some of them.
-const FLOOD_APPENDS: u64 = 1024;
+const FLOOD_APPEND_COUNT: u64 = 1024;
 /// An arbitrary log position, used as the last entry in the messages of these checks.
-const LAST: LogPosition = LogPosition { index: Index(5), term: Term(2) };
+const LAST_POSITION: LogPosition = LogPosition { index: Index(5), term: Term(2) };
 
-/// A `Recorder` (a fake node that records messages) with its transport. Dropping it ends both, as
-/// if their process had ended.
-struct Process(Arc<Recorder>);
+/// A `Recorder` (a fake node that records messages) with its transport. Dropping this value
+/// drops the transport, as if the node's process had ended.
+struct TestNode(Arc<Recorder>);
 
-/// Checks the rules for delivering messages. The transport need not support requests. `start` must
-/// connect a new transport to the node that it is given, and return the address and the transport.
-/// Dropping the transport must close its connections. The nodes have the ids 1 and 2.
+/// Checks the rules for delivering messages. The transport need not support requests.
+///
+/// `start_transport` is given a node. It must create a transport for that node, and return the
+/// transport's address and the transport. Dropping the transport must close its connections. The
+/// nodes have the ids 1 and 2.
 pub fn check_messages<T: Transport>(
-    mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
+    mut start_transport: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
 ) -> Result<(), BrokenRule> {
-    let addresses = Addresses::default();
-    let [one, two] = [1, 2].map(|id| Process::start(id, &addresses, &mut start));
-    every_kind_arrives(&one, &two)?;
+    let addresses = SharedAddresses::default();
+    let [one, two] = [1, 2].map(|id| TestNode::start(id, &addresses, &mut start_transport));
+    check_every_message_kind_arrives(&one, &two)?;
     ensure(
-        lock(&one.0.peers_down).is_empty() && lock(&two.0.peers_down).is_empty(),
+        lock(&one.0.down_peers).is_empty() && lock(&two.0.down_peers).is_empty(),
         "a running peer is not reported as down",
     )?;
-    a_stuck_peer_delays_nothing_else(&one, &two)?;
+    check_stuck_peer_delays_nothing_else(&one, &two)?;
 
     let to_unknown = Message { to: NodeId(9), ..message(2000, heartbeat()) };
     one.send("`send` returns if the receiver is unknown", vec![to_unknown])?;
     drop(two);
     one.send("`send` returns if the receiver is dead", vec![message(2001, heartbeat())])?;
-    let two = Process::start(2, &addresses, &mut start);
+    let two = TestNode::start(2, &addresses, &mut start_transport);
     let rule = "a peer is reached again after it has restarted at another address";
     one.exchange(&two, rule, &message(2002, heartbeat()))?;
     one.exchange(&two, rule, &message(2003, append(&Bytes::new())))?;
     ensure(
-        lock(&two.0.received).iter().all(|it| it.to == two.0.id()),
+        lock(&two.0.received_messages).iter().all(|it| it.to == two.0.id()),
         "a message goes only to its receiver",
     )
 }
 
 /// Checks an *optional* feature: that the transport calls [`Endpoint::peer_down`] at a follower
-/// when the process of its leader ends. `start` is as for [`check_messages`].
+/// when the process of its leader ends. `start_transport` is the same as for [`check_messages`].
 pub fn check_peer_down<T: Transport>(
-    mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
+    mut start_transport: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
 ) -> Result<(), BrokenRule> {
-    let addresses = Addresses::default();
-    let [one, two] = [1, 2].map(|id| Process::start(id, &addresses, &mut start));
+    let addresses = SharedAddresses::default();
+    let [one, two] = [1, 2].map(|id| TestNode::start(id, &addresses, &mut start_transport));
     one.exchange(&two, "a heartbeat and its reply arrive", &message(1, heartbeat()))?;
     drop(one);
-    eventually("a peer that has ended is reported", || lock(&two.0.peers_down).contains(&NodeId(1)))
+    eventually("a peer that has ended is reported", || lock(&two.0.down_peers).contains(&NodeId(1)))
 }
 
-fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
-    let large: Bytes = (0..251).collect::<Vec<u8>>().repeat(40_000).into();
+fn check_every_message_kind_arrives(one: &TestNode, two: &TestNode) -> Result<(), BrokenRule> {
+    let large_payload: Bytes = (0..251).collect::<Vec<u8>>().repeat(40_000).into();
     let member = Member { name: "one".to_owned(), address: "one:1".to_owned() };
     let membership = Membership::of_voters([(NodeId(1), member)]);
-    let meta =
-        SnapshotMeta { position: LAST, membership, body_bytes: 1 << 20, ..SnapshotMeta::default() };
+    let meta = SnapshotMeta {
+        position: LAST_POSITION,
+        membership,
+        body_bytes: 1 << 20,
+        ..SnapshotMeta::default()
+    };
     let bodies = [
         heartbeat(),
-        Body::PreVote { last: LAST },
-        Body::RequestVote { last: LAST, transfer: false },
-        Body::TimeoutNow { last: LAST },
+        Body::PreVote { last: LAST_POSITION },
+        Body::RequestVote { last: LAST_POSITION, is_transfer: false },
+        Body::TimeoutNow { last: LAST_POSITION },
         Body::ReadIndex,
-        append(&large.slice(..10)),
-        append(&large),
-        Body::InstallSnapshot { meta, offset: 0, data: large.slice(..1 << 20) },
+        append(&large_payload.slice(..10)),
+        append(&large_payload),
+        Body::InstallSnapshot { meta, offset: 0, data: large_payload.slice(..1 << 20) },
     ];
     let sent: Vec<Message> = (1..).zip(bodies).map(|(id, body)| message(id, body)).collect();
     for message in &sent {
@@ -93,42 +99,48 @@ fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
         );
         one.exchange(two, &rule, message)?;
     }
-    ensure(lock(&two.0.received).iter().all(|it| sent.contains(it)), "only what was sent arrives")
+    ensure(
+        lock(&two.0.received_messages).iter().all(|it| sent.contains(it)),
+        "only what was sent arrives",
+    )
 }
 
 /// Blocks the thread that delivers appends to `two`, as a busy state machine would. Checks that
 /// `send` still returns, heartbeats still arrive, and queues stay bounded.
-fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), BrokenRule> {
+fn check_stuck_peer_delays_nothing_else(one: &TestNode, two: &TestNode) -> Result<(), BrokenRule> {
     let command = Bytes::from(vec![7; 1 << 20]);
-    let flood = 100..100 + FLOOD_APPENDS;
-    two.0.is_blocking.store(true, Ordering::SeqCst);
+    let flood_ids = 100..100 + FLOOD_APPEND_COUNT;
+    two.0.blocks_deliveries.store(true, Ordering::SeqCst);
     let first = message(99, append(&command));
     one.send_until("an append arrives", &first, || two.has_received(&first))?;
-    let appends = flood.clone().map(|id| message(id, append(&command))).collect();
+    let appends = flood_ids.clone().map(|id| message(id, append(&command))).collect();
     one.send("`send` returns while the receiver is blocked", appends)?;
     one.exchange(two, "heartbeats do not wait behind appends", &message(98, heartbeat()))?;
-    two.0.is_blocking.store(false, Ordering::SeqCst);
+    two.0.blocks_deliveries.store(false, Ordering::SeqCst);
     one.exchange(two, "appends arrive again after a pause", &message(97, append(&Bytes::new())))?;
-    let arrived = lock(&two.0.received).iter().filter(|it| flood.contains(&it.id)).count();
-    // A transport that delivers on the sender's thread is never blocked here. It has no queue, so
-    // it does not have to drop appends.
+    let arrived_count =
+        lock(&two.0.received_messages).iter().filter(|it| flood_ids.contains(&it.id)).count();
+    // If a delivery was blocked, the appends piled up in a queue, and the transport must have
+    // dropped some. A transport that delivers on the sender's thread has no queue. The recorder
+    // does not block such a transport, so all appends may arrive.
     ensure(
-        !two.0.has_blocked.load(Ordering::SeqCst) || (arrived as u64) < FLOOD_APPENDS,
+        !two.0.has_blocked_delivery.load(Ordering::SeqCst)
+            || (arrived_count as u64) < FLOOD_APPEND_COUNT,
         "queues are bounded",
     )
 }
 
-impl Process {
+impl TestNode {
     fn start<T: Transport>(
         id: u64,
-        addresses: &Addresses,
-        start: &mut impl FnMut(Arc<dyn Endpoint>) -> (String, T),
-    ) -> Process {
+        addresses: &SharedAddresses,
+        start_transport: &mut impl FnMut(Arc<dyn Endpoint>) -> (String, T),
+    ) -> TestNode {
         let node = Recorder::new(id, addresses);
-        let (address, transport) = start(node.clone());
+        let (address, transport) = start_transport(node.clone());
         lock(addresses).insert(node.id(), address);
         *lock(&node.transport) = Some(Box::new(transport));
-        Process(node)
+        TestNode(node)
     }
 
     fn send(&self, rule: &str, messages: Vec<Message>) -> Result<(), BrokenRule> {
@@ -136,8 +148,9 @@ impl Process {
         run_with_timeout(rule, move || node.send(messages))
     }
 
-    /// Sends a message until it has arrived at `other`, and the reply has arrived at `self`.
-    fn exchange(&self, other: &Process, rule: &str, message: &Message) -> Result<(), BrokenRule> {
+    /// Sends a message repeatedly until it has arrived at `other`, and the reply has arrived at
+    /// `self`.
+    fn exchange(&self, other: &TestNode, rule: &str, message: &Message) -> Result<(), BrokenRule> {
         let reply = reply_to(message);
         self.send_until(rule, message, || {
             other.has_received(message) && reply.iter().all(|it| self.has_received(it))
@@ -150,26 +163,26 @@ impl Process {
         message: &Message,
         is_done: impl Fn() -> bool,
     ) -> Result<(), BrokenRule> {
-        let (mut send_at, mut sent) = (Instant::now(), Ok(()));
+        let (mut next_send_at, mut send_result) = (Instant::now(), Ok(()));
         eventually(rule, || {
-            if send_at <= Instant::now() {
-                sent = self
+            if next_send_at <= Instant::now() {
+                send_result = self
                     .send("`send` returns at once, even inside `receive`", vec![message.clone()]);
-                send_at = Instant::now() + RESEND_AFTER;
+                next_send_at = Instant::now() + RESEND_AFTER;
             }
-            sent.is_err() || is_done()
+            send_result.is_err() || is_done()
         })?;
-        sent
+        send_result
     }
 
     fn has_received(&self, message: &Message) -> bool {
-        lock(&self.0.received).contains(message)
+        lock(&self.0.received_messages).contains(message)
     }
 }
 
-impl Drop for Process {
+impl Drop for TestNode {
     fn drop(&mut self) {
-        self.0.is_blocking.store(false, Ordering::SeqCst);
+        self.0.blocks_deliveries.store(false, Ordering::SeqCst);
         let node = Arc::clone(&self.0);
         // A transport that is stuck in `send` has already failed a check, so ignore the result.
         let _ = run_with_timeout("", move || {
@@ -180,15 +193,15 @@ impl Drop for Process {
 }
 
 fn message(id: u64, body: Body) -> Message {
-    Message { from: NodeId(1), to: NodeId(2), term: LAST.term, id, body }
+    Message { from: NodeId(1), to: NodeId(2), term: LAST_POSITION.term, id, body }
 }
 
 fn heartbeat() -> Body {
-    Body::Heartbeat { round: 1, commit: Index(0), leader_commit: Index(0) }
+    Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) }
 }
 
 fn append(command: &Bytes) -> Body {
-    let position = LogPosition::new(LAST.index.next(), LAST.term);
+    let position = LogPosition::new(LAST_POSITION.index.next(), LAST_POSITION.term);
     let entries = vec![Entry { position, payload: Payload::Command(command.clone()) }];
-    Body::Append { prev: LAST, entries, commit: Index(0) }
+    Body::Append { prev: LAST_POSITION, entries, commit: Index(0) }
 }

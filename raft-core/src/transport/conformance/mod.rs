@@ -4,15 +4,15 @@
 //! ```
 //! use raft_core::transport::{TcpTransport, conformance};
 //!
-//! conformance::check_member_transport(|| TcpTransport::bind("127.0.0.1:0").expect("a free
-//! port"))?;
+//! let bind = || TcpTransport::bind("127.0.0.1:0").expect("a free port");
+//! conformance::check_member_transport(bind)?;
 //! # Ok::<(), conformance::BrokenRule>(())
 //! ```
 //!
 //! The checks connect transports to stub nodes that only record what arrives and answer requests.
-//! They take a second or two, or up to 20 s if an expected event never happens. They expect a
-//! network that works, as on one machine: they cannot show what a transport does when it is
-//! partitioned or gets damaged bytes.
+//! The checks take a second or two, or up to 20 s if an expected event never happens. They need a
+//! reliable network, such as the loopback interface. So they cannot show what a transport does when
+//! the network is partitioned or damages bytes.
 
 mod messages;
 mod recorder;
@@ -35,8 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokenRule(pub String);
 
-/// Checks messages ([`check_messages`]) and requests. `bind` returns a new transport each time, at
-/// a new address.
+/// Checks how a transport delivers one-way Raft messages ([`check_messages`]), and requests that
+/// get an answer. `bind` must return a new transport each time, at a new address.
 pub fn check_member_transport<T: MemberTransport>(
     mut bind: impl FnMut() -> T,
 ) -> Result<(), BrokenRule> {
@@ -71,16 +71,16 @@ impl<T: MemberTransport> Drop for CloseOnDrop<T> {
     }
 }
 
-/// Reports `rule` as broken unless `holds` is true. `rule` describes the *correct* behaviour.
-fn ensure(holds: bool, rule: &str) -> Result<(), BrokenRule> {
-    if holds { Ok(()) } else { Err(BrokenRule(rule.to_owned())) }
+/// Reports `rule` as broken unless `condition` is true. `rule` describes the *correct* behaviour.
+fn ensure(condition: bool, rule: &str) -> Result<(), BrokenRule> {
+    if condition { Ok(()) } else { Err(BrokenRule(rule.to_owned())) }
 }
 
-/// Waits until `holds` returns `true`. Reports `rule` as broken after `TIMEOUT`.
-fn eventually(rule: &str, mut holds: impl FnMut() -> bool) -> Result<(), BrokenRule> {
-    let began = Instant::now();
-    while !holds() {
-        ensure(began.elapsed() < TIMEOUT, rule)?;
+/// Waits until `condition` returns `true`. Reports `rule` as broken after `TIMEOUT`.
+fn eventually(rule: &str, mut condition: impl FnMut() -> bool) -> Result<(), BrokenRule> {
+    let started_at = Instant::now();
+    while !condition() {
+        ensure(started_at.elapsed() < TIMEOUT, rule)?;
         thread::sleep(Duration::from_millis(1));
     }
     Ok(())

@@ -14,41 +14,43 @@ use crate::node::lock;
 use crate::transport::{Endpoint, Transport};
 use crate::types::{ClusterId, Index, NodeId};
 
-/// The request that is answered only once `Recorder::is_blocking` is cleared.
+/// A request whose answer is delayed for as long as `Recorder::blocks_deliveries` is set.
 pub(super) const SLOW_REQUEST: &[u8] = b"slow";
 
-pub(super) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
+pub(super) type SharedAddresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
 
 thread_local! {
-    /// Whether this thread is in `send`. A transport may deliver on the sender's thread.
+    /// Whether this thread is in `Recorder::send`. A transport may deliver a message directly from
+    /// `send`, on the sender's thread. `blocks_deliveries` must not block that delivery, because
+    /// `send` would then hang.
     static IS_SENDING: Cell<bool> = const { Cell::new(false) };
 }
 
 pub(super) struct Recorder {
     id: NodeId,
-    addresses: Addresses,
+    addresses: SharedAddresses,
     pub(super) transport: Mutex<Option<Box<dyn Transport>>>,
-    pub(super) received: Mutex<Vec<Message>>,
-    pub(super) requests: Mutex<Vec<Bytes>>,
+    pub(super) received_messages: Mutex<Vec<Message>>,
+    pub(super) received_requests: Mutex<Vec<Bytes>>,
     /// The peers that the transport has reported as down.
-    pub(super) peers_down: Mutex<Vec<NodeId>>,
+    pub(super) down_peers: Mutex<Vec<NodeId>>,
     /// While set, threads that deliver an append or `SLOW_REQUEST` are blocked.
-    pub(super) is_blocking: AtomicBool,
-    /// Whether `is_blocking` has ever blocked a thread.
-    pub(super) has_blocked: AtomicBool,
+    pub(super) blocks_deliveries: AtomicBool,
+    /// Whether `blocks_deliveries` has ever blocked a thread.
+    pub(super) has_blocked_delivery: AtomicBool,
 }
 
 impl Recorder {
-    pub(super) fn new(id: u64, addresses: &Addresses) -> Arc<Recorder> {
+    pub(super) fn new(id: u64, addresses: &SharedAddresses) -> Arc<Recorder> {
         Arc::new(Recorder {
             id: NodeId(id),
             addresses: Arc::clone(addresses),
             transport: Mutex::default(),
-            received: Mutex::default(),
-            requests: Mutex::default(),
-            peers_down: Mutex::default(),
-            is_blocking: AtomicBool::new(false),
-            has_blocked: AtomicBool::new(false),
+            received_messages: Mutex::default(),
+            received_requests: Mutex::default(),
+            down_peers: Mutex::default(),
+            blocks_deliveries: AtomicBool::new(false),
+            has_blocked_delivery: AtomicBool::new(false),
         })
     }
 
@@ -61,8 +63,8 @@ impl Recorder {
     }
 
     fn wait_while_blocking(&self) {
-        while self.is_blocking.load(Ordering::SeqCst) && !IS_SENDING.get() {
-            self.has_blocked.store(true, Ordering::SeqCst);
+        while self.blocks_deliveries.load(Ordering::SeqCst) && !IS_SENDING.get() {
+            self.has_blocked_delivery.store(true, Ordering::SeqCst);
             thread::sleep(Duration::from_millis(1));
         }
     }
@@ -85,7 +87,7 @@ impl Endpoint for Recorder {
         for message in messages {
             let (reply, is_append) =
                 (reply_to(&message), matches!(message.body, Body::Append { .. }));
-            lock(&self.received).push(message);
+            lock(&self.received_messages).push(message);
             if is_append {
                 self.wait_while_blocking();
             }
@@ -97,7 +99,7 @@ impl Endpoint for Recorder {
 
     /// Answers with the bytes of the request in reverse order.
     fn answer(&self, request: Bytes) -> Bytes {
-        lock(&self.requests).push(request.clone());
+        lock(&self.received_requests).push(request.clone());
         if request == SLOW_REQUEST {
             self.wait_while_blocking();
         }
@@ -105,7 +107,7 @@ impl Endpoint for Recorder {
     }
 
     fn peer_down(&self, peer: NodeId) {
-        lock(&self.peers_down).push(peer);
+        lock(&self.down_peers).push(peer);
     }
 }
 
@@ -114,7 +116,7 @@ pub(super) fn reply_to(message: &Message) -> Option<Message> {
     let Message { from, to, term, id, .. } = *message;
     let body = match &message.body {
         Body::PreVote { .. } => {
-            Body::PreVoteReply { granted: true, request_term: term, removed: None }
+            Body::PreVoteReply { granted: true, request_term: term, removal_position: None }
         }
         Body::RequestVote { .. } => Body::VoteReply { granted: true },
         Body::Append { prev, .. } => {

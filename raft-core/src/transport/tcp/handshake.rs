@@ -1,11 +1,12 @@
-//! The beginning of every connection: what it is for, and the proof that both ends know the secret.
+//! The handshake that begins every connection. The two ends exchange greetings, which say what the
+//! connection is for. If the cluster has a shared secret, each end then proves that it knows it.
 //!
 //! ```text
-//! opener   -> MAGIC | purpose u8 | has secret u8 | challenge 32
-//! acceptor -> MAGIC | purpose u8 | has secret u8 | challenge 32
+//! opener   -> MAGIC | purpose u8 | has secret u8 | challenge, 32 bytes
+//! acceptor -> MAGIC | purpose u8 | has secret u8 | challenge, 32 bytes
 //! with a secret:
-//! opener   -> HMAC-SHA-256(secret, "opener" | both lines above)
-//! acceptor -> HMAC-SHA-256(secret, "acceptor" | both lines above)
+//! opener   -> HMAC-SHA-256(secret, "opener" | both greetings)
+//! acceptor -> HMAC-SHA-256(secret, "acceptor" | both greetings)
 //! ```
 //!
 //! The *opener* is the end that connects, and the HMAC is its *proof*. The opener sends its proof
@@ -16,9 +17,9 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use super::{Access, connect};
+use super::{AllowedPeers, connect};
 
-/// The last byte is the version of everything that is sent over these connections.
+/// The first bytes of a greeting. The final `1` is the version of the whole protocol.
 const MAGIC: &[u8; 8] = b"RAFTTCP1";
 const GREETING_BYTES: usize = MAGIC.len() + 2 + 32;
 type Greeting = [u8; GREETING_BYTES];
@@ -41,23 +42,23 @@ pub(super) struct DeadlineStream<'a> {
     timeout: Duration,
 }
 
-/// Opens a connection.
+/// Connects to `address`, and performs the opener's side of the handshake.
 pub(super) fn open(
     address: &str,
     purpose: Purpose,
-    access: &Access,
+    allowed_peers: &AllowedPeers,
     timeout: Duration,
 ) -> io::Result<TcpStream> {
     let stream = connect(address, timeout)?;
     let mut deadline_stream = DeadlineStream::new(&stream, timeout);
-    let ours = greeting(purpose, access)?;
-    deadline_stream.write_all(&ours)?;
-    let (theirs, _) = read_greeting(&mut deadline_stream)?;
-    check_both_or_neither_have_secret(&ours, &theirs)?;
+    let our_greeting = new_greeting(purpose, allowed_peers)?;
+    deadline_stream.write_all(&our_greeting)?;
+    let (their_greeting, _) = read_greeting(&mut deadline_stream)?;
+    check_both_or_neither_have_secret(&our_greeting, &their_greeting)?;
     #[cfg(feature = "secret")]
-    if let Access::Secret(secret) = access {
-        proof::write(&mut deadline_stream, secret, b"opener", [&ours, &theirs])?;
-        proof::check(&mut deadline_stream, secret, b"acceptor", [&ours, &theirs])?;
+    if let AllowedPeers::Secret(secret) = allowed_peers {
+        proof::write(&mut deadline_stream, secret, b"opener", [&our_greeting, &their_greeting])?;
+        proof::check(&mut deadline_stream, secret, b"acceptor", [&our_greeting, &their_greeting])?;
     }
     Ok(stream)
 }
@@ -65,31 +66,31 @@ pub(super) fn open(
 /// Performs the acceptor's side of the handshake that [`open`] starts.
 pub(super) fn accept(
     stream: &TcpStream,
-    access: &Access,
+    allowed_peers: &AllowedPeers,
     timeout: Duration,
 ) -> io::Result<Purpose> {
     stream.set_nodelay(true)?;
     let mut deadline_stream = DeadlineStream::new(stream, timeout);
-    let (theirs, purpose) = read_greeting(&mut deadline_stream)?;
-    let ours = greeting(purpose, access)?;
-    deadline_stream.write_all(&ours)?;
-    check_both_or_neither_have_secret(&ours, &theirs)?;
+    let (their_greeting, purpose) = read_greeting(&mut deadline_stream)?;
+    let our_greeting = new_greeting(purpose, allowed_peers)?;
+    deadline_stream.write_all(&our_greeting)?;
+    check_both_or_neither_have_secret(&our_greeting, &their_greeting)?;
     #[cfg(feature = "secret")]
-    if let Access::Secret(secret) = access {
-        proof::check(&mut deadline_stream, secret, b"opener", [&theirs, &ours])?;
-        proof::write(&mut deadline_stream, secret, b"acceptor", [&theirs, &ours])?;
+    if let AllowedPeers::Secret(secret) = allowed_peers {
+        proof::check(&mut deadline_stream, secret, b"opener", [&their_greeting, &our_greeting])?;
+        proof::write(&mut deadline_stream, secret, b"acceptor", [&their_greeting, &our_greeting])?;
     }
     Ok(purpose)
 }
 
-fn greeting(purpose: Purpose, access: &Access) -> io::Result<Greeting> {
+fn new_greeting(purpose: Purpose, allowed_peers: &AllowedPeers) -> io::Result<Greeting> {
     let mut greeting = [0; GREETING_BYTES];
     greeting[..MAGIC.len()].copy_from_slice(MAGIC);
     greeting[MAGIC.len()] = purpose as u8;
-    match access {
-        Access::Loopback | Access::TrustedNetwork => {}
+    match allowed_peers {
+        AllowedPeers::Loopback | AllowedPeers::TrustedNetwork => {}
         #[cfg(feature = "secret")]
-        Access::Secret(_) => {
+        AllowedPeers::Secret(_) => {
             greeting[MAGIC.len() + 1] = 1;
             let challenge = &mut greeting[MAGIC.len() + 2..];
             getrandom::fill(challenge).map_err(|error| io::Error::other(error.to_string()))?;
@@ -142,16 +143,16 @@ mod proof {
         role: &[u8],
         greetings: [&Greeting; 2],
     ) -> io::Result<()> {
-        let refused =
+        let wrong_secret_error =
             || io::Error::other("the other end has another secret: give all members the same one");
         let mut proof = [0; 32];
         from.read_exact(&mut proof).map_err(|error| match error.kind() {
             // The acceptor rejects a wrong proof by closing the connection.
-            io::ErrorKind::UnexpectedEof => refused(),
+            io::ErrorKind::UnexpectedEof => wrong_secret_error(),
             _ => error,
         })?;
         // `verify_slice` compares in constant time.
-        mac(secret, role, greetings).verify_slice(&proof).map_err(|_| refused())
+        mac(secret, role, greetings).verify_slice(&proof).map_err(|_| wrong_secret_error())
     }
 
     fn mac(secret: &[u8], role: &[u8], [opener, acceptor]: [&Greeting; 2]) -> Hmac<Sha256> {
@@ -172,12 +173,12 @@ impl DeadlineStream<'_> {
         mut attempt: impl FnMut(Duration) -> io::Result<usize>,
     ) -> io::Result<usize> {
         loop {
-            let left = self.timeout.saturating_sub(self.started_at.elapsed());
-            if left.is_zero() {
+            let time_left = self.timeout.saturating_sub(self.started_at.elapsed());
+            if time_left.is_zero() {
                 let text = format!("no answer within {:?}", self.timeout);
                 return Err(io::Error::new(io::ErrorKind::TimedOut, text));
             }
-            match attempt(left) {
+            match attempt(time_left) {
                 Err(error) if super::is_retryable(&error) => {}
                 result => return result,
             }
@@ -188,10 +189,11 @@ impl DeadlineStream<'_> {
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut stream = self.stream;
-        let read = |left| stream.set_read_timeout(Some(left)).and_then(|()| stream.read(buffer));
-        match self.retry_until_deadline(read)? {
+        let try_read =
+            |time_left| stream.set_read_timeout(Some(time_left)).and_then(|()| stream.read(buffer));
+        match self.retry_until_deadline(try_read)? {
             0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
-            read => Ok(read),
+            read_bytes => Ok(read_bytes),
         }
     }
 }
@@ -199,8 +201,8 @@ impl Read for DeadlineStream<'_> {
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut stream = self.stream;
-        self.retry_until_deadline(|left| {
-            stream.set_write_timeout(Some(left)).and_then(|()| stream.write(bytes))
+        self.retry_until_deadline(|time_left| {
+            stream.set_write_timeout(Some(time_left)).and_then(|()| stream.write(bytes))
         })
     }
 

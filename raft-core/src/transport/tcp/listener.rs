@@ -1,5 +1,5 @@
-//! Accepts connections and reads the messages on them. When a peer's connection breaks, it checks
-//! whether the peer's process has ended.
+//! Accepts connections and reads the messages on them. When a peer's control connection (the one
+//! for heartbeats and votes) breaks, this module checks whether the peer's process has ended.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -22,20 +22,21 @@ use crate::types::NodeId;
 /// Each member needs three connections for messages and a few for requests. Connections beyond this
 /// limit are closed at once.
 const CONNECTIONS_MAX: usize = 8 * MEMBERS_MAX;
-const READ_BYTES: usize = 64 << 10;
-/// A buffer that has grown beyond this is released once it is empty.
+const READ_CHUNK_BYTES: usize = 64 << 10;
+/// A read buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BUFFER_BYTES_MAX: usize = 4 << 20;
-/// The pauses before each attempt to connect to a peer whose connection broke. A dying process
-/// might still accept connections for a moment after its existing connections broke.
+/// After a peer's connection broke, this node connects to the peer to see whether it is down. These
+/// are the pauses before each attempt. One attempt is not enough, because a dying process might
+/// still accept connections for a moment.
 const PROBE_PAUSES_MILLIS: [u64; 4] = [0, 5, 20, 60];
 
 /// The listening socket, and the connections that it has accepted.
 pub(super) struct Listener {
-    local: SocketAddr,
+    local_address: SocketAddr,
     /// `None` once the accept thread has taken the socket, or after `close`.
     socket: Mutex<Option<TcpListener>>,
-    thread: Mutex<Option<JoinHandle<()>>>,
-    accepted: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
+    accept_thread: Mutex<Option<JoinHandle<()>>>,
+    connections: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
 }
 
 /// Starts the thread that accepts connections for this node.
@@ -44,24 +45,30 @@ pub(super) fn start(shared: &Arc<Shared>, node: Arc<dyn Endpoint>) -> io::Result
     let socket = socket
         .ok_or_else(|| io::Error::other("this transport was already used: bind a new one"))?;
     *lock(&shared.node) = Some(node);
-    let for_thread = Arc::clone(shared);
+    let thread_shared = Arc::clone(shared);
     let thread = thread::Builder::new().name("tcp-accept".to_owned());
-    let thread = thread.spawn(move || accept_all(&for_thread, &socket));
-    *lock(&shared.listener.thread) = Some(thread.inspect_err(|_| drop(lock(&shared.node).take()))?);
+    let thread = thread.spawn(move || accept_loop(&thread_shared, &socket));
+    *lock(&shared.listener.accept_thread) =
+        Some(thread.inspect_err(|_| drop(lock(&shared.node).take()))?);
     Ok(())
 }
 
 impl Listener {
-    pub(super) fn new(socket: TcpListener, local: SocketAddr) -> Listener {
+    pub(super) fn new(socket: TcpListener, local_address: SocketAddr) -> Listener {
         let socket = Mutex::new(Some(socket));
-        Listener { local, socket, thread: Mutex::default(), accepted: Mutex::default() }
+        Listener {
+            local_address,
+            socket,
+            accept_thread: Mutex::default(),
+            connections: Mutex::default(),
+        }
     }
 
-    /// Frees the port, and closes the accepted connections. Clear `Shared::node` first, so that the
-    /// accept thread exits.
+    /// Frees the port, and closes the accepted connections. The caller must first set
+    /// `Shared::node` to `None`, which tells the accept thread to exit.
     pub(super) fn close(&self) {
         drop(lock(&self.socket).take());
-        let mut own_address = self.local;
+        let mut own_address = self.local_address;
         match own_address {
             _ if !own_address.ip().is_unspecified() => {}
             SocketAddr::V4(_) => own_address.set_ip(Ipv4Addr::LOCALHOST.into()),
@@ -69,59 +76,62 @@ impl Listener {
         }
         // Connect to our own port to wake the thread that is blocked in `accept`. If the connection
         // is refused, another connection has already woken the thread, and the thread has exited.
-        let wake = || match TcpStream::connect_timeout(&own_address, Duration::from_secs(1)) {
-            Ok(_) => true,
-            Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
-        };
-        let thread = lock(&self.thread).take();
-        if let Some(thread) = thread.filter(|_| wake()) {
+        let wake_accept_thread =
+            || match TcpStream::connect_timeout(&own_address, Duration::from_secs(1)) {
+                Ok(_) => true,
+                Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+            };
+        let thread = lock(&self.accept_thread).take();
+        if let Some(thread) = thread.filter(|_| wake_accept_thread()) {
             let _ = thread.join();
         }
-        for stream in lock(&self.accepted).values() {
+        for stream in lock(&self.connections).values() {
             // Ignore errors: the connection might be closed already.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 }
 
-fn accept_all(shared: &Arc<Shared>, socket: &TcpListener) {
-    for (number, accepted) in (0..).zip(socket.incoming()) {
+fn accept_loop(shared: &Arc<Shared>, socket: &TcpListener) {
+    for (connection_id, accept_result) in (0..).zip(socket.incoming()) {
         if shared.node().is_none() {
             return;
         }
-        if let Err(error) = accepted.and_then(|stream| start_reader(shared, number, stream)) {
-            log::warn!("cannot accept a connection at {}: {error}", shared.address);
+        if let Err(error) =
+            accept_result.and_then(|stream| start_reader(shared, connection_id, stream))
+        {
+            log::warn!("cannot accept a connection at {}: {error}", shared.advertised_address);
             thread::sleep(PING_INTERVAL);
         }
     }
 }
 
-fn start_reader(shared: &Arc<Shared>, number: u64, stream: TcpStream) -> io::Result<()> {
-    let mut accepted = lock(&shared.listener.accepted);
-    if CONNECTIONS_MAX <= accepted.len() {
+fn start_reader(shared: &Arc<Shared>, connection_id: u64, stream: TcpStream) -> io::Result<()> {
+    let mut connections = lock(&shared.listener.connections);
+    if CONNECTIONS_MAX <= connections.len() {
         return Err(io::Error::other(format!("{CONNECTIONS_MAX} connections are already open")));
     }
     let stream = Arc::new(stream);
-    let (shared, for_thread) = (Arc::clone(shared), Arc::clone(&stream));
+    let (shared, thread_stream) = (Arc::clone(shared), Arc::clone(&stream));
     thread::Builder::new().name("tcp-read".to_owned()).spawn(move || {
-        // `serve` also runs the node's own code. If that code panics, the connection must still be
-        // released.
-        let _ = catch_unwind(AssertUnwindSafe(|| serve(&shared, &for_thread)));
-        lock(&shared.listener.accepted).remove(&number);
+        // `serve_connection` also calls into the node's code. If that code panics, the connection
+        // must still be released.
+        let _ = catch_unwind(AssertUnwindSafe(|| serve_connection(&shared, &thread_stream)));
+        lock(&shared.listener.connections).remove(&connection_id);
     })?;
-    accepted.insert(number, stream);
+    connections.insert(connection_id, stream);
     Ok(())
 }
 
-fn serve(shared: &Shared, stream: &TcpStream) {
+fn serve_connection(shared: &Shared, stream: &TcpStream) {
     let mut peer = None;
     let purpose = handshake::accept(stream, &shared.options.access, shared.options.timeout);
-    let is_control = matches!(purpose, Ok(Purpose::Control));
-    let served = purpose.and_then(|purpose| match purpose {
-        Purpose::Requests => requests::answer_all(shared, stream),
+    let is_control_connection = matches!(purpose, Ok(Purpose::Control));
+    let result = purpose.and_then(|purpose| match purpose {
+        Purpose::Requests => requests::serve_requests(shared, stream),
         _ => read_messages(shared, stream, &mut peer),
     });
-    if let (Err(error), Ok(from)) = (served, stream.peer_addr()) {
+    if let (Err(error), Ok(from)) = (result, stream.peer_addr()) {
         // Connections break whenever a peer stops, and unknown clients must not flood the log. So
         // warn only about invalid data.
         let is_invalid_data = error.kind() == io::ErrorKind::InvalidData;
@@ -129,7 +139,7 @@ fn serve(shared: &Shared, stream: &TcpStream) {
         log::log!(level, "closing the connection from {from}: {error}");
     }
     let _ = stream.shutdown(Shutdown::Both);
-    if let Some(peer) = peer.filter(|_| is_control) {
+    if let Some(peer) = peer.filter(|_| is_control_connection) {
         report_if_peer_is_down(shared, peer);
     }
 }
@@ -140,24 +150,25 @@ fn read_messages(
     mut stream: &TcpStream,
     peer: &mut Option<NodeId>,
 ) -> io::Result<()> {
-    // The sender pings regularly and has a shorter timeout, so it notices a failure first.
+    // This timeout is long because it is only a fallback. The sender pings regularly and has a
+    // shorter timeout, so the sender notices a failure first.
     stream.set_read_timeout(Some(shared.options.timeout * 5))?;
     stream.set_write_timeout(Some(shared.options.timeout))?;
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-    let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_BYTES]);
+    let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_CHUNK_BYTES]);
     let (mut last_pong_at, mut is_buffer_large) = (Instant::now(), false);
     loop {
-        let read = match stream.read(&mut chunk) {
+        let bytes_read = match stream.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read?,
         };
-        let Some(node) = shared.node().filter(|_| 0 < read) else { return Ok(()) };
+        let Some(node) = shared.node().filter(|_| 0 < bytes_read) else { return Ok(()) };
         if PING_INTERVAL / 2 <= last_pong_at.elapsed() {
-            // The pong: one byte that tells the sender that its bytes arrive.
+            // Send a pong: one byte that tells the sender that the connection still works.
             stream.write_all(&[0])?;
             last_pong_at = Instant::now();
         }
-        buffer.extend_from_slice(&chunk[..read]);
+        buffer.extend_from_slice(&chunk[..bytes_read]);
         is_buffer_large |= KEPT_BUFFER_BYTES_MAX < buffer.len();
         let mut messages = Vec::new();
         loop {
@@ -182,10 +193,11 @@ fn read_messages(
     }
 }
 
-/// Tells the node if nobody listens at the peer's address any more.
+/// Tries to connect to the peer. If the connection is refused, tells the local node that the peer
+/// is down.
 fn report_if_peer_is_down(shared: &Shared, peer: NodeId) {
-    for pause in PROBE_PAUSES_MILLIS {
-        thread::sleep(Duration::from_millis(pause));
+    for pause_millis in PROBE_PAUSES_MILLIS {
+        thread::sleep(Duration::from_millis(pause_millis));
         let Some(node) = shared.node() else { return };
         let Some(address) = node.address_of(peer) else { return };
         match connect(&address, shared.options.timeout).map_err(|error| error.kind()) {

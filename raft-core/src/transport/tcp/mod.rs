@@ -37,10 +37,10 @@ use crate::node::lock;
 /// // On one machine. Port 0 is any free port.
 /// let local = TcpTransport::bind("127.0.0.1:0")?;
 ///
-/// // Between machines: listen on all interfaces, and say how the others reach this one.
+/// // Between machines: listen on all interfaces, and say how other nodes reach this node.
 /// let options = TcpOptions {
 ///     advertise: Some("node1.example.com:7000".into()),
-///     access: Access::TrustedNetwork, // or `Access::Secret`
+///     access: AllowedPeers::TrustedNetwork, // or `AllowedPeers::Secret`
 ///     ..TcpOptions::default()
 /// };
 /// let public = TcpTransport::bind_with("0.0.0.0:0", options)?;
@@ -48,9 +48,9 @@ use crate::node::lock;
 /// ```
 ///
 /// Heartbeats and votes have a connection of their own, so they never wait behind entries or
-/// snapshots. Queues are bounded, and every frame has a checksum. The end of a peer's process is
-/// noticed at once. A failure of the peer's machine or of the network is noticed after
-/// [`TcpOptions::timeout`]. Nothing is encrypted: see [`Access`].
+/// snapshots. Queues are bounded, and every frame (encoded message) has a checksum. The transport
+/// notices at once when a peer's process ends. It notices a failure of the peer's machine or of the
+/// network after [`TcpOptions::timeout`]. Nothing is encrypted: see [`AllowedPeers`].
 #[derive(Clone)]
 pub struct TcpTransport {
     shared: Arc<Shared>,
@@ -62,14 +62,15 @@ pub struct TcpOptions {
     /// `host:port` at which the other nodes reach this one. Default: the address that the transport
     /// listens on.
     pub advertise: Option<String>,
-    /// Who may connect. Default: [`Access::Loopback`].
-    pub access: Access,
+    /// Who may connect. Default: [`AllowedPeers::Loopback`].
+    pub access: AllowedPeers,
     /// How long connecting may take, and how long a peer may be silent before its connection is
     /// replaced. Default 1 s, at least 500 ms. A smaller value may close working connections on a
     /// slow network. A larger value delays reconnecting after a network failure.
     pub timeout: Duration,
-    /// How many bytes of messages may wait for one connection; more are dropped. Default 16 MiB. An
-    /// empty queue accepts a message of any size. Should be larger than
+    /// How many bytes of messages may be queued for one connection. Further messages are dropped,
+    /// but an empty queue accepts a message of any size. Default 16 MiB. To avoid dropping entries,
+    /// keep this limit larger than
     /// [`Config::inflight_bytes_max`](crate::config::Config::inflight_bytes_max).
     pub queue_bytes_max: u64,
 }
@@ -78,7 +79,7 @@ pub struct TcpOptions {
 /// cluster. The variant `Secret` exists only with the feature `secret`.
 #[derive(Clone, Default)]
 #[non_exhaustive]
-pub enum Access {
+pub enum AllowedPeers {
     /// Every process on this machine. The transport refuses to listen on anything but a loopback
     /// address.
     #[default]
@@ -92,10 +93,10 @@ pub enum Access {
     /// connect to the port, and nodes of other clusters.
     ///
     /// The transport does **not** encrypt, and does not protect the bytes after the handshake.
-    /// Whoever can read the traffic sees all data. Whoever can change or redirect it, or can listen
-    /// at a member's address, can take over a connection. And a stranger can still open so many
-    /// connections that the node accepts no more. If that matters, use a VPN such as WireGuard, or
-    /// a transport with TLS.
+    /// Whoever can read the traffic sees all data. An attacker can take over a connection by
+    /// changing or redirecting the traffic, or by listening at a member's address. And a stranger
+    /// can still open so many connections that the node accepts no more. If that matters, use a VPN
+    /// such as WireGuard, or a transport with TLS.
     #[cfg(feature = "secret")]
     Secret(Vec<u8>),
 }
@@ -103,18 +104,19 @@ pub enum Access {
 /// What the threads of a transport share.
 struct Shared {
     options: TcpOptions,
-    address: String,
+    advertised_address: String,
     /// `Some` from the call of `listen` until the call of `close`.
     node: Mutex<Option<Arc<dyn Endpoint>>>,
     listener: listener::Listener,
     senders: sender::Senders,
-    idle: requests::IdleConnections,
+    idle_connections: requests::IdleConnections,
 }
 
-/// How often the sender of messages pings, and checks that the receiver is still alive.
+/// How often the sending end of a message connection sends a ping and checks that the receiver is
+/// still alive.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// The bytes of a ping, sent between two frames. They cannot be mistaken for the start of a frame,
-/// because no frame has the length 0.
+/// because a frame begins with its length, which is never 0.
 const PING: [u8; 4] = [0; 4];
 
 impl TcpTransport {
@@ -132,26 +134,27 @@ impl TcpTransport {
         let socket = TcpListener::bind(address).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
         })?;
-        let local = socket.local_addr()?;
-        options.check(local).map_err(invalid)?;
-        let address = options.advertise.clone().unwrap_or_else(|| match host.contains(':') {
-            true => format!("[{host}]:{}", local.port()),
-            false => format!("{host}:{}", local.port()),
-        });
+        let local_address = socket.local_addr()?;
+        options.check(local_address).map_err(invalid)?;
+        let advertised_address =
+            options.advertise.clone().unwrap_or_else(|| match host.contains(':') {
+                true => format!("[{host}]:{}", local_address.port()),
+                false => format!("{host}:{}", local_address.port()),
+            });
         let shared = Shared {
             options,
-            address,
+            advertised_address,
             node: Mutex::new(None),
-            listener: listener::Listener::new(socket, local),
+            listener: listener::Listener::new(socket, local_address),
             senders: sender::Senders::default(),
-            idle: requests::IdleConnections::default(),
+            idle_connections: requests::IdleConnections::default(),
         };
         Ok(TcpTransport { shared: Arc::new(shared) })
     }
 
     /// `host:port` at which the other nodes reach this one.
     pub fn address(&self) -> String {
-        self.shared.address.clone()
+        self.shared.advertised_address.clone()
     }
 }
 
@@ -176,13 +179,13 @@ impl MemberTransport for TcpTransport {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        requests::request(&self.shared, address, &request, timeout)
+        requests::send_request(&self.shared, address, &request, timeout)
     }
 
     fn close(&self) {
         let node = lock(&self.shared.node).take();
         self.shared.listener.close();
-        self.shared.idle.clear();
+        self.shared.idle_connections.clear();
         drop(node);
     }
 }
@@ -195,17 +198,17 @@ impl Shared {
 }
 
 impl TcpOptions {
-    fn check(&self, local: SocketAddr) -> Result<(), String> {
+    fn check(&self, local_address: SocketAddr) -> Result<(), String> {
         match &self.access {
-            Access::Loopback if !local.ip().is_loopback() => {
+            AllowedPeers::Loopback if !local_address.ip().is_loopback() => {
                 return Err(format!(
-                    "anyone who can reach {local} would control the cluster: use \
-                     TcpTransport::bind_with, and set `access` to Access::Secret (feature `secret`) \
-                     or Access::TrustedNetwork"
+                    "anyone who can reach {local_address} would control the cluster: use \
+                     TcpTransport::bind_with, and set `access` to AllowedPeers::Secret (feature `secret`) \
+                     or AllowedPeers::TrustedNetwork"
                 ));
             }
             #[cfg(feature = "secret")]
-            Access::Secret(secret) if secret.len() < 16 => {
+            AllowedPeers::Secret(secret) if secret.len() < 16 => {
                 return Err(format!(
                     "the secret has {} bytes: use at least 16 random bytes",
                     secret.len()
@@ -215,9 +218,9 @@ impl TcpOptions {
         }
         match &self.advertise {
             Some(address) => drop(address.parse::<PeerSpec>()?),
-            None if local.ip().is_unspecified() => {
+            None if local_address.ip().is_unspecified() => {
                 return Err(format!(
-                    "set `advertise` to the address at which others reach {local}"
+                    "set `advertise` to the address at which others reach {local_address}"
                 ));
             }
             None => {}
@@ -233,7 +236,7 @@ impl Default for TcpOptions {
     fn default() -> TcpOptions {
         TcpOptions {
             advertise: None,
-            access: Access::Loopback,
+            access: AllowedPeers::Loopback,
             timeout: Duration::from_secs(1),
             queue_bytes_max: 16 << 20,
         }
@@ -241,25 +244,28 @@ impl Default for TcpOptions {
 }
 
 /// Does not print the secret.
-impl fmt::Debug for Access {
+impl fmt::Debug for AllowedPeers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Access::Loopback => "Loopback",
-            Access::TrustedNetwork => "TrustedNetwork",
+            AllowedPeers::Loopback => "Loopback",
+            AllowedPeers::TrustedNetwork => "TrustedNetwork",
             #[cfg(feature = "secret")]
-            Access::Secret(_) => "Secret(..)",
+            AllowedPeers::Secret(_) => "Secret(..)",
         })
     }
 }
 
 impl fmt::Debug for TcpTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TcpTransport({})", self.shared.address)
+        write!(f, "TcpTransport({})", self.shared.advertised_address)
     }
 }
 
-/// Connects to the first IP address of the host that accepts. The error has the kind
-/// `ConnectionRefused` only if all of them have refused, or cannot be used on this machine.
+/// Tries the host's IP addresses in turn, and returns the first connection that succeeds.
+///
+/// The error `ConnectionRefused` is taken as a sign that the peer's process has ended. So this
+/// function returns that error only if every usable address refused. An address is unusable if it
+/// fails with `AddrNotAvailable`, such as an IPv6 address on a machine without IPv6.
 fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     use io::ErrorKind::{AddrNotAvailable, ConnectionRefused};
     let mut errors = Vec::new();

@@ -1,8 +1,10 @@
 //! Requests and their answers. A connection carries one request at a time, and is then reused. No
 //! request is ever sent twice.
 //!
+//! Each request and each answer is sent as one *record*, whose numbers are little-endian:
+//!
 //! ```text
-//! request, answer    len u32 | CRC-32 of the bytes u32 | bytes          little-endian
+//! length: u32 | CRC-32 of the bytes: u32 | bytes
 //! ```
 
 use std::io::{self, Read, Write};
@@ -25,8 +27,8 @@ use crate::transport::RequestError;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the answering side waits for the whole next request, and to write an answer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Up to this many bytes of a *record* (a request or an answer) are copied into one buffer with the
-/// record's header, so that a short record takes only one system call.
+/// Up to this many bytes of a record are copied into one buffer with the record's header, so that
+/// writing a short record takes only one system call.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Idle connections for reuse, each with the peer's address and the time when it became idle.
@@ -34,7 +36,7 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 pub(super) struct IdleConnections(Mutex<Vec<(String, TcpStream, Instant)>>);
 
 /// Sends a request, and waits for its answer.
-pub(super) fn request(
+pub(super) fn send_request(
     shared: &Shared,
     address: &str,
     request: &[u8],
@@ -42,7 +44,7 @@ pub(super) fn request(
 ) -> Result<Bytes, RequestError> {
     let not_sent = |error: io::Error| RequestError::NotSent(error.to_string());
     let options = &shared.options;
-    let stream = match shared.idle.take(address) {
+    let stream = match shared.idle_connections.take(address) {
         Some(stream) => stream,
         None => handshake::open(
             address,
@@ -58,14 +60,15 @@ pub(super) fn request(
     write_record(&mut deadline_stream, request).map_err(not_sent)?;
     let answer = read_record(&mut deadline_stream)
         .map_err(|error| RequestError::NoAnswer(error.to_string()))?;
+    // Keep the connection unless the transport has been closed meanwhile.
     if shared.node().is_some() {
-        shared.idle.keep(address, stream);
+        shared.idle_connections.put_back(address, stream);
     }
     Ok(answer)
 }
 
 /// Answers the requests on an accepted connection until it ends.
-pub(super) fn answer_all(shared: &Shared, stream: &TcpStream) -> io::Result<()> {
+pub(super) fn serve_requests(shared: &Shared, stream: &TcpStream) -> io::Result<()> {
     loop {
         let request = read_record(&mut DeadlineStream::new(stream, SERVE_TIMEOUT))?;
         let Some(node) = shared.node() else { return Ok(()) };
@@ -80,8 +83,8 @@ impl IdleConnections {
     fn take(&self, address: &str) -> Option<TcpStream> {
         let mut idle = lock(&self.0);
         idle.retain(|(_, _, since)| since.elapsed() < IDLE_TIMEOUT);
-        let at = idle.iter().position(|(to, _, _)| to == address)?;
-        let (_, stream, _) = idle.swap_remove(at);
+        let index = idle.iter().position(|(to, _, _)| to == address)?;
+        let (_, stream, _) = idle.swap_remove(index);
         drop(idle);
         stream.set_nonblocking(true).ok()?;
         let is_open = stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
@@ -89,7 +92,7 @@ impl IdleConnections {
         is_open.then_some(stream)
     }
 
-    fn keep(&self, address: &str, stream: TcpStream) {
+    fn put_back(&self, address: &str, stream: TcpStream) {
         let mut idle = lock(&self.0);
         if idle.len() < MEMBERS_MAX {
             idle.push((address.to_owned(), stream, Instant::now()));
@@ -101,21 +104,22 @@ impl IdleConnections {
     }
 }
 
-fn write_record(to: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
+fn write_record(writer: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
     let len = check_len(bytes.len())?;
     let (first, rest) = bytes.split_at(bytes.len().min(COPIED_BYTES_MAX));
-    to.write_all(&[&len.to_le_bytes(), &crc32fast::hash(bytes).to_le_bytes(), first].concat())?;
-    to.write_all(rest)
+    writer
+        .write_all(&[&len.to_le_bytes(), &crc32fast::hash(bytes).to_le_bytes(), first].concat())?;
+    writer.write_all(rest)
 }
 
-fn read_record(from: &mut impl Read) -> io::Result<Bytes> {
-    let mut head = [[0; 4]; 2];
-    from.read_exact(head.as_flattened_mut())?;
-    let [len, crc] = head.map(u32::from_le_bytes);
+fn read_record(reader: &mut impl Read) -> io::Result<Bytes> {
+    let mut header = [[0; 4]; 2];
+    reader.read_exact(header.as_flattened_mut())?;
+    let [len, crc] = header.map(u32::from_le_bytes);
     check_len(len as usize)?;
     // Do not trust `len` for the allocation: grow the buffer as bytes arrive.
     let mut bytes = Vec::with_capacity(COPIED_BYTES_MAX.min(len as usize));
-    if from.take(len.into()).read_to_end(&mut bytes)? < len as usize {
+    if reader.take(len.into()).read_to_end(&mut bytes)? < len as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     match crc32fast::hash(&bytes) == crc {
@@ -139,11 +143,11 @@ mod tests {
         let mut record = Vec::new();
         write_record(&mut record, b"request").unwrap();
         assert_eq!(read_record(&mut &record[..]).unwrap(), "request");
-        for at in 0..record.len() {
-            assert!(read_record(&mut &record[..at]).is_err(), "cut at {at}");
+        for offset in 0..record.len() {
+            assert!(read_record(&mut &record[..offset]).is_err(), "cut at {offset}");
             let mut changed = record.clone();
-            changed[at] ^= 0x81;
-            assert!(read_record(&mut &changed[..]).is_err(), "changed at {at}");
+            changed[offset] ^= 0x81;
+            assert!(read_record(&mut &changed[..]).is_err(), "changed at {offset}");
         }
     }
 }

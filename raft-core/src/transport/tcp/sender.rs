@@ -1,10 +1,10 @@
 //! Sends messages. For each peer and purpose (control, log or snapshots) there is a bounded queue,
-//! a thread and a connection. They are created for the first message, and are dropped after
-//! `IDLE_TIMEOUT` without messages.
+//! a thread and a connection. All three are created when the first message is sent, and are dropped
+//! after `IDLE_TIMEOUT` without messages.
 //!
 //! TCP may take minutes to notice that a peer is gone, and just as long to resume after an
-//! interruption. So the sender pings, the receiver confirms with a pong that bytes arrive, and a
-//! connection without pongs is replaced.
+//! interruption. So the sender sends pings, and the receiver sends pongs to confirm that bytes
+//! arrive. If the pongs stop, the sender replaces the connection.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -33,7 +33,7 @@ pub(super) struct Senders(Mutex<BTreeMap<(NodeId, Purpose), Arc<Queue>>>);
 #[derive(Default)]
 struct Queue {
     /// The messages, and their total size in bytes.
-    waiting: Mutex<(Vec<Message>, u64)>,
+    contents: Mutex<(Vec<Message>, u64)>,
     not_empty: Condvar,
 }
 
@@ -48,11 +48,11 @@ struct Sender {
 struct Connection {
     stream: TcpStream,
     address: String,
-    checked_at: Instant,
+    last_checked_at: Instant,
     last_pong_at: Instant,
 }
 
-/// Queues the messages. Those that do not fit, and those to unknown nodes, are dropped.
+/// Queues the messages. Drops a message if its queue is full or its receiver's address is unknown.
 pub(super) fn send(shared: &Arc<Shared>, messages: Vec<Message>) {
     let Some(node) = shared.node() else { return };
     let mut senders = lock(&shared.senders.0);
@@ -83,26 +83,26 @@ fn purpose_of(message: &Message) -> Purpose {
 
 impl Queue {
     fn push(&self, message: Message, bytes_max: u64) {
-        let mut waiting = lock(&self.waiting);
-        let (messages, bytes) = &mut *waiting;
+        let mut contents = lock(&self.contents);
+        let (messages, bytes) = &mut *contents;
         let (size, was_empty) = (message_size(&message), messages.is_empty());
         if was_empty || *bytes + size <= bytes_max {
             *bytes += size;
             messages.push(message);
         }
-        drop(waiting);
+        drop(contents);
         if was_empty {
             self.not_empty.notify_one();
         }
     }
 
-    /// Takes all messages. If there are none, it waits until the next ping is due.
+    /// Takes all messages. If there are none, first waits up to `PING_INTERVAL` for one.
     fn take(&self) -> Vec<Message> {
-        let mut waiting = lock(&self.waiting);
-        if waiting.0.is_empty() {
-            waiting = wait_timeout(&self.not_empty, waiting, PING_INTERVAL);
+        let mut contents = lock(&self.contents);
+        if contents.0.is_empty() {
+            contents = wait_timeout(&self.not_empty, contents, PING_INTERVAL);
         }
-        std::mem::take(&mut *waiting).0
+        std::mem::take(&mut *contents).0
     }
 }
 
@@ -120,9 +120,12 @@ impl Sender {
                 continue;
             }
             match self.write(connection.take(), messages) {
-                Ok(used) => (connection, is_failure_logged) = (Some(used), false),
+                Ok(open_connection) => {
+                    (connection, is_failure_logged) = (Some(open_connection), false)
+                }
                 Err(error) => {
-                    // Warn only once per peer, however many attempts in a row fail.
+                    // To avoid repeated warnings about one peer, warn only for its control
+                    // connection, and only for the first of several consecutive failures.
                     let is_first_failure = !std::mem::replace(&mut is_failure_logged, true);
                     if is_first_failure
                         && self.purpose == Purpose::Control
@@ -139,7 +142,7 @@ impl Sender {
     /// Removes the queue, unless a message has just arrived. Returns whether it was removed.
     fn remove_queue_if_empty(&self) -> bool {
         let mut senders = lock(&self.shared.senders.0);
-        lock(&self.queue.waiting).0.is_empty()
+        lock(&self.queue.contents).0.is_empty()
             && senders.remove(&(self.peer, self.purpose)).is_some()
     }
 
@@ -165,9 +168,9 @@ impl Sender {
                     Err(error) => return Err(error),
                 }
             }
-            let is_ping_due = PING_INTERVAL <= connection.checked_at.elapsed();
+            let is_ping_due = PING_INTERVAL <= connection.last_checked_at.elapsed();
             if is_ping_due {
-                self.check(&mut connection)?;
+                self.check_connection(&mut connection)?;
             }
             if frames.is_empty() {
                 if is_ping_due {
@@ -185,22 +188,27 @@ impl Sender {
         let stream = handshake::open(&address, self.purpose, &options.access, options.timeout)
             .map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))?;
         stream.set_write_timeout(Some(PING_INTERVAL))?;
-        Ok(Connection { stream, address, checked_at: Instant::now(), last_pong_at: Instant::now() })
+        Ok(Connection {
+            stream,
+            address,
+            last_checked_at: Instant::now(),
+            last_pong_at: Instant::now(),
+        })
     }
 
-    /// Fails if the peer has moved, has closed the connection, or has stopped confirming that bytes
-    /// arrive.
-    fn check(&self, connection: &mut Connection) -> io::Result<()> {
+    /// Reads the pongs that have arrived. Fails if the peer has a new address, has closed the
+    /// connection, or has sent no pong within the timeout.
+    fn check_connection(&self, connection: &mut Connection) -> io::Result<()> {
         if self.address()? != connection.address {
             return Err(io::Error::other("it has moved to another address"));
         }
-        connection.checked_at = Instant::now();
+        connection.last_checked_at = Instant::now();
         connection.stream.set_nonblocking(true)?;
-        let pongs = connection.stream.read(&mut [0; 256]);
+        let read_result = connection.stream.read(&mut [0; 256]);
         connection.stream.set_nonblocking(false)?;
-        match pongs {
+        match read_result {
             Ok(0) => return Err(io::Error::other("it has closed the connection")),
-            Ok(_) => connection.last_pong_at = connection.checked_at,
+            Ok(_) => connection.last_pong_at = connection.last_checked_at,
             Err(error) if is_retryable(&error) => {}
             Err(error) => return Err(error),
         }

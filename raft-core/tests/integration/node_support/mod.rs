@@ -9,7 +9,7 @@ use raft_core::consensus::event::ProposalRefusal;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::{Handle, Node, NodeOptions, NodeStatus, OpenedNode, form};
 use raft_core::proposals::Outcome;
-use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::transport::Transport;
@@ -21,13 +21,13 @@ pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// A state machine that stores all commands and replies with how many it has stored. It panics when
 /// it applies the command `panic`.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct CommandList {
     pub commands: Vec<Bytes>,
     /// The commands read so far from the snapshot that is being restored.
-    restored: Vec<Bytes>,
+    restored_commands: Vec<Bytes>,
 }
 
-impl StateMachine for Ledger {
+impl StateMachine for CommandList {
     type Reply = usize;
 
     fn apply(&mut self, _at: LogPosition, command: &Bytes) -> usize {
@@ -40,22 +40,23 @@ impl StateMachine for Ledger {
         Box::new(self.commands.clone().into_iter())
     }
 
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
-            Restore::Begin => self.restored.clear(),
-            Restore::Piece(piece) => self.restored.push(piece),
-            Restore::End => self.commands = std::mem::take(&mut self.restored),
+            RestoreStep::Begin => self.restored_commands.clear(),
+            RestoreStep::Piece(piece) => self.restored_commands.push(piece),
+            RestoreStep::End => self.commands = std::mem::take(&mut self.restored_commands),
         }
         Ok(())
     }
 }
 
-/// Small segments and short timeouts, so that tests are fast and use several segments.
+/// Options with short timeouts, so that tests are fast, and with small log segments, so that tests
+/// use several of them.
 pub fn options() -> NodeOptions {
     let mut options = NodeOptions::default();
     options.storage.segment_bytes_first = 32 << 10;
     options.storage.segment_bytes_max = 64 << 10;
-    options.config.heartbeat = Duration::from_millis(20);
+    options.config.heartbeat_interval = Duration::from_millis(20);
     options.config.election_timeout_min = Duration::from_millis(200);
     options.config.retained_bytes_min = 0;
     options.config.retained_bytes_max = 0;
@@ -67,22 +68,22 @@ pub fn member(id: u64) -> (NodeId, Member) {
 }
 
 /// Starts node `id` on this disk. If the disk is empty, first forms a cluster of the nodes 1 to
-/// `size`.
+/// `voter_count`.
 pub fn start(
     disk: &SimulatedDisk,
     id: u64,
-    size: u64,
+    voter_count: u64,
     options: NodeOptions,
     transport: impl Transport,
-) -> Node<Ledger> {
-    start_with(disk, id, size, options, transport, Ledger::default())
+) -> Node<CommandList> {
+    start_with(disk, id, voter_count, options, transport, CommandList::default())
 }
 
-/// Like [`start`], with another state machine.
+/// Like [`start`], but with `state` as the state machine.
 pub fn start_with<S: StateMachine>(
     disk: &SimulatedDisk,
     id: u64,
-    size: u64,
+    voter_count: u64,
     options: NodeOptions,
     transport: impl Transport,
     state: S,
@@ -90,13 +91,14 @@ pub fn start_with<S: StateMachine>(
     let disk = Arc::new(disk.clone());
     let mut dir = DataDir::open(disk, Some(&format!("node{id}")), id).unwrap();
     if dir.meta().cluster.is_none() {
-        form(&mut dir, &Membership::of_voters((1..=size).map(member)), &options.storage).unwrap();
+        form(&mut dir, &Membership::of_voters((1..=voter_count).map(member)), &options.storage)
+            .unwrap();
     }
     Node::start(OpenedNode::read(options, dir).unwrap(), state, transport).unwrap()
 }
 
 /// Waits until the status of the node fulfils the condition.
-pub fn wait_until(node: &Handle<Ledger>, condition: impl Fn(&NodeStatus) -> bool) {
+pub fn wait_until(node: &Handle<CommandList>, condition: impl Fn(&NodeStatus) -> bool) {
     let events = node.events();
     let deadline = Instant::now() + TIMEOUT;
     while !condition(&node.status()) {
@@ -106,16 +108,16 @@ pub fn wait_until(node: &Handle<Ledger>, condition: impl Fn(&NodeStatus) -> bool
     }
 }
 
-pub fn wait_until_ready(node: &Handle<Ledger>) {
-    wait_until(node, |status| status.core.ready && !status.restoring);
+pub fn wait_until_ready_leader(node: &Handle<CommandList>) {
+    wait_until(node, |status| status.core.is_ready_leader && !status.is_restoring);
 }
 
-pub fn propose(node: &Handle<Ledger>, command: &str) -> Outcome<usize> {
+pub fn propose(node: &Handle<CommandList>, command: &str) -> Outcome<usize> {
     node.propose(Bytes::copy_from_slice(command.as_bytes()), Some(Instant::now() + TIMEOUT)).wait()
 }
 
 /// Proposes a command, which must be applied, and returns the reply.
-pub fn apply(node: &Handle<Ledger>, command: &str) -> usize {
+pub fn propose_expecting_applied(node: &Handle<CommandList>, command: &str) -> usize {
     match propose(node, command) {
         Outcome::Applied { reply, .. } => reply,
         other => panic!("{command:?} was not applied: {other:?}"),
@@ -126,19 +128,19 @@ pub fn apply(node: &Handle<Ledger>, command: &str) -> usize {
 pub fn leader<S: StateMachine>(nodes: &[Handle<S>]) -> Option<&Handle<S>> {
     nodes.iter().find(|node| {
         let status = node.status();
-        status.is_leader() && status.core.ready && status.failed.is_none()
+        status.is_leader() && status.core.is_ready_leader && status.failure.is_none()
     })
 }
 
 /// Proposes to the leader among these nodes until the command is applied, and returns its reply.
-pub fn apply_on_leader(nodes: &[Handle<Ledger>], command: &str) -> usize {
-    let end = Instant::now() + TIMEOUT;
-    while Instant::now() < end {
+pub fn apply_on_leader(nodes: &[Handle<CommandList>], command: &str) -> usize {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
         let Some(leader) = leader(nodes) else {
             thread::sleep(Duration::from_millis(5));
             continue;
         };
-        match leader.propose(Bytes::copy_from_slice(command.as_bytes()), Some(end)).wait() {
+        match leader.propose(Bytes::copy_from_slice(command.as_bytes()), Some(deadline)).wait() {
             Outcome::Applied { reply, .. } => return reply,
             // The command was not applied, so it can be proposed again.
             Outcome::Refused(
@@ -152,10 +154,12 @@ pub fn apply_on_leader(nodes: &[Handle<Ledger>], command: &str) -> usize {
 }
 
 /// Returns all commands that the node has applied, as one line. Uses a linearizable read.
-pub fn ledger(node: &Handle<Ledger>) -> String {
-    let line = |ledger: &Ledger| {
-        let commands = ledger.commands.iter().map(|c| String::from_utf8_lossy(c).into_owned());
+pub fn applied_commands(node: &Handle<CommandList>) -> String {
+    let join_commands = |list: &CommandList| {
+        let commands = list.commands.iter().map(|c| String::from_utf8_lossy(c).into_owned());
         commands.collect::<Vec<_>>().join(" ")
     };
-    node.read_before(Some(Instant::now() + TIMEOUT), line).wait().expect("the read failed")
+    node.read_with_deadline(Some(Instant::now() + TIMEOUT), join_commands)
+        .wait()
+        .expect("the read failed")
 }

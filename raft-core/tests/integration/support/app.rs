@@ -3,7 +3,7 @@
 //! order.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 
 /// The commands that one node has applied.
@@ -11,20 +11,20 @@ use raft_core::types::{Index, LogPosition, Term};
 pub struct App {
     pub commands: Vec<(LogPosition, Bytes)>,
     /// The commands read so far from the snapshot that is being restored.
-    restored: Vec<(LogPosition, Bytes)>,
+    restored_commands: Vec<(LogPosition, Bytes)>,
 }
 
 impl App {
-    /// A snapshot of the state: one piece for each command.
-    pub fn pieces(&self) -> Vec<Bytes> {
-        let piece = |(at, command): &(LogPosition, Bytes)| {
+    /// A snapshot of the state: one piece (block of bytes) for each command.
+    pub fn snapshot_pieces(&self) -> Vec<Bytes> {
+        let encode_piece = |(position, command): &(LogPosition, Bytes)| {
             let mut piece = BytesMut::new();
-            piece.put_u64(at.index.0);
-            piece.put_u64(at.term.0);
+            piece.put_u64(position.index.0);
+            piece.put_u64(position.term.0);
             piece.put_slice(command);
             piece.freeze()
         };
-        self.commands.iter().map(piece).collect()
+        self.commands.iter().map(encode_piece).collect()
     }
 }
 
@@ -38,21 +38,21 @@ impl StateMachine for App {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
-        Box::new(self.pieces().into_iter())
+        Box::new(self.snapshot_pieces().into_iter())
     }
 
     /// Refuses a snapshot that contains the command `bad`, so that tests can make a restore fail.
-    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
-            Restore::Begin => self.restored.clear(),
-            Restore::Piece(mut piece) => {
-                let at = LogPosition::new(Index(piece.get_u64()), Term(piece.get_u64()));
+            RestoreStep::Begin => self.restored_commands.clear(),
+            RestoreStep::Piece(mut piece) => {
+                let position = LogPosition::new(Index(piece.get_u64()), Term(piece.get_u64()));
                 if piece == "bad" {
                     return Err(Malformed::new("a bad piece"));
                 }
-                self.restored.push((at, piece));
+                self.restored_commands.push((position, piece));
             }
-            Restore::End => self.commands = std::mem::take(&mut self.restored),
+            RestoreStep::End => self.commands = std::mem::take(&mut self.restored_commands),
         }
         Ok(())
     }

@@ -25,10 +25,11 @@ use super::app::App;
 use super::node::{Hold, Job, Node};
 use super::print;
 use super::safety::SafetyChecker;
-use super::storage::Model;
-use super::wire::{InTransit, Pattern, codec_round_trip};
+use super::storage::DiskModel;
+use super::wire::{InTransit, MessagePattern, codec_round_trip};
 
-/// If messages are still exchanged after this many rounds without time passing, the test fails.
+/// If messages are still exchanged after this many rounds (see `run_round`) without time passing,
+/// the test fails.
 const ROUNDS_MAX: usize = 5000;
 
 /// The cluster. It also records the answers to all requests, in maps keyed by request number.
@@ -36,11 +37,11 @@ pub struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<NodeId, Node>,
     /// Messages in transit, in the order in which they were sent.
-    pub wire: Vec<InTransit>,
+    pub in_transit: Vec<InTransit>,
     /// Links that lose all messages, as (from, to).
-    pub cut: BTreeSet<(NodeId, NodeId)>,
+    pub cut_links: BTreeSet<(NodeId, NodeId)>,
     /// Patterns of messages that `settle` and `run` do not deliver.
-    pub held: Vec<Pattern>,
+    pub held_patterns: Vec<MessagePattern>,
     pub safety: SafetyChecker,
     /// The lines of the transcript (a readable record of all events) that were not printed yet.
     pub transcript: Vec<String>,
@@ -52,20 +53,20 @@ pub struct Cluster {
     pub shows_writes: bool,
     /// The settings of new nodes, except `id` and `seed`.
     pub config: Config,
-    pub outcomes: BTreeMap<u64, Outcome<usize>>,
-    pub reads: BTreeMap<u64, Result<Index, ReadRefusal>>,
-    /// The number of commands in the state when each read was answered.
-    pub commands_seen: BTreeMap<u64, usize>,
-    pub snapshots_taken: BTreeMap<u64, Result<SnapshotMeta, SnapshotFailure>>,
-    pub transfers: BTreeMap<u64, Result<NodeId, TransferFailure>>,
-    pub membership_changes: BTreeMap<u64, Result<LogPosition, MembershipFailure>>,
+    pub proposal_outcomes: BTreeMap<u64, Outcome<usize>>,
+    pub read_results: BTreeMap<u64, Result<Index, ReadRefusal>>,
+    /// For each read, the number of commands that the node had applied when it answered.
+    pub command_count_at_read: BTreeMap<u64, usize>,
+    pub snapshot_results: BTreeMap<u64, Result<SnapshotMeta, SnapshotFailure>>,
+    pub transfer_results: BTreeMap<u64, Result<NodeId, TransferFailure>>,
+    pub membership_results: BTreeMap<u64, Result<LogPosition, MembershipFailure>>,
     /// The commands of the proposals that have no answer yet.
-    commands: BTreeMap<u64, Bytes>,
-    /// The commit index when each read began. The read must not be answered from an older state.
+    pending_commands: BTreeMap<u64, Bytes>,
+    /// For each read, the commit index when the read began. The read must not see an older state.
     committed_at_read_start: BTreeMap<u64, Index>,
     messages_sent: u64,
     /// The number of requests so far, which is also the number of the latest request.
-    requests: u64,
+    request_count: u64,
 }
 
 impl Cluster {
@@ -74,33 +75,38 @@ impl Cluster {
         Cluster {
             now: Time::default(),
             nodes: BTreeMap::new(),
-            wire: Vec::new(),
-            cut: BTreeSet::new(),
-            held: Vec::new(),
+            in_transit: Vec::new(),
+            cut_links: BTreeSet::new(),
+            held_patterns: Vec::new(),
             safety: SafetyChecker::default(),
             transcript: Vec::new(),
             keeps_transcript: true,
             shows_heartbeats: false,
             shows_writes: false,
             config,
-            outcomes: BTreeMap::new(),
-            reads: BTreeMap::new(),
-            commands_seen: BTreeMap::new(),
-            snapshots_taken: BTreeMap::new(),
-            transfers: BTreeMap::new(),
-            membership_changes: BTreeMap::new(),
-            commands: BTreeMap::new(),
+            proposal_outcomes: BTreeMap::new(),
+            read_results: BTreeMap::new(),
+            command_count_at_read: BTreeMap::new(),
+            snapshot_results: BTreeMap::new(),
+            transfer_results: BTreeMap::new(),
+            membership_results: BTreeMap::new(),
+            pending_commands: BTreeMap::new(),
             committed_at_read_start: BTreeMap::new(),
             messages_sent: 0,
-            requests: 0,
+            request_count: 0,
         }
     }
 
     /// Adds a node with this state and snapshot on its disk, and starts it.
-    pub fn add(&mut self, id: NodeId, state: Model, snapshot: Option<(SnapshotMeta, Bytes)>) {
+    pub fn add_node(
+        &mut self,
+        id: NodeId,
+        disk_model: DiskModel,
+        snapshot: Option<(SnapshotMeta, Bytes)>,
+    ) {
         let config = Config { id, seed: id.0, ..self.config.clone() };
-        let node = Node::new(config, state, snapshot);
-        self.safety.add_node(id, &node.synced);
+        let node = Node::new(config, disk_model, snapshot);
+        self.safety.add_node(id, &node.synced_model);
         self.nodes.insert(id, node);
         self.start(id);
     }
@@ -108,7 +114,7 @@ impl Cluster {
     pub fn start(&mut self, id: NodeId) {
         let (now, keeps_transcript) = (self.now, self.keeps_transcript);
         self.node(id).start(now, keeps_transcript);
-        self.carry_out(id);
+        self.carry_out_work(id);
     }
 
     /// The machine loses power: everything that is not synced is lost. Also clears all holds.
@@ -119,25 +125,27 @@ impl Cluster {
 
     pub fn isolate(&mut self, id: NodeId) {
         for other in self.ids().into_iter().filter(|other| *other != id) {
-            self.cut.extend([(id, other), (other, id)]);
+            self.cut_links.extend([(id, other), (other, id)]);
         }
     }
 
-    /// Passes an input to a replica and carries out its work, unless `Hold::Effects` is set.
+    /// Passes an input to a replica. Then carries out the resulting work, unless the test postpones
+    /// it with `Hold::Effects`.
     pub fn step(&mut self, id: NodeId, input: Input) {
-        let (now, committed) = (self.now, self.safety.committed());
+        let (now, committed) = (self.now, self.safety.commit_index());
         let node = self.node(id);
         let Some(replica) = node.replica.as_mut() else { return };
         let before = invariants::CoreState::of(replica.raft());
         replica.step(now, input);
-        invariants::check(replica.raft());
-        invariants::check_change(&before, replica.raft());
+        invariants::assert_invariants(replica.raft());
+        invariants::assert_valid_step(&before, replica.raft());
         if !node.holds.contains(&Hold::Effects) {
-            return self.carry_out(id);
+            return self.carry_out_work(id);
         }
         node.has_work_of_several_steps = true;
-        // The leader might step down before its work is taken. So remember the status that the
-        // leader had when it committed, for the safety check.
+        // If this step has made a leader commit new entries, save the leader's status. The safety
+        // checker needs that status, but runs only when the held work is carried out. The leader
+        // might have stepped down by then.
         let status = replica.raft().status();
         if node.status_at_commit.is_none() && status.role == RoleName::Leader {
             node.status_at_commit = Some(status).filter(|status| committed < status.committed);
@@ -146,40 +154,41 @@ impl Cluster {
 
     /// Takes the work of a replica, checks it, and passes it to the disk, the network and the
     /// clients.
-    pub fn carry_out(&mut self, id: NodeId) {
+    pub fn carry_out_work(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a node of this cluster");
         let Some(replica) = node.replica.as_mut() else { return };
-        let (applied, commands) = (replica.applied(), replica.state().commands.len());
+        let (applied_before, commands_before) = (replica.applied(), replica.state().commands.len());
         let mut work = replica.take_work();
-        invariants::check(replica.raft());
+        invariants::assert_invariants(replica.raft());
         let (status, has_ended) = (replica.raft().status(), replica.has_ended());
         if self.keeps_transcript {
-            // Skip the replica's trace notes about messages: `send` prints those, because it knows
-            // which are lost.
+            // Skip the decision notes about sent messages: `send` prints the messages, because it
+            // knows which of them are lost.
             let is_message =
                 |text: &str| text.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("-> "));
-            let notes = work.notes.iter().filter(|note| !is_message(&note.text));
+            let notes = work.decision_notes.iter().filter(|note| !is_message(&note.text));
             self.transcript.extend(notes.map(|note| note.text.clone()));
         }
         if let Some(write) = &work.write {
             if self.keeps_transcript && self.shows_writes {
                 self.transcript.push(format!("{id} writes {}", print::write(write)));
             }
-            self.safety.check_write(id, write, &node.live);
-            node.write(write);
+            self.safety.check_write(id, write, &node.issued_model);
+            node.queue_write(write);
         }
         let messages = std::mem::take(&mut work.send);
         self.send(&status, messages);
         self.check_status(&status);
-        self.check_applied(id, applied, commands);
+        self.check_applied(id, applied_before, commands_before);
         self.dispatch_work(id, work);
         let node = self.node(id);
-        if node.waiting.is_empty() && !has_ended {
-            let (core, disk) = ((status.last, status.durable), node.synced.last);
-            let ends_agree = core == (disk, disk.index);
+        if node.unsynced_writes.is_empty() && !has_ended {
+            let (core_end, disk_end) =
+                ((status.last_entry, status.durable), node.synced_model.last);
+            let ends_agree = core_end == (disk_end, disk_end.index);
             assert!(
                 ends_agree,
-                "{id}: the log ends at {core:?} in the core, but at {disk} on disk"
+                "{id}: the log ends at {core_end:?} in the core, but at {disk_end} on disk"
             );
         }
     }
@@ -188,26 +197,31 @@ impl Cluster {
         let status_at_commit = self.node(status.id).status_at_commit.take();
         let status_at_commit = status_at_commit.as_ref().unwrap_or(status);
         let nodes = &self.nodes;
-        self.safety.check_status(status, status_at_commit, &nodes[&status.id].live, &|position| {
-            let holds = |node: &Node| node.synced.holds(position);
-            nodes.iter().filter(|(_, node)| holds(node)).map(|(id, _)| *id).collect()
-        });
+        self.safety.check_status(
+            status,
+            status_at_commit,
+            &nodes[&status.id].issued_model,
+            &|position| {
+                let has_entry = |node: &Node| node.synced_model.contains_entry(position);
+                nodes.iter().filter(|(_, node)| has_entry(node)).map(|(id, _)| *id).collect()
+            },
+        );
     }
 
     /// Checks that the state machine got exactly the committed commands. Before this step, the node
     /// had applied the log up to `applied_before`, and had `commands_before` commands.
     fn check_applied(&mut self, id: NodeId, applied_before: Index, commands_before: usize) {
         let replica = self.replica(id);
-        let applied = applied_before.0 + 1..=replica.applied().0;
+        let applied_indexes = applied_before.0 + 1..=replica.applied().0;
         let entries: Vec<Entry> =
-            applied.map(|index| self.safety.check_applied(id, Index(index))).collect();
+            applied_indexes.map(|index| self.safety.check_applied(id, Index(index))).collect();
         let command = |entry: &Entry| match &entry.payload {
             Payload::Command(command) => Some((entry.position, command.clone())),
             Payload::Noop | Payload::Membership(_) => None,
         };
         let committed: Vec<_> = entries.iter().filter_map(command).collect();
-        let new = &replica.state().commands[commands_before..];
-        assert_eq!(new, committed, "State Machine Safety: {id}");
+        let new_commands = &replica.state().commands[commands_before..];
+        assert_eq!(new_commands, committed, "State Machine Safety: {id}");
         if self.keeps_transcript && !entries.is_empty() {
             let entries: Vec<String> = entries.iter().map(print::entry).collect();
             self.transcript.push(format!("{id} applies {}", entries.join(", ")));
@@ -218,16 +232,17 @@ impl Cluster {
         let has_work_of_several_steps =
             std::mem::take(&mut self.node(sender.id).has_work_of_several_steps);
         for message in messages {
-            // Work collected over several steps may contain messages from an earlier term. They are
-            // correct, but cannot be checked against the current state of the disk.
+            // Check the message against the sender's disk, with one exception. If the test has held
+            // the sender's work for several steps, the work may contain messages from an earlier
+            // term. Such messages are correct, but the disk may no longer match them.
             if !has_work_of_several_steps || sender.term <= message.term {
-                let same_term = message.term == sender.term;
-                assert!(same_term, "{} sends a message of an earlier term", sender.id);
+                let is_same_term = message.term == sender.term;
+                assert!(is_same_term, "{} sends a message of an earlier term", sender.id);
                 let node = &self.nodes[&message.from];
-                self.safety.check_message(&message, &node.synced, &node.live);
-                self.compare_with_leader(&message);
+                self.safety.check_message(&message, &node.synced_model, &node.issued_model);
+                self.check_acknowledgement(&message);
             }
-            let is_lost = self.cut.contains(&(message.from, message.to));
+            let is_lost = self.cut_links.contains(&(message.from, message.to));
             let is_heartbeat = message.body.kind().starts_with("heartbeat");
             if self.keeps_transcript && (!is_heartbeat || self.shows_heartbeats) {
                 let remark = if is_lost { " (lost)" } else { "" };
@@ -236,78 +251,86 @@ impl Cluster {
             if !is_lost {
                 self.messages_sent += 1;
                 let message = codec_round_trip(&message);
-                self.wire.push(InTransit { number: self.messages_sent, message });
+                self.in_transit.push(InTransit { number: self.messages_sent, message });
             }
         }
     }
 
     /// If the message is an acknowledgement to the leader of its term, checks it against that
     /// leader's log.
-    fn compare_with_leader(&self, message: &Message) {
+    fn check_acknowledgement(&self, message: &Message) {
         let Some(leader) = self.nodes.get(&message.to) else { return };
         let is_leader_of_term = leader.replica.as_ref().is_some_and(|replica| {
             let raft = replica.raft();
             raft.role_name() == RoleName::Leader && raft.term() == message.term
         });
         if is_leader_of_term {
-            let follower = &self.nodes[&message.from].synced;
-            self.safety.check_acknowledgement(message, follower, &leader.live);
+            let follower = &self.nodes[&message.from].synced_model;
+            self.safety.check_acknowledgement(message, follower, &leader.issued_model);
         }
     }
 
     /// Passes jobs to the node, and stores the answers to clients and operators.
     fn dispatch_work(&mut self, id: NodeId, work: Work<usize>) {
         let node = self.nodes.get_mut(&id).expect("a node of this cluster");
-        let commands = node.replica.as_ref().map_or(0, |replica| replica.state().commands.len());
-        node.snapshots_installed +=
-            u64::from(commands > 0 && work.restore.as_ref().is_some_and(|it| it.number == 0));
-        node.jobs.extend(work.chunks.into_iter().map(Job::Chunk));
-        node.jobs.extend(work.restore.map(Job::Piece));
-        node.jobs.extend(work.snapshot.map(Job::Snapshot));
+        let command_count =
+            node.replica.as_ref().map_or(0, |replica| replica.state().commands.len());
+        node.snapshots_installed += u64::from(
+            command_count > 0
+                && work.restore_piece_request.as_ref().is_some_and(|it| it.number == 0),
+        );
+        node.jobs.extend(work.follower_chunk_requests.into_iter().map(Job::Chunk));
+        node.jobs.extend(work.restore_piece_request.map(Job::Piece));
+        node.jobs.extend(work.snapshot_job.map(Job::Snapshot));
         node.restore_error = node.restore_error.take().or(work.restore_error);
         let mut lines = Vec::new();
-        for (ProposalId(number), outcome) in work.answers {
-            let command = self.commands.remove(&number).expect("a request was answered twice");
+        for (ProposalId(number), outcome) in work.proposal_outcomes {
+            let command =
+                self.pending_commands.remove(&number).expect("a request was answered twice");
             self.safety.check_answer(id, &command, &outcome);
             lines.push(format!("{id} {}", print::outcome(&command, &outcome)));
-            self.outcomes.insert(number, outcome);
+            self.proposal_outcomes.insert(number, outcome);
         }
-        for (ReadId(number), read) in work.reads {
+        for (ReadId(number), read) in work.read_results {
             let index_min =
                 self.committed_at_read_start.remove(&number).expect("a request was answered twice");
-            let is_old = read.is_ok_and(|index| index < index_min);
-            assert!(!is_old, "{id} reads at {read:?}, but {index_min} was committed before");
-            lines.push(format!("{id} {}", print::read(number, &read)));
-            self.commands_seen.insert(number, commands);
-            self.reads.insert(number, read);
+            let is_stale = read.is_ok_and(|index| index < index_min);
+            assert!(!is_stale, "{id} reads at {read:?}, but {index_min} was committed before");
+            lines.push(format!("{id} {}", print::read_result(number, &read)));
+            self.command_count_at_read.insert(number, command_count);
+            self.read_results.insert(number, read);
         }
-        for (AdminRequestId(number), taken) in work.snapshots_taken {
-            lines.push(format!("{id} {}", print::snapshot_taken(&taken)));
+        for (AdminRequestId(number), result) in work.snapshot_results {
+            lines.push(format!("{id} {}", print::snapshot_result(&result)));
             assert!(
-                self.snapshots_taken.insert(number, taken).is_none(),
+                self.snapshot_results.insert(number, result).is_none(),
                 "a request was answered twice"
             );
         }
-        for (AdminRequestId(number), ended) in work.transfers {
-            lines.push(format!("{id} {}", print::transfer(&ended)));
-            assert!(self.transfers.insert(number, ended).is_none(), "a request was answered twice");
+        for (AdminRequestId(number), result) in work.transfer_results {
+            lines.push(format!("{id} {}", print::transfer_result(&result)));
+            assert!(
+                self.transfer_results.insert(number, result).is_none(),
+                "a request was answered twice"
+            );
         }
-        for (AdminRequestId(number), ended) in work.membership_changes {
-            lines.push(format!("{id} {}", print::membership_change(&ended)));
-            let before = self.membership_changes.insert(number, ended);
-            assert!(before.is_none(), "a request was answered twice");
+        for (AdminRequestId(number), result) in work.membership_results {
+            lines.push(format!("{id} {}", print::membership_result(&result)));
+            let earlier_result = self.membership_results.insert(number, result);
+            assert!(earlier_result.is_none(), "a request was answered twice");
         }
         if self.keeps_transcript {
             self.transcript.append(&mut lines);
         }
     }
 
-    /// Runs the jobs and syncs of a node that are not held. Returns whether there were any.
+    /// Runs a node's jobs and syncs its writes, except for what the test postpones. Returns whether
+    /// anything was done.
     pub fn run_pending(&mut self, id: NodeId) -> bool {
         let mut made_progress = false;
         for _ in 0..self.node(id).jobs.len() {
             let Some(job) = self.node(id).jobs.pop_front() else { break };
-            if self.node(id).holds.contains(&job.hold()) {
+            if self.node(id).holds.contains(&job.hold_kind()) {
                 self.node(id).jobs.push_back(job);
             } else {
                 self.run_job(id, job);
@@ -335,20 +358,20 @@ impl Cluster {
     /// Syncs the oldest `count` waiting writes as one batch. Returns whether there were any.
     pub fn sync(&mut self, id: NodeId, count: usize) -> bool {
         let inputs = self.node(id).sync(count);
-        let any = !inputs.is_empty();
+        let has_synced = !inputs.is_empty();
         inputs.into_iter().for_each(|input| self.step(id, input));
-        any
+        has_synced
     }
 
-    /// Removes the message with this number from `wire`, and returns it.
-    pub fn take(&mut self, number: u64) -> Option<Message> {
-        let at = self.wire.iter().position(|in_transit| in_transit.number == number)?;
-        Some(self.wire.remove(at).message)
+    /// Removes the message with this number from `in_transit`, and returns it.
+    pub fn take_message(&mut self, number: u64) -> Option<Message> {
+        let at = self.in_transit.iter().position(|in_transit| in_transit.number == number)?;
+        Some(self.in_transit.remove(at).message)
     }
 
     /// Passes a message to its receiver, if the link and the receiver are up.
     pub fn receive(&mut self, message: Message) {
-        if self.is_up(message.to) && !self.cut.contains(&(message.from, message.to)) {
+        if self.is_up(message.to) && !self.cut_links.contains(&(message.from, message.to)) {
             self.step(message.to, Input::Receive(message));
         }
     }
@@ -372,11 +395,16 @@ impl Cluster {
             made_progress |= self.apply_next(id);
         }
         let is_not_held = |in_transit: &&InTransit| {
-            !self.held.iter().any(|held| held.matches(&in_transit.message))
+            !self.held_patterns.iter().any(|held| held.matches(&in_transit.message))
         };
-        let numbers: Vec<u64> = self.wire.iter().filter(is_not_held).map(|f| f.number).collect();
+        let numbers: Vec<u64> = self
+            .in_transit
+            .iter()
+            .filter(is_not_held)
+            .map(|in_transit| in_transit.number)
+            .collect();
         for number in numbers {
-            if let Some(message) = self.take(number) {
+            if let Some(message) = self.take_message(number) {
                 self.receive(message);
                 made_progress = true;
             }
@@ -385,19 +413,19 @@ impl Cluster {
     }
 
     /// Lets time pass and wakes replicas at their deadlines, without delivering messages.
-    pub fn tick(&mut self, by: Duration) {
-        self.advance_time(by, |_| {});
+    pub fn advance_without_delivery(&mut self, duration: Duration) {
+        self.advance_time(duration, |_| {});
     }
 
     /// Lets time pass, and delivers and syncs everything without delay.
-    pub fn run(&mut self, by: Duration) {
+    pub fn run(&mut self, duration: Duration) {
         self.settle();
-        self.advance_time(by, Cluster::settle);
+        self.advance_time(duration, Cluster::settle);
     }
 
     /// Advances the clock from deadline to deadline, and calls `after_wake` after each wake-up.
-    fn advance_time(&mut self, by: Duration, after_wake: fn(&mut Cluster)) {
-        let end = self.now + by;
+    fn advance_time(&mut self, duration: Duration, after_wake: fn(&mut Cluster)) {
+        let end = self.now + duration;
         while let Some(next) = self.next_deadline().filter(|next| *next <= end) {
             self.now = self.now.max(next);
             for id in self.ids() {
@@ -429,7 +457,7 @@ impl Cluster {
         panic!("the deadline of {id} never moves into the future");
     }
 
-    /// Lets a node apply the next portion of committed entries. Returns whether there was one.
+    /// Lets a node apply its next batch of committed entries. Returns whether it could apply any.
     fn apply_next(&mut self, id: NodeId) -> bool {
         let node = &self.nodes[&id];
         let Some(replica) = &node.replica else { return false };
@@ -444,23 +472,23 @@ impl Cluster {
         true
     }
 
-    /// Proposes a command to this node. Returns the request number, the key in `outcomes`.
+    /// Proposes a command to this node. Returns the request number, the key in `proposal_outcomes`.
     pub fn propose(&mut self, id: NodeId, command: impl Into<Bytes>, deadline: Time) -> u64 {
-        self.requests += 1;
-        let (number, command) = (self.requests, command.into());
+        self.request_count += 1;
+        let (number, command) = (self.request_count, command.into());
         if self.is_up(id) {
-            self.commands.insert(number, command.clone());
+            self.pending_commands.insert(number, command.clone());
             self.step(id, Input::Propose { id: ProposalId(number), command, deadline });
         }
         number
     }
 
-    /// Starts a read on this node. Returns the request number, the key in `reads`.
+    /// Starts a read on this node. Returns the request number, the key in `read_results`.
     pub fn read(&mut self, id: NodeId, deadline: Time) -> u64 {
-        self.requests += 1;
-        let number = self.requests;
+        self.request_count += 1;
+        let number = self.request_count;
         if self.is_up(id) {
-            self.committed_at_read_start.insert(number, self.safety.committed());
+            self.committed_at_read_start.insert(number, self.safety.commit_index());
             self.step(id, Input::Read { id: ReadId(number), deadline });
         }
         number
@@ -471,11 +499,11 @@ impl Cluster {
     pub fn admin_request(
         &mut self,
         id: NodeId,
-        input: impl FnOnce(AdminRequestId) -> Input,
+        make_input: impl FnOnce(AdminRequestId) -> Input,
     ) -> u64 {
-        self.requests += 1;
-        self.step(id, input(AdminRequestId(self.requests)));
-        self.requests
+        self.request_count += 1;
+        self.step(id, make_input(AdminRequestId(self.request_count)));
+        self.request_count
     }
 
     pub fn node(&mut self, id: NodeId) -> &mut Node {
@@ -506,13 +534,14 @@ impl Cluster {
         leaders.max_by_key(|raft| raft.term()).map(|raft| raft.status().id)
     }
 
-    /// Lets time pass until there is a leader that is ready and not disconnected.
+    /// Lets time pass until there is a leader that is ready (has committed an entry of its term)
+    /// and is not cut off from all other nodes.
     pub fn wait_for_leader(&mut self) -> NodeId {
         for _ in 0..500 {
             let leader = self.leader().filter(|id| {
-                let cut_links = self.cut.iter().filter(|(from, _)| from == id).count();
-                let isolated = 0 < cut_links && cut_links + 1 == self.nodes.len();
-                !isolated && self.status(*id).ready
+                let cut_link_count = self.cut_links.iter().filter(|(from, _)| from == id).count();
+                let is_isolated = 0 < cut_link_count && cut_link_count + 1 == self.nodes.len();
+                !is_isolated && self.status(*id).is_ready_leader
             });
             if let Some(leader) = leader {
                 return leader;
@@ -523,7 +552,7 @@ impl Cluster {
     }
 
     /// The commands a node has applied, as one line.
-    pub fn applied(&self, id: NodeId) -> String {
+    pub fn applied_commands_text(&self, id: NodeId) -> String {
         let commands = self.replica(id).state().commands.iter();
         commands.map(|(_, command)| print::command(command)).collect::<Vec<_>>().join(" ")
     }

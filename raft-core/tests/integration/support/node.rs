@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_core::config::Config;
 use raft_core::consensus::event::{ChunkRequest, Status};
 use raft_core::consensus::invariants;
-use raft_core::log_writer::PieceReader;
+use raft_core::log_writer::SnapshotFileReader;
 use raft_core::replica::{Input, PieceRequest, Replica, SnapshotJob};
 use raft_core::storage::simulated_disk::{Crash, SimulatedDisk};
 use raft_core::storage::{FileRemover, Storage};
@@ -16,10 +16,10 @@ use raft_core::types::{Time, WriteId};
 use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 
 use super::app::App;
-use super::storage::{Model, meta, options};
+use super::storage::{DiskModel, meta, options};
 
 /// The maximum number of pending proposals, and also of pending reads, in a node.
-const WAITING_MAX: usize = 1000;
+const PENDING_REQUESTS_MAX: usize = 1000;
 
 pub struct Node {
     /// `None` if the process is not running.
@@ -27,13 +27,13 @@ pub struct Node {
     pub config: Config,
     disk: SimulatedDisk,
     storage: Option<Storage>,
-    piece_reader: Option<PieceReader>,
+    snapshot_file_reader: Option<SnapshotFileReader>,
     /// Writes of the replica that are not synced yet, in the order of their ids.
-    pub waiting: VecDeque<Write>,
+    pub unsynced_writes: VecDeque<Write>,
     /// The expected content of the disk if it crashes now.
-    pub synced: Model,
-    /// The expected content of the disk after the writes in `waiting` are synced.
-    pub live: Model,
+    pub synced_model: DiskModel,
+    /// The expected content of the disk after the writes in `unsynced_writes` are synced.
+    pub issued_model: DiskModel,
     /// The kinds of work that the test postpones on this node.
     pub holds: BTreeSet<Hold>,
     /// Work for other threads that has not run yet.
@@ -45,17 +45,18 @@ pub struct Node {
     /// How often a snapshot from a leader replaced a non-empty state.
     pub snapshots_installed: u64,
     /// How often the process was started.
-    pub starts: u64,
-    /// The status that the node had at its first commit as leader since `Hold::Effects` was set.
-    /// The safety check needs this status, because the node might step down before its work is
-    /// taken.
+    pub start_count: u64,
+    /// The node's status at its first commit while `Hold::Effects` was set. The cluster checks
+    /// Raft's safety rules only when it collects the node's work (`take_work`), and the hold delays
+    /// that. By then, a leader might have committed entries and stepped down. The saved status lets
+    /// the check see the node as it was at the commit.
     pub status_at_commit: Option<Status>,
     /// Whether the next `take_work` may return the output of several steps.
     pub has_work_of_several_steps: bool,
-    last_write: WriteId,
+    last_write_id: WriteId,
 }
 
-/// A kind of work that a test can hold back (postpone). Otherwise the node does it immediately.
+/// A kind of work that a test can hold back (postpone). Work that is not held runs immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hold {
     /// Syncing the node's log.
@@ -71,7 +72,7 @@ pub enum Hold {
     Snapshot,
 }
 
-/// Restoring and writing the node's own snapshots.
+/// Restoring a snapshot, and writing the node's own snapshot.
 pub const SNAPSHOT_WORK: [Hold; 2] = [Hold::Restore, Hold::Snapshot];
 
 /// Work that a real node does on other threads.
@@ -86,83 +87,86 @@ pub enum Job {
 }
 
 impl Node {
-    /// A stopped node with this state on its disk. The snapshot, if any, ends before the first
-    /// entry.
-    pub fn new(config: Config, state: Model, snapshot: Option<(SnapshotMeta, Bytes)>) -> Node {
+    /// Creates a stopped node with `state` on its disk. If there is a snapshot, the log of `state`
+    /// must begin after it.
+    pub fn new(config: Config, state: DiskModel, snapshot: Option<(SnapshotMeta, Bytes)>) -> Node {
         let disk = SimulatedDisk::new(config.id.0);
         let meta = meta(config.id);
-        let log = match &snapshot {
+        let initial_state = match &snapshot {
             None => (state.hard_state, state.log.clone()),
             Some(_) => Default::default(),
         };
-        Storage::create(disk.handle(), &meta, &options(0), log).expect("a new disk");
-        let mut synced = state;
+        Storage::create(disk.start_process(), &meta, &options(0), initial_state)
+            .expect("a new disk");
+        let mut synced_model = state;
         if let Some((snapshot, data)) = snapshot {
             let chunk = SnapshotWrite::Chunk { meta: snapshot.clone(), offset: 0, data };
             let write = Write {
                 id: WriteId(1),
                 snapshots: vec![chunk, SnapshotWrite::Install(snapshot)],
-                hard_state: Some(synced.hard_state),
+                hard_state: Some(synced_model.hard_state),
                 truncate_from: None,
-                entries: std::mem::take(&mut synced.log),
+                entries: std::mem::take(&mut synced_model.log),
             };
-            let opened = Storage::open(disk.handle(), &meta, options(1));
+            let opened = Storage::open(disk.start_process(), &meta, options(1));
             opened.expect("a new disk").0.write(std::slice::from_ref(&write)).expect("a new disk");
-            synced = Model::default();
-            synced.apply(&write);
+            synced_model = DiskModel::default();
+            synced_model.apply(&write);
         }
         Node {
             replica: None,
             config,
             disk,
             storage: None,
-            piece_reader: None,
-            waiting: VecDeque::new(),
-            live: synced.clone(),
-            synced,
+            snapshot_file_reader: None,
+            unsynced_writes: VecDeque::new(),
+            issued_model: synced_model.clone(),
+            synced_model,
             holds: BTreeSet::new(),
             jobs: VecDeque::new(),
             restore_error: None,
             chunks_read: 0,
             snapshots_installed: 0,
-            starts: 0,
+            start_count: 0,
             status_at_commit: None,
             has_work_of_several_steps: false,
-            last_write: WriteId(0),
+            last_write_id: WriteId(0),
         }
     }
 
-    /// Starts the process. Checks that the storage returns exactly what was synced. If `trace` is
-    /// set, the replica reports every decision, for the transcript.
-    pub fn start(&mut self, now: Time, trace: bool) {
+    /// Starts the process. Checks that the storage returns exactly what was synced. If
+    /// `is_tracing` is set, the replica reports every decision, for the test's transcript.
+    pub fn start(&mut self, now: Time, is_tracing: bool) {
         let Config { id, .. } = self.config;
         assert!(self.replica.is_none(), "{id} is already running");
-        self.starts += 1;
-        self.config.seed = id.0 + 1000 * self.starts;
-        self.last_write = WriteId(0);
-        let opened = Storage::open(self.disk.handle(), &meta(id), options(1 + self.starts));
+        self.start_count += 1;
+        self.config.seed = id.0 + 1000 * self.start_count;
+        self.last_write_id = WriteId(0);
+        let opened =
+            Storage::open(self.disk.start_process(), &meta(id), options(1 + self.start_count));
         let (storage, recovered) = opened.expect("a crash must not look like damage");
-        let comparison = self.synced.compare(&recovered);
+        let comparison = self.synced_model.compare(&recovered);
         assert_eq!(comparison, Ok(()), "{id} has not recovered what it had synced");
-        self.piece_reader = Some(PieceReader::new(storage.snapshots().clone()));
+        self.snapshot_file_reader = Some(SnapshotFileReader::new(storage.snapshots().clone()));
         self.storage = Some(storage);
         let config = self.config.clone();
-        let mut replica = Replica::new(config, recovered, App::default(), WAITING_MAX, now);
-        replica.trace(trace);
-        invariants::check(replica.raft());
+        let mut replica =
+            Replica::new(config, recovered, App::default(), PENDING_REQUESTS_MAX, now);
+        replica.set_tracing(is_tracing);
+        invariants::assert_invariants(replica.raft());
         self.replica = Some(replica);
     }
 
-    /// The machine loses power. The first `surviving_writes` of the waiting writes survive.
-    pub fn crash(&mut self, surviving_writes: usize) {
+    /// Simulates a power failure. Only the oldest `surviving_write_count` unsynced writes survive.
+    pub fn crash(&mut self, surviving_write_count: usize) {
         if self.storage.is_some() {
-            self.waiting.truncate(surviving_writes);
-            self.sync(surviving_writes);
+            self.unsynced_writes.truncate(surviving_write_count);
+            self.sync(surviving_write_count);
         }
         (self.replica, self.storage) = (None, None);
         self.disk.crash(Crash::Power);
-        self.waiting.clear();
-        self.live = self.synced.clone();
+        self.unsynced_writes.clear();
+        self.issued_model = self.synced_model.clone();
         self.jobs.clear();
         self.restore_error = None;
         self.status_at_commit = None;
@@ -171,46 +175,51 @@ impl Node {
     }
 
     /// Accepts a write of the replica, without syncing it.
-    pub fn write(&mut self, write: &Write) {
-        assert_eq!(write.id, WriteId(self.last_write.0 + 1), "write ids must be 1, 2, 3 ...");
-        self.last_write = write.id;
-        self.live.apply(write);
-        self.waiting.push_back(write.clone());
+    pub fn queue_write(&mut self, write: &Write) {
+        assert_eq!(write.id, WriteId(self.last_write_id.0 + 1), "write ids must be 1, 2, 3 ...");
+        self.last_write_id = write.id;
+        self.issued_model.apply(write);
+        self.unsynced_writes.push_back(write.clone());
     }
 
     /// Syncs the oldest `count` waiting writes as one batch. Returns the inputs for the replica.
     pub fn sync(&mut self, count: usize) -> Vec<Input> {
-        let writes: Vec<Write> = self.waiting.drain(..count.min(self.waiting.len())).collect();
+        let writes: Vec<Write> =
+            self.unsynced_writes.drain(..count.min(self.unsynced_writes.len())).collect();
         if writes.is_empty() {
             return Vec::new();
         }
         let storage = self.storage.as_mut().expect("only a running process writes");
-        let written = storage.write(&writes).expect("the disk works");
+        let report = storage.write(&writes).expect("the disk works");
         let remove = |job| FileRemover::default().run(job);
-        storage.removal().map_or(Ok(()), remove).expect("the disk works");
-        let damaged = written.install_failed;
-        writes.iter().for_each(|write| self.synced.apply_except(write, &damaged));
-        if !damaged.is_empty() {
-            self.live = self.synced.clone();
-            self.waiting.iter().for_each(|write| self.live.apply(write));
+        storage.take_removal_job().map_or(Ok(()), remove).expect("the disk works");
+        let failed_installs = report.mismatched_snapshots;
+        writes
+            .iter()
+            .for_each(|write| self.synced_model.apply_except_damaged(write, &failed_installs));
+        if !failed_installs.is_empty() {
+            self.issued_model = self.synced_model.clone();
+            self.unsynced_writes.iter().for_each(|write| self.issued_model.apply(write));
         }
-        let damaged = damaged.into_iter().map(Input::InstallFailed);
-        damaged.chain([Input::Persisted(written.last)]).collect()
+        let failure_inputs = failed_installs.into_iter().map(Input::InstallFailed);
+        failure_inputs.chain([Input::Persisted(report.last_id)]).collect()
     }
 
     pub fn run_job(&mut self, job: Job) -> Input {
         match job {
             Job::Chunk(request) => {
                 self.chunks_read += 1;
-                self.piece_reader.as_ref().expect("the node is running").read_chunk(request)
+                self.snapshot_file_reader.as_ref().expect("the node is running").read_chunk(request)
             }
-            Job::Piece(request) => {
-                self.piece_reader.as_mut().expect("the node is running").read_piece(&request)
-            }
+            Job::Piece(request) => self
+                .snapshot_file_reader
+                .as_mut()
+                .expect("the node is running")
+                .read_piece(&request),
             Job::Snapshot(mut job) => {
                 let mut write = || {
                     let snapshots = self.storage.as_ref().expect("the node is running").snapshots();
-                    let mut writer = snapshots.writer(job.position, &job.membership)?;
+                    let mut writer = snapshots.new_writer(job.position, &job.membership)?;
                     while let Some(piece) = job.source.next_piece() {
                         writer.write_piece(&piece)?;
                     }
@@ -222,7 +231,7 @@ impl Node {
     }
 
     /// Deletes all snapshot files, as an operator might do by mistake.
-    pub fn lose_snapshots(&mut self) {
+    pub fn delete_snapshots(&mut self) {
         let snapshots = self.storage.as_ref().expect("the node is running").snapshots();
         for position in snapshots.list().expect("the disk works") {
             snapshots.remove(position).expect("the disk works");
@@ -234,10 +243,10 @@ impl Node {
         self.jobs.iter().any(|job| matches!(job, Job::Snapshot(_)))
     }
 
-    /// Holds this work back, or releases it.
-    pub fn set_held(&mut self, work: &[Hold], held: bool) {
-        for hold in work {
-            if held {
+    /// Holds these kinds of work back if `is_held` is true, and releases them otherwise.
+    pub fn set_held(&mut self, kinds: &[Hold], is_held: bool) {
+        for hold in kinds {
+            if is_held {
                 self.holds.insert(*hold)
             } else {
                 self.holds.remove(hold)
@@ -248,7 +257,7 @@ impl Node {
 
 impl Job {
     /// The kind of hold that postpones this job.
-    pub fn hold(&self) -> Hold {
+    pub fn hold_kind(&self) -> Hold {
         match self {
             Job::Chunk(_) => Hold::Chunks,
             Job::Piece(_) => Hold::Restore,

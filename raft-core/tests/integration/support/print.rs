@@ -1,4 +1,5 @@
-//! Formats messages, writes and answers for transcripts.
+//! Formats messages, writes and answers for transcripts: the line-by-line records of what the nodes
+//! of a test did.
 //!
 //! Most doc comments below are sample output. `6@2` is the entry at index 6 with term 2, and `n1@2`
 //! is node 1 in term 2.
@@ -20,22 +21,24 @@ pub fn message(message: &Message) -> String {
 fn body(body: &Body) -> String {
     match body {
         Body::PreVote { last } => format!("pre-vote? last {last}"),
-        Body::PreVoteReply { removed: Some(at), .. } => format!("no member since {at}"),
-        Body::PreVoteReply { granted, .. } => format!("pre-vote {}", verdict(*granted)),
-        Body::RequestVote { last, transfer: false } => format!("vote? last {last}"),
-        Body::RequestVote { last, transfer: true } => format!("vote? last {last}, by transfer"),
-        Body::VoteReply { granted } => format!("vote {}", verdict(*granted)),
+        Body::PreVoteReply { removal_position: Some(at), .. } => format!("no member since {at}"),
+        Body::PreVoteReply { granted, .. } => format!("pre-vote {}", granted_or_refused(*granted)),
+        Body::RequestVote { last, is_transfer: false } => format!("vote? last {last}"),
+        Body::RequestVote { last, is_transfer: true } => format!("vote? last {last}, by transfer"),
+        Body::VoteReply { granted } => format!("vote {}", granted_or_refused(*granted)),
         Body::Append { prev, entries, commit } if entries.is_empty() => {
             format!("probe after {prev}, commit {commit}")
         }
         Body::Append { prev, entries, commit } => {
-            format!("append {} after {prev}, commit {commit}", range(entries))
+            format!("append {} after {prev}, commit {commit}", entry_range(entries))
         }
         Body::AppendReply { result: AppendResult::Matched(index) } => format!("ack {index}"),
-        Body::AppendReply { result: AppendResult::Conflict { prev, hint } } => {
-            format!("refuse {prev}, hint {hint}")
+        Body::AppendReply { result: AppendResult::Conflict { prev_index, hint } } => {
+            format!("refuse {prev_index}, hint {hint}")
         }
-        Body::Heartbeat { round, commit, .. } => format!("heartbeat {round}, commit {commit}"),
+        Body::Heartbeat { round, capped_commit, .. } => {
+            format!("heartbeat {round}, commit {capped_commit}")
+        }
         Body::HeartbeatReply { round, matched, received, .. } => {
             format!("heartbeat-reply {round}, matched {matched}, received {received}")
         }
@@ -74,13 +77,13 @@ pub fn write(write: &Write) -> String {
     }
     parts.extend(write.truncate_from.map(|from| format!("cut from {from}")));
     if !write.entries.is_empty() {
-        parts.push(range(&write.entries));
+        parts.push(entry_range(&write.entries));
     }
     parts.join(", ")
 }
 
 /// `5@2` or `5@2..7@3`
-pub fn range(entries: &[Entry]) -> String {
+pub fn entry_range(entries: &[Entry]) -> String {
     match entries {
         [] => "nothing".to_string(),
         [one] => one.to_string(),
@@ -97,7 +100,7 @@ pub fn entry(entry: &Entry) -> String {
     }
 }
 
-/// A command as text, shortened when it is long.
+/// A command as text, or only its length if it is long.
 pub fn command(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     if text.len() <= 24 { text.into_owned() } else { format!("({} bytes)", bytes.len()) }
@@ -115,7 +118,7 @@ pub fn outcome(bytes: &[u8], outcome: &Outcome<usize>) -> String {
 }
 
 /// `answers read 1 from 3`, where 3 is the index of the state that is read.
-pub fn read(number: u64, read: &Result<Index, ReadRefusal>) -> String {
+pub fn read_result(number: u64, read: &Result<Index, ReadRefusal>) -> String {
     match read {
         Ok(index) => format!("answers read {number} from {index}"),
         Err(ReadRefusal::NotLeader { leader }) => {
@@ -131,8 +134,8 @@ pub fn read(number: u64, read: &Result<Index, ReadRefusal>) -> String {
 }
 
 /// `has taken snapshot 5@2`
-pub fn snapshot_taken(taken: &Result<SnapshotMeta, SnapshotFailure>) -> String {
-    match taken {
+pub fn snapshot_result(result: &Result<SnapshotMeta, SnapshotFailure>) -> String {
+    match result {
         Ok(meta) => format!("has taken snapshot {}", meta.position),
         Err(SnapshotFailure::NothingNew) => "has nothing to take a snapshot of".to_owned(),
         Err(why) => format!("takes no snapshot: {why:?}"),
@@ -140,7 +143,7 @@ pub fn snapshot_taken(taken: &Result<SnapshotMeta, SnapshotFailure>) -> String {
 }
 
 /// `has handed over to n2`
-pub fn transfer(result: &Result<NodeId, TransferFailure>) -> String {
+pub fn transfer_result(result: &Result<NodeId, TransferFailure>) -> String {
     match result {
         Ok(to) => format!("has handed over to {to}"),
         Err(failure) => format!("hands over to nobody: {}", transfer_failure(*failure)),
@@ -177,7 +180,7 @@ fn transfer_failure(failure: TransferFailure) -> &'static str {
 }
 
 /// `changed the membership at 5@2`
-pub fn membership_change(result: &Result<LogPosition, MembershipFailure>) -> String {
+pub fn membership_result(result: &Result<LogPosition, MembershipFailure>) -> String {
     match result {
         Ok(at) => format!("changed the membership at {at}"),
         Err(MembershipFailure::Refused(refusal)) => {
@@ -195,20 +198,20 @@ fn membership_refusal(refusal: MembershipRefusal) -> String {
         MembershipRefusal::NotLeader { leader: Some(leader) } => format!("{leader} leads"),
         MembershipRefusal::NotLeader { leader: None } => "there is no leader".to_string(),
         MembershipRefusal::NotReady => "not ready".to_string(),
-        MembershipRefusal::InProgress { since } => {
-            format!("another change is under way at {since}")
+        MembershipRefusal::InProgress { position } => {
+            format!("another change is under way at {position}")
         }
         MembershipRefusal::NoSuchMember { id } => format!("{id} is not a member"),
         MembershipRefusal::InUse { by } => format!("{by} has this name or address"),
         MembershipRefusal::TooMany { members_max } => format!("at most {members_max} members"),
         MembershipRefusal::LastVoter => "it is the last voter".to_string(),
-        MembershipRefusal::NoQuorum { voters, needed, reached } => {
-            format!("{reached} of the other {voters} voters answer, {needed} are needed")
+        MembershipRefusal::NoQuorum { voters, needed, reachable } => {
+            format!("{reachable} of the other {voters} voters answer, {needed} are needed")
         }
         MembershipRefusal::Stopped => "the node has stopped".to_string(),
     }
 }
 
-fn verdict(granted: bool) -> &'static str {
+fn granted_or_refused(granted: bool) -> &'static str {
     if granted { "granted" } else { "refused" }
 }

@@ -3,7 +3,9 @@
 //! before the sync that the answer depends on.
 //!
 //! The checks use only the inputs and outputs of replicas and the content of the disks, not the
-//! internal state of the core. So a bug in the core cannot also mislead the checks.
+//! internal state of the core. So a bug in the consensus core cannot also mislead the checks. A
+//! `DiskModel` is an in-memory model of what a node's disk holds: its term and vote, its log and
+//! its snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +17,7 @@ use raft_core::proposals::Outcome;
 use raft_core::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
 use raft_core::write::Write;
 
-use super::storage::Model;
+use super::storage::DiskModel;
 
 /// The nodes on whose disks an entry is synced.
 pub type Holders = BTreeSet<NodeId>;
@@ -32,12 +34,12 @@ pub struct SafetyChecker {
     /// Committed entries from index 1 on, each with the term of the leader that committed it.
     committed: Vec<(LogPosition, Term)>,
     /// Commands that were refused or reported as not applied. They must never be applied.
-    refused: BTreeSet<Bytes>,
+    refused_commands: BTreeSet<Bytes>,
 }
 
 impl SafetyChecker {
     /// The highest index that any leader has committed.
-    pub fn committed(&self) -> Index {
+    pub fn commit_index(&self) -> Index {
         Index(self.committed.len() as u64)
     }
 
@@ -47,22 +49,22 @@ impl SafetyChecker {
     }
 
     /// Adds a node with this log at the start of a test.
-    pub fn add_node(&mut self, node: NodeId, disk: &Model) {
-        let from_snapshot = disk.snapshot.as_ref().map(|meta| meta.position);
-        let mut prev = from_snapshot.unwrap_or(LogPosition::ORIGIN);
+    pub fn add_node(&mut self, node: NodeId, disk: &DiskModel) {
+        let snapshot_position = disk.snapshot.as_ref().map(|meta| meta.position);
+        let mut prev = snapshot_position.unwrap_or(LogPosition::ORIGIN);
         for entry in &disk.log {
             self.check_log_matching(node, prev, entry);
             prev = entry.position;
         }
     }
 
-    /// Checks a write of a node. `live` is the state of its disk after all earlier writes.
-    pub fn check_write(&mut self, node: NodeId, write: &Write, live: &Model) {
+    /// Checks a write of a node. `live_model` is the state of its disk after all earlier writes.
+    pub fn check_write(&mut self, node: NodeId, write: &Write, live_model: &DiskModel) {
         if let Some(from) = write.truncate_from {
             for (offset, (position, _)) in self.committed.iter().enumerate() {
                 let index = Index(offset as u64 + 1);
-                let loses_committed_entry =
-                    from <= index && live.entry(index).is_some_and(|e| e.position == *position);
+                let loses_committed_entry = from <= index
+                    && live_model.entry(index).is_some_and(|e| e.position == *position);
                 assert!(
                     !loses_committed_entry,
                     "{node} truncates its log from {from}, but {position} is committed"
@@ -72,7 +74,7 @@ impl SafetyChecker {
         let Some(first) = write.entries.first() else { return };
         let mut prev = match first.index().prev() {
             Index::ZERO => LogPosition::ORIGIN,
-            index => position_at(live, write, index),
+            index => position_at(live_model, write, index),
         };
         for entry in &write.entries {
             self.check_log_matching(node, prev, entry);
@@ -84,10 +86,11 @@ impl SafetyChecker {
     /// the same predecessor.
     fn check_log_matching(&mut self, node: NodeId, prev: LogPosition, entry: &Entry) {
         assert!(prev.term <= entry.term(), "{node}: the term goes back from {prev} to {entry}");
-        let link = (prev, entry.payload.clone());
-        let known = self.known_entries.entry(entry.position).or_insert_with(|| link.clone());
+        let prev_and_payload = (prev, entry.payload.clone());
+        let known =
+            self.known_entries.entry(entry.position).or_insert_with(|| prev_and_payload.clone());
         assert!(
-            *known == link,
+            *known == prev_and_payload,
             "Log Matching: on {node}, {entry} follows {prev} with payload {:?}; elsewhere it \
              follows {} with payload {:?}",
             entry.payload,
@@ -103,13 +106,15 @@ impl SafetyChecker {
             Outcome::Applied { at, .. } => {
                 let payload_at = self.known_entries.get(at).map(|(_, payload)| payload);
                 let has_same_payload = payload_at == Some(&Payload::Command(command.clone()));
-                let committed = self.committed_at(at.index) == Some(*at);
+                let is_committed = self.committed_at(at.index) == Some(*at);
                 assert!(
-                    has_same_payload && committed,
+                    has_same_payload && is_committed,
                     "{node} reports {command:?} as applied at {at}, but it is not committed there"
                 );
             }
-            Outcome::Refused(_) | Outcome::NotApplied => drop(self.refused.insert(command.clone())),
+            Outcome::Refused(_) | Outcome::NotApplied => {
+                self.refused_commands.insert(command.clone());
+            }
             Outcome::Unknown(_) => {}
         }
     }
@@ -122,33 +127,46 @@ impl SafetyChecker {
         let (_, payload) = &self.known_entries[&position];
         if let Payload::Command(command) = payload {
             assert!(
-                !self.refused.contains(command),
+                !self.refused_commands.contains(command),
                 "{node} applies {position}, which was refused"
             );
         }
         Entry { position, payload: payload.clone() }
     }
 
-    /// Checks that a message confirms only votes and entries that are synced. `synced` is the state
-    /// on the disk of the sender, and `live` is that state after all pending writes.
-    pub fn check_message(&mut self, message: &Message, synced: &Model, live: &Model) {
+    /// Checks that a message confirms only votes and entries that are synced. `synced_model` is the
+    /// state on the disk of the sender, and `live_model` is that state after all pending writes.
+    pub fn check_message(
+        &mut self,
+        message: &Message,
+        synced_model: &DiskModel,
+        live_model: &DiskModel,
+    ) {
         let Message { from, to, term, .. } = *message;
         let assert_durable = |index: Index, what: &str| {
-            let (on_disk, latest) = (synced.entry(index), live.entry(index));
-            let holds = synced.covers(index)
-                || on_disk.is_some() && (on_disk == latest || index <= live.start());
+            let (on_disk, after_pending_writes) =
+                (synced_model.entry(index), live_model.entry(index));
+            // An entry is durable if a synced snapshot covers it, or if it is synced and no pending
+            // write replaces it. A pending write that only compacts the entry away is fine.
+            let is_durable = synced_model.is_covered_by_snapshot(index)
+                || on_disk.is_some()
+                    && (on_disk == after_pending_writes
+                        || index <= live_model.index_before_first_entry());
             assert!(
-                holds,
+                is_durable,
                 "{from} sends {what} {index}, but has synced only up to {}",
-                synced.last
+                synced_model.last
             );
         };
         match &message.body {
             Body::VoteReply { granted: true } => {
-                let vote = (synced.hard_state.term, synced.hard_state.vote);
+                let vote = (synced_model.hard_state.term, synced_model.hard_state.vote);
                 assert!(vote == (term, Some(to)), "{from}@{term} grants {to} an unsynced vote");
-                let first = *self.votes.entry((from, term)).or_insert(to);
-                assert!(first == to, "{from} votes for {first} and for {to} in term {term}");
+                let first_candidate = *self.votes.entry((from, term)).or_insert(to);
+                assert!(
+                    first_candidate == to,
+                    "{from} votes for {first_candidate} and for {to} in term {term}"
+                );
             }
             Body::AppendReply { result: AppendResult::Matched(index) } => {
                 assert_durable(*index, "ack")
@@ -161,7 +179,7 @@ impl SafetyChecker {
             | Body::Heartbeat { .. }
             | Body::InstallSnapshot { .. }
             | Body::TimeoutNow { .. } => {
-                let vote = (synced.hard_state.term, synced.hard_state.vote);
+                let vote = (synced_model.hard_state.term, synced_model.hard_state.vote);
                 assert!(
                     vote == (term, Some(from)),
                     "{from}@{term} leads before its own vote is synced"
@@ -174,51 +192,66 @@ impl SafetyChecker {
     }
 
     /// Checks that an acknowledged entry is the same in the log of the follower and of the leader.
-    pub fn check_acknowledgement(&self, message: &Message, follower: &Model, leader: &Model) {
+    pub fn check_acknowledgement(
+        &self,
+        message: &Message,
+        follower: &DiskModel,
+        leader: &DiskModel,
+    ) {
         let index = match message.body {
             Body::AppendReply { result: AppendResult::Matched(index) } => index,
             Body::HeartbeatReply { matched, .. } => matched,
             _ => return,
         };
-        if let (Some(ours), Some(theirs)) = (follower.entry(index), leader.entry(index)) {
+        if let (Some(follower_entry), Some(leader_entry)) =
+            (follower.entry(index), leader.entry(index))
+        {
             assert!(
-                ours.position == theirs.position,
+                follower_entry.position == leader_entry.position,
                 "{} acknowledges {} to {}, which holds {}",
                 message.from,
-                ours.position,
+                follower_entry.position,
                 message.to,
-                theirs.position
+                leader_entry.position
             );
         }
     }
 
-    /// Checks the leadership and the commit index of a node. `status_at_commit` is its status when
-    /// it committed, `live` is its disk after all pending writes, and `holders` returns the nodes
-    /// that have synced an entry.
+    /// Checks the leadership and the commit index of a node.
+    ///
+    /// A leader can commit entries and step down before this check runs. So new commits are checked
+    /// against `status_at_commit`, the status that the node had when it committed. `live_model` is
+    /// the node's disk after all pending writes. `holders_of` returns the nodes that have synced an
+    /// entry.
     pub fn check_status(
         &mut self,
         status: &Status,
         status_at_commit: &Status,
-        live: &Model,
-        holders: &dyn Fn(LogPosition) -> Holders,
+        live_model: &DiskModel,
+        holders_of: &dyn Fn(LogPosition) -> Holders,
     ) {
         let node = status.id;
         if status.role == RoleName::Leader {
-            let first = *self.leaders.entry(status.term).or_insert(node);
-            assert!(first == node, "{first} and {node} both lead in term {}", status.term);
-            self.check_leader_completeness(status, live);
+            let first_leader = *self.leaders.entry(status.term).or_insert(node);
+            assert!(
+                first_leader == node,
+                "{first_leader} and {node} both lead in term {}",
+                status.term
+            );
+            self.check_leader_completeness(status, live_model);
         }
-        while self.committed() < status.committed {
-            let index = self.committed().next();
-            let position = live.entry(index).map(|entry| entry.position).unwrap_or_else(|| {
-                panic!("{node} has {index} in a snapshot, but no leader has committed it")
-            });
-            self.check_commit(status_at_commit, live, position, &holders(position));
+        while self.commit_index() < status.committed {
+            let index = self.commit_index().next();
+            let position =
+                live_model.entry(index).map(|entry| entry.position).unwrap_or_else(|| {
+                    panic!("{node} has {index} in a snapshot, but no leader has committed it")
+                });
+            self.check_commit(status_at_commit, live_model, position, &holders_of(position));
             self.committed.push((position, status_at_commit.term));
         }
         if let Some(committed_position) = self.committed_at(status.committed) {
             assert!(
-                live.holds(committed_position),
+                live_model.contains_entry(committed_position),
                 "{node} has committed up to {}, but does not have {committed_position}",
                 status.committed
             );
@@ -226,15 +259,15 @@ impl SafetyChecker {
     }
 
     /// Leader Completeness: a leader has all entries that were committed in earlier terms.
-    fn check_leader_completeness(&self, status: &Status, live: &Model) {
-        let earlier_term_count = self.committed.partition_point(|(_, term)| *term < status.term);
+    fn check_leader_completeness(&self, status: &Status, live_model: &DiskModel) {
+        let earlier_commit_count = self.committed.partition_point(|(_, term)| *term < status.term);
         let Some((position, _)) =
-            earlier_term_count.checked_sub(1).map(|last| self.committed[last])
+            earlier_commit_count.checked_sub(1).map(|last| self.committed[last])
         else {
             return;
         };
         assert!(
-            live.holds(position),
+            live_model.contains_entry(position),
             "Leader Completeness: {}@{} leads without {position}",
             status.id,
             status.term
@@ -246,7 +279,7 @@ impl SafetyChecker {
     fn check_commit(
         &self,
         status: &Status,
-        live: &Model,
+        live_model: &DiskModel,
         position: LogPosition,
         holders: &Holders,
     ) {
@@ -257,7 +290,7 @@ impl SafetyChecker {
         );
         assert!(
             is_quorum(membership, holders)
-                || is_quorum(&latest_committed_membership(live, status), holders),
+                || is_quorum(&latest_committed_membership(live_model, status), holders),
             "{id}@{term} commits {position}, which is synced only on {holders:?} of {membership}"
         );
     }
@@ -265,18 +298,19 @@ impl SafetyChecker {
     /// Marks entries as committed that were committed before the test started.
     pub fn assume_committed(&mut self, positions: &[LogPosition]) {
         for position in positions {
-            if self.committed().next() == position.index {
+            if self.commit_index().next() == position.index {
                 self.committed.push((*position, position.term));
             }
         }
     }
 }
 
-/// The latest committed membership of a leader. The quorum of a commit might have been a quorum of
-/// this membership, because the leader can append a newer one right after committing.
-fn latest_committed_membership(live: &Model, status: &Status) -> Membership {
-    let from_snapshot = live.snapshot.as_ref().map(|meta| (Index::ZERO, &meta.membership));
-    let in_log = live.log.iter().filter_map(|entry| match &entry.payload {
+/// The latest committed membership of a leader. A leader can commit an entry and then append a new
+/// membership before the checker runs. So the checker also accepts a commit with a quorum of the
+/// membership that this function returns.
+fn latest_committed_membership(live_model: &DiskModel, status: &Status) -> Membership {
+    let from_snapshot = live_model.snapshot.as_ref().map(|meta| (Index::ZERO, &meta.membership));
+    let in_log = live_model.log.iter().filter_map(|entry| match &entry.payload {
         Payload::Membership(membership) => Some((entry.index(), membership)),
         _ => None,
     });
@@ -288,19 +322,20 @@ fn latest_committed_membership(live: &Model, status: &Status) -> Membership {
 /// Whether these nodes are a majority of the voters, and in a joint membership also of the outgoing
 /// voters.
 pub fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
-    let has_majority = |side: &BTreeSet<NodeId>| side.len() < 2 * side.intersection(nodes).count();
+    let has_majority =
+        |voters: &BTreeSet<NodeId>| voters.len() < 2 * voters.intersection(nodes).count();
     has_majority(membership.voters())
         && (!membership.is_joint() || has_majority(membership.outgoing()))
 }
 
 /// The position of the entry at `index`, once the snapshot operations of `write` have been applied
-/// to `live`.
-fn position_at(live: &Model, write: &Write, index: Index) -> LogPosition {
-    let mut after = live.clone();
-    after.apply(&Write { truncate_from: None, entries: Vec::new(), ..write.clone() });
-    match after.entry(index) {
+/// to `live_model`.
+fn position_at(live_model: &DiskModel, write: &Write, index: Index) -> LogPosition {
+    let mut model_after = live_model.clone();
+    model_after.apply(&Write { truncate_from: None, entries: Vec::new(), ..write.clone() });
+    match model_after.entry(index) {
         Some(entry) => entry.position,
-        None if after.last.index == index => after.last,
+        None if model_after.last.index == index => model_after.last,
         None => LogPosition::ORIGIN,
     }
 }

@@ -10,7 +10,7 @@ use raft_core::storage::meta::Meta;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::types::{ClusterId, Entry, HardState, Index, LogPosition, NodeId};
-use raft_core::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
+use raft_core::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -19,13 +19,13 @@ pub fn meta(node: NodeId) -> Meta {
     Meta { cluster: Some(CLUSTER), ..Meta::create(&format!("node{}", node.0), node.0) }
 }
 
-/// Segments of 32 KiB, so that a few batches fill one.
+/// Storage options with log files (segments) of only 32 KiB, so that a few writes fill one.
 pub fn options(seed: u64) -> StorageOptions {
     StorageOptions { segment_bytes_first: 32 << 10, segment_bytes_max: 32 << 10, seed }
 }
 
-/// Creates a snapshot whose state consists of `pieces`. Returns its metadata and its body, as a
-/// leader sends them.
+/// Creates a snapshot of a state machine that serializes to `pieces`. Returns the snapshot's
+/// metadata and its body, as a leader sends them.
 pub fn snapshot(
     position: LogPosition,
     membership: &Membership,
@@ -34,7 +34,7 @@ pub fn snapshot(
     let owner = FileOwner { cluster: CLUSTER, node: NodeId(9) };
     let snapshots =
         SnapshotStore::open(Arc::new(SimulatedDisk::default()), owner).expect("a new disk");
-    let mut writer = snapshots.writer(position, membership).expect("a new disk");
+    let mut writer = snapshots.new_writer(position, membership).expect("a new disk");
     pieces.iter().for_each(|piece| writer.write_piece(piece).expect("a new disk"));
     let meta = writer.finish().expect("a new disk");
     let body = snapshots.read_chunk(&meta, 0, meta.body_bytes).expect("just written");
@@ -43,27 +43,31 @@ pub fn snapshot(
 
 /// The expected content of a disk after some writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Model {
+pub struct DiskModel {
     pub hard_state: HardState,
     pub snapshot: Option<SnapshotMeta>,
-    /// The log from entry 1 on, or only the entries after a snapshot that replaced the log.
+    /// All entries from index 1 on. If a snapshot has replaced the log, only the entries after that
+    /// snapshot.
     pub log: Vec<Entry>,
-    /// The last entry of the log, or of the snapshot if the log is empty.
+    /// The position of the last entry of the log, or of the snapshot if the log is empty.
     pub last: LogPosition,
 }
 
-impl Model {
-    pub fn new(hard_state: HardState, log: Vec<Entry>) -> Model {
+impl DiskModel {
+    pub fn new(hard_state: HardState, log: Vec<Entry>) -> DiskModel {
         let last = log.last().map_or(LogPosition::ORIGIN, |entry| entry.position);
-        Model { hard_state, snapshot: None, log, last }
+        DiskModel { hard_state, snapshot: None, log, last }
     }
 
     pub fn apply(&mut self, write: &Write) {
-        self.apply_except(write, &[]);
+        self.apply_except_damaged(write, &[]);
     }
 
     /// Applies a write, but skips the snapshots whose positions are listed in `damaged`.
-    pub fn apply_except(&mut self, write: &Write, damaged: &[LogPosition]) {
+    ///
+    /// Only two snapshot operations change the model: `Install` (a snapshot from the leader) and
+    /// `RecordInLog` (a snapshot that the node wrote itself).
+    pub fn apply_except_damaged(&mut self, write: &Write, damaged: &[LogPosition]) {
         for operation in &write.snapshots {
             let (SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta)) = operation
             else {
@@ -79,9 +83,9 @@ impl Model {
             self.snapshot = Some(meta.clone());
         }
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
-        let start = self.start();
-        if let Some(first) = write.truncate_from.filter(|first| start < *first) {
-            self.log.retain(|entry| entry.index() < first);
+        let start = self.index_before_first_entry();
+        if let Some(first_removed) = write.truncate_from.filter(|first| start < *first) {
+            self.log.retain(|entry| entry.index() < first_removed);
         }
         self.log.extend(write.entries.iter().filter(|entry| start < entry.index()).cloned());
         let snapshot_end = self.snapshot.as_ref().map_or(LogPosition::ORIGIN, |meta| meta.position);
@@ -89,7 +93,7 @@ impl Model {
     }
 
     /// The index before the first entry.
-    pub fn start(&self) -> Index {
+    pub fn index_before_first_entry(&self) -> Index {
         self.log.first().map_or(self.last.index, |entry| entry.index().prev())
     }
 
@@ -104,18 +108,18 @@ impl Model {
     }
 
     /// Whether this index is covered by a snapshot.
-    pub fn covers(&self, index: Index) -> bool {
-        index <= self.start() || index <= self.snapshot_index()
+    pub fn is_covered_by_snapshot(&self, index: Index) -> bool {
+        index <= self.index_before_first_entry() || index <= self.snapshot_index()
     }
 
     /// Whether the disk has this entry, or a snapshot that covers it.
-    pub fn holds(&self, position: LogPosition) -> bool {
-        self.covers(position.index)
+    pub fn contains_entry(&self, position: LogPosition) -> bool {
+        self.is_covered_by_snapshot(position.index)
             || self.entry(position.index).is_some_and(|entry| entry.position == position)
     }
 
     /// Compares the recovered state with this model. The error describes the first difference.
-    pub fn compare(&self, recovered: &Recovered) -> Result<(), String> {
+    pub fn compare(&self, recovered: &RecoveredState) -> Result<(), String> {
         if recovered.hard_state != self.hard_state {
             return Err(format!("found {:?}, not {:?}", recovered.hard_state, self.hard_state));
         }
@@ -124,9 +128,11 @@ impl Model {
             let (found, expected) = (position(&recovered.snapshot), position(&self.snapshot));
             return Err(format!("found snapshot {found:?}, not {expected:?}"));
         }
-        let (start, snapshot) = (recovered.log_start.index, self.snapshot_index());
-        if snapshot < start {
-            return Err(format!("entries are missing between snapshot {snapshot} and {start}"));
+        let (start, snapshot_index) = (recovered.log_start.index, self.snapshot_index());
+        if snapshot_index < start {
+            return Err(format!(
+                "entries are missing between snapshot {snapshot_index} and {start}"
+            ));
         }
         for (entry, index) in recovered.entries.iter().zip(start.0 + 1..) {
             if entry.index().0 != index {
@@ -136,12 +142,12 @@ impl Model {
         let expected: Vec<&Entry> = self.log.iter().filter(|entry| start < entry.index()).collect();
         let found: Vec<&Entry> = recovered.entries.iter().collect();
         if expected != found {
-            let print = |entries: &[&Entry]| match entries {
+            let describe = |entries: &[&Entry]| match entries {
                 [] => "nothing".to_owned(),
                 [first, .., last] => format!("{first}..{last}"),
                 [only] => only.to_string(),
             };
-            let (found, expected) = (print(&found), print(&expected));
+            let (found, expected) = (describe(&found), describe(&expected));
             return Err(format!("found {found}, not {expected}, after {start}"));
         }
         let last = recovered.entries.last().map_or(recovered.log_start, |entry| entry.position);

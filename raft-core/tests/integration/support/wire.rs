@@ -25,15 +25,16 @@ pub struct InTransit {
     pub message: Message,
 }
 
-/// Selects messages by sender, receiver and kind (as in `Body::kind`). `None` matches all.
+/// Selects messages by sender, receiver and kind (as in `Body::kind`). A `None` field matches any
+/// value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pattern {
+pub struct MessagePattern {
     pub from: Option<NodeId>,
     pub to: Option<NodeId>,
     pub kind: Option<String>,
 }
 
-impl Pattern {
+impl MessagePattern {
     pub fn matches(&self, message: &Message) -> bool {
         self.from.is_none_or(|from| from == message.from)
             && self.to.is_none_or(|to| to == message.to)

@@ -12,9 +12,9 @@ use raft_core::storage::{FileRemover, Storage};
 use raft_core::types::{
     ClusterId, Entry, HardState, Index, LogPosition, NodeId, Payload, Term, WriteId,
 };
-use raft_core::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
+use raft_core::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
 
-pub use crate::support::storage::{Model, options};
+pub use crate::support::storage::{DiskModel, options};
 
 pub const CLUSTER: ClusterId = crate::support::storage::CLUSTER;
 pub const NODE: NodeId = NodeId(7);
@@ -34,7 +34,7 @@ pub fn membership() -> Membership {
 
 /// An entry with a command of `length` bytes. The bytes differ between entries and are never zero.
 pub fn entry(index: u64, term: u64, length: usize) -> Entry {
-    let byte = |at: usize| (index as usize * 31 + term as usize * 7 + at) as u8 | 1;
+    let byte = |offset: usize| (index as usize * 31 + term as usize * 7 + offset) as u8 | 1;
     let command: Vec<u8> = (0..length).map(byte).collect();
     Entry { position: at(index, term), payload: Payload::Command(Bytes::from(command)) }
 }
@@ -44,12 +44,12 @@ pub fn first_entry() -> Entry {
 }
 
 /// The hard state of a node that has voted for itself in this term.
-pub fn term(term: u64) -> HardState {
+pub fn voted_in_term(term: u64) -> HardState {
     HardState { term: Term(term), vote: Some(NODE) }
 }
 
 /// An empty write with this id.
-pub fn write(id: u64) -> Write {
+pub fn empty_write(id: u64) -> Write {
     Write {
         id: WriteId(id),
         snapshots: Vec::new(),
@@ -61,30 +61,34 @@ pub fn write(id: u64) -> Write {
 
 /// A write with this id that appends the entries `first..=last`. Each has this term, and a command
 /// of `length` bytes.
-pub fn entries(id: u64, term: u64, first: u64, last: u64, length: usize) -> Write {
-    Write { entries: (first..=last).map(|index| entry(index, term, length)).collect(), ..write(id) }
+pub fn append_write(id: u64, term: u64, first: u64, last: u64, length: usize) -> Write {
+    Write {
+        entries: (first..=last).map(|index| entry(index, term, length)).collect(),
+        ..empty_write(id)
+    }
 }
 
 /// Creates the log of a new node, with `first_entry()` and a vote in term 1.
-pub fn create(disk: &SimulatedDisk) -> Result<(), StorageError> {
-    let first = (term(1), vec![first_entry()]);
-    Storage::create(stored::disk_of_node(disk)?, &meta(), &options(1), first)
+pub fn create_log(disk: &SimulatedDisk) -> Result<(), StorageError> {
+    let initial_state = (voted_in_term(1), vec![first_entry()]);
+    Storage::create(stored::open_node_disk(disk)?, &meta(), &options(1), initial_state)
 }
 
-/// Opens the storage. The seed includes the disk's count of operations, so restarts get new seeds.
-pub fn open(disk: &SimulatedDisk) -> Result<(Storage, Recovered), StorageError> {
-    Storage::open(stored::disk_of_node(disk)?, &meta(), options(2 + disk.ops()))
+/// Opens the storage. Its random seed is derived from the disk's count of operations, so that each
+/// restart gets a new seed.
+pub fn open_storage(disk: &SimulatedDisk) -> Result<(Storage, RecoveredState), StorageError> {
+    Storage::open(stored::open_node_disk(disk)?, &meta(), options(2 + disk.op_count()))
 }
 
 /// A disk with the log of a node that has just formed a cluster.
 pub fn formed_disk() -> SimulatedDisk {
     let disk = SimulatedDisk::default();
-    create(&disk).expect("a new disk");
+    create_log(&disk).expect("a new disk");
     disk
 }
 
 /// All files with their contents, to compare two states of a disk.
-pub fn image(disk: &SimulatedDisk) -> Vec<(String, Vec<u8>)> {
+pub fn all_files(disk: &SimulatedDisk) -> Vec<(String, Vec<u8>)> {
     let contents = |path: String| {
         let bytes = disk.contents(&path).expect("a listed file is there");
         (path, bytes)
@@ -102,8 +106,8 @@ pub fn leader_snapshot(position: LogPosition) -> (SnapshotMeta, Bytes) {
 }
 
 /// The expected state of [`formed_disk`].
-pub fn formed_model() -> Model {
-    Model::new(term(1), vec![first_entry()])
+pub fn formed_model() -> DiskModel {
+    DiskModel::new(voted_in_term(1), vec![first_entry()])
 }
 
 /// An action of a node on its storage.
@@ -112,26 +116,26 @@ pub enum Step {
     /// Writes all of these in one batch.
     Write(Vec<Write>),
     /// Takes a snapshot at this position. Then writes the log record that names the snapshot
-    /// (`SnapshotWrite::RecordInLog`), with this write id.
+    /// (`SnapshotWrite::RecordInLog`). The number is the id of that write.
     Snapshot(LogPosition, u64),
-    /// Writes an empty batch, as an idle node does. The empty batch shows recovery that the
-    /// previous batch was synced.
+    /// Writes an empty batch, as an idle node does. A later recovery sees from the empty batch that
+    /// the previous batch was synced.
     EmptyBatch,
-    /// Creates the next segment before it is needed.
+    /// Creates the next segment (log file) before it is needed.
     NextSegment,
     /// Restarts the process without losing unsynced writes.
     Restart,
 }
 
-/// The result of running a list of steps to its end or until the disk fails, and the expected state
-/// of the disk.
+/// The result of running a list of steps: the disk, and the states that it may contain. A run ends
+/// after its last step, or when the disk fails.
 pub struct Run {
     pub disk: SimulatedDisk,
     /// The state after all acknowledged writes.
-    pub acknowledged: Model,
+    pub acknowledged: DiskModel,
     /// If the disk failed during a write: the state including that write. Recovery may return this
     /// state or `acknowledged`.
-    pub unacknowledged: Option<Model>,
+    pub unacknowledged: Option<DiskModel>,
     pub error: Option<StorageError>,
 }
 
@@ -151,27 +155,27 @@ impl Run {
     }
 
     fn run_steps(&mut self, steps: &[Step]) -> Result<(), StorageError> {
-        let (mut storage, recovered) = open(&self.disk)?;
+        let (mut storage, recovered) = open_storage(&self.disk)?;
         self.acknowledged.compare(&recovered).expect("the disk must start as `formed_disk`");
         for step in steps {
             match step {
                 Step::Write(writes) => self.write(&mut storage, writes)?,
                 Step::Snapshot(position, id) => {
-                    let mut writer = storage.snapshots().writer(*position, &membership())?;
+                    let mut writer = storage.snapshots().new_writer(*position, &membership())?;
                     writer.write_piece(format!("our state at {position}").as_bytes())?;
-                    let mark = SnapshotWrite::RecordInLog(writer.finish()?);
-                    let write = Write { snapshots: vec![mark], ..write(*id) };
+                    let snapshot_record = SnapshotWrite::RecordInLog(writer.finish()?);
+                    let write = Write { snapshots: vec![snapshot_record], ..empty_write(*id) };
                     self.write(&mut storage, &[write])?;
                 }
-                Step::EmptyBatch => storage.seal_last_batch()?,
+                Step::EmptyBatch => storage.append_empty_batch()?,
                 Step::NextSegment => {
                     if let Some(job) = storage.segment_job() {
-                        storage.adopt(job.run()?);
+                        storage.adopt_segment(job.run()?);
                     }
                 }
                 Step::Restart => {
                     drop(storage);
-                    let (opened, recovered) = open(&self.disk)?;
+                    let (opened, recovered) = open_storage(&self.disk)?;
                     self.acknowledged.compare(&recovered).expect("a restart must change nothing");
                     storage = opened;
                 }
@@ -181,50 +185,57 @@ impl Run {
     }
 
     fn write(&mut self, storage: &mut Storage, writes: &[Write]) -> Result<(), StorageError> {
-        let mut after = self.acknowledged.clone();
-        writes.iter().for_each(|write| after.apply(write));
-        self.unacknowledged = Some(after.clone());
-        let written = storage.write(writes)?;
-        self.acknowledged = after;
+        let mut model_after = self.acknowledged.clone();
+        writes.iter().for_each(|write| model_after.apply(write));
+        self.unacknowledged = Some(model_after.clone());
+        let report = storage.write(writes)?;
+        self.acknowledged = model_after;
         self.unacknowledged = None;
-        assert_eq!(written.last, writes.last().expect("a write").id);
-        assert_eq!(written.install_failed, []);
+        assert_eq!(report.last_id, writes.last().expect("a write").id);
+        assert_eq!(report.mismatched_snapshots, []);
         // Removing old files must not change the result of a recovery.
-        storage.removal().map_or(Ok(()), |job| FileRemover::default().run(job))
+        storage.take_removal_job().map_or(Ok(()), |job| FileRemover::default().run(job))
     }
 
-    /// Checks the recovery from `image`, the disk as a crash left it. Recovery must return all
-    /// acknowledged writes, and may return the unacknowledged one. A second recovery must return
-    /// the same, whether it follows a power failure or a restart.
-    pub fn check(&self, image: &SimulatedDisk, case: &str) {
-        let recovered = match open(image) {
+    /// Checks the recovery from `crashed_disk`. Recovery must return all acknowledged writes, and
+    /// may return the unacknowledged one. A second recovery must return the same, whether it
+    /// follows a power failure or a restart. `case` names the test case in panic messages.
+    pub fn check_recovery(&self, crashed_disk: &SimulatedDisk, case: &str) {
+        let recovered = match open_storage(crashed_disk) {
             Ok((_, recovered)) => recovered,
             Err(error) => panic!("{case}: {error}"),
         };
-        if let Err(missing) = self.acknowledged.compare(&recovered) {
-            let other = self.unacknowledged.as_ref().map(|model| model.compare(&recovered));
+        if let Err(difference) = self.acknowledged.compare(&recovered) {
+            let unacknowledged_comparison =
+                self.unacknowledged.as_ref().map(|model| model.compare(&recovered));
             assert_eq!(
-                other,
+                unacknowledged_comparison,
                 Some(Ok(())),
-                "{case}: neither expected state was recovered: {missing}"
+                "{case}: neither expected state was recovered: {difference}"
             );
         }
-        for (again, how) in [(image.durable_image(), "a power loss"), (image.clone(), "a restart")]
+        for (disk, interruption) in
+            [(crashed_disk.durable_image(), "a power loss"), (crashed_disk.clone(), "a restart")]
         {
-            let (_, second) = open(&again).unwrap_or_else(|error| panic!("{case}, {how}: {error}"));
+            let (_, second) = open_storage(&disk)
+                .unwrap_or_else(|error| panic!("{case}, {interruption}: {error}"));
             let difference = compare_recoveries(&recovered, &second);
-            assert_eq!(difference, Ok(()), "{case}: recovered twice, the second time after {how}");
+            assert_eq!(
+                difference,
+                Ok(()),
+                "{case}: recovered twice, the second time after {interruption}"
+            );
         }
     }
 }
 
 /// Checks that the second recovery returned the same as the first. `second` may lack entries before
 /// the snapshot, because the first recovery may have removed them.
-pub fn compare_recoveries(first: &Recovered, second: &Recovered) -> Result<(), String> {
-    let model = Model {
+pub fn compare_recoveries(first: &RecoveredState, second: &RecoveredState) -> Result<(), String> {
+    let model = DiskModel {
         snapshot: first.snapshot.clone(),
         last: first.entries.last().map_or(first.log_start, |entry| entry.position),
-        ..Model::new(first.hard_state, first.entries.clone())
+        ..DiskModel::new(first.hard_state, first.entries.clone())
     };
     if second.log_start.index < first.log_start.index {
         return Err(format!("removed entries are back, from {} on", second.log_start));

@@ -7,18 +7,18 @@ use kv_service::backup;
 use kv_service::store::moves::{ExportStep, MoveCommand};
 use kv_service::store::shared::SharedStore;
 use raft_core::membership::NAME_BYTES_MAX;
-use raft_core::state_machine::{Malformed, Restore, StateMachine};
+use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
 use raft_core::storage::format::{
     PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, encode_batch,
 };
-use raft_core::storage::meta::{META, Meta};
+use raft_core::storage::meta::{META_FILE, Meta};
 use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::storage::{Storage, StorageOptions};
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use twox_hash::XxHash64;
 
-use super::messages::apply_samples;
+use super::messages::apply_sample_commands;
 use super::moves::{SAMPLE_MOVE, apply};
 
 pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) };
@@ -26,9 +26,10 @@ pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) 
 /// Fuzzes the decoding of the file META, which stores the identity of a node.
 pub fn meta(input: &[u8]) -> bool {
     let mut file = input.to_vec();
-    // Correct the two length fields: the length of the file and the length of the name.
-    for (at, uncounted_bytes) in [(12, 0), (28, 44)] {
-        if let Some(length) = file.get_mut(at..at + 4) {
+    // Random bytes rarely pass the first checks, so also try a copy with a correct checksum and
+    // correct length fields. The file's length is at offset 12, and the name's length is at 28.
+    for (offset, uncounted_bytes) in [(12, 0), (28, 44)] {
+        if let Some(length) = file.get_mut(offset..offset + 4) {
             length.copy_from_slice(
                 &(input.len().saturating_sub(uncounted_bytes) as u32).to_le_bytes(),
             );
@@ -42,8 +43,8 @@ pub fn meta(input: &[u8]) -> bool {
 
 fn load_meta(file: &[u8]) -> bool {
     let disk = SimulatedDisk::default();
-    disk.put(META, file);
-    let disk = disk.handle();
+    disk.put_file(META_FILE, file);
+    let disk = disk.start_process();
     let Ok(Some(meta)) = Meta::load(&*disk) else { return false };
     assert!((1..=NAME_BYTES_MAX).contains(&meta.name.len()), "name length {}", meta.name.len());
     meta.store(&*disk).expect("the disk works");
@@ -56,24 +57,25 @@ fn load_meta(file: &[u8]) -> bool {
 pub fn log(input: &[u8]) -> bool {
     let disk = SimulatedDisk::default();
     for (number, segment) in log_segments(input).iter().enumerate() {
-        disk.put(&format!("wal/{:010}.log", number + 1), segment);
+        disk.put_file(&format!("wal/{:010}.log", number + 1), segment);
     }
     let FileOwner { cluster, node } = OWNER;
     let meta = Meta { node_id: node, cluster: Some(cluster), ..Meta::create("n", 0) };
-    let Ok((_, recovered)) = Storage::read(disk.handle(), &meta) else { return false };
+    let Ok((_, recovered)) = Storage::read(disk.start_process(), &meta) else { return false };
     for seed in [1, 2] {
         let options = StorageOptions {
             segment_bytes_first: 16 << 10,
             segment_bytes_max: 16 << 10,
             ..StorageOptions::new(seed)
         };
-        let (_, opened) = Storage::open(disk.handle(), &meta, options).expect("a valid log");
+        let (_, opened) = Storage::open(disk.start_process(), &meta, options).expect("a valid log");
         assert_eq!(opened, recovered);
     }
     true
 }
 
-/// Makes log files from the steps in the input. Each step begins with a byte:
+/// Reads the input as a list of steps that build the segments (files) of a log. A segment holds
+/// batches, and a batch holds records. The first byte of each step says what the step does:
 ///
 /// | first byte | following bytes | what the step does |
 /// |---|---|---|
@@ -83,9 +85,9 @@ pub fn log(input: &[u8]) -> bool {
 /// | 8 | u64 | sets the number of the next batch |
 /// | 9 | offset u32, value u8 | overwrites one byte of the segment |
 fn log_segments(mut input: &[u8]) -> Vec<Vec<u8>> {
-    let mut log = LogWriter { next_batch: 1, ..LogWriter::default() };
+    let mut log = LogBuilder { next_batch_number: 1, ..LogBuilder::default() };
     // Larger logs take longer and find no additional bugs.
-    while log.segments.len() < 6 && log.batches.len() < 16 * PAGE {
+    while log.segments.len() < 6 && log.batch_bytes.len() < 16 * PAGE {
         if log.take_step(&mut input).is_none() {
             break;
         }
@@ -95,25 +97,25 @@ fn log_segments(mut input: &[u8]) -> Vec<Vec<u8>> {
 }
 
 #[derive(Default)]
-struct LogWriter {
+struct LogBuilder {
     segments: Vec<Vec<u8>>,
     /// The encoded batches of the current segment.
-    batches: Vec<u8>,
+    batch_bytes: Vec<u8>,
     /// The bytes to overwrite when the current segment ends, as (offset, value).
     overwrites: Vec<(u32, u8)>,
     records: Vec<Record<Bytes>>,
-    next_batch: u64,
+    next_batch_number: u64,
     /// The header checksum of the previous batch.
     previous_crc: u32,
 }
 
-impl LogWriter {
+impl LogBuilder {
     /// Carries out the next step. Returns `None` at the end of the input, or for an invalid step.
     fn take_step(&mut self, input: &mut &[u8]) -> Option<()> {
         match input.try_get_u8().ok()? {
             0 => self.end_batch(),
             7 => self.end_segment(),
-            8 => self.next_batch = input.try_get_u64_le().ok()?,
+            8 => self.next_batch_number = input.try_get_u64_le().ok()?,
             9 => self.overwrites.push((input.try_get_u32_le().ok()?, input.try_get_u8().ok()?)),
             kind => {
                 let kind = record_kind(kind)?;
@@ -130,24 +132,24 @@ impl LogWriter {
 
     fn end_batch(&mut self) {
         let mut batch = Vec::new();
-        let (checksum, offset) = (SegmentChecksum::new(0), (PAGE + self.batches.len()) as u64);
-        let (number, previous_crc) = (self.next_batch, self.previous_crc);
+        let (checksum, offset) = (SegmentChecksum::new(0), (PAGE + self.batch_bytes.len()) as u64);
+        let (number, previous_crc) = (self.next_batch_number, self.previous_crc);
         let header =
             encode_batch(&mut batch, &checksum, offset, number, previous_crc, &self.records);
-        self.batches.append(&mut batch);
+        self.batch_bytes.append(&mut batch);
         self.records.clear();
-        (self.next_batch, self.previous_crc) = (number.wrapping_add(1), header.crc);
+        (self.next_batch_number, self.previous_crc) = (number.wrapping_add(1), header.crc);
     }
 
     fn end_segment(&mut self) {
         if !self.records.is_empty() {
             self.end_batch();
         }
-        let length = PAGE + self.batches.len() + PAGE;
+        let length = PAGE + self.batch_bytes.len() + PAGE;
         let sequence = self.segments.len() as u64 + 1;
         let header = SegmentHeader { owner: OWNER, sequence, length: length as u64, salt: 0 };
         let mut segment = header.encode();
-        segment.append(&mut self.batches);
+        segment.append(&mut self.batch_bytes);
         segment.resize(length, 0);
         for (position, byte) in self.overwrites.drain(..) {
             segment[position as usize % length] = byte;
@@ -168,16 +170,17 @@ fn record_kind(byte: u8) -> Option<RecordKind> {
     })
 }
 
-/// Fuzzes the reading of snapshot files. The input is such a file, except that its header is not
-/// padded with zeroes. Rewriting a valid snapshot must give the same digest.
+/// Fuzzes the reading of snapshot files. The input is a snapshot file without the zeroes that pad
+/// its header. If the snapshot is valid, its pieces (the byte strings of the serialized state) are
+/// copied to a new snapshot, which must get the same metadata, including the digest.
 pub fn snapshot_file(input: &[u8]) -> bool {
     let position = LogPosition::new(Index(5), Term(2));
     let disk = SimulatedDisk::default();
-    let snapshots = SnapshotStore::open(disk.handle(), OWNER).expect("the disk works");
-    disk.put("snap/5-2.snap", &snapshot_with_checksums(input));
+    let snapshots = SnapshotStore::open(disk.start_process(), OWNER).expect("the disk works");
+    disk.put_file("snap/5-2.snap", &snapshot_with_checksums(input));
     let Ok(meta) = snapshots.verify(position) else { return false };
     let mut reader = snapshots.reader(position).expect("the snapshot was verified");
-    let mut writer = snapshots.writer(meta.position, &meta.membership).expect("the disk works");
+    let mut writer = snapshots.new_writer(meta.position, &meta.membership).expect("the disk works");
     while let Some(piece) = reader.next_piece().expect("the snapshot was verified") {
         writer.write_piece(&piece).expect("the disk works");
     }
@@ -192,31 +195,32 @@ fn snapshot_with_checksums(input: &[u8]) -> Vec<u8> {
     let header_end = (meta_length as usize).saturating_add(40).min(input.len());
     let (header, body) = input.split_at(header_end);
     let (mut header, mut body) = (header.to_vec(), body.to_vec());
-    // The body consists of records and a footer.
-    let (mut at, mut pieces) = (0, 0u64);
-    while let Some(length) = body.get(at..at + 4) {
+    // The body consists of one record for each piece (length, checksum, content), and a footer,
+    // whose length field is 0.
+    let (mut offset, mut piece_count) = (0, 0u64);
+    while let Some(length) = body.get(offset..offset + 4) {
         let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
-        let end = at.saturating_add(8).saturating_add(length);
-        if length == 0 && at + 24 <= body.len() {
-            let digest = XxHash64::oneshot(0, &body[..at]);
-            body[at + 8..at + 16].copy_from_slice(&pieces.to_le_bytes());
-            body[at + 16..at + 24].copy_from_slice(&digest.to_le_bytes());
-            let crc = crc_of(&[&body[at..at + 4], &body[at + 8..at + 24]]);
-            body[at + 4..at + 8].copy_from_slice(&crc);
+        let end = offset.saturating_add(8).saturating_add(length);
+        if length == 0 && offset + 24 <= body.len() {
+            let digest = XxHash64::oneshot(0, &body[..offset]);
+            body[offset + 8..offset + 16].copy_from_slice(&piece_count.to_le_bytes());
+            body[offset + 16..offset + 24].copy_from_slice(&digest.to_le_bytes());
+            let crc = crc_of(&[&body[offset..offset + 4], &body[offset + 8..offset + 24]]);
+            body[offset + 4..offset + 8].copy_from_slice(&crc);
             break;
         }
         if body.len() < end {
             break;
         }
-        let crc = crc_of(&[&body[at..at + 4], &body[at + 8..end]]);
-        body[at + 4..at + 8].copy_from_slice(&crc);
-        (at, pieces) = (end, pieces + 1);
+        let crc = crc_of(&[&body[offset..offset + 4], &body[offset + 8..end]]);
+        body[offset + 4..offset + 8].copy_from_slice(&crc);
+        (offset, piece_count) = (end, piece_count + 1);
     }
     // The metadata in the header ends with the length and the digest of the body.
     if 56 <= header.len() {
-        let at = header.len() - 16;
-        header[at..at + 8].copy_from_slice(&(body.len() as u64).to_le_bytes());
-        header[at + 8..].copy_from_slice(&XxHash64::oneshot(0, &body).to_le_bytes());
+        let offset = header.len() - 16;
+        header[offset..offset + 8].copy_from_slice(&(body.len() as u64).to_le_bytes());
+        header[offset + 8..].copy_from_slice(&XxHash64::oneshot(0, &body).to_le_bytes());
     }
     header.resize(header.len().next_multiple_of(PAGE).max(PAGE), 0);
     let crc = crc_of(&[&header[..36], &header[40..]]);
@@ -231,22 +235,22 @@ fn crc_of(parts: &[&[u8]]) -> [u8; 4] {
 }
 
 /// Fuzzes restoring the store from a snapshot. Restoring from two halves must give the same result
-/// as restoring from the whole input. The restored store must be unchanged by a further snapshot
-/// and restore, and must accept commands.
+/// as restoring from the whole input. A snapshot of the restored store must restore to an equal
+/// store. The restored store must also accept commands.
 pub fn store(input: &[u8]) -> bool {
-    let whole = restore([Bytes::copy_from_slice(input)]);
+    let from_whole = restore([Bytes::copy_from_slice(input)]);
     let (first, second) = input.split_at(input.len() / 2);
     if !first.is_empty() {
-        let parts = restore([first, second].map(Bytes::copy_from_slice)).ok();
+        let from_halves = restore([first, second].map(Bytes::copy_from_slice)).ok();
         let view = |store: &SharedStore| store.view();
-        assert_eq!(parts.as_ref().map(view), whole.as_ref().ok().map(view));
+        assert_eq!(from_halves.as_ref().map(view), from_whole.as_ref().ok().map(view));
     }
-    let Ok(mut store) = whole else { return false };
+    let Ok(mut store) = from_whole else { return false };
     check_snapshot(&store);
-    apply_samples(&mut store);
+    apply_sample_commands(&mut store);
     let id = || SAMPLE_MOVE.id.clone();
     let release = MoveCommand::Export(id(), ExportStep::Release);
-    for command in [release, MoveCommand::Activate(id(), 1), MoveCommand::Drop] {
+    for command in [release, MoveCommand::ActivateImport(id(), 1), MoveCommand::DropKeys] {
         apply(&mut store, command.encode());
     }
     true
@@ -265,9 +269,9 @@ pub fn snapshot_bytes(store: &SharedStore) -> Bytes {
 
 pub fn restore(pieces: impl IntoIterator<Item = Bytes>) -> Result<SharedStore, Malformed> {
     let mut store = SharedStore::new();
-    store.restore(Restore::Begin)?;
-    pieces.into_iter().try_for_each(|piece| store.restore(Restore::Piece(piece)))?;
-    store.restore(Restore::End)?;
+    store.restore(RestoreStep::Begin)?;
+    pieces.into_iter().try_for_each(|piece| store.restore(RestoreStep::Piece(piece)))?;
+    store.restore(RestoreStep::End)?;
     Ok(store)
 }
 
@@ -286,24 +290,26 @@ fn read_backup(file: &[u8]) -> bool {
 fn backup_with_checksums(input: &[u8]) -> Vec<u8> {
     let mut file = input.to_vec();
     let mut digest = XxHash64::with_seed(0);
-    // The offset and number of the current block, and whether that block holds the digest.
-    let (mut at, mut number, mut is_digest) = (8usize, 0, false);
-    while let Some(length) = file.get(at..at + 4) {
+    // Block 0 holds the metadata. The snapshot's blocks follow, then an empty block, and then the
+    // block with the digest of the snapshot.
+    let (mut offset, mut block_number, mut is_digest_block) = (8usize, 0, false);
+    while let Some(length) = file.get(offset..offset + 4) {
         let length: [u8; 4] = length.try_into().expect("four bytes");
-        let end = (at + 8).saturating_add(u32::from_le_bytes(length) as usize);
+        let end = (offset + 8).saturating_add(u32::from_le_bytes(length) as usize);
         if file.len() < end {
             break;
         }
-        let content = &mut file[at + 8..end];
-        if is_digest && content.len() == 8 {
+        let content = &mut file[offset + 8..end];
+        if is_digest_block && content.len() == 8 {
             content.copy_from_slice(&digest.finish().to_le_bytes());
-        } else if 0 < number {
+        } else if 0 < block_number {
             digest.write(content);
         }
-        let crc = crc_of(&[&(at as u64).to_le_bytes(), &length, content]);
-        (is_digest, number) = (0 < number && content.is_empty(), number + 1);
-        file[at + 4..at + 8].copy_from_slice(&crc);
-        at = end;
+        let crc = crc_of(&[&(offset as u64).to_le_bytes(), &length, content]);
+        (is_digest_block, block_number) =
+            (0 < block_number && content.is_empty(), block_number + 1);
+        file[offset + 4..offset + 8].copy_from_slice(&crc);
+        offset = end;
     }
     file
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
 use kv_client::json::ValueEncoding;
-use kv_client::json::transaction_result::ResultJson;
+use kv_client::json::transaction_result::TransactionResultJson;
 use kv_service::codec::{decode_request, decode_result, encode_request, encode_result};
 use kv_service::frame::{read_answer, read_request, take_frame};
 use kv_service::request::{Answer, Expiry, Request};
@@ -19,17 +19,19 @@ use raft_core::types::{Index, LogPosition, Term};
 use super::files::check_snapshot;
 use super::moves::{SAMPLE_MOVE, apply};
 
-/// The messages of Raft. The input is a stream of frames, or one frame without its length and CRC.
+/// Fuzzes the messages of Raft. The input is decoded twice: as a stream of frames, and as the
+/// content of one frame. In the second case the correct length and CRC are added, because random
+/// input would rarely pass the CRC check.
 pub fn frames(input: &[u8]) -> bool {
     let length = (input.len() as u32).to_le_bytes();
     let mut crc = crc32fast::Hasher::new();
     crc.update(&length);
     crc.update(input);
     let frame = [&length, &crc.finalize().to_le_bytes(), input].concat();
-    decode_frames(input) | decode_frames(&frame)
+    check_frame_round_trips(input) | check_frame_round_trips(&frame)
 }
 
-fn decode_frames(stream: &[u8]) -> bool {
+fn check_frame_round_trips(stream: &[u8]) -> bool {
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     let mut stream = BytesMut::from(stream);
     let mut is_valid = false;
@@ -43,8 +45,8 @@ fn decode_frames(stream: &[u8]) -> bool {
     is_valid
 }
 
-/// The frames that carry forwarded requests and their results. The input is a stream of frames, or
-/// the content of a single frame.
+/// Fuzzes the frames that carry forwarded requests and their results. The stream contains the input
+/// twice: first as the content of a frame with a correct length and CRC, then as raw frames.
 pub fn forwarding(input: &[u8]) -> bool {
     let (length, crc) = (input.len() as u32, crc32fast::hash(input));
     let stream = [&length.to_le_bytes(), &crc.to_le_bytes(), input, input].concat();
@@ -64,7 +66,7 @@ pub fn forwarding(input: &[u8]) -> bool {
     is_valid
 }
 
-/// Requests that a node forwards, or that another cluster sends.
+/// Fuzzes the decoding of requests that come from another node or another cluster.
 pub fn requests(input: &[u8]) -> bool {
     let Ok(request) = decode_request(&Bytes::copy_from_slice(input)) else { return false };
     assert_eq!(decode_request(&encode_request(&request).to_bytes()).as_ref(), Ok(&request));
@@ -77,26 +79,29 @@ pub fn requests(input: &[u8]) -> bool {
     true
 }
 
-/// Results of forwarded requests.
+/// Fuzzes the results of forwarded requests.
 pub fn results(input: &[u8]) -> bool {
     let Ok(result) = decode_result(&Bytes::copy_from_slice(input)) else { return false };
     assert_eq!(decode_result(&encode_result(&result).to_bytes()).as_ref(), Ok(&result));
     if let Ok(Answer::Transaction(result)) = &result {
-        serde_json::to_string(&ResultJson(result, ValueEncoding::Text))
+        serde_json::to_string(&TransactionResultJson(result, ValueEncoding::Text))
             .expect("the result converts to JSON");
     }
     true
 }
 
-/// Commands of the log. Applying one must be deterministic. A command for moving slots (groups of
-/// keys) between clusters must leave the store valid, at whichever stage of the sample move it is
-/// applied. Any other command must have exactly one encoding.
+/// Fuzzes the commands in the log, and checks these rules:
+///
+/// - Applying a command is deterministic.
+/// - A move command, which moves slots (groups of keys) between clusters, leaves the store valid.
+///   The command is tried on each store of `SAMPLE_MOVE`, and so at every stage of a move.
+/// - Every command other than a move command has exactly one encoding.
 pub fn commands(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(command) = LogCommand::decode(&bytes) else { return false };
     match &command {
         LogCommand::WithRetryKey { command, .. } => {
-            let inner = try_encode(command).expect("only these commands can have a retry key");
+            let inner = try_encode(command).expect("a command with a retry key is encodable");
             assert!(bytes.ends_with(&inner), "{command:?} has another encoding: {inner:?}");
         }
         LogCommand::Move(step) => {
@@ -109,11 +114,11 @@ pub fn commands(input: &[u8]) -> bool {
         command => assert_eq!(try_encode(command).unwrap_or(bytes.clone()), bytes, "{command:?}"),
     }
     static STORE: LazyLock<Store> = LazyLock::new(|| sample_store().view());
-    let apply = || {
+    let apply_to_sample_store = || {
         let mut store = STORE.clone();
         (store.apply(&bytes), store)
     };
-    assert_eq!(apply(), apply());
+    assert_eq!(apply_to_sample_store(), apply_to_sample_store());
     true
 }
 
@@ -134,18 +139,18 @@ fn try_encode(command: &LogCommand) -> Option<Bytes> {
 /// A store with keys, leases and a history.
 pub fn sample_store() -> SharedStore {
     let mut store = SharedStore::new();
-    apply_samples(&mut store);
+    apply_sample_commands(&mut store);
     store
 }
 
 /// Applies a few typical commands.
-pub fn apply_samples(store: &mut SharedStore) {
+pub fn apply_sample_commands(store: &mut SharedStore) {
     let mut apply = |command| store.apply(LogPosition::new(Index(1), Term(1)), &command);
     for id in [0, 7] {
         apply(LeaseCommand::Grant { id, ttl_ms: 60_000, key: Bytes::new() }.encode());
     }
-    let (never, after) = (Expiry::Never, Expiry::After { ttl_ms: 60_000 });
-    let expiries = [never, after, Expiry::WithLease { id: 7 }, after];
+    let (never, after_ttl) = (Expiry::Never, Expiry::After { ttl_ms: 60_000 });
+    let expiries = [never, after_ttl, Expiry::WithLease { id: 7 }, after_ttl];
     for (key, expiry) in ["a", "b", "c", "a"].into_iter().zip(expiries) {
         let (key, value) = (Bytes::from(key), Bytes::from_static(b"value"));
         let then =

@@ -15,10 +15,10 @@ use std::alloc::System;
 
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
-/// Returns whether the input is valid.
+/// A fuzz target. It returns whether the decoder has accepted the input.
 type Target = fn(&[u8]) -> bool;
 
-/// All targets by name. The name is also that of the target's folder in `corpora`.
+/// All targets by name. The sample inputs of a target are in the folder `corpora/NAME`.
 pub const TARGETS: [(&str, Target); 21] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),
@@ -47,16 +47,16 @@ pub const TARGETS: [(&str, Target); 21] = [
 const ALLOCATED_BYTES_MAX: usize = 64 << 20;
 
 #[global_allocator]
-static MEMORY: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Runs a target on one input, and checks how much memory that takes. Returns whether the input is
 /// valid.
 ///
 /// # Panics
 ///
-/// When the input shows a bug.
+/// If the input triggers a bug, or the target allocates more than `ALLOCATED_BYTES_MAX`.
 pub fn run(target: Target, input: &[u8]) -> bool {
-    let region = Region::new(MEMORY);
+    let region = Region::new(ALLOCATOR);
     let is_valid = target(input);
     let bytes = region.change().bytes_allocated;
     assert!(

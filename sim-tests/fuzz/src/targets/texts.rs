@@ -8,7 +8,7 @@ use carp::draft::MembershipTable;
 use carp::{Moved, Ownership, ShardMap};
 use kv_client::headers::{parse_etags, position_after_event};
 use kv_client::json::lease::GrantRequest;
-use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
+use kv_client::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
 use kv_client::json::transaction::{parse, to_json};
 use kv_client::token::Credentials;
 use kv_client::url::key_path;
@@ -44,28 +44,29 @@ pub fn shard_map(input: &[u8]) -> bool {
     true
 }
 
-/// The record of which slots a cluster owns, as stored in its snapshots. The record must still be
-/// valid after the moves in it are completed.
+/// The record of which slots (groups of keys) a cluster owns, as stored in its snapshots. This
+/// function parses the record, completes its pending slot moves, and begins the next move. The
+/// record must survive a round trip through JSON both before and after these changes.
 pub fn ownership(input: &[u8]) -> bool {
     let Ok(mut ownership) = Ownership::from_json(input) else { return false };
-    let check = |ownership: &Ownership| {
+    let check_round_trip = |ownership: &Ownership| {
         assert_eq!(Ownership::from_json(ownership.to_json().as_bytes()).as_ref(), Ok(ownership));
     };
-    check(&ownership);
+    check_round_trip(&ownership);
     for id in Vec::from_iter(ownership.open_exports().map(|(id, _)| id)) {
         ownership.release(&id, 1);
     }
     if let Some(id) = ownership.import().map(|import| import.id.clone()) {
-        ownership.activate(&id);
+        ownership.activate_import(&id);
     }
     if let Some((id, slots)) = ownership.next_import(2) {
         assert!(ownership.begin_import(id, slots), "the import that was chosen is refused");
     }
-    check(&ownership);
+    check_round_trip(&ownership);
     true
 }
 
-/// Redirects to another cluster.
+/// The JSON body of a redirect, which names the cluster that owns a key.
 pub fn redirect(input: &[u8]) -> bool {
     let Some(moved) = Moved::from_json(input) else { return false };
     assert_eq!(Moved::from_json(moved.to_json().as_bytes()), Some(moved));
@@ -85,10 +86,10 @@ pub fn carp_table(input: &[u8]) -> bool {
 pub fn query(input: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(input) else { return false };
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
-    let key = params::key(path);
+    let key = params::decode_key(path);
     if let Ok(key) = &key {
         let path = key_path(key);
-        assert_eq!(path.strip_prefix("/kv/").map(params::key), Some(Ok(key.clone())));
+        assert_eq!(path.strip_prefix("/kv/").map(params::decode_key), Some(Ok(key.clone())));
     }
     let Ok(mut params) = Params::parse(query) else { return false };
     let revision = params.take_number("rev");
@@ -105,9 +106,10 @@ pub fn headers(input: &[u8]) -> bool {
     });
     let credentials = Credentials::parse(text)
         .inspect(|it| assert!(it.name.is_some() || text.contains(&it.token)));
-    let next = position_after_event(text).inspect(|next| assert!(text.parse().ok() < Some(*next)));
-    let is_node = hex_id::parse(text).is_some() | text.parse::<PeerSpec>().is_ok();
-    revisions.is_some() || credentials.is_some() || next.is_some() || is_node
+    let next_position =
+        position_after_event(text).inspect(|next| assert!(text.parse().ok() < Some(*next)));
+    let is_node_id_or_address = hex_id::parse(text).is_some() | text.parse::<PeerSpec>().is_ok();
+    revisions.is_some() || credentials.is_some() || next_position.is_some() || is_node_id_or_address
 }
 
 /// Small JSON bodies: lease and member requests, and the `Hello` in which a node describes itself.
@@ -115,17 +117,18 @@ pub fn bodies(input: &[u8]) -> bool {
     let is_admitted = |hello: Hello| {
         admit(&hello, ClusterId(1), &Membership::default(), true, |_| Duration::ZERO).is_ok()
     };
-    body(input).is_some_and(|it: GrantRequest| parse_duration(&it.ttl).is_ok())
-        | body(input).is_some_and(|it: AddRequest| it.address.parse::<PeerSpec>().is_ok())
-        | body::<UpdateRequest>(input).is_some()
-        | body::<TransferRequest>(input).is_some()
-        | body(input).is_some_and(is_admitted)
+    parse_body(input).is_some_and(|it: GrantRequest| parse_duration(&it.ttl).is_ok())
+        | parse_body(input)
+            .is_some_and(|it: AddMemberRequest| it.address.parse::<PeerSpec>().is_ok())
+        | parse_body::<UpdateMemberRequest>(input).is_some()
+        | parse_body::<TransferLeaderRequest>(input).is_some()
+        | parse_body(input).is_some_and(is_admitted)
 }
 
 /// Parses the input as JSON. If that succeeds, checks that the value survives a round trip.
-fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(input: &[u8]) -> Option<T> {
+fn parse_body<T: Serialize + DeserializeOwned + PartialEq + Debug>(input: &[u8]) -> Option<T> {
     let body: T = serde_json::from_slice(input).ok()?;
-    let again = serde_json::to_vec(&body).expect("a parsed body can be serialized");
-    assert_eq!(serde_json::from_slice(&again).ok().as_ref(), Some(&body));
+    let serialized = serde_json::to_vec(&body).expect("a parsed body can be serialized");
+    assert_eq!(serde_json::from_slice(&serialized).ok().as_ref(), Some(&body));
     Some(body)
 }

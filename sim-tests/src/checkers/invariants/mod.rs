@@ -1,30 +1,31 @@
-//! The rules for Raft, its storage and the process that runs it (`rules.rs` lists them all). They
-//! are checked after every event, but only for state that has changed.
+//! The invariants (rules) of Raft, of its storage and of the process that runs it. Each rule has a
+//! number such as I7, and `rules.rs` lists them all. The rules are checked after every event, but
+//! only for state that has changed.
 //!
 //! Each cluster has its own [`cluster::ClusterRules`]. It turns trace events into plain values and
 //! passes them to the rules in the other modules. Those modules do not depend on the simulation, so
 //! each rule can be tested with made-up states:
 //!
-//! - [`ledger`]: leaders, log entries and commits (I1 to I4, I6, I10, I11)
+//! - [`log_history`]: leaders, log entries and commits (I1 to I4, I6, I10, I11)
 //! - [`raft_state`]: terms, votes and log indexes (I7, I8)
 //! - [`durability`]: acknowledged data is synced, and is recovered after a restart (I9, I14)
 //! - [`freshness`]: linearizable reads (I12)
-//! - [`states`]: state machines (I5, I13, I14)
+//! - [`state_checker`]: state machines (I5, I13, I14)
 //! - [`snapshots`]: how snapshots are sent (I22)
 //! - [`process`]: ignored messages, bounded resources, exits, and the forming of clusters (I17,
 //!   I19, I20, I21); [`cluster`] checks I23 itself
 //!
-//! I15, I16, I24 and linearizability are about requests and answers that only the application
-//! understands: the module `kv` checks them.
+//! The module `kv` checks I15, I16, I24 and linearizability, because these rules are about requests
+//! and answers that only the application understands.
 
 pub mod cluster;
 pub mod durability;
 pub mod freshness;
-pub mod ledger;
+pub mod log_history;
 pub mod process;
 pub mod raft_state;
 pub mod snapshots;
-pub mod states;
+pub mod state_checker;
 
 use raft_core::types::Time;
 
@@ -54,17 +55,17 @@ impl<A: App> Observer<A> for Invariants<A> {
             // Any cluster may answer the client, so every cluster records that the operation began.
             TraceEvent::OpBegun { op, planned, request, .. } => {
                 let is_linearizable = !A::is_write(request) && planned.kind != OpKind::GetStale;
-                self.clusters.iter_mut().for_each(|it| it.freshness.begin(*op, is_linearizable));
+                self.clusters.iter_mut().for_each(|it| it.freshness.begin_op(*op, is_linearizable));
                 Ok(())
             }
             TraceEvent::OpEnded { op, end: OpEnd::Answered { at, .. }, .. } => {
                 self.clusters[usize::from(at.cluster.0)].check_answer(*op, at.index)
             }
-            TraceEvent::Fault { fault, on, .. } => {
-                self.clusters.iter_mut().for_each(|it| it.note_disk_fault(fault, *on));
+            TraceEvent::Fault { fault, target, .. } => {
+                self.clusters.iter_mut().for_each(|it| it.record_disk_fault(fault, *target));
                 Ok(())
             }
-            TraceEvent::On(machine, event) => {
+            TraceEvent::OnMachine(machine, event) => {
                 let cluster = view.plan().cluster_of(*machine);
                 self.clusters[usize::from(cluster.0)].observe(now, *machine, event, view)
             }

@@ -16,20 +16,20 @@ use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
 /// The parts of a replica's state that are compared before and after a message that it must ignore.
-/// Only `dropped`, the number of dropped messages, may change.
+/// Only `dropped_messages`, the number of dropped messages, may change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaState {
+pub struct ComparedState {
     raft: RaftState,
     leader: Option<NodeId>,
     /// When a follower last heard from its leader. A stale message must not change this time,
     /// because that would delay the next election.
-    contact: Option<Time>,
+    last_contact: Option<Time>,
     /// On a leader: the state of each follower.
     peers: Vec<Peer>,
     /// How many proposals and reads are not answered yet.
-    pending: (usize, usize),
+    pending_counts: (usize, usize),
     /// How many messages the replica has dropped.
-    dropped: u64,
+    dropped_messages: u64,
 }
 
 /// What a leader knows about a follower.
@@ -39,31 +39,31 @@ struct Peer {
     matched: Index,
     next: Index,
     inflight_bytes: u64,
-    state: &'static str,
-    contact: Option<Time>,
+    replication_state: &'static str,
+    last_contact: Option<Time>,
 }
 
-impl ReplicaState {
-    pub fn of(raft: &Raft, pending: (usize, usize)) -> ReplicaState {
+impl ComparedState {
+    pub fn of(raft: &Raft, pending_counts: (usize, usize)) -> ComparedState {
         let status = raft.status();
         let peers = status.peers.iter();
-        ReplicaState {
+        ComparedState {
             raft: RaftState::of(raft),
             leader: status.leader,
             // Left out for a leader, whose last contact with a quorum can change without a message.
-            contact: status.contact.filter(|_| status.role != RoleName::Leader),
+            last_contact: status.last_contact.filter(|_| status.role != RoleName::Leader),
             peers: peers
                 .map(|it| Peer {
                     id: it.id,
                     matched: it.matched,
                     next: it.next,
                     inflight_bytes: it.inflight_bytes,
-                    state: it.state,
-                    contact: it.contact,
+                    replication_state: it.replication_state,
+                    last_contact: it.last_contact,
                 })
                 .collect(),
-            pending,
-            dropped: status.dropped,
+            pending_counts,
+            dropped_messages: status.dropped_messages,
         }
     }
 }
@@ -72,36 +72,36 @@ impl ReplicaState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoredBecause {
     /// The message's term is older than the replica's, or so high that no cluster reaches it.
-    Term,
-    /// The message answers an earlier campaign, perhaps from before a restart.
+    InvalidTerm,
+    /// The message is a vote reply for an earlier election, perhaps from before a restart.
     LateVote,
 }
 
-/// I17: this message changed nothing. For a message with a wrong term, the count of dropped
-/// messages must rise by one.
-pub fn check_ignored(
+/// I17: a message that has to be ignored changes nothing except the count of dropped messages. For
+/// a message with an invalid term, that count must rise by one.
+pub fn check_message_was_ignored(
     machine: Machine,
-    (message, because): (&str, IgnoredBecause),
-    before: &ReplicaState,
-    after: &ReplicaState,
+    (message, reason): (&str, IgnoredBecause),
+    before: &ComparedState,
+    after: &ComparedState,
 ) -> CheckResult {
-    let dropped = match because {
-        IgnoredBecause::Term => before.dropped + 1,
-        IgnoredBecause::LateVote => after.dropped,
+    let dropped_messages = match reason {
+        IgnoredBecause::InvalidTerm => before.dropped_messages + 1,
+        IgnoredBecause::LateVote => after.dropped_messages,
     };
-    let expected = ReplicaState { dropped, ..before.clone() };
+    let expected = ComparedState { dropped_messages, ..before.clone() };
     ensure(*after == expected, Rule::I17, || {
         format!("{machine}: {message} has to be ignored, but changed {before:?} to {after:?}")
     })
 }
 
-/// I17: no replica processes a message of a term that its cluster has not reached. Such a message
-/// comes from another cluster.
-pub fn check_known_term(machine: Machine, term: Term, highest: Term) -> CheckResult {
-    ensure(term <= highest, Rule::I17, || {
+/// I17: a replica processes only messages of terms that its cluster has reached. A message of a
+/// higher term comes from another cluster.
+pub fn check_known_term(machine: Machine, term: Term, highest_term: Term) -> CheckResult {
+    ensure(term <= highest_term, Rule::I17, || {
         format!(
             "{machine} processes a message of term {term}, but this cluster has only reached \
-             term {highest}"
+             term {highest_term}"
         )
     })
 }
@@ -112,53 +112,55 @@ pub fn check_known_term(machine: Machine, term: Term, highest: Term) -> CheckRes
 pub struct RetainedData {
     /// How many bytes were ever written to the log.
     log_bytes_written: u64,
-    /// The writes that have to be kept, in order. Files are removed in this order, so everything
-    /// after a kept write is kept too.
+    /// The writes that may still be on the disk, oldest first. A node removes its log files oldest
+    /// first, so writes leave this queue only at the front.
     writes: VecDeque<RetainedWrite>,
     /// The three newest durable snapshots, newest first. Recovery may need the first two. The third
     /// is not needed, but its files might still exist.
-    snapshots: [Index; 3],
+    snapshot_indexes: [Index; 3],
     /// The size of the largest snapshot.
     snapshot_bytes_max: u64,
 }
 
-/// A write to the log that at least one of the three snapshots does not cover.
+/// A write to the log that may still be on the disk. A write counts as removed once the third
+/// newest snapshot covers that write and all earlier writes.
 #[derive(Clone, Copy, Debug)]
 struct RetainedWrite {
-    /// The highest index in the write, even if that entry has been truncated.
-    highest: Index,
+    /// The index of the last entry in the write. A later truncation of the log does not change it.
+    last_index: Index,
     /// How many bytes were written to the log before this write.
-    written_before: u64,
+    log_offset: u64,
 }
 
 impl RetainedData {
     pub fn add_write(&mut self, write: &Write) {
         if let Some(last) = write.entries.last() {
-            let written_before = self.log_bytes_written;
-            self.writes.push_back(RetainedWrite { highest: last.index(), written_before });
+            let log_offset = self.log_bytes_written;
+            self.writes.push_back(RetainedWrite { last_index: last.index(), log_offset });
         }
         // The log is written in batches of whole pages. A batch has a header of less than a page,
-        // and each record in it a header of less than 64 bytes.
+        // and each record in the batch has a header of less than 64 bytes.
         let page = PAGE as u64;
-        let entries: u64 = write.entries.iter().map(|entry| entry.size() + 64).sum();
-        self.log_bytes_written += (entries + page).next_multiple_of(page);
+        let record_bytes: u64 = write.entries.iter().map(|entry| entry.size() + 64).sum();
+        self.log_bytes_written += (record_bytes + page).next_multiple_of(page);
     }
 
-    /// Notes that a snapshot of this size was written or received. The snapshot might still turn
-    /// out to be invalid.
-    pub fn add_snapshot_file(&mut self, body_bytes: u64) {
+    /// Notes the size of a snapshot that was written or received. The file takes up space even if
+    /// the snapshot later turns out to be invalid.
+    pub fn record_snapshot_size(&mut self, body_bytes: u64) {
         self.snapshot_bytes_max = self.snapshot_bytes_max.max(body_bytes);
     }
 
-    /// Notes that the snapshot up to index `at` is durable and valid. A second snapshot at the same
-    /// index changes nothing.
-    pub fn add_snapshot(&mut self, at: Index) {
-        if at <= self.snapshots[0] {
+    /// Notes that the snapshot that ends at `index` is durable and valid. A second snapshot at the
+    /// same index changes nothing.
+    pub fn add_durable_snapshot(&mut self, index: Index) {
+        if index <= self.snapshot_indexes[0] {
             return;
         }
-        self.snapshots.rotate_right(1);
-        self.snapshots[0] = at;
-        while self.writes.front().is_some_and(|write| write.highest <= self.snapshots[2]) {
+        self.snapshot_indexes.rotate_right(1);
+        self.snapshot_indexes[0] = index;
+        while self.writes.front().is_some_and(|write| write.last_index <= self.snapshot_indexes[2])
+        {
             self.writes.pop_front();
         }
     }
@@ -167,8 +169,8 @@ impl RetainedData {
     pub fn segment_bytes_max(&self, settings: &Settings) -> u64 {
         // Allow for four extra segments: one may have been closed early, one is being written, one
         // is prepared for later use, and one is being removed.
-        let segments = 4 * settings.segment_bytes_max.max(settings.segment_bytes_first);
-        self.log_bytes_max(settings) * 2 + segments
+        let extra_segment_bytes = 4 * settings.segment_bytes_max.max(settings.segment_bytes_first);
+        self.memory_log_bytes_max(settings) * 2 + extra_segment_bytes
     }
 
     /// The largest allowed total size of the files on the disk.
@@ -176,17 +178,18 @@ impl RetainedData {
         // Up to six snapshots: two are needed, one is being written, one is being received, one is
         // being removed, and one may be damaged, or unfinished for lack of space. The factor 2
         // leaves room for headers and checksums.
-        let snapshots = 6 * (2 * self.snapshot_bytes_max + (64 << 10));
-        self.segment_bytes_max(settings) + snapshots
+        let snapshot_bytes = 6 * (2 * self.snapshot_bytes_max + (64 << 10));
+        self.segment_bytes_max(settings) + snapshot_bytes
     }
 
     /// The largest allowed size of the log in memory.
-    pub fn log_bytes_max(&self, settings: &Settings) -> u64 {
-        // The entry with the first membership was written before the run began.
+    pub fn memory_log_bytes_max(&self, settings: &Settings) -> u64 {
+        // The entry with the first membership was written before the run began, so
+        // `log_bytes_written` does not include it.
         const FIRST_MEMBERSHIP_BYTES_MAX: u64 = 4096;
-        let before =
-            self.writes.front().map_or(self.log_bytes_written, |write| write.written_before);
-        FIRST_MEMBERSHIP_BYTES_MAX + self.log_bytes_written - before
+        let discardable_bytes =
+            self.writes.front().map_or(self.log_bytes_written, |write| write.log_offset);
+        FIRST_MEMBERSHIP_BYTES_MAX + self.log_bytes_written - discardable_bytes
             + settings.retained_bytes_min.max(settings.retained_bytes_max)
             + settings.uncommitted_bytes_max.min(1 << 20)
     }
@@ -203,20 +206,20 @@ pub fn check_bound(machine: Machine, quantity: &str, value: u64, limit: u64) -> 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InjectedFaults {
     /// The disk of the process was damaged, or swapped for another one.
-    pub damaged: bool,
+    pub is_disk_damaged: bool,
     /// The disk has failed or was full.
     pub disk_has_failed: bool,
     /// A file of the process was replaced by a wrong one.
-    pub wrong_file: bool,
+    pub has_wrong_file: bool,
 }
 
 /// I20: a process exits only because of an injected fault.
 pub fn check_exit(machine: Machine, exit: &Exit, injected: InjectedFaults) -> CheckResult {
     let is_allowed = match exit {
         Exit::Stopped | Exit::Locked => true,
-        Exit::Storage(_) | Exit::Restore(_) => injected.damaged || injected.disk_has_failed,
-        Exit::Damage(_) | Exit::Foreign(_) => injected.damaged || injected.wrong_file,
-        Exit::NewerFormat(_) => injected.wrong_file,
+        Exit::Storage(_) | Exit::Restore(_) => injected.is_disk_damaged || injected.disk_has_failed,
+        Exit::Damage(_) | Exit::Foreign(_) => injected.is_disk_damaged || injected.has_wrong_file,
+        Exit::NewerFormat(_) => injected.has_wrong_file,
     };
     ensure(is_allowed, Rule::I20, || {
         format!("{machine} exits without a fault that explains it: {exit:?}")
@@ -239,65 +242,65 @@ mod tests {
     use raft_core::consensus::event::RoleName;
     use raft_core::types::{Entry, HardState, LogPosition, Payload, WriteId};
 
-    const ONE: Machine = Machine(0);
+    const MACHINE: Machine = Machine(0);
 
-    fn replica() -> ReplicaState {
-        ReplicaState {
+    fn replica() -> ComparedState {
+        ComparedState {
             raft: RaftState {
                 hard_state: HardState { term: Term(3), vote: Some(NodeId(1)) },
                 role: RoleName::Follower,
-                start: Index(0),
-                snapshot: Index(0),
+                log_start: Index(0),
+                snapshot_index: Index(0),
                 applied: Index(4),
                 committed: Index(4),
                 durable: Index(5),
                 last: LogPosition::new(Index(5), Term(3)),
             },
             leader: Some(NodeId(2)),
-            contact: Some(Time(70)),
+            last_contact: Some(Time(70)),
             peers: vec![Peer {
                 id: NodeId(3),
                 matched: Index(4),
                 next: Index(6),
                 inflight_bytes: 0,
-                state: "replicate",
-                contact: Some(Time(60)),
+                replication_state: "replicate",
+                last_contact: Some(Time(60)),
             }],
-            pending: (1, 2),
-            dropped: 8,
+            pending_counts: (1, 2),
+            dropped_messages: 8,
         }
     }
 
     #[test]
     fn i17_a_message_of_an_older_term_changes_only_a_counter() {
-        let after = |change: fn(&mut ReplicaState)| {
-            let mut after = ReplicaState { dropped: 9, ..replica() };
+        let check_after = |change: fn(&mut ComparedState)| {
+            let mut after = ComparedState { dropped_messages: 9, ..replica() };
             change(&mut after);
-            let message = ("vote-reply from n2@2", IgnoredBecause::Term);
-            check_ignored(ONE, message, &replica(), &after)
+            let message = ("vote-reply from n2@2", IgnoredBecause::InvalidTerm);
+            check_message_was_ignored(MACHINE, message, &replica(), &after)
         };
-        assert!(after(|_| {}).is_ok());
-        let bad: [fn(&mut ReplicaState); 10] = [
-            |it| it.dropped = 8,
+        assert!(check_after(|_| {}).is_ok());
+        let forbidden_changes: [fn(&mut ComparedState); 10] = [
+            |it| it.dropped_messages = 8,
             |it| it.raft.hard_state.vote = Some(NodeId(2)),
             |it| it.raft.role = RoleName::Leader,
             |it| it.raft.committed = Index(5),
             |it| it.raft.last = LogPosition::new(Index(4), Term(3)),
             |it| it.leader = None,
-            |it| it.contact = Some(Time(71)),
+            |it| it.last_contact = Some(Time(71)),
             |it| it.peers[0].matched = Index(5),
-            |it| it.peers[0].contact = Some(Time(61)),
-            |it| it.pending = (0, 2),
+            |it| it.peers[0].last_contact = Some(Time(61)),
+            |it| it.pending_counts = (0, 2),
         ];
-        for change in bad {
-            assert_eq!(broken_rule(after(change)), Rule::I17);
+        for change in forbidden_changes {
+            assert_eq!(broken_rule(check_after(change)), Rule::I17);
         }
     }
 
     #[test]
     fn i17_a_message_of_another_cluster_is_not_processed() {
-        assert!(check_known_term(ONE, Term(3), Term(3)).is_ok());
-        assert_eq!(broken_rule(check_known_term(ONE, Term(10), Term(3))), Rule::I17);
+        assert!(check_known_term(MACHINE, Term(3), Term(3)).is_ok());
+        assert_eq!(broken_rule(check_known_term(MACHINE, Term(10), Term(3))), Rule::I17);
     }
 
     fn write(index: u64, bytes: usize) -> Write {
@@ -314,44 +317,50 @@ mod tests {
 
     #[test]
     fn i19_retained_data_is_bounded() {
-        assert!(check_bound(ONE, "waiting inputs", 5, 5).is_ok());
-        assert_eq!(broken_rule(check_bound(ONE, "waiting inputs", 6, 5)), Rule::I19);
+        assert!(check_bound(MACHINE, "waiting inputs", 5, 5).is_ok());
+        assert_eq!(broken_rule(check_bound(MACHINE, "waiting inputs", 6, 5)), Rule::I19);
         let settings =
             Settings { retained_bytes_min: 0, uncommitted_bytes_max: 0, ..Settings::default() };
-        let mut retained = RetainedData::default();
+        let mut data = RetainedData::default();
         let (limit_when_empty, disk_limit_when_empty) =
-            (retained.log_bytes_max(&settings), retained.disk_bytes_max(&settings));
-        retained.add_write(&write(5, 1 << 20));
-        let one = retained.log_bytes_max(&settings);
-        assert!((1 << 20..2 << 20).contains(&one), "the write has to be retained: {one}");
-        assert!(disk_limit_when_empty + (1 << 20) < retained.disk_bytes_max(&settings));
-        // The newest snapshot covers the write, but a start may need the previous snapshot and the
-        // log that follows it.
-        retained.add_snapshot(Index(5));
-        retained.add_snapshot(Index(6));
-        assert_eq!(retained.log_bytes_max(&settings), one);
-        (0..3).for_each(|_| retained.add_snapshot(Index(6)));
+            (data.memory_log_bytes_max(&settings), data.disk_bytes_max(&settings));
+        data.add_write(&write(5, 1 << 20));
+        let limit_with_one_write = data.memory_log_bytes_max(&settings);
+        assert!(
+            (1 << 20..2 << 20).contains(&limit_with_one_write),
+            "the write has to be retained: {limit_with_one_write}"
+        );
+        assert!(disk_limit_when_empty + (1 << 20) < data.disk_bytes_max(&settings));
+        // The newest snapshot covers the write, but a restart may need the previous snapshot and
+        // the log that follows that snapshot.
+        data.add_durable_snapshot(Index(5));
+        data.add_durable_snapshot(Index(6));
+        assert_eq!(data.memory_log_bytes_max(&settings), limit_with_one_write);
+        (0..3).for_each(|_| data.add_durable_snapshot(Index(6)));
         assert_eq!(
-            retained.log_bytes_max(&settings),
-            one,
+            data.memory_log_bytes_max(&settings),
+            limit_with_one_write,
             "a second snapshot at the same index changes nothing"
         );
-        // Entries above the snapshots stay, and so does everything written after them.
-        retained.add_write(&write(9, 1 << 20));
-        retained.add_write(&write(8, 1 << 20));
-        retained.add_snapshot(Index(7));
-        assert!((2 << 20..3 << 20).contains(&retained.log_bytes_max(&settings)), "two writes stay");
-        (9..12).for_each(|at| retained.add_snapshot(Index(at)));
-        assert_eq!(retained.log_bytes_max(&settings), limit_when_empty, "all are covered");
+        // No snapshot covers index 9, so its write is retained, and so is every later write.
+        data.add_write(&write(9, 1 << 20));
+        data.add_write(&write(8, 1 << 20));
+        data.add_durable_snapshot(Index(7));
+        assert!(
+            (2 << 20..3 << 20).contains(&data.memory_log_bytes_max(&settings)),
+            "two writes stay"
+        );
+        (9..12).for_each(|at| data.add_durable_snapshot(Index(at)));
+        assert_eq!(data.memory_log_bytes_max(&settings), limit_when_empty, "all are covered");
     }
 
     #[test]
     fn i20_a_process_ends_only_for_a_documented_reason() {
         let text = || "why".to_owned();
         let none = InjectedFaults::default();
-        let damaged = InjectedFaults { damaged: true, ..none };
+        let damaged = InjectedFaults { is_disk_damaged: true, ..none };
         let failing = InjectedFaults { disk_has_failed: true, ..none };
-        let wrong_file = InjectedFaults { wrong_file: true, ..none };
+        let wrong_file = InjectedFaults { has_wrong_file: true, ..none };
         for (exit, injected) in [
             (Exit::Stopped, none),
             (Exit::Locked, none),
@@ -361,7 +370,7 @@ mod tests {
             (Exit::Foreign(text()), damaged),
             (Exit::NewerFormat(text()), wrong_file),
         ] {
-            assert!(check_exit(ONE, &exit, injected).is_ok(), "{exit:?} {injected:?}");
+            assert!(check_exit(MACHINE, &exit, injected).is_ok(), "{exit:?} {injected:?}");
         }
         for (exit, injected) in [
             (Exit::Storage(text()), wrong_file),
@@ -370,7 +379,7 @@ mod tests {
             (Exit::Foreign(text()), failing),
         ] {
             assert_eq!(
-                broken_rule(check_exit(ONE, &exit, injected)),
+                broken_rule(check_exit(MACHINE, &exit, injected)),
                 Rule::I20,
                 "{exit:?} {injected:?}"
             );

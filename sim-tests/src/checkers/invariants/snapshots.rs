@@ -11,65 +11,76 @@ use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// A *repeat* is a chunk that is resent without waiting for a timeout. The allowed number of
-/// repeats is this constant plus a quarter of all chunks sent. Broken connections and restarts of
-/// the follower cause some resends.
-const REPEATS_MAX: u64 = 4;
+/// A *repeat* is a chunk that is resent without waiting for a timeout. Even a correct leader sends
+/// some repeats, after a connection breaks or the follower restarts. So a transfer may have this
+/// many repeats, plus one for every four chunks sent.
+const REPEAT_ALLOWANCE: u64 = 4;
 
-/// The maximum size of an entry in a simulation run. Logs are cut between entries, so the log that
-/// a leader keeps can be this much smaller than `retained_bytes_max`.
+/// The maximum size of an entry in a simulation run. Compaction removes only whole entries, so the
+/// log that a leader keeps can be this much smaller than `retained_bytes_max`.
 const ENTRY_BYTES_MAX: u64 = 32 << 10;
 
-/// A snapshot that a leader sends to a follower.
+/// Counts the chunks of the snapshot that a leader is sending to one follower.
 #[derive(Debug, Default)]
-pub struct Transfer {
+pub struct TransferStats {
     /// The position of the snapshot's last entry.
     position: LogPosition,
-    /// Where the last chunk began, and when it was sent.
-    last: Option<(u64, Time)>,
-    chunks: u64,
-    /// How many chunks were sent again without a pause.
-    repeats: u64,
+    /// The offset of the chunk that was sent last, and when it was sent.
+    last_chunk: Option<(u64, Time)>,
+    chunk_count: u64,
+    /// How many chunks were resent without waiting for a timeout.
+    repeat_count: u64,
 }
 
-impl Transfer {
-    /// Records that a chunk was sent. A resend after at least `pause` does not count as a repeat,
-    /// because the chunk was probably lost.
-    pub fn record_chunk(&mut self, now: Time, pause: Duration, meta: &SnapshotMeta, offset: u64) {
+impl TransferStats {
+    /// Records that a chunk was sent. A resend after at least `resend_pause` does not count as a
+    /// repeat, because the chunk was probably lost.
+    pub fn record_chunk(
+        &mut self,
+        now: Time,
+        resend_pause: Duration,
+        meta: &SnapshotMeta,
+        offset: u64,
+    ) {
         if self.position != meta.position {
-            *self = Transfer { position: meta.position, ..Transfer::default() };
+            *self = TransferStats { position: meta.position, ..TransferStats::default() };
         }
         // When the offset jumps back, only that one chunk counts as a repeat. The following chunks
         // do not, because a receiver that has lost everything needs them all again.
-        let is_repeat = self.last.is_some_and(|(last, at)| offset <= last && now < at + pause);
-        self.chunks += 1;
-        self.repeats += u64::from(is_repeat);
-        self.last = Some((offset, now));
+        let is_repeat = self.last_chunk.is_some_and(|(last_offset, sent_at)| {
+            offset <= last_offset && now < sent_at + resend_pause
+        });
+        self.chunk_count += 1;
+        self.repeat_count += u64::from(is_repeat);
+        self.last_chunk = Some((offset, now));
     }
 
-    /// The process of the receiver has ended, so the last chunk may be lost.
+    /// Records that the receiver's process has ended. The last chunk may be lost, so resending it
+    /// does not count as a repeat.
     pub fn on_receiver_exit(&mut self) {
-        self.last = None;
+        self.last_chunk = None;
     }
 
     /// Checks that the number of repeats is within the limit.
     pub fn check(&self, machine: Machine) -> CheckResult {
-        let Transfer { position, chunks, repeats, .. } = self;
-        ensure(*repeats <= REPEATS_MAX + chunks / 4, Rule::I22, || {
-            format!("{machine} resent {repeats} of {chunks} chunks of snapshot {position} too soon")
+        let TransferStats { position, chunk_count, repeat_count, .. } = self;
+        ensure(*repeat_count <= REPEAT_ALLOWANCE + chunk_count / 4, Rule::I22, || {
+            format!(
+                "{machine} resent {repeat_count} of {chunk_count} chunks of snapshot {position} too soon"
+            )
         })
     }
 }
 
-/// Checks a leader that has just compacted its log; `start` is where the log began before the
-/// compaction. Unless the leader has reached its limit (`retained_bytes_max`), it must keep the
-/// entries that each reachable follower needs next. These are the entries after the snapshot that
-/// is being sent to the follower, or else after the last entry that the follower has acknowledged.
+/// Checks a leader that has just compacted its log; `old_log_start` is where the log began before
+/// the compaction. The leader must keep the entries that each reachable follower needs next, up to
+/// a total of `retained_bytes_max`. A follower that is receiving a snapshot needs the entries after
+/// that snapshot. Any other follower needs the entries after the last one that it has acknowledged.
 pub fn check_needed_entries_kept(
     machine: Machine,
     raft: &Raft,
-    start: Index,
-    transfers: &BTreeMap<NodeId, Transfer>,
+    old_log_start: Index,
+    transfers: &BTreeMap<NodeId, TransferStats>,
     settings: &Settings,
 ) -> CheckResult {
     let log = raft.log();
@@ -78,22 +89,27 @@ pub fn check_needed_entries_kept(
         return Ok(());
     }
     let peers = raft.status().peers;
-    // If the leader is the only voter, `raft.contact()` is the present time.
-    let newest_contact =
-        peers.iter().map(|peer| peer.contact).chain([raft.contact()]).flatten().max();
+    // A follower counts as reachable if the leader has heard from it recently. This function has no
+    // clock, so it estimates the present time as the last time that the leader heard from any node.
+    // That estimate is too old if all followers are silent. `raft.last_contact()`, the time of the
+    // last contact with a quorum, corrects it for a leader that is the only voter: such a leader is
+    // a quorum by itself, so the call returns the present time.
+    let estimated_now =
+        peers.iter().map(|peer| peer.last_contact).chain([raft.last_contact()]).flatten().max();
     for peer in &peers {
         let timeout = settings.election_timeout_min / 2;
         let is_reachable = peer
-            .contact
-            .zip(newest_contact)
-            .is_some_and(|(at, newest_contact)| newest_contact < at + timeout);
-        let needs_entries_after = match (peer.state, transfers.get(&peer.id)) {
+            .last_contact
+            .zip(estimated_now)
+            .is_some_and(|(peer_contact, now)| now < peer_contact + timeout);
+        let needs_entries_after = match (peer.replication_state, transfers.get(&peer.id)) {
             ("snapshot", Some(transfer)) => transfer.position.index,
             _ => peer.matched,
         };
-        let is_lost =
-            is_reachable && start <= needs_entries_after && needs_entries_after < log.start().index;
-        ensure(!is_lost, Rule::I22, || {
+        let has_removed_needed_entries = is_reachable
+            && old_log_start <= needs_entries_after
+            && needs_entries_after < log.start().index;
+        ensure(!has_removed_needed_entries, Rule::I22, || {
             format!(
                 "{machine} removed entries after {needs_entries_after}, which {} needs, and kept \
                  {kept_bytes} bytes",
@@ -119,13 +135,13 @@ mod tests {
     use super::*;
     use crate::rules::broken_rule;
 
-    /// Sends chunks of one byte with these offsets, one every `millis`.
-    fn send(millis: u64, offsets: impl Iterator<Item = u64>) -> CheckResult {
+    /// Sends chunks of one byte with these offsets, one every `interval_ms`.
+    fn check_transfer(interval_ms: u64, offsets: impl Iterator<Item = u64>) -> CheckResult {
         let position = LogPosition::new(Index(9), Term(2));
         let meta = SnapshotMeta { position, body_bytes: 100, ..SnapshotMeta::default() };
-        let (mut transfer, mut now) = (Transfer::default(), Time(0));
+        let (mut transfer, mut now) = (TransferStats::default(), Time(0));
         for offset in offsets {
-            now = now + Duration::from_millis(millis);
+            now = now + Duration::from_millis(interval_ms);
             transfer.record_chunk(now, Duration::from_millis(300), &meta, offset);
         }
         transfer.check(Machine(0))
@@ -135,11 +151,14 @@ mod tests {
     fn i22_a_chunk_is_sent_again_only_after_a_pause() {
         let once = || 0..100;
         let twice = || once().flat_map(|offset| [offset, offset]);
-        assert!(send(1, once()).is_ok());
-        assert!(send(1, once().chain(once())).is_ok(), "the receiver has lost everything");
-        assert!(send(1, once().chain(5..100)).is_ok(), "the receiver resumes at chunk 5");
-        assert!(send(400, twice()).is_ok(), "each chunk was lost");
-        assert_eq!(broken_rule(send(1, twice())), Rule::I22);
-        assert_eq!(broken_rule(send(1, (0..20).map(|_| 0))), Rule::I22);
+        assert!(check_transfer(1, once()).is_ok());
+        assert!(
+            check_transfer(1, once().chain(once())).is_ok(),
+            "the receiver has lost everything"
+        );
+        assert!(check_transfer(1, once().chain(5..100)).is_ok(), "the receiver resumes at chunk 5");
+        assert!(check_transfer(400, twice()).is_ok(), "each chunk was lost");
+        assert_eq!(broken_rule(check_transfer(1, twice())), Rule::I22);
+        assert_eq!(broken_rule(check_transfer(1, (0..20).map(|_| 0))), Rule::I22);
     }
 }

@@ -1,5 +1,6 @@
-//! Compares the contents of some slots (groups of keys) in two stores, as clients see them. This
-//! does not use the digest with which the store itself checks a move.
+//! Checks that slots (groups of keys) have the same contents before and after a move to another
+//! cluster. The check compares what clients would see in the two stores. It does not rely on the
+//! digest with which the store itself checks a move.
 
 use std::collections::BTreeMap;
 
@@ -23,18 +24,18 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Reads the keys that `is_in_slots` selects, and the leases in `lease_ids` that exist.
+    /// Reads the keys for which `is_in_slots` is true, and those leases in `lease_ids` that exist.
     pub fn of(
         store: &SharedStore,
         is_in_slots: impl Fn(&[u8]) -> bool,
         lease_ids: impl Iterator<Item = u64>,
     ) -> Contents {
-        let all = store.list(&ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() });
+        let listing = store.list(&ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() });
         let with_lease = |(key, record): (Bytes, Record)| {
             let lease = store.lease_of(&key);
             (key, (record, lease))
         };
-        let keys = all.items.into_iter().filter(|(key, _)| is_in_slots(key)).map(with_lease);
+        let keys = listing.items.into_iter().filter(|(key, _)| is_in_slots(key)).map(with_lease);
         let leases = lease_ids.filter_map(|id| Some((id, show_lease(store, id)?)));
         Contents { keys: keys.collect(), leases: leases.collect() }
     }
@@ -43,23 +44,25 @@ impl Contents {
         self.keys.len() as u64
     }
 
-    /// Checks that `arrived`, the contents at the destination, equals these contents of the source.
-    pub fn check_arrival(&self, arrived: &Contents) -> CheckResult {
-        for key in self.keys.keys().chain(arrived.keys.keys()) {
-            let (at_source, arrived) = (self.keys.get(key), arrived.keys.get(key));
-            ensure(at_source == arrived, Rule::I18, || {
-                format!("key {key:?} was frozen as {at_source:?}, but has arrived as {arrived:?}")
+    /// Checks that the destination of a move has the same contents as the source, which is `self`.
+    pub fn check_same_at_destination(&self, destination: &Contents) -> CheckResult {
+        for key in self.keys.keys().chain(destination.keys.keys()) {
+            let (at_source, at_destination) = (self.keys.get(key), destination.keys.get(key));
+            ensure(at_source == at_destination, Rule::I18, || {
+                format!(
+                    "key {key:?} was frozen as {at_source:?}, but has arrived as {at_destination:?}"
+                )
             })?;
         }
-        let (at_source, arrived) = (&self.leases, &arrived.leases);
-        ensure(at_source == arrived, Rule::I18, || {
-            format!("the leases {at_source:?} were frozen, but {arrived:?} have arrived")
+        let (at_source, at_destination) = (&self.leases, &destination.leases);
+        ensure(at_source == at_destination, Rule::I18, || {
+            format!("the leases {at_source:?} were frozen, but {at_destination:?} have arrived")
         })
     }
 }
 
-/// Whether a store keeps this reply for retries.
-pub(super) fn is_kept_for_retries(reply: &Reply) -> bool {
+/// Whether a store keeps this reply, so that a retry of the same write gets the same reply.
+pub(super) fn was_carried_out(reply: &Reply) -> bool {
     matches!(reply, Reply::Transaction(_) | Reply::Granted { .. } | Reply::LeasesEnded { .. })
 }
 

@@ -1,22 +1,27 @@
-//! Checks rule I18 (see `rules.rs`) while slots (groups of keys) move between clusters.
+//! Checks that slots (groups of keys) move correctly from one cluster (the source) to another (the
+//! destination). This is rule I18 in `rules.rs`. `carp::moves` explains the steps of a move.
 //!
-//! For each cluster, the checker has a store that applies each entry as soon as the first node has
-//! applied it. So these stores have the newest committed states. After each entry:
+//! The checker keeps a store of its own for each cluster, and applies each entry to that store as
+//! soon as any node has applied it. So these stores have the newest committed states. After each
+//! entry:
 //!
-//! - `events` finds the steps of slot moves that the entry caused. `ledger` checks that these steps
-//!   are allowed, and that the cluster serves exactly the slots that it owns.
-//! - When a destination activates slots, `contents` compares their keys and leases with what the
-//!   source had when it froze them. Each write with a retry key is retried on the source and on the
-//!   destination, and has to get the same answer from both.
-//! - `speed` checks the speed limit.
-//! - A cluster must carry out a write only if the write's slots accept writes. It must refuse or
-//!   delay the write only if they do not.
+//! - `events.rs` finds the steps of slot moves that the entry caused. `ownership_tracker.rs` checks
+//!   that these steps are allowed, and that the cluster serves exactly the slots that it owns.
+//! - When a destination activates (starts to serve) slots, `contents.rs` compares their keys and
+//!   leases with what the source had when it froze the slots (stopped writes to them). The checker
+//!   also repeats each write that has a retry key (an idempotency key) on the source and on the
+//!   destination. Both must give the same answer.
+//! - `speed.rs` checks that the destination obeys the speed limit for copying.
+//! - A slot is *writable* in a cluster if the cluster serves the slot and has not frozen it. A
+//!   cluster may carry out a write only if every key of the write is in a writable slot. Otherwise,
+//!   and only then, a move is a valid reason to refuse or delay the write (`check_write` and
+//!   `check_wait_reason` have exceptions for leases and ranges).
 //!
 //! `sharding::check_moves_ended` checks that all moves end once the faults are over.
 
 mod contents;
 mod events;
-mod ledger;
+mod ownership_tracker;
 mod speed;
 
 use std::collections::BTreeMap;
@@ -33,46 +38,47 @@ use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
-use self::contents::{Contents, is_kept_for_retries};
-pub use self::events::{MoveEvent, StagedPiece};
-use self::ledger::Ledger;
-use self::speed::Speed;
-use super::app::answers_kept_for;
+use self::contents::{Contents, was_carried_out};
+pub use self::events::{ImportedPiece, MoveEvent};
+use self::ownership_tracker::OwnershipTracker;
+use self::speed::SpeedChecker;
+use super::app::answer_retention;
 use super::history::History;
-use super::sharding::{cluster_of, routing_keys, shard_map, unserved_key_count};
-use crate::observers::marks::{Mark, Marks};
+use super::sharding::{cluster_of, initial_shard_map, routing_keys, unserved_key_count};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
 
 pub(super) struct MoveChecker {
     /// The first shard map of the run. All maps of a run have the same slots.
-    map: ShardMap,
-    ledger: Ledger,
+    initial_map: ShardMap,
+    tracker: OwnershipTracker,
     clusters: Vec<ClusterState>,
-    /// The moves whose slots are frozen or released.
-    frozen: BTreeMap<MoveId, FrozenSlots>,
+    /// The moves whose slots the source has frozen, and perhaps already released (given up).
+    frozen_moves: BTreeMap<MoveId, FrozenSlots>,
     /// The writes with a retry key that were carried out, by that key.
     retryable_writes: BTreeMap<Bytes, RetryableWrite>,
-    /// The minimum time for which a store keeps the answers to these writes, even on a fast clock.
-    retention_min: Duration,
+    /// A store keeps the answers to `retryable_writes` for at least this long, even if its clock
+    /// runs fast.
+    answer_retention_min: Duration,
     /// The coverage marks (rare situations that some run must reach) that this checker has seen.
-    pub marks: Marks,
+    pub marks: CoverageMarks,
 }
 
 #[derive(Default)]
 struct ClusterState {
     store: SharedStore,
-    speed: Speed,
-    /// By lease id: the slot of each lease that the cluster has ever had.
+    speed_checker: SpeedChecker,
+    /// Maps the id of each lease that the cluster has ever had to the lease's slot.
     lease_slots: BTreeMap<u64, Slot>,
-    /// The ranges of log entries during which a move may have made requests wait.
-    holds: Vec<Hold>,
+    /// The ranges of log entries during which requests may have had to wait for a move.
+    blocking_periods: Vec<BlockingPeriod>,
     /// The term of the entry that began the last import.
     import_term: Term,
 }
 
 /// A range of log entries during which some slots were frozen or being imported.
-struct Hold {
+struct BlockingPeriod {
     id: MoveId,
     slots: Vec<Slot>,
     begin: Index,
@@ -93,85 +99,88 @@ struct RetryableWrite {
     /// The slot of its first key.
     slot: Slot,
     cluster: Cluster,
-    at: Time,
+    applied_at: Time,
 }
 
 impl MoveChecker {
     pub fn new(plan: &Plan) -> MoveChecker {
-        let map = shard_map(plan);
+        let initial_map = initial_shard_map(plan);
         MoveChecker {
-            ledger: Ledger::new(&map),
-            map,
+            tracker: OwnershipTracker::new(&initial_map),
+            initial_map,
             clusters: plan.clusters().map(|_| ClusterState::default()).collect(),
-            frozen: BTreeMap::new(),
+            frozen_moves: BTreeMap::new(),
             retryable_writes: BTreeMap::new(),
-            retention_min: answers_kept_for(plan) * 9 / 10,
-            marks: Marks::default(),
+            answer_retention_min: answer_retention(plan) * 9 / 10,
+            marks: CoverageMarks::default(),
         }
     }
 
     /// Checks the entry that was just added to the history, and records its effects in the history.
     pub fn check_last_entry(&mut self, history: &mut History) -> CheckResult {
         let entry = history.log().last().expect("an entry was just added").clone();
-        let (cluster, now) = (entry.at.cluster, entry.applied.time);
-        let at = LogPosition::new(entry.at.index, entry.term);
+        let (cluster, now) = (entry.log_index.cluster, entry.first_applied_at.time);
+        let position = LogPosition::new(entry.log_index.index, entry.term);
         // `white_box.rs` reports a command that cannot be decoded.
         let Ok(command) = LogCommand::decode(&entry.command) else { return Ok(()) };
         let store = &mut self.clusters[usize::from(cluster.0)].store;
         if !matches!(command, LogCommand::SetMap(_) | LogCommand::Move(_)) {
-            let leases = store.view().lease_count();
-            let reply = store.apply(at, &entry.command);
-            let has_more_leases = leases < store.view().lease_count();
+            let lease_count_before = store.view().lease_count();
+            let reply = store.apply(position, &entry.command);
+            let has_added_lease = lease_count_before < store.view().lease_count();
             let keys = routing_keys(&command);
-            let Some(first) = keys.iter().flatten().next() else { return Ok(()) };
-            let slot = self.map.slot(first);
-            if let (Reply::Granted { id, .. }, true) = (&reply, has_more_leases) {
+            let Some(first_key) = keys.iter().flatten().next() else { return Ok(()) };
+            let slot = self.initial_map.slot(first_key);
+            if let (Reply::Granted { id, .. }, true) = (&reply, has_added_lease) {
                 self.clusters[usize::from(cluster.0)].lease_slots.insert(*id, slot);
             }
             if let LogCommand::WithRetryKey { retry_key, .. } = &command {
                 if let Some(write) = self.retryable_writes.get(retry_key) {
-                    if write.cluster != cluster && is_kept_for_retries(&reply) {
-                        self.marks.hit(Mark::MovedAnswerFound);
+                    if write.cluster != cluster && was_carried_out(&reply) {
+                        self.marks.hit(CoverageMark::SavedAnswerFoundAfterMove);
                     }
                     // `white_box.rs` checks that the write is not carried out again.
                     return Ok(());
                 }
-                if is_kept_for_retries(&reply) {
-                    let write = RetryableWrite { command: entry.command, slot, cluster, at: now };
+                if was_carried_out(&reply) {
+                    let write =
+                        RetryableWrite { command: entry.command, slot, cluster, applied_at: now };
                     self.retryable_writes.insert(retry_key.clone(), write);
-                    history.note_carried_out(retry_key, cluster);
+                    history.record_carried_out(retry_key, cluster);
                 }
             }
             return self.check_write(cluster, &command, &keys, &reply);
         }
         let before = store.view();
-        store.apply(at, &entry.command);
+        store.apply(position, &entry.command);
         let after = store.view();
-        let events = events::events(&before, &command, &after);
+        let events = events::events_caused_by(&before, &command, &after);
         if events.is_empty()
-            && matches!(&command, LogCommand::Move(it) if matches!(**it, MoveCommand::Stage(..)))
+            && matches!(&command, LogCommand::Move(it) if matches!(**it, MoveCommand::ImportPiece(..)))
         {
-            self.marks.hit(Mark::MovePieceIgnored);
+            self.marks.hit(CoverageMark::MovePieceIgnored);
         }
         for event in &events {
-            self.record_marks(cluster, at.term, before.ownership().map(|it| &**it), event);
-            self.ledger.record(cluster, event)?;
-            self.track_event(now, cluster, at, event)?;
+            self.record_marks(cluster, position.term, before.ownership().map(|it| &**it), event);
+            self.tracker.record(cluster, event)?;
+            self.track_event(now, cluster, position, event)?;
         }
-        history.note_moves(events);
+        history.record_moves(events);
         self.check_slots(cluster, &after)
     }
 
-    /// Notes that a node has restored this store from a snapshot.
+    /// Records a coverage mark if `store`, which a node has just restored from a snapshot, is in
+    /// the middle of a move.
     pub fn record_restore(&mut self, store: &SharedStore) {
         let is_moving = |it: &Ownership| it.import().is_some() || 0 < it.open_exports().count();
         if store.ownership().as_deref().is_some_and(is_moving) {
-            self.marks.hit(Mark::RestoredDuringMove);
+            self.marks.hit(CoverageMark::RestoredDuringMove);
         }
     }
 
-    /// Checks that a request had a reason to wait for a move: one of its slots must have been
-    /// moving at some point between the entries `since` and `until`.
+    /// Checks that a request had a reason to wait for a move: one of the request's slots must have
+    /// been moving at some point between the entries `since` and `until`. For a request that uses a
+    /// lease, a move of any slot is reason enough.
     pub fn check_wait_reason(
         &self,
         cluster: Cluster,
@@ -187,19 +196,20 @@ impl MoveChecker {
             Request::Lease { action: LeaseAction::Revoke { .. }, .. } => (Vec::new(), true),
             _ => (vec![request.key().cloned()], false),
         };
-        let slots: Vec<Slot> = keys.iter().flatten().map(|key| self.map.slot(key)).collect();
-        let is_reason = |hold: &Hold| {
-            (hold.begin <= until && hold.end.is_none_or(|end| since <= end))
-                && (uses_lease || slots.iter().any(|slot| hold.slots.contains(slot)))
+        let slots: Vec<Slot> =
+            keys.iter().flatten().map(|key| self.initial_map.slot(key)).collect();
+        let explains_wait = |period: &BlockingPeriod| {
+            (period.begin <= until && period.end.is_none_or(|end| since <= end))
+                && (uses_lease || slots.iter().any(|slot| period.slots.contains(slot)))
         };
-        let holds = &self.clusters[usize::from(cluster.0)].holds;
-        ensure(holds.iter().rev().any(is_reason), Rule::I18, || {
+        let periods = &self.clusters[usize::from(cluster.0)].blocking_periods;
+        ensure(periods.iter().rev().any(explains_wait), Rule::I18, || {
             format!("{cluster} delays {request:?} at {until}, but its slots are not moving")
         })
     }
 
-    /// Checks a client's command. Carrying it out is allowed only if all its slots accept writes in
-    /// this cluster. Refusing it with `WrongCluster` is allowed only if one of them does not.
+    /// Checks the reply to a client's command. The cluster may carry out the command only if all
+    /// `keys` are in writable slots. It may reply `WrongCluster` only if some key is not.
     fn check_write(
         &mut self,
         cluster: Cluster,
@@ -207,92 +217,108 @@ impl MoveChecker {
         keys: &[Option<Bytes>],
         reply: &Reply,
     ) -> CheckResult {
-        let accepts = |key: &Bytes| self.ledger.access(cluster, self.map.slot(key)).1;
-        let is_accepted = keys.iter().flatten().all(accepts);
-        ensure(is_accepted || !is_kept_for_retries(reply), Rule::I18, || {
+        let is_in_writable_slot =
+            |key: &Bytes| self.tracker.read_write_access(cluster, self.initial_map.slot(key)).1;
+        let are_all_slots_writable = keys.iter().flatten().all(is_in_writable_slot);
+        ensure(are_all_slots_writable || !was_carried_out(reply), Rule::I18, || {
             format!("{cluster} carries out {command:?} in a slot that is frozen or owned elsewhere")
         })?;
         if !matches!(reply, Reply::WrongCluster(_)) {
             return Ok(());
         }
-        if !is_accepted {
-            self.marks.hit(Mark::WriteOvertakenByMove);
+        if !are_all_slots_writable {
+            self.marks.hit(CoverageMark::WriteOvertakenByMove);
         }
-        // A refusal is also allowed if the command's lease is frozen, even if its keys are not.
-        let is_frozen = |(id, it): (&MoveId, &FrozenSlots)| {
+        // A refusal is also allowed in two more cases: the command's lease may be in a frozen slot,
+        // or the command has a range that may span several slots (a `None` in `keys`).
+        let has_frozen_leases = |(id, it): (&MoveId, &FrozenSlots)| {
             cluster_of(&id.from) == cluster && !it.is_released && !it.contents.leases.is_empty()
         };
-        let is_lease_frozen = uses_lease(command) && self.frozen.iter().any(is_frozen);
-        ensure(!is_accepted || is_lease_frozen || keys.contains(&None), Rule::I18, || {
-            format!("{cluster} refuses {command:?}, but its slots are not moving: {reply:?}")
-        })
+        let is_lease_frozen =
+            uses_lease(command) && self.frozen_moves.iter().any(has_frozen_leases);
+        ensure(
+            !are_all_slots_writable || is_lease_frozen || keys.contains(&None),
+            Rule::I18,
+            || format!("{cluster} refuses {command:?}, but its slots are not moving: {reply:?}"),
+        )
     }
 
-    /// Checks the state of each slot in a cluster. Also checks that the cluster keeps released keys
-    /// until the destination serves them.
+    /// Checks the state of each slot in a cluster.
+    ///
+    /// Also checks that the cluster does not delete moved keys too early. A source that has
+    /// released slots no longer serves their keys. But it must still store those keys until the
+    /// destination has activated the slots.
     fn check_slots(&mut self, cluster: Cluster, store: &Store) -> CheckResult {
         let Some(ownership) = store.ownership() else { return Ok(()) };
-        for slot in self.map.slots().all() {
+        for slot in self.initial_map.slot_bits().all_slots() {
             let state = (ownership.slot_state(slot), ownership.owner(slot).1);
-            self.ledger.check_slot(cluster, slot, state)?;
+            self.tracker.check_slot(cluster, slot, state)?;
         }
-        let released = self.frozen.iter().filter(|(_, it)| it.is_released);
+        let released = self.frozen_moves.iter().filter(|(_, it)| it.is_released);
         let released = released.filter(|(id, _)| cluster_of(&id.from) == cluster);
-        let keys: u64 = released.map(|(_, it)| it.contents.key_count()).sum();
-        ensure(keys == 0 || keys <= unserved_key_count(store), Rule::I18, || {
-            format!("{cluster} has dropped keys that the destination does not serve yet")
-        })
+        let released_key_count: u64 = released.map(|(_, it)| it.contents.key_count()).sum();
+        ensure(
+            released_key_count == 0 || released_key_count <= unserved_key_count(store),
+            Rule::I18,
+            || format!("{cluster} has dropped keys that the destination does not serve yet"),
+        )
     }
 
-    /// Updates this checker after an event that the ledger has allowed, and runs the checks that
-    /// the ledger does not cover.
+    /// Updates this checker after an event that `tracker` has accepted, and runs the checks that
+    /// `tracker` does not cover.
     fn track_event(
         &mut self,
         now: Time,
         cluster: Cluster,
-        at: LogPosition,
+        position: LogPosition,
         event: &MoveEvent,
     ) -> CheckResult {
         let state = &mut self.clusters[usize::from(cluster.0)];
-        let hold = |id: &MoveId, slots: &[Slot]| Hold {
+        let new_period = |id: &MoveId, slots: &[Slot]| BlockingPeriod {
             id: id.clone(),
             slots: slots.to_vec(),
-            begin: at.index,
+            begin: position.index,
             end: None,
         };
         if let MoveEvent::Released(id)
         | MoveEvent::Cancelled(id, _)
         | MoveEvent::Activated(id)
         | MoveEvent::Discarded(id, _) = event
-            && let Some(hold) = state.holds.iter_mut().rfind(|hold| hold.id == *id)
+            && let Some(period) = state.blocking_periods.iter_mut().rfind(|period| period.id == *id)
         {
-            hold.end.get_or_insert(at.index);
+            period.end.get_or_insert(position.index);
         }
         match event {
-            MoveEvent::MapSet(map) => state.speed.set_limit(map.pace().limit_bytes_per_s),
+            MoveEvent::MapSet(map) => state.speed_checker.set_limit(map.pace().limit_bytes_per_s),
             MoveEvent::ImportBegun(id, slots) => {
-                state.holds.push(hold(id, slots));
-                state.import_term = at.term;
+                state.blocking_periods.push(new_period(id, slots));
+                state.import_term = position.term;
             }
-            MoveEvent::Staged(_, piece) => {
-                state.speed.check_piece(now, at.term, piece)?;
-                if !piece.next.is_past_first_pass() && state.speed.must_wait(now) {
-                    self.marks.hit(Mark::MoveSlowedDown);
+            MoveEvent::PieceImported(_, piece) => {
+                state.speed_checker.check_piece(now, position.term, piece)?;
+                if !piece.next_piece_start.is_past_initial_copy()
+                    && state.speed_checker.must_wait(now)
+                {
+                    self.marks.hit(CoverageMark::MoveThrottled);
                 }
             }
             MoveEvent::Frozen(id) => {
-                let slots = self.ledger.slots_of(id);
-                state.holds.push(hold(id, slots));
-                let (store, contents) = (state.store.view(), state.contents(&self.map, slots));
+                let slots = self.tracker.slots_of(id);
+                state.blocking_periods.push(new_period(id, slots));
+                let (store, contents) =
+                    (state.store.view(), state.contents(&self.initial_map, slots));
                 let lease_slots = state.lease_slots.clone();
                 let frozen = FrozenSlots { store, contents, lease_slots, is_released: false };
-                self.frozen.insert(id.clone(), frozen);
+                self.frozen_moves.insert(id.clone(), frozen);
             }
             MoveEvent::Released(id) => {
-                self.frozen.get_mut(id).expect("the ledger has seen the freeze").is_released = true;
+                self.frozen_moves
+                    .get_mut(id)
+                    .expect("the tracker has seen the freeze")
+                    .is_released = true;
             }
-            MoveEvent::Cancelled(id, _) => drop(self.frozen.remove(id)),
-            MoveEvent::Activated(id) => return self.check_arrival(now, id),
+            MoveEvent::Cancelled(id, _) => drop(self.frozen_moves.remove(id)),
+            MoveEvent::Activated(id) => return self.check_activated_destination(now, id),
             MoveEvent::ExportBegun(..) | MoveEvent::Ready(_) | MoveEvent::Discarded(..) => {}
         }
         Ok(())
@@ -300,34 +326,36 @@ impl MoveChecker {
 
     /// Checks that a move's destination, just after activation, has what the source had when it
     /// froze the slots.
-    fn check_arrival(&mut self, now: Time, id: &MoveId) -> CheckResult {
-        let mut source = self.frozen.remove(id).expect("the ledger has seen the release");
-        let to = cluster_of(&id.to);
-        let slots = self.ledger.slots_of(id);
+    fn check_activated_destination(&mut self, now: Time, id: &MoveId) -> CheckResult {
+        let mut source = self.frozen_moves.remove(id).expect("the tracker has seen the release");
+        let destination_cluster = cluster_of(&id.to);
+        let slots = self.tracker.slots_of(id);
         for lease in source.contents.leases.keys() {
             let slot = source.lease_slots[lease];
-            self.clusters[usize::from(to.0)].lease_slots.insert(*lease, slot);
-            self.marks.hit(Mark::LeaseMoved);
+            self.clusters[usize::from(destination_cluster.0)].lease_slots.insert(*lease, slot);
+            self.marks.hit(CoverageMark::LeaseMoved);
         }
-        let destination = &self.clusters[usize::from(to.0)];
-        source.contents.check_arrival(&destination.contents(&self.map, slots))?;
+        let destination = &self.clusters[usize::from(destination_cluster.0)];
+        source
+            .contents
+            .check_same_at_destination(&destination.contents(&self.initial_map, slots))?;
 
-        let mut store = destination.store.view();
-        let is_retryable =
-            |it: &&RetryableWrite| now < it.at + self.retention_min && slots.contains(&it.slot);
-        for RetryableWrite { command, .. } in self.retryable_writes.values().filter(is_retryable) {
-            let (at_source, at_destination) = (source.store.apply(command), store.apply(command));
-            ensure(
-                is_kept_for_retries(&at_source) && at_source == at_destination,
-                Rule::I18,
-                || {
-                    let command = LogCommand::decode(command);
-                    format!(
-                        "{id}: a retry of {command:?} gets {at_source:?} at the frozen source, and \
+        let mut destination_store = destination.store.view();
+        let must_have_kept_answer = |it: &&RetryableWrite| {
+            now < it.applied_at + self.answer_retention_min && slots.contains(&it.slot)
+        };
+        for RetryableWrite { command, .. } in
+            self.retryable_writes.values().filter(must_have_kept_answer)
+        {
+            let (at_source, at_destination) =
+                (source.store.apply(command), destination_store.apply(command));
+            ensure(was_carried_out(&at_source) && at_source == at_destination, Rule::I18, || {
+                let command = LogCommand::decode(command);
+                format!(
+                    "{id}: a retry of {command:?} gets {at_source:?} at the frozen source, and \
                      {at_destination:?} at the destination"
-                    )
-                },
-            )?;
+                )
+            })?;
         }
         Ok(())
     }
@@ -341,40 +369,58 @@ impl MoveChecker {
         before: Option<&Ownership>,
         event: &MoveEvent,
     ) {
-        let mut hit = |mark, has_occurred: bool| {
+        let mut hit_if = |mark, has_occurred: bool| {
             if has_occurred {
                 self.marks.hit(mark);
             }
         };
         match event {
-            MoveEvent::MapSet(new) => {
-                let Some(old) = before.map(Ownership::shard_map) else { return };
-                hit(Mark::ClusterAdded, old.members().len() < new.members().len());
-                hit(Mark::ClusterRemoved, new.members().len() < old.members().len());
-                hit(Mark::CoordinatorChanged, old.coordinator().id != new.coordinator().id);
+            MoveEvent::MapSet(new_map) => {
+                let Some(old_map) = before.map(Ownership::shard_map) else { return };
+                hit_if(
+                    CoverageMark::ClusterAdded,
+                    old_map.members().len() < new_map.members().len(),
+                );
+                hit_if(
+                    CoverageMark::ClusterRemoved,
+                    new_map.members().len() < old_map.members().len(),
+                );
+                hit_if(
+                    CoverageMark::CoordinatorChanged,
+                    old_map.coordinator().id != new_map.coordinator().id,
+                );
             }
-            MoveEvent::Staged(_, piece) => {
-                hit(
-                    Mark::ChangedWhileCopied,
-                    piece.from.is_past_first_pass() && 0 < piece.key_count,
+            MoveEvent::PieceImported(_, piece) => {
+                hit_if(
+                    CoverageMark::ChangedWhileCopied,
+                    piece.start.is_past_initial_copy() && 0 < piece.key_count,
                 );
             }
             MoveEvent::Cancelled(id, reason) => {
-                let was_open = !self.ledger.slots_of(id).is_empty();
-                hit(Mark::MoveCancelledByMap, was_open && *reason == CancelReason::NotPlanned);
-                hit(Mark::FrozenTooLong, *reason == CancelReason::FrozenTooLong);
-                hit(Mark::MoveCancelledByLease, matches!(reason, CancelReason::Lease(_)));
+                let was_open = !self.tracker.slots_of(id).is_empty();
+                hit_if(
+                    CoverageMark::MoveCancelledByMap,
+                    was_open && *reason == CancelReason::NotPlanned,
+                );
+                hit_if(CoverageMark::FrozenTooLong, *reason == CancelReason::FrozenTooLong);
+                hit_if(
+                    CoverageMark::MoveCancelledByLease,
+                    matches!(reason, CancelReason::Lease(_)),
+                );
             }
             MoveEvent::Discarded(id, _) => {
-                hit(Mark::ReadyImportDiscarded, self.ledger.is_ready(id))
+                hit_if(CoverageMark::ReadyImportDiscarded, self.tracker.is_ready(id))
             }
             MoveEvent::Activated(id) => {
-                let was_first_owner =
-                    |slot: &Slot| self.map.owner(*slot).is_some_and(|it| it.id == id.to);
+                let is_back_at_first_owner =
+                    |slot: &Slot| self.initial_map.owner(*slot).is_some_and(|it| it.id == id.to);
                 let import_term = self.clusters[usize::from(cluster.0)].import_term;
-                hit(Mark::SlotsMoved, true);
-                hit(Mark::SlotMovedBack, self.ledger.slots_of(id).iter().any(was_first_owner));
-                hit(Mark::MoveOutlivedLeader, import_term != term);
+                hit_if(CoverageMark::SlotsMoved, true);
+                hit_if(
+                    CoverageMark::SlotMovedBack,
+                    self.tracker.slots_of(id).iter().any(is_back_at_first_owner),
+                );
+                hit_if(CoverageMark::MoveOutlivedLeader, import_term != term);
             }
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! Checks that a destination obeys the speed limit of the shard map (rule I18).
+//! Checks that a cluster which imports keys from another cluster obeys the speed limit that the
+//! shard map sets for such moves (rule I18 of `rules.rs`).
 //!
 //! A move copies its data in pieces. This checker sees only when each piece is applied, not when it
 //! was fetched. A leader fetches a piece only after the previous piece was applied. So the apply
@@ -8,46 +9,57 @@ use std::time::Duration;
 
 use raft_core::types::{Term, Time};
 
-use super::StagedPiece;
+use super::ImportedPiece;
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// The speed of the imports of one cluster.
+/// Checks the speed of the imports of one cluster.
 #[derive(Default)]
-pub(super) struct Speed {
+pub(super) struct SpeedChecker {
     /// In bytes per second; 0 for no limit.
-    limit: u64,
+    bytes_per_second_max: u64,
     /// The term and the apply time of the last piece; `None` after the limit has changed.
-    last: Option<(Term, Time)>,
+    last_piece: Option<(Term, Time)>,
     /// The earliest time at which the limit allows the next piece.
-    allowed_at: Time,
+    next_piece_allowed_at: Time,
 }
 
-impl Speed {
-    pub fn set_limit(&mut self, limit: u64) {
-        if self.limit != limit {
-            *self = Speed { limit, ..Speed::default() };
+impl SpeedChecker {
+    pub fn set_limit(&mut self, bytes_per_second_max: u64) {
+        if self.bytes_per_second_max != bytes_per_second_max {
+            *self = SpeedChecker { bytes_per_second_max, ..SpeedChecker::default() };
         }
     }
 
-    /// Whether the limit allows no further piece at this time.
+    /// Whether it is still too early for the next piece.
     pub fn must_wait(&self, now: Time) -> bool {
-        now < self.allowed_at
+        now < self.next_piece_allowed_at
     }
 
-    /// Checks a piece that was applied now. Each new leader starts the rate limit afresh. The limit
-    /// does not delay catch-up pieces, which contain keys that changed during the copy.
-    pub fn check_piece(&mut self, now: Time, term: Term, piece: &StagedPiece) -> CheckResult {
-        let last = self.last.replace((term, now));
-        let Some((_, fetched_after)) = last.filter(|it| it.0 == term && self.limit != 0) else {
-            self.allowed_at = Time::default();
+    /// Checks a piece that was just applied. The check restarts in each term, because a new leader
+    /// does not know how fast its predecessor fetched. A move first copies all its keys once, and
+    /// only that first pass must obey the limit. Later pieces, which contain keys that changed
+    /// during the copy, may come early.
+    pub fn check_piece(&mut self, now: Time, term: Term, piece: &ImportedPiece) -> CheckResult {
+        let previous_piece = self.last_piece.replace((term, now));
+        let Some((_, earliest_fetch_time)) =
+            previous_piece.filter(|it| it.0 == term && self.bytes_per_second_max != 0)
+        else {
+            self.next_piece_allowed_at = Time::default();
             return Ok(());
         };
-        ensure(piece.from.is_past_first_pass() || !self.must_wait(now), Rule::I18, || {
-            format!("a limit of {} bytes/s allows no piece before {}", self.limit, self.allowed_at)
+        ensure(piece.start.is_past_initial_copy() || !self.must_wait(now), Rule::I18, || {
+            format!(
+                "a limit of {} bytes/s allows no piece before {}",
+                self.bytes_per_second_max, self.next_piece_allowed_at
+            )
         })?;
-        // Require only 90 % of the time (900,000 us per second), because a clock may run 10 % fast.
-        let transfer_time = Duration::from_micros(piece.bytes as u64 * 900_000 / self.limit);
-        self.allowed_at = self.allowed_at.max(fetched_after) + transfer_time;
+        // After this piece, the leader must wait `bytes / bytes_per_second_max` seconds before it
+        // fetches the next. Require only 90 % of that time (900,000 microseconds per second),
+        // because the leader's clock may run 10 % fast.
+        let transfer_time =
+            Duration::from_micros(piece.byte_count as u64 * 900_000 / self.bytes_per_second_max);
+        self.next_piece_allowed_at =
+            self.next_piece_allowed_at.max(earliest_fetch_time) + transfer_time;
         Ok(())
     }
 }
@@ -57,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn i18_pieces_keep_the_speed_limit() {
+    fn i18_pieces_obey_the_speed_limit() {
         // Each piece is given as its term and the millisecond at which it is applied.
         let are_allowed = |pieces: &[(u64, u64)]| {
-            let mut speed = Speed::default();
-            speed.set_limit(100);
-            let piece = StagedPiece { bytes: 100, ..StagedPiece::default() };
+            let mut checker = SpeedChecker::default();
+            checker.set_limit(100);
+            let piece = ImportedPiece { byte_count: 100, ..ImportedPiece::default() };
             pieces.iter().all(|(term, millis)| {
-                speed
+                checker
                     .check_piece(Time(0) + Duration::from_millis(*millis), Term(*term), &piece)
                     .is_ok()
             })

@@ -1,10 +1,14 @@
 //! The reference stores (simple models of the real store) of all clusters, and the data that passes
-//! between them when slots move.
+//! between them when slots (groups of keys) move.
 //!
-//! The history says at which entry each step of a move took effect, and rule I18 checks that the
-//! step was allowed. This module models what a step does to keys, leases and revisions. A real move
-//! copies its data in pieces. Here the destination simply gets what the source had when it froze
-//! the slots (stopped accepting writes to them).
+//! A move has these main steps. The source *freezes* the slots: it stops accepting writes to them.
+//! The destination becomes *ready* once it has all data. The source then *releases* the slots, and
+//! the destination *activates* them: it starts to serve them.
+//!
+//! The history (the record of a simulated run) says at which log entry each step took effect, and
+//! rule I18 (see `rules.rs`) checks that the step was allowed. This module models what a step does
+//! to keys, leases and revisions. A real move copies its data in pieces. Here the destination
+//! simply gets what the source had when it froze the slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,44 +21,44 @@ use kv_service::request::{Answer, Event, Record};
 use kv_service::store::LogCommand;
 use raft_core::types::Time;
 
-use super::{Lease, Reference};
+use super::{Lease, ReferenceStore};
 use crate::kv::Inconsistency;
 use crate::kv::history::LoggedCommand;
 use crate::kv::moves::MoveEvent;
-use crate::kv::sharding::{member_id, routing_keys};
+use crate::kv::sharding::{routing_keys, to_cluster_name};
 use crate::plan::Cluster;
 
 /// The states of all clusters. Entries have to be applied in the order of the history.
 #[derive(Default)]
-pub(in crate::kv) struct References {
-    clusters: BTreeMap<Cluster, Reference>,
+pub(in crate::kv) struct ReferenceStores {
+    clusters: BTreeMap<Cluster, ReferenceStore>,
     /// The saved answers to writes, by retry key (idempotency key). All clusters share them,
     /// because a write must be carried out only once, even if its keys move.
-    answers: BTreeMap<Bytes, Answer>,
+    saved_answers: BTreeMap<Bytes, Answer>,
     moves: BTreeMap<MoveId, MovedData>,
 }
 
 /// The result of applying a log entry.
 pub(in crate::kv) enum Effect {
-    /// The command was carried out, with this answer. A put or delete is answered like a
-    /// transaction.
-    Now(Answer),
+    /// The command was carried out, with this answer. The log holds a put or a delete as a
+    /// transaction, so those commands also get a transaction's answer.
+    CarriedOut(Answer),
     /// An earlier entry has carried out the same write, and had this answer.
-    Earlier(Answer),
+    Duplicate(Answer),
     /// The store refused the command, or the command did not come from a client.
     None,
 }
 
 /// The slots of one cluster.
-pub(super) struct Slots {
+pub(super) struct ClusterSlots {
     map: Arc<ShardMap>,
     /// Whether the shard map contains other clusters.
     has_other_clusters: bool,
     served: BTreeSet<Slot>,
     frozen: BTreeSet<Slot>,
-    /// The ids of the leases in an import that is ready but not yet activated. A new lease must not
-    /// get one of these ids.
-    pub arriving_leases: BTreeSet<u64>,
+    /// The ids of the leases that are moving to this cluster, while the move is ready but not yet
+    /// activated. A new lease must not get one of these ids.
+    pub incoming_lease_ids: BTreeSet<u64>,
 }
 
 /// What a move carries from the source to the destination.
@@ -64,15 +68,15 @@ struct MovedData {
     records: BTreeMap<Bytes, Record>,
     leases: Vec<Lease>,
     /// The revision of the source after the release.
-    revision: u64,
-    /// For each key that has a TTL of its own: the internal number (not the client-visible id) of
-    /// its lease at the destination, and when the TTL last restarted. The TTL restarts whenever the
-    /// destination receives the key.
+    source_revision: u64,
+    /// The moving keys that have a time to live (TTL) of their own. The store implements such a TTL
+    /// as a hidden lease, which the destination creates anew each time it receives the key. The
+    /// value is the internal number of the newest such lease, and the time at which its TTL began.
     ttl_restarts: BTreeMap<Bytes, (u64, Time)>,
 }
 
-impl References {
-    pub fn of(&mut self, cluster: Cluster) -> &mut Reference {
+impl ReferenceStores {
+    pub fn store_mut(&mut self, cluster: Cluster) -> &mut ReferenceStore {
         self.clusters.entry(cluster).or_default()
     }
 
@@ -89,17 +93,20 @@ impl References {
         command: &LogCommand,
     ) -> Result<Effect, Inconsistency> {
         if let LogCommand::WithRetryKey { retry_key, command, .. } = command {
-            if let Some(answer) = self.answers.get(retry_key) {
-                return Ok(Effect::Earlier(answer.clone()));
+            if let Some(answer) = self.saved_answers.get(retry_key) {
+                return Ok(Effect::Duplicate(answer.clone()));
             }
             let effect = self.apply(entry, command)?;
-            if let Effect::Now(answer) = &effect {
-                self.answers.insert(retry_key.clone(), answer.clone());
+            if let Effect::CarriedOut(answer) = &effect {
+                self.saved_answers.insert(retry_key.clone(), answer.clone());
             }
             return Ok(effect);
         }
         entry.moves.iter().try_for_each(|event| self.apply_move_event(entry, event))?;
-        Ok(self.of(entry.at.cluster).apply(entry, command)?.map_or(Effect::None, Effect::Now))
+        Ok(self
+            .store_mut(entry.log_index.cluster)
+            .apply(entry, command)?
+            .map_or(Effect::None, Effect::CarriedOut))
     }
 
     fn apply_move_event(
@@ -107,7 +114,7 @@ impl References {
         entry: &LoggedCommand,
         event: &MoveEvent,
     ) -> Result<(), Inconsistency> {
-        let (cluster, now) = (entry.at.cluster, entry.applied.time);
+        let (cluster, now) = (entry.log_index.cluster, entry.first_applied_at.time);
         let store = self.clusters.entry(cluster).or_default();
         match event {
             MoveEvent::MapSet(map) => store.set_map(cluster, map),
@@ -115,9 +122,9 @@ impl References {
             MoveEvent::ExportBegun(id, slots) => {
                 self.moves.entry(id.clone()).or_default().slots = slots.iter().copied().collect();
             }
-            MoveEvent::Staged(id, piece) => {
+            MoveEvent::PieceImported(id, piece) => {
                 let moved = self.moves.entry(id.clone()).or_default();
-                for key in &piece.expiring {
+                for key in &piece.expiring_keys {
                     store.last_lease_number += 1;
                     moved.ttl_restarts.insert(key.clone(), (store.last_lease_number, now));
                 }
@@ -131,28 +138,28 @@ impl References {
             }
             MoveEvent::Ready(id) => {
                 let leases = self.moves.get(id).into_iter().flat_map(|moved| &moved.leases);
-                store.slots_mut().arriving_leases =
+                store.slots_mut().incoming_lease_ids =
                     leases.map(|lease| lease.id).filter(|id| *id != 0).collect();
             }
             MoveEvent::Released(id) => store.release(self.moves.entry(id.clone()).or_default()),
             MoveEvent::Activated(id) => {
                 store.activate(self.moves.remove(id).unwrap_or_default(), now)?;
             }
-            MoveEvent::Discarded(..) => store.slots_mut().arriving_leases.clear(),
+            MoveEvent::Discarded(..) => store.slots_mut().incoming_lease_ids.clear(),
         }
         Ok(())
     }
 }
 
-impl Reference {
+impl ReferenceStore {
     /// Whether the cluster answers reads of this key.
     pub(super) fn serves(&self, key: &[u8]) -> bool {
-        self.slots.as_ref().is_none_or(|it| it.served.contains(&it.map.slot(key)))
+        self.slots.as_ref().is_none_or(|slots| slots.served.contains(&slots.map.slot(key)))
     }
 
     /// Whether the cluster serves all keys of a command. If `is_write` is set, the keys must also
     /// not be frozen.
-    pub(super) fn accepts(&self, command: &LogCommand, is_write: bool) -> bool {
+    pub(super) fn can_serve_command(&self, command: &LogCommand, is_write: bool) -> bool {
         let Some(slots) = &self.slots else { return true };
         routing_keys(command).iter().all(|key| match key {
             Some(key) => self.serves(key) && !(is_write && self.is_frozen(key)),
@@ -163,8 +170,8 @@ impl Reference {
     }
 
     /// Whether the lease with this internal number must not change, because its slot is frozen.
-    pub(super) fn is_lease_frozen(&self, number: u64) -> bool {
-        self.leases.get(&number).is_some_and(|lease| self.is_frozen(&lease.routing_key))
+    pub(super) fn is_lease_frozen(&self, lease_number: u64) -> bool {
+        self.leases.get(&lease_number).is_some_and(|lease| self.is_frozen(&lease.routing_key))
     }
 
     /// The sum of the hashes of the served slots. The answer to a list request contains this sum.
@@ -174,62 +181,65 @@ impl Reference {
     }
 
     fn is_frozen(&self, key: &[u8]) -> bool {
-        self.slots.as_ref().is_some_and(|it| it.frozen.contains(&it.map.slot(key)))
+        self.slots.as_ref().is_some_and(|slots| slots.frozen.contains(&slots.map.slot(key)))
     }
 
-    fn slots_mut(&mut self) -> &mut Slots {
+    fn slots_mut(&mut self) -> &mut ClusterSlots {
         self.slots.as_mut().expect("a cluster without a map takes part in no move")
     }
 
-    /// Only the first map says which slots a cluster serves. After that, only moves change them.
+    /// Installs a shard map. The first map determines which slots the cluster serves. Later maps do
+    /// not change the served slots; only moves do.
     fn set_map(&mut self, cluster: Cluster, map: &Arc<ShardMap>) {
-        let me = member_id(cluster);
-        let is_ours = |slot: &Slot| map.owner(*slot).is_some_and(|owner| owner.id == me);
-        let slots = self.slots.get_or_insert_with(|| Slots {
+        let own_id = to_cluster_name(cluster);
+        let is_ours = |slot: &Slot| map.owner(*slot).is_some_and(|owner| owner.id == own_id);
+        let slots = self.slots.get_or_insert_with(|| ClusterSlots {
             map: Arc::clone(map),
             has_other_clusters: true,
-            served: map.slots().all().filter(is_ours).collect(),
+            served: map.slot_bits().all_slots().filter(is_ours).collect(),
             frozen: BTreeSet::new(),
-            arriving_leases: BTreeSet::new(),
+            incoming_lease_ids: BTreeSet::new(),
         });
-        slots.has_other_clusters = map.members().iter().any(|member| member.id != me);
+        slots.has_other_clusters = map.members().iter().any(|member| member.id != own_id);
     }
 
     fn freeze(&mut self, moved: &mut MovedData) -> Result<(), Inconsistency> {
         self.slots_mut().frozen.extend(&moved.slots);
         let map = Arc::clone(&self.slots_mut().map);
         let is_moving = |key: &Bytes| moved.slots.contains(&map.slot(key));
-        let is_divided =
-            |it: &&Lease| it.keys.iter().any(|key| is_moving(key) != is_moving(&it.routing_key));
-        if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_divided) {
+        let is_partly_moving = |lease: &&Lease| {
+            lease.keys.iter().any(|key| is_moving(key) != is_moving(&lease.routing_key))
+        };
+        if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_partly_moving) {
             return Err(lease_error(format!("only a part of lease {id} with {keys:?} is frozen")));
         }
         moved.records = self.records.clone();
         moved.records.retain(|key, _| is_moving(key));
         moved.leases =
-            self.leases.values().filter(|it| is_moving(&it.routing_key)).cloned().collect();
+            self.leases.values().filter(|lease| is_moving(&lease.routing_key)).cloned().collect();
         moved.leases.sort_by_key(|lease| lease.id);
         Ok(())
     }
 
-    /// Removes the moved keys and leases without watch events, and increments the revision.
+    /// Removes the moved keys and leases, and increments the revision. Creates no watch events.
     fn release(&mut self, moved: &mut MovedData) {
-        let Slots { map, served, frozen, .. } = self.slots_mut();
+        let ClusterSlots { map, served, frozen, .. } = self.slots_mut();
         served.retain(|slot| !moved.slots.contains(slot));
         frozen.retain(|slot| !moved.slots.contains(slot));
         let map = Arc::clone(map);
         self.records.retain(|key, _| !moved.slots.contains(&map.slot(key)));
         self.leases.retain(|_, lease| !moved.slots.contains(&map.slot(&lease.routing_key)));
         self.revision += 1;
-        moved.revision = self.revision;
+        moved.source_revision = self.revision;
     }
 
-    /// Adds the moved keys, which keep their revisions. Each lease that a client created restarts
-    /// its TTL now. A lease with id 0 implements the TTL of one key, which restarted on arrival.
+    /// Adds the moved keys and leases to the destination. The keys keep their revisions, but every
+    /// TTL starts again. The TTL of a lease that a client created starts `now`. The TTL of a key's
+    /// hidden lease (id 0) counts from the time at which the destination received the key.
     fn activate(&mut self, moved: MovedData, now: Time) -> Result<(), Inconsistency> {
         self.slots_mut().served.extend(moved.slots);
-        self.slots_mut().arriving_leases.clear();
-        self.revision = self.revision.max(moved.revision) + 1;
+        self.slots_mut().incoming_lease_ids.clear();
+        self.revision = self.revision.max(moved.source_revision) + 1;
         self.records.extend(moved.records);
         for lease in moved.leases {
             let (id, routing_key) = (lease.id, &lease.routing_key);

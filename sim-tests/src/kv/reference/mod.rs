@@ -1,5 +1,8 @@
 //! A simple store, written independently of the real one. The white-box checker (`white_box.rs`)
-//! replays the log on this store and compares its answers with those that clients got.
+//! replays the log on this store and compares this store's answers with those that clients got.
+//!
+//! A slot is a group of keys that moves between clusters as a whole. Near the end of a move, the
+//! slot is frozen: its keys and leases can be read but not changed.
 
 mod clusters;
 
@@ -9,53 +12,56 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
-    Answer, Event, EventId, Expiry, LeaseAction, LeaseInfo, ListQuery, ListShape, Listed,
+    Answer, Event, EventId, Expiry, LeaseAction, LeaseInfo, ListQuery, ListResult, ListShape,
     OperationResult, Record, Request, TransactionResult,
 };
-use kv_service::store::command::{Command, Compare, Field, Keys, Operation, Relation, Test};
+use kv_service::store::command::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+};
 use kv_service::store::ownership::SetMap;
 use kv_service::store::{LIST_BYTES_MAX, LeaseCommand, LogCommand};
 use raft_core::types::Time;
 use twox_hash::XxHash64;
 
-use self::clusters::Slots;
-pub(super) use self::clusters::{Effect, References};
+use self::clusters::ClusterSlots;
+pub(super) use self::clusters::{Effect, ReferenceStores};
 use super::Inconsistency;
 use super::history::{self, LoggedCommand};
 
 /// The state of a cluster after an entry of its log.
-pub(super) struct Reference {
+pub(super) struct ReferenceStore {
     records: BTreeMap<Bytes, Record>,
     revision: u64,
     /// The leases, by internal number.
     leases: BTreeMap<u64, Lease>,
     /// The internal number of the newest lease.
     last_lease_number: u64,
-    /// The last lease id that the store chose for a client that did not ask for a specific id.
+    /// The last lease id that the store chose itself. It chooses the id if a client asks for id 0.
     last_lease_id: u64,
     /// `None` until the cluster has a shard map.
-    slots: Option<Slots>,
+    slots: Option<ClusterSlots>,
     /// All changes of keys.
     events: Vec<Event>,
 }
 
 /// A lease has both an internal number and an id. The store numbers all leases 1, 2, 3 and so on,
-/// and the leader's `LeaseCommand::End` lists these numbers. Clients see only the id.
+/// and the leader names expired leases by number (`LeaseCommand::End`). Clients see only the id.
 #[derive(Clone)]
 struct Lease {
-    /// The id that clients use. 0 if the lease only implements the TTL of a single key.
+    /// The id that clients use. A key that is written with a TTL gets a lease of its own, which
+    /// clients do not see. Such a lease has the id 0.
     id: u64,
     /// The key that determines the lease's slot. The lease moves with that slot.
     routing_key: Bytes,
     ttl: Duration,
     keys: BTreeSet<Bytes>,
-    /// A lower bound for when the lease's TTL last started.
+    /// The earliest time at which the real store can have granted or last renewed the lease.
     renewed_at: Time,
 }
 
-impl Default for Reference {
-    fn default() -> Reference {
-        Reference {
+impl Default for ReferenceStore {
+    fn default() -> ReferenceStore {
+        ReferenceStore {
             records: BTreeMap::new(),
             revision: 1,
             leases: BTreeMap::new(),
@@ -67,17 +73,17 @@ impl Default for Reference {
     }
 }
 
-impl Reference {
-    /// Applies an entry. Returns the answer if the entry comes from a client and is carried out.
-    /// Fails if the entry ends a lease too early.
+impl ReferenceStore {
+    /// Applies a log entry. Returns the answer if the entry is a client's command and the store
+    /// does not refuse it. Fails if the entry ends a lease too early.
     fn apply(
         &mut self,
         entry: &LoggedCommand,
         command: &LogCommand,
     ) -> Result<Option<Answer>, Inconsistency> {
-        let now = entry.applied.time;
+        let now = entry.first_applied_at.time;
         Ok(match command {
-            _ if !self.accepts(command, true) => None,
+            _ if !self.can_serve_command(command, true) => None,
             LogCommand::Transaction(command, _) if !self.has_required_leases(command) => None,
             LogCommand::Transaction(command, _) => Some(self.execute(command, now)),
             LogCommand::Lease(LeaseCommand::Grant { id, ttl_ms, key }) => {
@@ -90,8 +96,8 @@ impl Reference {
                     let deleted = self.end_leases(&[number]);
                     Answer::LeaseRevoked { deleted, revision: self.revision }
                 }),
-            LogCommand::Lease(LeaseCommand::End { term, numbers }) => {
-                let mut numbers = numbers.clone();
+            LogCommand::Lease(LeaseCommand::End { term, lease_numbers }) => {
+                let mut numbers = lease_numbers.clone();
                 numbers.retain(|number| *term == entry.term && !self.is_lease_frozen(*number));
                 self.check_lease_expiry(&numbers, entry)?;
                 self.end_leases(&numbers);
@@ -104,7 +110,7 @@ impl Reference {
                 None
             }
             LogCommand::WithRetryKey { .. } => {
-                unreachable!("`References` passes on the inner command")
+                unreachable!("`ReferenceStores` unwraps this command and applies the inner one")
             }
             LogCommand::Compact(_)
             | LogCommand::ForgetAnswers(_)
@@ -113,8 +119,8 @@ impl Reference {
         })
     }
 
-    /// Checks rule I15: a lease expires only after a whole TTL without a renewal. 90 % of the TTL
-    /// is accepted, because simulated clocks may run 10 % fast.
+    /// Checks invariant I15 for the leases that `entry` ends: a lease expires only after a whole
+    /// TTL without a renewal. 90 % of the TTL is accepted, because clocks may run 10 % fast.
     fn check_lease_expiry(
         &self,
         numbers: &[u64],
@@ -123,10 +129,10 @@ impl Reference {
         for Lease { id, ttl, keys, renewed_at, .. } in
             numbers.iter().filter_map(|it| self.leases.get(it))
         {
-            let (at, time) = (entry.at, entry.applied.time);
+            let (index, time) = (entry.log_index, entry.first_applied_at.time);
             if time < *renewed_at + *ttl * 9 / 10 {
                 let what = format!(
-                    "entry {at} ended lease {id} with the keys {keys:?} at {time}, but it was \
+                    "entry {index} ended lease {id} with the keys {keys:?} at {time}, but it was \
                      renewed at {renewed_at} and has a TTL of {ttl:?}"
                 );
                 return Err(Inconsistency { checker: "I15 (leases)", what, operations: vec![] });
@@ -135,7 +141,8 @@ impl Reference {
         Ok(())
     }
 
-    /// Whether every lease that the transaction would attach a key to exists, and is not frozen.
+    /// A transaction can attach keys to leases. Returns whether each of these leases exists and is
+    /// not frozen.
     fn has_required_leases(&self, command: &Command) -> bool {
         command.then.iter().chain(&command.otherwise).all(|operation| match operation {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
@@ -150,20 +157,21 @@ impl Reference {
         self.leases.iter().find(|(_, lease)| id != 0 && lease.id == id).map(|(number, _)| *number)
     }
 
-    /// Grants a lease with the id `wanted`, or with a new id if `wanted` is 0. Returns `None` if
-    /// `wanted` is in use.
+    /// Grants a lease with the id `requested_id`, or with a new id if `requested_id` is 0. Returns
+    /// `None` if `requested_id` is in use.
     fn grant(
         &mut self,
-        wanted: u64,
+        requested_id: u64,
         routing_key: &Bytes,
         ttl_ms: u64,
         now: Time,
     ) -> Option<Answer> {
-        let is_arriving = self.slots.iter().any(|slots| slots.arriving_leases.contains(&wanted));
-        if self.lease_number(wanted).is_some() || is_arriving {
+        let is_id_incoming =
+            self.slots.iter().any(|slots| slots.incoming_lease_ids.contains(&requested_id));
+        if self.lease_number(requested_id).is_some() || is_id_incoming {
             return None;
         }
-        let mut id = wanted;
+        let mut id = requested_id;
         if id == 0 {
             id = self.last_lease_id + 1;
             while self.lease_number(id).is_some() {
@@ -190,8 +198,8 @@ impl Reference {
         self.last_lease_number
     }
 
-    /// Removes a key from its lease. A lease with id 0 exists only for that key, so it ends.
-    fn detach(&mut self, key: &Bytes) {
+    /// Removes a key from its lease. If the lease exists only for that key (id 0), the lease ends.
+    fn detach_from_lease(&mut self, key: &Bytes) {
         for lease in self.leases.values_mut() {
             lease.keys.remove(key);
         }
@@ -213,14 +221,14 @@ impl Reference {
     }
 
     fn execute(&mut self, command: &Command, now: Time) -> Answer {
-        let (next, mut operations) = (self.revision + 1, Vec::new());
+        let (next_revision, mut results) = (self.revision + 1, Vec::new());
         let succeeded = command.compares.iter().all(|compare| self.compare_holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
             let result = match operation {
-                Operation::Put { key, value } => self.put(key, value, next),
+                Operation::Put { key, value } => self.put(key, value, next_revision),
                 Operation::Delete(keys) => {
                     let keys: Vec<Bytes> = self.records_of(keys).map(|it| it.0.clone()).collect();
-                    keys.iter().for_each(|key| self.delete(key, next));
+                    keys.iter().for_each(|key| self.delete(key, next_revision));
                     OperationResult::Deleted { deleted: keys.len() as u64 }
                 }
                 Operation::Get(key) => OperationResult::Got(self.records.get(key).cloned()),
@@ -229,21 +237,27 @@ impl Reference {
                     let found = self.records.contains_key(key);
                     if found {
                         self.set_expiry(key, *expiry, now);
-                        self.set_lease_id(key, *expiry, next);
+                        self.set_lease_id(key, *expiry, next_revision);
                     }
                     OperationResult::ExpirySet { found }
                 }
-                Operation::Transaction(_) | Operation::Query(_) | Operation::Rewrite { .. } => {
+                Operation::Transaction(_)
+                | Operation::Query(_)
+                | Operation::PutKeepingExpiry { .. } => {
                     unreachable!("no simulated client sends this")
                 }
             };
-            operations.push(result);
+            results.push(result);
         }
-        Answer::Transaction(TransactionResult { succeeded, revision: self.revision, operations })
+        Answer::Transaction(TransactionResult {
+            succeeded,
+            revision: self.revision,
+            operations: results,
+        })
     }
 
     fn put(&mut self, key: &Bytes, value: &Bytes, revision: u64) -> OperationResult {
-        self.detach(key);
+        self.detach_from_lease(key);
         self.revision = revision;
         let previous = self.records.get(key).cloned();
         let record = Record {
@@ -261,14 +275,14 @@ impl Reference {
 
     /// Deletes a key that exists.
     fn delete(&mut self, key: &Bytes, revision: u64) {
-        self.detach(key);
+        self.detach_from_lease(key);
         self.revision = revision;
         let previous = self.records.remove(key);
         self.add_event(key, previous);
     }
 
     fn set_expiry(&mut self, key: &Bytes, expiry: Expiry, now: Time) {
-        self.detach(key);
+        self.detach_from_lease(key);
         let number = match expiry {
             Expiry::Never => return,
             Expiry::After { ttl_ms } => Some(self.add_lease(0, key, ttl_ms, now)),
@@ -282,8 +296,8 @@ impl Reference {
     /// stores the id in the `Event` for that put.
     fn set_lease_id(&mut self, key: &Bytes, expiry: Expiry, revision: u64) {
         let event = self.events.last_mut().filter(|it| it.id.revision == revision && it.key == key);
-        let written = event.and_then(|event| event.record.as_mut());
-        for record in self.records.get_mut(key).into_iter().chain(written) {
+        let event_record = event.and_then(|event| event.record.as_mut());
+        for record in self.records.get_mut(key).into_iter().chain(event_record) {
             record.lease = if let Expiry::WithLease { id } = expiry { id } else { 0 };
         }
     }
@@ -300,9 +314,9 @@ impl Reference {
     }
 
     fn compare_holds(&self, compare: &Compare) -> bool {
-        let test = |key: Option<&Bytes>| {
+        let holds_for_key = |key: Option<&Bytes>| {
             let record = key.and_then(|key| self.records.get(key));
-            let lease = || {
+            let lease_id = || {
                 let has_key = |lease: &&Lease| key.is_some_and(|key| lease.keys.contains(key));
                 self.leases.values().find(has_key).map_or(0, |lease| lease.id)
             };
@@ -312,36 +326,38 @@ impl Reference {
                 Relation::Greater => order.is_gt(),
                 Relation::Less => order.is_lt(),
             };
-            match &compare.test {
-                Test::Number(field, relation, wanted) => {
+            match &compare.predicate {
+                Predicate::Number(field, relation, operand) => {
                     let number = record.map_or(0, |record| match field {
-                        Field::Version => record.version,
-                        Field::CreateRevision => record.create_revision,
-                        Field::ModRevision => record.mod_revision,
-                        Field::Lease => lease(),
+                        RecordField::Version => record.version,
+                        RecordField::CreateRevision => record.create_revision,
+                        RecordField::ModRevision => record.mod_revision,
+                        RecordField::Lease => lease_id(),
                     });
-                    relation_holds(*relation, number.cmp(wanted))
+                    relation_holds(*relation, number.cmp(operand))
                 }
-                Test::Value(relation, wanted) => {
-                    record.is_some_and(|it| relation_holds(*relation, it.value.cmp(wanted)))
+                Predicate::Value(relation, operand) => {
+                    record.is_some_and(|it| relation_holds(*relation, it.value.cmp(operand)))
                 }
-                Test::RevisionAmong(all) => record.is_some_and(|it| all.contains(&it.mod_revision)),
-                Test::RevisionNotAmong(all) => {
-                    record.is_none_or(|it| !all.contains(&it.mod_revision))
+                Predicate::RevisionAmong(revisions) => {
+                    record.is_some_and(|it| revisions.contains(&it.mod_revision))
+                }
+                Predicate::RevisionNotAmong(revisions) => {
+                    record.is_none_or(|it| !revisions.contains(&it.mod_revision))
                 }
             }
         };
         let mut keys = self.records_of(&compare.keys).map(|(key, _)| key).peekable();
         match keys.peek() {
-            None => test(None),
-            Some(_) => keys.all(|key| test(Some(key))),
+            None => holds_for_key(None),
+            Some(_) => keys.all(|key| holds_for_key(Some(key))),
         }
     }
 
     /// The correct answer to a read of this state; `None` if the cluster does not serve its keys.
-    /// `given` is the answer that the client actually got. A lease's remaining TTL is copied from
-    /// `given`, because only the leader knows that value.
-    pub fn read(&mut self, read: &history::Operation, given: &Answer) -> Option<Answer> {
+    /// `actual_answer` is the answer that the client actually got. A lease's remaining TTL is
+    /// copied from `actual_answer`, because only the leader knows that value.
+    pub fn read(&mut self, read: &history::Operation, actual_answer: &Answer) -> Option<Answer> {
         if read.request.key().is_some_and(|key| !self.serves(key)) {
             return None;
         }
@@ -350,24 +366,26 @@ impl Reference {
                 Answer::Got { record: self.records.get(key).cloned(), revision: self.revision }
             }
             Request::List { query, .. } => {
-                Answer::Listed(Listed { slots_digest: self.slots_digest(), ..self.list(query) })
+                Answer::Listed(ListResult { slots_digest: self.slots_digest(), ..self.list(query) })
             }
             Request::Transaction { command, .. } => {
                 let command = Command::decode(command).expect("an answered command is valid");
-                if !self.accepts(&LogCommand::Transaction(command.clone(), 0), false) {
+                if !self.can_serve_command(&LogCommand::Transaction(command.clone(), 0), false) {
                     return None;
                 }
                 // The command runs on a copy, so that it has no effect even if it writes.
-                let Reference { records, leases, .. } = self;
+                let ReferenceStore { records, leases, .. } = self;
                 let (records, leases, events) = (records.clone(), leases.clone(), Vec::new());
-                let mut copy = Reference { records, leases, slots: None, events, ..*self };
+                let mut copy = ReferenceStore { records, leases, slots: None, events, ..*self };
                 copy.execute(&command, Time::default())
             }
             Request::Lease { action: LeaseAction::List { after }, .. } => {
                 let ids: BTreeSet<u64> = self.leases.values().map(|lease| lease.id).collect();
                 Answer::Leases(ids.into_iter().filter(|id| after.max(&0) < id).collect())
             }
-            Request::Lease { action, .. } => self.read_lease(action, read.begin.time, given),
+            Request::Lease { action, .. } => {
+                self.renew_or_show_lease(action, read.begin.time, actual_answer)
+            }
             Request::Put { .. }
             | Request::Delete { .. }
             | Request::SetMap { .. }
@@ -378,8 +396,14 @@ impl Reference {
         })
     }
 
-    /// Renews or shows a lease. A renewal counts from `begin`, when the client sent the request.
-    fn read_lease(&mut self, action: &LeaseAction, begin: Time, given: &Answer) -> Answer {
+    /// Renews or shows a lease. A renewal counts from the time when the client sent the request,
+    /// because the real store cannot have renewed the lease earlier.
+    fn renew_or_show_lease(
+        &mut self,
+        action: &LeaseAction,
+        sent_at: Time,
+        actual_answer: &Answer,
+    ) -> Answer {
         let (LeaseAction::Renew { id } | LeaseAction::Show { id }) = action else {
             unreachable!("the request is not a read")
         };
@@ -388,10 +412,10 @@ impl Reference {
             return Answer::Leases(Vec::new());
         };
         if matches!(action, LeaseAction::Renew { .. }) {
-            lease.renewed_at = lease.renewed_at.max(begin);
+            lease.renewed_at = lease.renewed_at.max(sent_at);
         }
         let ttl_ms = lease.ttl.as_millis() as u64;
-        let left_ms = match given {
+        let left_ms = match actual_answer {
             Answer::Lease(LeaseInfo { left_ms: Some(left), .. }) => *left.min(&ttl_ms),
             _ => ttl_ms,
         };
@@ -400,11 +424,11 @@ impl Reference {
         Answer::Lease(LeaseInfo { id: *id, ttl_ms, left_ms, keys, key_count })
     }
 
-    fn list(&self, query: &ListQuery) -> Listed {
-        let mut listed =
-            Listed { shape: query.shape, revision: self.revision, ..Listed::default() };
-        let mut bytes = 0;
-        let range = Keys::Range(query.range.clone());
+    fn list(&self, query: &ListQuery) -> ListResult {
+        let mut page =
+            ListResult { shape: query.shape, revision: self.revision, ..ListResult::default() };
+        let mut value_bytes = 0;
+        let range = KeyOrRange::Range(query.range.clone());
         let mut records: Vec<_> = self.records_of(&range).collect();
         if query.reverse {
             records.reverse();
@@ -412,7 +436,7 @@ impl Reference {
         for (key, record) in records {
             // A count query ignores paging, and counts the whole range.
             if query.shape == ListShape::Count {
-                listed.count += 1;
+                page.count += 1;
                 continue;
             }
             let is_on_earlier_page =
@@ -424,25 +448,28 @@ impl Reference {
                 ListShape::Items => record.value.clone(),
                 ListShape::Keys | ListShape::Count => Bytes::new(),
             };
-            bytes += value.len();
-            let is_full = listed.count == u64::from(query.limit)
-                || (0 < listed.count && LIST_BYTES_MAX < bytes);
+            value_bytes += value.len();
+            let is_full = page.count == u64::from(query.limit)
+                || (0 < page.count && LIST_BYTES_MAX < value_bytes);
             if is_full {
-                listed.next = listed.items.last().map(|(key, _)| key.clone());
+                page.next = page.items.last().map(|(key, _)| key.clone());
                 break;
             }
-            listed.items.push((key.clone(), Record { value, ..record.clone() }));
-            listed.count += 1;
+            page.items.push((key.clone(), Record { value, ..record.clone() }));
+            page.count += 1;
         }
-        listed
+        page
     }
 
     /// The existing records among `keys`, in key order.
-    fn records_of<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = (&'a Bytes, &'a Record)> {
-        let (Keys::One(first) | Keys::Range(KeyRange { start: first, .. })) = keys;
+    fn records_of<'a>(
+        &'a self,
+        keys: &'a KeyOrRange,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Record)> {
+        let (KeyOrRange::One(first) | KeyOrRange::Range(KeyRange { start: first, .. })) = keys;
         self.records.range::<Bytes, _>(first..).take_while(move |(key, _)| match keys {
-            Keys::One(one) => one == *key,
-            Keys::Range(range) => range.end.is_empty() || **key < range.end,
+            KeyOrRange::One(single_key) => single_key == *key,
+            KeyOrRange::Range(range) => range.end.is_empty() || **key < range.end,
         })
     }
 }

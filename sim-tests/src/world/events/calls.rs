@@ -1,5 +1,6 @@
-//! Requests inside the nodes. For each request, the application's own [`Call`] decides on the next
-//! step. This module carries the step out and gives the result to the call.
+//! Simulates how the nodes process requests. Each request in progress is a [`Call`]: a state
+//! machine of the application that decides on the next step, such as proposing or forwarding. This
+//! module carries the step out and gives the result to the call.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use raft_core::replica::Input;
 use raft_core::types::{Index, NodeId, ProposalId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
-use crate::observers::marks::{Mark, Marks};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::observers::trace::TraceEvent;
 use crate::plan::Machine;
 use crate::world::World;
@@ -18,8 +19,9 @@ use crate::world::client::Response;
 use crate::world::packet::Packet;
 use crate::world::queue::{Event, ProcessEvent};
 
-/// How long new reads are collected into a batch while earlier reads are still waiting for their
-/// round of heartbeats. This equals the daemon's shortest batch window.
+/// A leader confirms reads with a round of heartbeats. While such a round is in progress, a new
+/// read waits this long, so that several reads can share the next round. The value equals the
+/// shortest such wait in the real server.
 const READ_BATCH_WINDOW: Duration = Duration::from_millis(1);
 
 impl<A: App> World<A> {
@@ -32,108 +34,123 @@ impl<A: App> World<A> {
         hops: u8,
         caller: Caller,
     ) {
-        self.last_call.0 += 1;
-        let id = self.last_call;
+        self.last_call_id.0 += 1;
+        let id = self.last_call_id;
         // With several clusters, every second client follows redirects. For the other clients, the
         // node forwards the request.
         let follows_redirects = 1 < self.plan.clusters
             && matches!(caller, Caller::Client(client, _) if client % 2 == 1);
         let call = A::Call::new(request, deadline, hops, follows_redirects);
-        let stage = CallStage::InReplica;
-        let at = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
-        let applied_before = self.applied_index(machine);
-        let active = ActiveCall { machine, call, caller, deadline, stage, at, applied_before };
+        let stage = CallStage::WaitingForReplica;
+        let log_index = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
+        let applied_at_arrival = self.applied_index(machine);
+        let active =
+            ActiveCall { machine, call, caller, deadline, stage, log_index, applied_at_arrival };
         self.calls.insert(id, Box::new(active));
         self.step_call(id, CallInput::Begin, None);
     }
 
-    /// Gives a call the result of its last step, and carries out the next step. If another node has
-    /// answered the forwarded request, `at` is the log index that came with the answer.
-    pub(super) fn step_call(&mut self, id: CallId, input: CallInput<A>, at: Option<LogIndex>) {
+    /// Gives a call the result of its last step, and carries out the next step. `log_index` is set
+    /// if `input` is another node's answer to a forwarded request. It is the log index at which
+    /// the request took effect on that node.
+    pub(super) fn step_call(
+        &mut self,
+        id: CallId,
+        input: CallInput<A>,
+        log_index: Option<LogIndex>,
+    ) {
         let Some(active) = self.calls.get_mut(&id) else {
+            // The id may instead belong to a step of a task (background work; see `tasks.rs`).
             return self.record_task_result(id, input);
         };
         let machine = active.machine;
         let host = &mut self.hosts[machine];
-        let (local, me) = (host.clock.read(self.now), host.id);
+        let (local_time, node_id) = (host.clock.read(self.now), host.id);
         let Some(running) = host.running_mut() else { return };
-        if let Some(at) = at {
-            active.at = at;
+        if let Some(log_index) = log_index {
+            active.log_index = log_index;
         }
-        // Set the cluster along with the index: an earlier, forwarded attempt might have left
-        // another cluster's log index in `active.at`.
+        // `active.log_index` names a cluster and an index in that cluster's log. Always set both,
+        // because an earlier attempt may have been forwarded and stored another cluster there.
         let in_own_log = |index| LogIndex { cluster: self.plan.cluster_of(machine), index };
         match &input {
-            CallInput::Proposed(Outcome::Applied { at, .. }) => active.at = in_own_log(at.index),
+            CallInput::Proposed(Outcome::Applied { at, .. }) => {
+                active.log_index = in_own_log(at.index)
+            }
             input => record_input_coverage(&mut self.marks, input),
         }
-        let view = running.view(me);
+        let view = running.view(node_id);
         let is_after_barrier = matches!(input, CallInput::ReadBarrier(_));
         let has_waited_for_move = active.call.has_waited_for_move();
-        match active.call.step(local, &view, running.replica.state().inner(), input) {
+        match active.call.step(local_time, &view, running.replica.state().inner(), input) {
             CallStep::Propose(command) => {
-                active.stage = CallStage::InReplica;
-                let proposal = ProposalId(running.next_id());
-                running.proposals.insert(proposal, id);
+                active.stage = CallStage::WaitingForReplica;
+                let proposal_id = ProposalId(running.next_request_id());
+                running.proposals.insert(proposal_id, id);
                 let deadline = active.deadline;
                 running.inbox.requests.push_back(Input::Propose {
-                    id: proposal,
+                    id: proposal_id,
                     command,
                     deadline,
                 });
-                self.request_pass(machine);
+                self.wake_raft_thread(machine);
             }
             CallStep::ReadBarrier => {
-                active.stage = CallStage::InReplica;
-                let read = ReadId(running.next_id());
-                running.reads.insert(read, id);
+                active.stage = CallStage::WaitingForReplica;
+                let read_id = ReadId(running.next_request_id());
+                running.reads.insert(read_id, id);
                 running
                     .inbox
                     .requests
-                    .push_back(Input::Read { id: read, deadline: active.deadline });
+                    .push_back(Input::Read { id: read_id, deadline: active.deadline });
                 if running.replica.raft().is_confirming_reads() {
-                    self.schedule_after(machine, READ_BATCH_WINDOW, ProcessEvent::RaftPass);
+                    self.schedule_for_process(machine, READ_BATCH_WINDOW, ProcessEvent::RaftPass);
                 } else {
-                    self.request_pass(machine);
+                    self.wake_raft_thread(machine);
                 }
             }
             CallStep::Read => {
-                if is_after_barrier && view.leader != Some(me) {
-                    self.marks.hit(Mark::FollowerRead);
+                if is_after_barrier && view.leader != Some(node_id) {
+                    self.marks.hit(CoverageMark::FollowerRead);
                 }
-                active.at = in_own_log(running.replica.applied());
-                match active.call.read(local, running.replica.state().inner()) {
+                active.log_index = in_own_log(running.replica.applied());
+                match active.call.read(local_time, running.replica.state().inner()) {
                     Some(answer) => self.end_call(id, answer),
                     None => self.step_call(id, CallInput::WrongCluster, None),
                 }
             }
             CallStep::Forward { to, hops } => {
-                self.marks.hit(if hops < 2 { Mark::Forwarded } else { Mark::ForwardedTwice });
+                self.marks.hit(if hops < 2 {
+                    CoverageMark::RequestForwarded
+                } else {
+                    CoverageMark::ForwardedTwice
+                });
                 self.forward(id, self.machine_of_node(to), Some(to), hops);
             }
             CallStep::ForwardToCluster { urls, hops } => {
-                self.marks.hit(Mark::ForwardedToCluster);
-                let receiver = self.machine_of_url(&urls);
+                self.marks.hit(CoverageMark::ForwardedToCluster);
+                let receiver = self.pick_machine_from_urls(&urls);
                 self.forward(id, receiver, None, hops);
             }
-            CallStep::WaitForLeader { until } => {
-                self.marks.hit(Mark::WaitedForLeader);
+            CallStep::WaitToRetry { until } => {
+                self.marks.hit(CoverageMark::WaitedForLeader);
                 running.waiting_for_leader.push((id, view.leader));
                 let until = host.clock.world_time(until).max(self.now);
                 active.stage = CallStage::WaitingForLeader(until);
                 self.queue.push(until, Event::CallTimeout(id));
                 if !has_waited_for_move && active.call.has_waited_for_move() {
-                    let (request, since) = (&active.call.request().clone(), active.applied_before);
-                    self.marks.hit(Mark::RequestHeld);
-                    self.emit(TraceEvent::Held { machine, request, since });
+                    let (request, applied_at_arrival) =
+                        (&active.call.request().clone(), active.applied_at_arrival);
+                    self.marks.hit(CoverageMark::RequestWaitedForMove);
+                    self.emit(TraceEvent::RequestHeld { machine, request, applied_at_arrival });
                 }
             }
             CallStep::End(answer) => self.end_call(id, answer),
         }
     }
 
-    /// Handles the end of a wait or a deadline, unless the call has moved on since the timer was
-    /// set.
+    /// Ends a call's wait for a leader, or for the answer to a forwarded request. Does nothing if
+    /// the call has moved on since the timer was set.
     pub(in crate::world) fn on_call_timeout(&mut self, id: CallId) {
         let Some(active) = self.calls.get(&id) else { return };
         match active.stage {
@@ -152,53 +169,66 @@ impl<A: App> World<A> {
 
     fn end_call(&mut self, id: CallId, answer: A::Answer) {
         let active = self.calls.remove(&id).expect("the call was active");
-        let ActiveCall { machine, caller, at, .. } = *active;
+        let ActiveCall { machine, caller, log_index, .. } = *active;
         match caller {
             Caller::Client(client, op) => {
-                self.respond(client, op, machine, Response::Answer(answer, at));
+                self.respond(client, op, machine, Response::Answer(answer, log_index));
             }
             Caller::Node(origin, call) => {
-                let response = Response::Answer(A::reencode_answer(answer), at);
+                let response = Response::Answer(A::reencode_answer(answer), log_index);
                 let packet = Packet::ForwardResponse { call, response: Box::new(response) };
                 if !self.send_reliably(machine, origin, packet) {
                     self.on_forward_lost(origin, call, machine);
                 }
             }
-            Caller::Operator(cluster) => self.on_operator_answer(cluster, &answer),
-            Caller::Task(step) => self.record_task_result(step, CallInput::Forwarded(answer)),
+            Caller::Operator(cluster) => self.on_first_shard_map_answer(cluster, &answer),
+            Caller::Task(step_id) => self.record_task_result(step_id, CallInput::Forwarded(answer)),
         }
     }
 
-    /// Forwards the request of a call to machine `to`. If `node` is set, only that node may serve
-    /// the request.
-    fn forward(&mut self, id: CallId, to: Option<Machine>, node: Option<NodeId>, hops: u8) {
+    /// Forwards the request of a call to machine `to`. If `expected_node` is set, only that node
+    /// may serve the request.
+    fn forward(
+        &mut self,
+        id: CallId,
+        to: Option<Machine>,
+        expected_node: Option<NodeId>,
+        hops: u8,
+    ) {
         let Some(to) = to else {
             return self.step_call(id, CallInput::NothingSent, None);
         };
         let Some(active) = self.calls.get_mut(&id) else { return };
         let (from, request) = (active.machine, active.call.request().clone());
         let clock = self.hosts[from].clock;
-        let until = clock.world_time(active.deadline);
-        active.stage = CallStage::Forwarded(until);
+        let world_deadline = clock.world_time(active.deadline);
+        active.stage = CallStage::Forwarded(world_deadline);
         let timeout = active.deadline.since(clock.read(self.now));
-        self.queue.push(until, Event::CallTimeout(id));
+        self.queue.push(world_deadline, Event::CallTimeout(id));
         let request = A::reencode_request(request);
-        let packet =
-            Packet::Forward { call: id, from, to, node, request: Box::new(request), hops, timeout };
+        let packet = Packet::Forward {
+            call: id,
+            from,
+            to,
+            leader: expected_node,
+            request: Box::new(request),
+            hops,
+            timeout,
+        };
         if !self.send_reliably(from, to, packet) {
             self.on_forward_lost(from, id, to);
         }
     }
 
-    /// Handles a broken connection after `origin` forwarded a request to `target`. If packets from
-    /// `target` still reach `origin`, `origin` notices the break. Otherwise it waits until the
-    /// deadline.
+    /// Handles a connection that broke after `origin` forwarded a request to `target`. `origin`
+    /// notices the break only if packets from `target` still reach it. Otherwise the call waits
+    /// until its deadline.
     pub(super) fn on_forward_lost(&mut self, origin: Machine, call: CallId, target: Machine) {
-        if self.network.is_open(target, origin) {
-            let after =
+        if self.network.is_link_up(target, origin) {
+            let delay =
                 self.rng.uniform_duration(Duration::from_millis(1), Duration::from_millis(200));
             let response = Response::ConnectionBroken;
-            self.send_packet(after, Packet::ForwardResponse { call, response: Box::new(response) });
+            self.send_packet(delay, Packet::ForwardResponse { call, response: Box::new(response) });
         }
     }
 
@@ -207,12 +237,12 @@ impl<A: App> World<A> {
         call: CallId,
         from: Machine,
         to: Machine,
-        node: Option<NodeId>,
+        expected_node: Option<NodeId>,
         request: A::Request,
         (hops, timeout): (u8, Duration),
     ) {
         let host = &self.hosts[to];
-        if host.running().is_none() || node.is_some_and(|node| host.id != node) {
+        if host.running().is_none() || expected_node.is_some_and(|node| host.id != node) {
             // The intended node is not running here. The sender sees either a refused connection
             // (nothing was sent), or an open connection that broke after the request was sent.
             let response = match self.rng.coin() {
@@ -238,23 +268,23 @@ impl<A: App> World<A> {
             return;
         }
         match response {
-            Response::Answer(answer, at) => {
-                self.step_call(call, CallInput::Forwarded(answer), Some(at));
+            Response::Answer(answer, log_index) => {
+                self.step_call(call, CallInput::Forwarded(answer), Some(log_index));
             }
             Response::ConnectionBroken => self.step_call(call, CallInput::ConnectionBroken, None),
             Response::ConnectionRefused => self.step_call(call, CallInput::NothingSent, None),
         }
     }
 
-    /// Ends the calls of a process that has ended, and notifies their callers.
+    /// Drops the calls of a machine whose process has ended, and notifies their callers.
     pub(super) fn drop_calls(&mut self, machine: Machine) {
         let mut callers = Vec::new();
         self.calls.retain(|_, active| {
-            let stays = active.machine != machine;
-            if !stays {
+            let is_on_other_machine = active.machine != machine;
+            if !is_on_other_machine {
                 callers.push(active.caller);
             }
-            stays
+            is_on_other_machine
         });
         for caller in callers {
             match caller {
@@ -269,19 +299,22 @@ impl<A: App> World<A> {
     }
 }
 
-/// Records the coverage mark (a rare situation that some run must reach) for this input, if any.
-fn record_input_coverage<A: App>(marks: &mut Marks, input: &CallInput<A>) {
+/// Records the coverage mark that belongs to this input, if any. A mark stands for a rare situation
+/// that at least one simulation run must reach.
+fn record_input_coverage<A: App>(marks: &mut CoverageMarks, input: &CallInput<A>) {
     let mark = match input {
-        CallInput::Proposed(Outcome::NotApplied) => Mark::ProposalDisplaced,
+        CallInput::Proposed(Outcome::NotApplied) => CoverageMark::ProposalDisplaced,
         CallInput::Proposed(Outcome::Unknown(UnknownCause::CoveredBySnapshot)) => {
-            Mark::ProposalCoveredBySnapshot
+            CoverageMark::ProposalCoveredBySnapshot
         }
         CallInput::Proposed(Outcome::Unknown(UnknownCause::Deadline))
-        | CallInput::DeadlinePassed => Mark::DeadlinePassed,
-        CallInput::Proposed(Outcome::Refused(ProposalRefusal::NoSpace)) => Mark::RefusedNoSpace,
+        | CallInput::DeadlinePassed => CoverageMark::DeadlinePassed,
+        CallInput::Proposed(Outcome::Refused(ProposalRefusal::NoSpace)) => {
+            CoverageMark::RefusedNoSpace
+        }
         CallInput::Proposed(Outcome::Refused(ProposalRefusal::Busy))
-        | CallInput::ReadBarrier(Err(ReadRefusal::Busy)) => Mark::RefusedBusy,
-        CallInput::ConnectionBroken => Mark::ForwardBroken,
+        | CallInput::ReadBarrier(Err(ReadRefusal::Busy)) => CoverageMark::RefusedBusy,
+        CallInput::ConnectionBroken => CoverageMark::ForwardBroken,
         _ => return,
     };
     marks.hit(mark);

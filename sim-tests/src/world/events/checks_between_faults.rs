@@ -1,33 +1,35 @@
 //! Checks that a cluster recovers between faults. After a long enough calm period (a period without
 //! faults), all nodes must have followed the same leader at some point, and each lagging node must
 //! have made progress. Clients keep writing, so a node need not catch up completely.
-//! `final_checks.rs` checks for a complete catch-up after the fault phase.
+//!
+//! These checks run during the *fault phase*, the part of a run in which faults are injected. After
+//! that phase, `final_checks.rs` checks that the nodes catch up completely.
 
 use std::time::Duration;
 
 use raft_core::types::{Index, Time};
 
 use crate::app::App;
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{Cluster, Fault, Machine, MachineSet};
 use crate::rules::Rule;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};
 
 /// How long a cluster may take to recover, as a multiple of the maximum election timeout.
-const RECOVERY_TIMEOUTS_MAX: u32 = 10;
+const RECOVERY_ELECTION_TIMEOUTS: u32 = 10;
 
 /// An ongoing period in which nothing has been wrong with a cluster.
 pub(in crate::world) struct CalmPeriod {
     since: Time,
     /// How many faults had been injected when the period began.
-    faults: u64,
-    /// Whether all members followed one leader at some check during the period.
+    fault_count_at_start: u64,
+    /// Whether at least one check during the period found that all members follow the same leader.
     had_leader: bool,
     /// The commit index of the cluster when the period began.
-    committed: Index,
+    committed_at_start: Index,
     /// The applied index of each node when the period began.
-    applied: Vec<(Machine, Index)>,
+    applied_at_start: Vec<(Machine, Index)>,
     /// The machines of the members.
     members: MachineSet,
 }
@@ -41,27 +43,29 @@ impl<A: App> World<A> {
         }
         let election_timeout_max = self.plan.settings.election_timeout_min * 2;
         let time_limit =
-            election_timeout_max * RECOVERY_TIMEOUTS_MAX + self.plan.disk.sync_max * 20;
+            election_timeout_max * RECOVERY_ELECTION_TIMEOUTS + self.plan.disk.sync_max * 20;
         for cluster in self.plan.clusters() {
-            let number = usize::from(cluster.0);
-            let before = self.calm[number].take();
+            let cluster_index = usize::from(cluster.0);
+            let previous_period = self.calm_periods[cluster_index].take();
             let Some(members) = self.settled_members(cluster) else { continue };
-            let before =
-                before.filter(|it| it.faults == self.counts.faults && it.members == members);
-            if !self.is_calm(members, before.as_ref().map_or(self.now, |calm| calm.since)) {
+            let ongoing_period = previous_period.filter(|it| {
+                it.fault_count_at_start == self.counts.faults && it.members == members
+            });
+            if !self.is_calm(members, ongoing_period.as_ref().map_or(self.now, |calm| calm.since)) {
                 continue;
             }
-            let mut calm = before.unwrap_or_else(|| self.new_calm_period(cluster, members));
-            calm.had_leader |= self.have_common_leader(members);
-            if calm.since + time_limit <= self.now {
-                self.marks.hit(Mark::CheckedBetweenFaults);
-                if let Some(what) = self.remaining_problem(&calm) {
-                    let what = format!("{what} {time_limit:?} after the last fault ended");
-                    return self.break_rule(Rule::Liveness, what);
+            let mut period =
+                ongoing_period.unwrap_or_else(|| self.new_calm_period(cluster, members));
+            period.had_leader |= self.have_common_leader(members);
+            if period.since + time_limit <= self.now {
+                self.marks.hit(CoverageMark::LivenessCheckedBetweenFaults);
+                if let Some(problem) = self.remaining_problem(&period) {
+                    let message = format!("{problem} {time_limit:?} after the last fault ended");
+                    return self.record_violation(Rule::Liveness, message);
                 }
-                calm = self.new_calm_period(cluster, members);
+                period = self.new_calm_period(cluster, members);
             }
-            self.calm[number] = Some(calm);
+            self.calm_periods[cluster_index] = Some(period);
         }
         self.schedule(election_timeout_max, Event::CheckBetweenFaults);
     }
@@ -73,9 +77,9 @@ impl<A: App> World<A> {
         if memberships.is_empty() {
             return Some(self.plan.initial_members_of(cluster).collect());
         }
-        let membership = memberships.only()?;
+        let membership = memberships.only_possible_membership()?;
         let is_settled = !memberships.are_changing()
-            && membership.members().all(|(node, _)| !self.is_lost(node));
+            && membership.members().all(|(node, _)| !self.is_data_lost(node));
         let members = membership.members().filter_map(|(node, _)| self.machine_of_node(node));
         is_settled.then(|| members.collect())
     }
@@ -84,21 +88,22 @@ impl<A: App> World<A> {
     /// running without a restart from time `since` on.
     fn is_calm(&self, members: MachineSet, since: Time) -> bool {
         let mut faults = self.plan.faults.iter().zip(&self.active_faults);
-        let is_waiting =
+        let waits_for_trigger =
             |fault: &Fault| matches!(fault, Fault::Triggered { .. } | Fault::DuringMove { .. });
-        let has_fault = faults.any(|(fault, on)| on.is_some() && !is_waiting(&fault.what));
-        // A disk call that began during a slow-disk fault stays slow after the fault has ended. A
-        // normal call ends by the time computed here, so a disk that is busy for longer still has a
-        // slow call.
+        let has_fault =
+            faults.any(|(fault, active_on)| active_on.is_some() && !waits_for_trigger(&fault.what));
+        // A slow-disk fault can have an effect after its end, because a disk call that began during
+        // the fault stays slow. Calls of normal speed finish by `normal_calls_end_at`. If a disk is
+        // busy for longer, it is still working on a slow call, and the cluster is not calm yet.
         let normal_calls_end_at =
             self.now + self.plan.disk.sync_max * 2 + Duration::from_millis(10);
         !has_fault
             && members.iter().all(|machine| {
                 let host = &self.hosts[machine];
-                let is_healthy = !host.damaged
+                let is_healthy = !host.is_disk_damaged
                     && host.paused_until <= self.now
                     && host.disk_busy_until <= normal_calls_end_at;
-                is_healthy && host.running().is_some_and(|running| running.started <= since)
+                is_healthy && host.running().is_some_and(|running| running.started_at <= since)
             })
     }
 
@@ -106,10 +111,10 @@ impl<A: App> World<A> {
         let applied = members.iter().map(|it| (it, self.applied_index(it)));
         CalmPeriod {
             since: self.now,
-            faults: self.counts.faults,
+            fault_count_at_start: self.counts.faults,
             had_leader: false,
-            committed: Index(self.progress[usize::from(cluster.0)].committed),
-            applied: applied.collect(),
+            committed_at_start: Index(self.cluster_progress[usize::from(cluster.0)].commit_index),
+            applied_at_start: applied.collect(),
             members,
         }
     }
@@ -119,25 +124,27 @@ impl<A: App> World<A> {
     }
 
     /// Describes the problem that remains at the end of a calm period; `None` if the cluster has
-    /// healed.
-    fn remaining_problem(&self, calm: &CalmPeriod) -> Option<String> {
-        if !calm.had_leader {
+    /// recovered.
+    fn remaining_problem(&self, period: &CalmPeriod) -> Option<String> {
+        if !period.had_leader {
             return Some("the nodes still have no common leader".to_owned());
         }
-        let machines = || calm.applied.iter().map(|(machine, _)| *machine);
+        let machines = || period.applied_at_start.iter().map(|(machine, _)| *machine);
         // A node that is receiving a snapshot is not stuck: the transfer may outlast the period.
-        let gets_snapshot = |machine: Machine| {
+        let is_receiving_snapshot = |machine: Machine| {
             let id = self.hosts[machine].id;
             machines().filter_map(|it| self.hosts[it].running()).any(|running| {
                 let peers = running.replica.raft().status().peers;
-                peers.iter().any(|peer| peer.id == id && peer.state == "snapshot")
+                peers.iter().any(|peer| peer.id == id && peer.replication_state == "snapshot")
             })
         };
-        let is_stuck = |(machine, before): &&(Machine, Index)| {
-            let now = self.applied_index(*machine);
-            now < calm.committed && now == *before && !gets_snapshot(*machine)
+        let is_stuck = |(machine, applied_before): &&(Machine, Index)| {
+            let applied_now = self.applied_index(*machine);
+            applied_now < period.committed_at_start
+                && applied_now == *applied_before
+                && !is_receiving_snapshot(*machine)
         };
-        let (stuck, at) = calm.applied.iter().find(is_stuck)?;
-        Some(format!("{stuck} is still stuck at applied index {at}"))
+        let (stuck_machine, applied_index) = period.applied_at_start.iter().find(is_stuck)?;
+        Some(format!("{stuck_machine} is still stuck at applied index {applied_index}"))
     }
 }

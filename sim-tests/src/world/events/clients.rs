@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_core::types::Time;
 
 use crate::app::{AnswerKind, App, OpId};
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{OpEnd, TraceEvent};
 use crate::plan::{ClientOp, Machine, OpKind};
 use crate::world::World;
@@ -18,7 +18,7 @@ use crate::world::queue::Event;
 
 /// The maximum number of operations that wait behind a client's open operation. Further ones are
 /// skipped.
-const QUEUE_MAX: usize = 16;
+const QUEUED_OPS_MAX: usize = 16;
 
 /// The maximum number of redirects that a client follows for one request.
 const REDIRECTS_MAX: u8 = 3;
@@ -27,193 +27,206 @@ const REDIRECTS_MAX: u8 = 3;
 const RETRIES_MAX: u8 = 3;
 
 /// How much longer than the request's own timeout a client waits for a response.
-const RESPONSE_GRACE: Duration = Duration::from_millis(500);
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 impl<A: App> World<A> {
     pub(in crate::world) fn enqueue_op(&mut self, op: ClientOp) {
         let client = &mut self.clients[usize::from(op.client)];
-        if client.queue.len() < QUEUE_MAX {
+        if client.queue.len() < QUEUED_OPS_MAX {
             client.queue.push_back(op);
-            self.begin_op(op.client);
+            self.begin_next_op(op.client);
         }
     }
 
     /// Begins the next queued operation, if none is open.
-    fn begin_op(&mut self, number: u8) {
-        let client = &mut self.clients[usize::from(number)];
-        if client.open.is_some() {
+    fn begin_next_op(&mut self, client_id: u8) {
+        let client = &mut self.clients[usize::from(client_id)];
+        if client.open_op.is_some() {
             return;
         }
-        let Some(planned) = client.queue.pop_front() else { return };
-        let op = OpId(self.counts.ops as u32);
+        let Some(planned_op) = client.queue.pop_front() else { return };
+        let id = OpId(self.counts.ops as u32);
         self.counts.ops += 1;
-        if let Some(via) = planned.via {
+        if let Some(via) = planned_op.via {
             client.target = via;
         }
         let to = client.target;
-        let request = A::request(&planned, op, client.last_answers.get(&planned.key));
-        self.emit(TraceEvent::OpBegun { op, planned: &planned, to, request: &request });
-        self.clients[usize::from(number)].open = Some(OpenOp {
-            op,
-            planned,
+        let request = A::make_request(&planned_op, id, client.last_answers.get(&planned_op.key));
+        self.emit(TraceEvent::OpBegun { op: id, planned: &planned_op, to, request: &request });
+        self.clients[usize::from(client_id)].open_op = Some(OpenOp {
+            id,
+            planned_op,
             request,
             connections_refused: 0,
             redirects: 0,
-            repeats: 0,
-            gives_up_at: Time(0),
+            retries: 0,
+            attempt_deadline: Time(0),
         });
-        self.begin_attempt(number);
+        self.begin_attempt(client_id);
     }
 
     /// Sends the open request for the first time, or again after an unknown outcome.
-    fn begin_attempt(&mut self, number: u8) {
-        let open = self.clients[usize::from(number)].open.as_mut().expect("an operation is open");
-        open.gives_up_at = self.now + open.planned.timeout + RESPONSE_GRACE;
-        self.queue.push(open.gives_up_at, Event::ClientTimeout(number, open.op.0));
-        self.send_request(number);
+    fn begin_attempt(&mut self, client_id: u8) {
+        let open =
+            self.clients[usize::from(client_id)].open_op.as_mut().expect("an operation is open");
+        open.attempt_deadline = self.now + open.planned_op.timeout + RESPONSE_GRACE_PERIOD;
+        self.queue.push(open.attempt_deadline, Event::ClientTimeout(client_id, open.id.0));
+        self.send_request(client_id);
     }
 
-    fn send_request(&mut self, number: u8) {
-        let client = &self.clients[usize::from(number)];
-        let Some(open) = &client.open else { return };
-        let (op, to) = (open.op, client.target);
-        let (request, timeout) = (open.request.clone(), open.planned.timeout);
-        let delay = self.client_delay();
+    fn send_request(&mut self, client_id: u8) {
+        let client = &self.clients[usize::from(client_id)];
+        let Some(open) = &client.open_op else { return };
+        let (op, to) = (open.id, client.target);
+        let (request, timeout) = (open.request.clone(), open.planned_op.timeout);
+        let delay = self.random_client_delay();
         self.send_packet(
             delay,
-            Packet::Request { client: number, op, to, request: Box::new(request), timeout },
+            Packet::Request { client: client_id, op, to, request: Box::new(request), timeout },
         );
     }
 
-    fn client_delay(&mut self) -> Duration {
+    fn random_client_delay(&mut self) -> Duration {
         self.rng.uniform_duration(Duration::from_micros(50), Duration::from_micros(400))
     }
 
     pub(super) fn on_request(
         &mut self,
-        client: u8,
+        client_id: u8,
         op: OpId,
         to: Machine,
         request: A::Request,
         timeout: Duration,
     ) {
         if self.hosts[to].running().is_none() {
-            self.marks.hit(Mark::ConnectionRefused);
-            return self.respond(client, op, to, Response::ConnectionRefused);
+            self.marks.hit(CoverageMark::ConnectionRefused);
+            return self.respond(client_id, op, to, Response::ConnectionRefused);
         }
         let deadline = self.local_time(to) + timeout;
-        self.begin_call(to, request, deadline, 0, Caller::Client(client, op));
+        self.begin_call(to, request, deadline, 0, Caller::Client(client_id, op));
     }
 
-    pub(super) fn respond(&mut self, client: u8, op: OpId, from: Machine, response: Response<A>) {
+    pub(super) fn respond(
+        &mut self,
+        client_id: u8,
+        op: OpId,
+        from: Machine,
+        response: Response<A>,
+    ) {
         if self.hosts[from].faults.drops_answers && !matches!(response, Response::ConnectionRefused)
         {
-            return self.marks.hit(Mark::AnswerLost);
+            return self.marks.hit(CoverageMark::AnswerLost);
         }
-        let delay = self.client_delay();
-        self.send_packet(delay, Packet::Response { client, op, response: Box::new(response) });
+        let delay = self.random_client_delay();
+        self.send_packet(
+            delay,
+            Packet::Response { client: client_id, op, response: Box::new(response) },
+        );
     }
 
-    pub(super) fn on_response(&mut self, number: u8, op: OpId, response: Response<A>) {
-        let machines = self.plan.machine_count();
-        let client = &mut self.clients[usize::from(number)];
-        let Some(open) = client.open.as_mut().filter(|open| open.op == op) else { return };
-        let next = Machine((client.target.0 + 1) % machines);
+    pub(super) fn on_response(&mut self, client_id: u8, op: OpId, response: Response<A>) {
+        let machine_count = self.plan.machine_count();
+        let client = &mut self.clients[usize::from(client_id)];
+        let Some(open) = client.open_op.as_mut().filter(|open| open.id == op) else { return };
+        let next_machine = Machine((client.target.0 + 1) % machine_count);
         match response {
             Response::ConnectionRefused => {
                 // Nothing was sent, so it is safe to try another machine.
-                client.target = next;
+                client.target = next_machine;
                 open.connections_refused += 1;
-                if open.connections_refused < machines {
-                    return self.send_request(number);
+                if open.connections_refused < machine_count {
+                    return self.send_request(client_id);
                 }
-                self.end_op(number, OpEnd::NotApplied);
+                self.end_op(client_id, OpEnd::NotApplied);
             }
             Response::ConnectionBroken => {
-                client.target = next;
-                self.retry_or_give_up(number);
+                client.target = next_machine;
+                self.retry_or_give_up(client_id);
             }
             Response::Answer(answer, _)
-                if open.redirects < REDIRECTS_MAX && !A::redirect(&answer).is_empty() =>
+                if open.redirects < REDIRECTS_MAX && !A::redirect_urls(&answer).is_empty() =>
             {
                 open.redirects += 1;
-                self.marks.hit(Mark::Redirected);
-                let owner = self.machine_of_url(A::redirect(&answer));
-                self.clients[usize::from(number)].target = owner.unwrap_or(next);
-                self.send_request(number);
+                self.marks.hit(CoverageMark::ClientRedirected);
+                let owner = self.pick_machine_from_urls(A::redirect_urls(&answer));
+                self.clients[usize::from(client_id)].target = owner.unwrap_or(next_machine);
+                self.send_request(client_id);
             }
             Response::Answer(answer, at) => match A::classify(&answer) {
                 AnswerKind::Answered => {
                     if A::is_failed_condition(&answer) {
-                        self.marks.hit(Mark::ConditionFailed);
+                        self.marks.hit(CoverageMark::ConditionFailed);
                     }
-                    if A::has_more(&answer) {
-                        self.marks.hit(Mark::ListContinued);
-                        client.queue.push_front(open.planned);
+                    if A::has_more_pages(&answer) {
+                        self.marks.hit(CoverageMark::ListContinued);
+                        client.queue.push_front(open.planned_op);
                     }
-                    self.end_op(number, OpEnd::Answered { answer, at });
+                    self.end_op(client_id, OpEnd::Answered { answer, at });
                 }
                 AnswerKind::NotApplied => {
-                    client.target = next;
-                    self.end_op(number, OpEnd::NotApplied);
+                    client.target = next_machine;
+                    self.end_op(client_id, OpEnd::NotApplied);
                 }
-                AnswerKind::Unknown => self.retry_or_give_up(number),
+                AnswerKind::Unknown => self.retry_or_give_up(client_id),
             },
         }
     }
 
-    /// Gives up an attempt that is still open after its timeout.
-    pub(in crate::world) fn on_client_timeout(&mut self, number: u8, op: OpId) {
-        let (now, machines) = (self.now, self.plan.machine_count());
-        let client = &mut self.clients[usize::from(number)];
+    /// If the current attempt has timed out, the client switches to the next machine, and either
+    /// retries or gives up.
+    pub(in crate::world) fn on_client_timeout(&mut self, client_id: u8, op: OpId) {
+        let (now, machine_count) = (self.now, self.plan.machine_count());
+        let client = &mut self.clients[usize::from(client_id)];
         // The timeout of an earlier attempt does not end a later one.
-        if client.open.as_ref().is_some_and(|open| open.op == op && open.gives_up_at <= now) {
-            client.target = Machine((client.target.0 + 1) % machines);
-            self.retry_or_give_up(number);
+        if client.open_op.as_ref().is_some_and(|open| open.id == op && open.attempt_deadline <= now)
+        {
+            client.target = Machine((client.target.0 + 1) % machine_count);
+            self.retry_or_give_up(client_id);
         }
     }
 
     /// Retries the open request if that is safe and retries are left. Otherwise ends the operation
     /// with an unknown outcome.
-    fn retry_or_give_up(&mut self, number: u8) {
-        let client = &mut self.clients[usize::from(number)];
-        let open = client.open.as_mut().expect("an operation is open");
-        if !A::is_repeatable(&open.request) || open.repeats == RETRIES_MAX {
-            return self.end_op(number, OpEnd::Unknown);
+    fn retry_or_give_up(&mut self, client_id: u8) {
+        let client = &mut self.clients[usize::from(client_id)];
+        let open = client.open_op.as_mut().expect("an operation is open");
+        if !A::is_safe_to_retry(&open.request) || open.retries == RETRIES_MAX {
+            return self.end_op(client_id, OpEnd::Unknown);
         }
-        open.repeats += 1;
+        open.retries += 1;
         open.connections_refused = 0;
-        self.marks.hit(Mark::Repeated);
-        self.begin_attempt(number);
+        self.marks.hit(CoverageMark::WriteRetried);
+        self.begin_attempt(client_id);
     }
 
-    fn end_op(&mut self, number: u8, end: OpEnd<A>) {
-        let client = &mut self.clients[usize::from(number)];
-        let open = client.open.take().expect("an operation is open");
+    fn end_op(&mut self, client_id: u8, end: OpEnd<A>) {
+        let client = &mut self.clients[usize::from(client_id)];
+        let open = client.open_op.take().expect("an operation is open");
         let is_write = A::is_write(&open.request);
         let end = match end {
             // A failed read never changes anything.
             OpEnd::Unknown if !is_write => OpEnd::NotApplied,
             // The last attempt was not applied, but an earlier one might have been.
-            OpEnd::NotApplied if open.repeats != 0 => OpEnd::Unknown,
+            OpEnd::NotApplied if open.retries != 0 => OpEnd::Unknown,
             end => end,
         };
         match &end {
             OpEnd::Answered { .. } if is_write => self.counts.writes_acknowledged += 1,
-            OpEnd::NotApplied if is_write => self.marks.hit(Mark::WriteNotApplied),
-            OpEnd::Unknown => self.marks.hit(Mark::WriteUnknown),
+            OpEnd::NotApplied if is_write => self.marks.hit(CoverageMark::WriteNotApplied),
+            OpEnd::Unknown => self.marks.hit(CoverageMark::WriteUnknown),
             _ => {}
         }
-        self.record_probe_result(number, matches!(end, OpEnd::Answered { .. }));
-        self.emit(TraceEvent::OpEnded { op: open.op, client: number, end: &end });
-        // Lease operations use keys of their own, but the same key numbers. So their answers must
-        // not replace the last answer for an ordinary key.
+        self.record_probe_result(client_id, matches!(end, OpEnd::Answered { .. }));
+        self.emit(TraceEvent::OpEnded { op: open.id, client: client_id, end: &end });
+        // The client builds its next request for a key from the last answer about that key.
+        // `last_answers` is indexed by key number. In a lease operation the same number stands for
+        // a different key, so the answer to a lease operation is not stored.
         if let OpEnd::Answered { answer, .. } = end
-            && open.planned.kind != OpKind::Lease
+            && open.planned_op.kind != OpKind::Lease
         {
-            self.clients[usize::from(number)].last_answers.insert(open.planned.key, answer);
+            self.clients[usize::from(client_id)].last_answers.insert(open.planned_op.key, answer);
         }
-        self.begin_op(number);
+        self.begin_next_op(client_id);
     }
 }
 
@@ -226,19 +239,19 @@ mod tests {
     #[test]
     fn each_attempt_gets_its_full_timeout() {
         let mut world = World::<Kv>::new(Plan::default());
-        let at = |millis| Time(0) + Duration::from_millis(millis);
-        let repeats = |world: &World<Kv>| world.clients[0].open.as_ref().expect("open").repeats;
+        let time_at_millis = |millis| Time(0) + Duration::from_millis(millis);
+        let retries = |world: &World<Kv>| world.clients[0].open_op.as_ref().expect("open").retries;
         let (kind, timeout) = (OpKind::Put, Duration::from_secs(1));
-        // A put of size 4 gets a retry key, so the client may retry it.
+        // The workload gives a put of size 4 an idempotency key, so the client may retry the put.
         world.enqueue_op(ClientOp { client: 0, kind, key: 0, size: 4, timeout, via: None });
-        world.now = at(900);
+        world.now = time_at_millis(900);
         world.on_response(0, OpId(0), Response::ConnectionBroken);
-        assert_eq!(repeats(&world), 1);
-        world.now = at(1_500);
+        assert_eq!(retries(&world), 1);
+        world.now = time_at_millis(1_500);
         world.on_client_timeout(0, OpId(0));
-        assert_eq!(repeats(&world), 1, "the timeout of the first attempt is ignored");
-        world.now = at(2_400);
+        assert_eq!(retries(&world), 1, "the timeout of the first attempt is ignored");
+        world.now = time_at_millis(2_400);
         world.on_client_timeout(0, OpId(0));
-        assert_eq!(repeats(&world), 2);
+        assert_eq!(retries(&world), 2);
     }
 }

@@ -1,4 +1,5 @@
-//! The faults of the plan: each is injected at its time, and reverted when its duration is over.
+//! Injects each fault of the plan (the script of a run) at its time, and reverts it when its
+//! duration is over. A fault is identified by its index in `plan.faults`.
 
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use raft_core::types::{NodeId, Time};
 use crate::app::App;
 use crate::checkers::invariants::durability;
 use crate::disk::{Crash, WrongFile};
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent, TraceEvent};
-use crate::plan::{CrashLoss, Fault, FileKind, Machine, Origin, Rot, Target, Timed};
+use crate::plan::{BitRot, CrashLoss, Fault, FileKind, Machine, Target, Timed, WrongFileOrigin};
 use crate::rules::Rule;
 use crate::world::World;
 use crate::world::host::{FaultEffects, Process};
@@ -23,8 +24,8 @@ use crate::wrong_files;
 /// After a pause, a process spends this long reading its sockets before its Raft node runs again.
 const BACKLOG_READ_TIME: Duration = Duration::from_micros(50);
 
-/// How long a process is down while its disk, a file or its `--peers` is changed.
-pub(super) const CHANGE_DOWNTIME: Duration = Duration::from_millis(100);
+/// How long a process is down while its disk, one of its files or its list of peers is replaced.
+pub(super) const MAINTENANCE_DOWNTIME: Duration = Duration::from_millis(100);
 
 /// Whether a fault begins or is reverted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,9 +43,9 @@ impl<A: App> World<A> {
             Target::LeaderOf(cluster) => self.leader_among(self.plan.machines_of(cluster)),
             Target::Follower(number) => {
                 let leader = self.leader_among(self.plan.machines());
-                let count = self.plan.machine_count() - u8::from(leader.is_some());
+                let follower_count = self.plan.machine_count() - u8::from(leader.is_some());
                 let mut others = self.plan.machines().filter(|it| Some(*it) != leader);
-                others.nth(number.checked_rem(count)?.into())
+                others.nth(number.checked_rem(follower_count)?.into())
             }
         }
     }
@@ -58,108 +59,111 @@ impl<A: App> World<A> {
         leaders.max().map(|(_, machine)| machine)
     }
 
-    pub(in crate::world) fn inject_fault(&mut self, number: usize) {
-        let fault = self.plan.faults[number].what;
+    pub(in crate::world) fn inject_fault(&mut self, fault_index: usize) {
+        let fault = self.plan.faults[fault_index].what;
         let target = fault.target();
-        let on = target.and_then(|target| self.resolve_target(target));
-        // A change of the shard map is not counted as a fault, so it does not interrupt the
-        // fault-free period after which a cluster must have recovered (see
-        // `checks_between_faults.rs`).
+        let target_machine = target.and_then(|target| self.resolve_target(target));
+        // The simulator checks that a cluster has recovered once `counts.faults` has stayed the
+        // same for a while (see `checks_between_faults.rs`). A change of the shard map must not
+        // postpone that check, so the change is not counted.
         self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
-        self.emit(TraceEvent::Fault { number, fault: &fault, on });
-        if target.is_some() && on.is_none() {
+        self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: target_machine });
+        if target.is_some() && target_machine.is_none() {
             return;
         }
         // A fault without a target ignores `machine`, so any value will do.
-        let machine = on.unwrap_or(Machine(0));
-        if self.switch_fault(number, machine, Switch::On)
+        let machine = target_machine.unwrap_or(Machine(0));
+        if self.switch_fault(fault_index, machine, Switch::On)
             && let Some(lasts) = fault.lasts()
         {
-            self.active_faults[number] = Some(machine);
-            self.apply_fault_effects();
-            self.schedule(lasts, Event::FaultOver(number as u32));
+            self.active_faults[fault_index] = Some(machine);
+            self.recompute_fault_effects();
+            self.schedule(lasts, Event::EndFault(fault_index as u32));
         }
     }
 
     /// Reverts a fault when its duration is over.
-    pub(in crate::world) fn end_fault(&mut self, number: usize) {
-        if let Some(machine) = self.active_faults[number].take() {
-            self.switch_fault(number, machine, Switch::Off);
-            self.apply_fault_effects();
-            self.emit(TraceEvent::FaultOver { number });
+    pub(in crate::world) fn end_fault(&mut self, fault_index: usize) {
+        if let Some(machine) = self.active_faults[fault_index].take() {
+            self.switch_fault(fault_index, machine, Switch::Off);
+            self.recompute_fault_effects();
+            self.emit(TraceEvent::FaultOver { fault_index });
         }
     }
 
-    /// Recomputes each machine's `FaultEffects` from all active faults. Starting from scratch
-    /// keeps overlapping faults of one kind independent: the end of one does not end the other.
-    fn apply_fault_effects(&mut self) {
+    /// Recomputes each machine's `FaultEffects` from scratch, from all active faults. This handles
+    /// overlapping faults: if one of two full-disk faults ends, for example, the disk stays full.
+    fn recompute_fault_effects(&mut self) {
         for host in self.hosts.iter_mut() {
             if host.faults.is_log_full() {
                 host.log_last_full_at = Some(self.now);
             }
             host.faults = FaultEffects::default();
         }
-        for (fault, on) in self.plan.faults.iter().zip(&self.active_faults) {
-            let Some(machine) = *on else { continue };
-            let effect = &mut self.hosts[machine].faults;
+        for (fault, active_on) in self.plan.faults.iter().zip(&self.active_faults) {
+            let Some(machine) = *active_on else { continue };
+            let effects = &mut self.hosts[machine].faults;
             match fault.what {
-                Fault::FullDisk { room_for, .. } => {
+                Fault::FullDisk { exempt_file_kind, .. } => {
                     // If two full-disk faults overlap, a kind of file has room only if both faults
                     // leave room for that kind.
-                    let faults_agree = !effect.is_disk_full || effect.room_for == room_for;
-                    effect.room_for = room_for.filter(|_| faults_agree);
-                    effect.is_disk_full = true;
+                    let faults_agree =
+                        !effects.is_disk_full || effects.exempt_file_kind == exempt_file_kind;
+                    effects.exempt_file_kind = exempt_file_kind.filter(|_| faults_agree);
+                    effects.is_disk_full = true;
                 }
-                Fault::SlowDisk { by, .. } => effect.disk_delay = effect.disk_delay.max(by),
-                Fault::LateTimers { by, .. } => {
-                    effect.timer_delay_max = effect.timer_delay_max.max(by);
+                Fault::SlowDisk { extra_delay, .. } => {
+                    effects.disk_delay = effects.disk_delay.max(extra_delay)
                 }
-                Fault::LostAnswers { .. } => effect.drops_answers = true,
-                Fault::ForeignPeer { .. } => effect.has_foreign_peer = true,
-                Fault::ByzantinePeer { .. } => effect.has_byzantine_peer = true,
-                Fault::WrongPeerList { error, .. } => effect.peer_list_error = Some(error),
+                Fault::LateTimers { extra_delay, .. } => {
+                    effects.timer_delay_max = effects.timer_delay_max.max(extra_delay);
+                }
+                Fault::LostAnswers { .. } => effects.drops_answers = true,
+                Fault::ForeignPeer { .. } => effects.has_foreign_peer = true,
+                Fault::ByzantinePeer { .. } => effects.has_byzantine_peer = true,
+                Fault::WrongPeerList { error, .. } => effects.peer_list_error = Some(error),
                 _ => {}
             }
         }
         for host in self.hosts.iter() {
             host.disk.set_full(host.faults.is_disk_full);
-            host.disk.exempt_from_space_limit(host.faults.room_for);
+            host.disk.exempt_from_space_limit(host.faults.exempt_file_kind);
             host.disk.set_extra_delay(host.faults.disk_delay);
         }
     }
 
     /// Begins or reverts a fault. Returns false if the fault cannot begin now.
-    fn switch_fault(&mut self, number: usize, machine: Machine, switch: Switch) -> bool {
+    fn switch_fault(&mut self, fault_index: usize, machine: Machine, switch: Switch) -> bool {
         let is_beginning = switch == Switch::On;
         let host = &mut self.hosts[machine];
-        match self.plan.faults[number].what {
+        match self.plan.faults[fault_index].what {
             Fault::Links { links, quality, .. } if is_beginning => {
-                let links = self.network.select(links, |target| self.resolve_target(target));
-                self.network.begin(number, links, LinkEffect::Quality(quality));
+                let links = self.network.select_links(links, |target| self.resolve_target(target));
+                self.network.begin_fault(fault_index, links, LinkEffect::Quality(quality));
             }
-            Fault::Cut { links, flaps, .. } if is_beginning => {
-                let links = self.network.select(links, |target| self.resolve_target(target));
-                self.network.begin(number, links, LinkEffect::Cut);
-                if !flaps.is_zero() {
-                    self.schedule(flaps, Event::ToggleCut(number as u32));
+            Fault::Cut { links, flap_interval, .. } if is_beginning => {
+                let links = self.network.select_links(links, |target| self.resolve_target(target));
+                self.network.begin_fault(fault_index, links, LinkEffect::Cut);
+                if !flap_interval.is_zero() {
+                    self.schedule(flap_interval, Event::ToggleFlappingCut(fault_index as u32));
                 }
             }
-            Fault::Links { .. } | Fault::Cut { .. } => self.network.end(number),
-            Fault::Reset { .. } => self.drop_frames(machine),
+            Fault::Links { .. } | Fault::Cut { .. } => self.network.end_fault(fault_index),
+            Fault::Reset { .. } => self.drop_frames_in_flight(machine),
             Fault::Crash { down, after_disk_ops, loss, .. } => {
                 self.crash_and_restart(machine, down, after_disk_ops, loss);
             }
             Fault::Stop { .. } | Fault::Pause { .. } if is_beginning && !host.is_up() => {
                 return false;
             }
-            Fault::Stop { down, .. } => self.stop(machine, down),
+            Fault::Stop { down, .. } => self.stop_and_restart(machine, down),
             Fault::Pause { lasts, .. } if is_beginning => self.pause(machine, lasts),
             // Nothing to revert: `ProcessEvent::Resume` ends the pause.
             Fault::Pause { .. } => {}
             Fault::Wipe { down, .. } => self.wipe(machine, down),
-            Fault::Swap { one, other, .. } => return self.swap(one, other),
+            Fault::Swap { one, other, .. } => return self.swap_disks(one, other),
             Fault::SecondProcess { .. } => self.start_second_process(machine),
-            Fault::DiskError { error, after, .. } => host.disk.inject(error, after),
+            Fault::DiskError { error, after, .. } => host.disk.inject_error(error, after),
             Fault::Rot { rot, file, .. } => self.inject_rot(machine, rot, file),
             Fault::Drift { ppm, .. } => host.clock.set_drift(self.now, ppm),
             Fault::Transfer { to, .. } => {
@@ -178,22 +182,23 @@ impl<A: App> World<A> {
             }
             Fault::ShardMap { change } => self.start_operator_task(change),
             Fault::Triggered { .. } | Fault::DuringMove { .. } if is_beginning => {
-                self.triggers.push(number)
+                self.waiting_triggers.push(fault_index)
             }
             Fault::Triggered { .. } | Fault::DuringMove { .. } => {
-                self.triggers.retain(|waiting| *waiting != number)
+                self.waiting_triggers.retain(|waiting| *waiting != fault_index)
             }
             Fault::WrongFile { file, origin, .. } if is_beginning => {
-                return self.replace_file(machine, WrongFile { fault: number, kind: file, origin });
+                return self
+                    .plant_wrong_file(machine, WrongFile { fault_index, kind: file, origin });
             }
-            Fault::WrongFile { .. } => self.restore_file(number),
+            Fault::WrongFile { .. } => self.restore_file(fault_index),
             // Restart the process when the fault begins and when it ends, because a process reads
             // its list of peers only at startup.
             Fault::WrongPeerList { .. } => {
                 self.crash(machine, 0, CrashLoss::Nothing);
-                self.schedule_start(machine, CHANGE_DOWNTIME);
+                self.schedule_start(machine, MAINTENANCE_DOWNTIME);
             }
-            // These faults are handled entirely by `apply_fault_effects`.
+            // These faults are handled entirely by `recompute_fault_effects`.
             Fault::FullDisk { .. }
             | Fault::SlowDisk { .. }
             | Fault::LateTimers { .. }
@@ -207,14 +212,16 @@ impl<A: App> World<A> {
         true
     }
 
-    pub(in crate::world) fn toggle_cut(&mut self, number: usize) {
-        let Timed { at, what } = self.plan.faults[number];
-        if let Fault::Cut { lasts, flaps, .. } = what
-            && self.active_faults[number].is_some()
+    /// Toggles a flapping `Fault::Cut`: restores its links if they are cut, or else cuts them.
+    /// Schedules the next toggle after the interval `flap_interval`.
+    pub(in crate::world) fn toggle_cut(&mut self, fault_index: usize) {
+        let Timed { at, what } = self.plan.faults[fault_index];
+        if let Fault::Cut { lasts, flap_interval, .. } = what
+            && self.active_faults[fault_index].is_some()
         {
-            self.network.toggle(number);
-            if self.now + flaps < Time(0) + at + lasts {
-                self.schedule(flaps, Event::ToggleCut(number as u32));
+            self.network.toggle_cut(fault_index);
+            if self.now + flap_interval < Time(0) + at + lasts {
+                self.schedule(flap_interval, Event::ToggleFlappingCut(fault_index as u32));
             }
         }
     }
@@ -229,115 +236,127 @@ impl<A: App> World<A> {
             // during the pause in one batch.
             running.busy_until = running.busy_until.max(until + BACKLOG_READ_TIME);
         }
-        self.emit_on(machine, MachineEvent::Paused);
+        self.emit_on_machine(machine, MachineEvent::Paused);
         if !was_paused {
-            // If a later pause extends this pause, the `Resume` event is delayed to match.
-            self.schedule_at(machine, until, ProcessEvent::Resume);
+            // Only the first of several overlapping pauses schedules a `Resume` event. If the
+            // process is still paused when the event is due, the event is postponed.
+            self.schedule_for_process_at(machine, until, ProcessEvent::Resume);
         }
     }
 
     fn wipe(&mut self, machine: Machine, down: Duration) {
         // A swapped disk is not wiped: the wipe would give a new node id to this machine, but the
-        // disk belongs to another one.
-        if self.is_swapped(machine) || !self.is_damage_allowed(machine) {
+        // disk belongs to another machine.
+        if self.has_swapped_disk(machine) || !self.is_damage_allowed(machine) {
             return;
         }
         // The last undamaged disk of a cluster is not wiped either: with all data gone, the nodes
         // would form a new, empty cluster, and that would not be a bug.
         let cluster = self.plan.cluster_of(machine);
         let mut others = self.plan.machines_of(cluster).filter(|it| *it != machine);
-        if others.all(|it| self.hosts[it].damaged || !self.has_member_data(it)) {
+        if others.all(|it| self.hosts[it].is_disk_damaged || !self.has_member_data(it)) {
             return;
         }
         self.replace_disk(machine, down);
-        self.marks.hit(Mark::RestartedAfterWipe);
+        self.marks.hit(CoverageMark::RestartedAfterWipe);
     }
 
-    /// Whether this machine has the disk of another one.
-    pub(super) fn is_swapped(&self, machine: Machine) -> bool {
+    /// Whether this machine has another machine's disk, because of an active `Fault::Swap`.
+    pub(super) fn has_swapped_disk(&self, machine: Machine) -> bool {
         self.plan.faults.iter().zip(&self.active_faults).any(|(fault, active)| match fault.what {
             Fault::Swap { one, other, .. } => active.is_some() && [one, other].contains(&machine),
             _ => false,
         })
     }
 
-    /// Two machines swap their disks, or swap them back. A machine takes part in only one swap at a
-    /// time, because overlapping swaps could end in an order that does not put the disks back. A
-    /// disk that was never used is not swapped, because that would have the effect of a wipe.
-    /// Returns whether the disks were swapped.
-    fn swap(&mut self, one: Machine, other: Machine) -> bool {
+    /// Swaps the disks of two machines, or swaps them back. Does nothing and returns false in two
+    /// cases:
+    /// - One of the machines is part of another active swap. Overlapping swaps could end in an
+    ///   order that leaves disks in the wrong machines.
+    /// - One of the disks was never used. The machine that got the empty disk would in effect be
+    ///   wiped.
+    fn swap_disks(&mut self, one: Machine, other: Machine) -> bool {
         let is_unused = |machine| self.hosts[machine].id == NodeId(0);
-        if [one, other].into_iter().any(|it| self.is_swapped(it) || is_unused(it)) {
+        if [one, other].into_iter().any(|it| self.has_swapped_disk(it) || is_unused(it)) {
             return false;
         }
         for machine in [one, other] {
             self.crash(machine, 0, CrashLoss::Nothing);
-            // `World::crash` does nothing when the process is down. The disk has to crash anyway.
+            // `World::crash` does nothing if the process is already down, so also tell the disk
+            // directly that its process has crashed.
             self.hosts[machine].disk.crash(Crash::Process);
         }
         let (first, second) = (&self.hosts[one], &self.hosts[other]);
-        let (disks, damaged) =
-            ((first.disk.clone(), second.disk.clone()), (first.damaged, second.damaged));
+        let (disks, damaged) = (
+            (first.disk.clone(), second.disk.clone()),
+            (first.is_disk_damaged, second.is_disk_damaged),
+        );
         (self.hosts[other].disk, self.hosts[one].disk) = disks;
-        (self.hosts[other].damaged, self.hosts[one].damaged) = damaged;
+        (self.hosts[other].is_disk_damaged, self.hosts[one].is_disk_damaged) = damaged;
         for machine in [one, other] {
-            self.schedule_start(machine, CHANGE_DOWNTIME);
+            self.schedule_start(machine, MAINTENANCE_DOWNTIME);
         }
         true
     }
 
-    pub(super) fn inject_rot(&mut self, machine: Machine, rot: Rot, file: FileKind) {
+    pub(super) fn inject_rot(&mut self, machine: Machine, rot: BitRot, file: FileKind) {
         if !self.is_damage_allowed(machine) {
             return;
         }
         let host = &mut self.hosts[machine];
-        host.damaged |= host.disk.rot(rot, file).is_some();
+        host.is_disk_damaged |= host.disk.inject_rot(rot, file).is_some();
     }
 
-    /// Replaces a file of the machine by a wrong one of the same kind, and restarts the process.
-    /// Returns whether a file was replaced.
-    fn replace_file(&mut self, machine: Machine, wrong: WrongFile) -> bool {
+    /// Replaces a file of the machine by a wrong file of the same kind, and restarts the process. A
+    /// wrong file has valid checksums, but is forged or copied from another machine. Returns
+    /// whether a file was replaced.
+    fn plant_wrong_file(&mut self, machine: Machine, wrong_file: WrongFile) -> bool {
         if self.hosts[machine].disk.wrong_file().is_some() {
             return false;
         }
         self.crash(machine, 0, CrashLoss::Nothing);
-        let files = self.hosts[machine].disk.replaceable_files(wrong.kind);
+        let files = self.hosts[machine].disk.replaceable_files(wrong_file.kind);
         let replacement = (!files.is_empty()).then(|| {
             let path = self.hosts[machine].rng.pick(&files).clone();
-            let bytes = match wrong.origin {
-                Origin::Machine(other) if other == machine => None,
-                Origin::Machine(other) => self.copy_from(other, wrong.kind, &path),
+            let bytes = match wrong_file.origin {
+                WrongFileOrigin::Machine(other) if other == machine => None,
+                WrongFileOrigin::Machine(other) => {
+                    self.read_file_from(other, wrong_file.kind, &path)
+                }
                 origin => {
                     let host = &mut self.hosts[machine];
                     let bytes = host.disk.contents(&path).expect("the file is there");
-                    wrong_files::forge(wrong.kind, bytes, origin, &mut host.rng)
+                    wrong_files::forge(wrong_file.kind, bytes, origin, &mut host.rng)
                 }
             };
             (path, bytes)
         });
-        self.schedule_start(machine, CHANGE_DOWNTIME);
+        self.schedule_start(machine, MAINTENANCE_DOWNTIME);
         let Some((path, Some(bytes))) = replacement else { return false };
-        self.hosts[machine].disk.replace_file(&path, bytes, wrong);
+        self.hosts[machine].disk.replace_file(&path, bytes, wrong_file);
         true
     }
 
-    /// Reads a file of kind `file` from the disk of `machine`, preferring the file at `path`.
+    /// Reads a file of kind `kind` from the disk of `machine`, preferring the file at `path`.
     /// Returns `None` if that disk already holds a planted wrong file, because the copy could then
     /// be wrong in two ways.
-    fn copy_from(&self, machine: Machine, file: FileKind, path: &str) -> Option<Vec<u8>> {
+    fn read_file_from(&self, machine: Machine, kind: FileKind, path: &str) -> Option<Vec<u8>> {
         let disk = &self.hosts[machine].disk;
         if disk.wrong_file().is_some() {
             return None;
         }
-        let files = disk.replaceable_files(file);
+        let files = disk.replaceable_files(kind);
         disk.contents(files.iter().find(|it| *it == path).or(files.first())?)
     }
 
     /// Restores the original file, as an operator who noticed the mistake would, and restarts the
     /// process.
-    fn restore_file(&mut self, number: usize) {
+    fn restore_file(&mut self, fault_index: usize) {
         let has_wrong_file = |machine: &Machine| {
-            self.hosts[*machine].disk.wrong_file().is_some_and(|wrong| wrong.fault == number)
+            self.hosts[*machine]
+                .disk
+                .wrong_file()
+                .is_some_and(|wrong| wrong.fault_index == fault_index)
         };
         let Some(machine) = self.plan.machines().find(has_wrong_file) else { return };
         self.crash(machine, 0, CrashLoss::Nothing);
@@ -345,10 +364,11 @@ impl<A: App> World<A> {
         let wrong = disk.wrong_file().expect("the machine was chosen for its wrong file");
         let result = durability::check_wrong_file_unchanged(machine, wrong, disk.restore_file());
         self.violation = self.violation.take().or(result.err());
-        self.schedule_start(machine, CHANGE_DOWNTIME);
+        self.schedule_start(machine, MAINTENANCE_DOWNTIME);
     }
 
-    /// A second process tries to open the data directory. The running process's lock must stop it.
+    /// Lets a second process try to open the data directory. The attempt must fail, because the
+    /// running process holds the directory's lock.
     fn start_second_process(&mut self, machine: Machine) {
         let host = &self.hosts[machine];
         if !host.is_up() || matches!(host.process, Process::Opening) {
@@ -356,14 +376,17 @@ impl<A: App> World<A> {
         }
         match host.open_dir(machine, 0) {
             Err(error @ StorageError::Locked { .. }) => {
-                self.marks.hit(Mark::SecondProcessRefused);
-                self.emit_on(machine, MachineEvent::Exited(&Exit::because(&error)));
+                self.marks.hit(CoverageMark::SecondProcessRefused);
+                self.emit_on_machine(
+                    machine,
+                    MachineEvent::Exited(&Exit::from_storage_error(&error)),
+                );
             }
             // An injected disk error stopped the second process, so there is nothing to check.
             Err(_) => {}
             Ok(_) => {
                 let what = format!("two processes have locked the data directory of {machine}");
-                self.break_rule(Rule::Lock, what);
+                self.record_violation(Rule::Lock, what);
             }
         }
     }
@@ -395,11 +418,11 @@ mod tests {
             let mut world = World::<Kv>::new(plan(&format!("{line}\n{line}")));
             let m1 = Machine(0);
             world.inject_fault(0);
-            let during = world.hosts[m1].faults;
-            assert_ne!(during, FaultEffects::default(), "{fault}");
+            let effects_during_fault = world.hosts[m1].faults;
+            assert_ne!(effects_during_fault, FaultEffects::default(), "{fault}");
             world.inject_fault(1);
             world.end_fault(0);
-            assert_eq!(world.hosts[m1].faults, during, "{fault}");
+            assert_eq!(world.hosts[m1].faults, effects_during_fault, "{fault}");
             world.end_fault(1);
             assert_eq!(world.hosts[m1].faults, FaultEffects::default(), "{fault}");
         }
@@ -412,19 +435,20 @@ mod tests {
             {"at":"1s","fault":"pause","target":"m1","lasts":"3s"}
             {"at":"2s","fault":"pause","target":"m1","lasts":"5s"}"#,
         );
-        let (_, page) = run::run_with_page::<Kv>(plan, "pauses");
+        let (_, page) = run::run_with_html_page::<Kv>(plan, "pauses");
         assert_eq!(page.matches("m1 is paused").count(), 2);
         assert_eq!(page.matches("m1 continues").count(), 1);
     }
 
     #[test]
     fn frames_lost_in_a_connection_reset_are_not_decoded() {
-        let slow = r#"{"at":"0s","fault":"links","links":"all","quality":{"delay_min":"50ms","delay_max":"50ms"},"lasts":"9s"}"#;
+        let slow_links = r#"{"at":"0s","fault":"links","links":"all","quality":{"delay_min":"50ms","delay_max":"50ms"},"lasts":"9s"}"#;
         let reset = |second| format!(r#"{{"at":"{second}s","fault":"reset","target":"leader"}}"#);
         let resets: Vec<String> = (2..9).map(reset).collect();
-        let plan = plan(&format!("{{\"fault_phase\":\"9s\"}}\n{slow}\n{}", resets.join("\n")));
-        let (summary, page) = run::run_with_page::<Kv>(plan, "resets");
+        let plan =
+            plan(&format!("{{\"fault_phase\":\"9s\"}}\n{slow_links}\n{}", resets.join("\n")));
+        let (summary, page) = run::run_with_html_page::<Kv>(plan, "resets");
         assert!(page.contains("the connection broke"));
-        assert!(!summary.marks.has(Mark::FrameRefused));
+        assert!(!summary.marks.contains(CoverageMark::FrameRefused));
     }
 }

@@ -1,4 +1,5 @@
-//! The end of the fault phase. All faults are reverted, and then each cluster is checked twice:
+//! The checks at the end of a simulator run, after the phase in which faults are injected. All
+//! faults are reverted, and then each cluster is checked twice:
 //!
 //! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
 //!    if the voters are changing.
@@ -15,8 +16,8 @@ use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::types::{NodeId, Time};
 
 use crate::app::App;
-use crate::checkers::liveness::{Bounds, ClusterStatus, Liveness, Progress};
-use crate::observers::marks::Mark;
+use crate::checkers::liveness::{ClusterStatus, Liveness, LivenessVerdict, TimeLimits};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{
     CLUSTERS_MAX, ClientOp, Cluster, CrashLoss, LinkQuality, Links, Machine, MachineSet, OpKind,
@@ -33,26 +34,27 @@ const ELECTION_TIMEOUTS_MAX: u32 = 10;
 
 /// How long the new leader must then stay in office, as a multiple of the maximum election timeout,
 /// whatever the nodes outside the quorum do.
-const STABLE_TIMEOUTS_MIN: u32 = 5;
+const STABLE_ELECTION_TIMEOUTS_MIN: u32 = 5;
 
 /// The lowest bandwidth that a link can have after the faults, in bytes per second.
 const BANDWIDTH_MIN: u64 = 50_000;
 
-/// Extra time for the second check, because adding a node takes several steps: the new node finds a
-/// member, the leader waits until the replaced node has been silent for a while, and the new node
-/// completes two catch-up rounds.
+/// Extra time for the second check, in which a machine with a replaced disk joins as a new node.
+/// Joining takes several steps: the new node finds a member, the leader waits until the machine's
+/// old node has been silent for a while, and the new node completes two catch-up rounds.
 const SECOND_CHECK_EXTRA_TIME: Duration = Duration::from_secs(120);
 
-/// During these checks, all links get a fixed delay and bandwidth. The network treats that as a
-/// link fault, which needs a number. No fault of a plan has this one.
-const QUALITY_FAULT_NUMBER: usize = usize::MAX;
+/// The number of the link fault with which `maybe_slow_down_network` slows down all links. The
+/// network identifies each fault by a number. The faults of a plan have small numbers, so the
+/// faults of the final checks use the largest ones.
+const LINK_QUALITY_FAULT_NUMBER: usize = usize::MAX;
 
-/// The first of the fault numbers that identify the links cut during the first check. Cluster `n`
-/// uses `FIRST_CUT_FAULT_NUMBER + n`.
+/// The first check may cut links, which also counts as a link fault. In cluster `n`, that fault has
+/// the number `FIRST_CUT_FAULT_NUMBER + n`.
 const FIRST_CUT_FAULT_NUMBER: usize = usize::MAX - 1 - CLUSTERS_MAX as usize;
 
 /// The state of the first or second check of one cluster.
-pub(in crate::world) struct Recovery {
+pub(in crate::world) struct RecoveryCheck {
     cluster: Cluster,
     /// The machines that keep running normally. The others are down, or receive no messages.
     machines: MachineSet,
@@ -64,9 +66,9 @@ pub(in crate::world) struct Recovery {
     is_probing: bool,
 }
 
-impl Recovery {
+impl RecoveryCheck {
     /// The client that sends the probes: one for each cluster.
-    fn client(&self) -> u8 {
+    fn probe_client(&self) -> u8 {
         self.cluster.0
     }
 
@@ -77,15 +79,17 @@ impl Recovery {
 }
 
 impl<A: App> World<A> {
-    pub(in crate::world) fn end_faults(&mut self) {
+    pub(in crate::world) fn end_fault_phase(&mut self) {
         for number in 0..self.active_faults.len() {
             self.end_fault(number);
         }
-        self.repair_network();
+        self.maybe_slow_down_network();
         for host in self.hosts.iter_mut() {
-            host.disk.heal();
-            if let Some(down) = host.running_mut().and_then(|it| it.restart_after.as_mut()) {
-                *down = Duration::from_millis(10);
+            host.disk.clear_faults();
+            if let Some(downtime) =
+                host.running_mut().and_then(|it| it.downtime_after_stop.as_mut())
+            {
+                *downtime = Duration::from_millis(10);
             }
         }
         self.clients.iter_mut().for_each(|client| client.queue.clear());
@@ -96,14 +100,15 @@ impl<A: App> World<A> {
             if is_changing && self.plan.recoverable {
                 // Skip the first check: the current quorum may not be a quorum after the change.
                 recoveries.push(self.begin_second_check(cluster));
-            } else if let Some(quorum) = self.choose_quorum(cluster) {
+            } else if let Some(quorum) = self.isolate_random_quorum(cluster) {
                 self.emit(TraceEvent::LivenessPhase { quorum });
                 quorums.push((cluster, quorum));
             }
         }
-        let chosen = quorums.iter().map(|(_, quorum)| *quorum);
-        let chosen = chosen.chain(recoveries.iter().map(|it: &Recovery| it.machines));
-        let machines: Vec<Machine> = chosen.flat_map(MachineSet::iter).collect();
+        let quorum_machines = quorums.iter().map(|(_, quorum)| *quorum);
+        let machine_sets =
+            quorum_machines.chain(recoveries.iter().map(|it: &RecoveryCheck| it.machines));
+        let machines: Vec<Machine> = machine_sets.flat_map(MachineSet::iter).collect();
         if machines.is_empty() {
             self.phase = Phase::Done;
             return;
@@ -111,10 +116,10 @@ impl<A: App> World<A> {
         for client in &mut self.clients {
             client.target = *self.rng.pick(&machines);
         }
-        let begin = self.stalls_end_at();
+        let begins_at = self.stalls_end_at();
         recoveries.extend(quorums.into_iter().map(|(cluster, quorum)| {
-            let liveness = Liveness::begin(begin, self.bounds(cluster));
-            Recovery {
+            let liveness = Liveness::begin(begins_at, self.time_limits(cluster));
+            RecoveryCheck {
                 cluster,
                 machines: quorum,
                 is_second_check: false,
@@ -128,29 +133,30 @@ impl<A: App> World<A> {
 
     /// The time by which all current pauses and disk calls have ended.
     fn stalls_end_at(&self) -> Time {
-        let busy = self.hosts.iter().map(|host| host.paused_until.max(host.disk_busy_until));
-        self.now.max(busy.max().unwrap_or_default())
+        let stall_ends = self.hosts.iter().map(|host| host.paused_until.max(host.disk_busy_until));
+        self.now.max(stall_ends.max().unwrap_or_default())
     }
 
     /// The time limits for the recovery of the cluster.
-    fn bounds(&self, cluster: Cluster) -> Bounds {
+    fn time_limits(&self, cluster: Cluster) -> TimeLimits {
         let timeout_max = self.plan.settings.election_timeout_min * 2;
-        // A process that has just failed is restarted after up to two seconds.
-        let restart = Duration::from_secs(3);
-        // Nodes without a cluster first have to find each other.
-        let had_leader = 0 < self.progress[usize::from(cluster.0)].elections;
+        // A process that has just failed is restarted within 2 s. Add 1 s as a margin.
+        let restart_time = Duration::from_secs(3);
+        // If there never was a leader, the nodes may still have to find each other and form the
+        // cluster.
+        let had_leader = 0 < self.cluster_progress[usize::from(cluster.0)].election_count;
         let forming_time = if had_leader { Duration::ZERO } else { Duration::from_secs(10) };
         // Each vote waits for a disk, perhaps behind another write.
         let voting_time = self.plan.disk.sync_max * 2 * ELECTION_TIMEOUTS_MAX;
         let elect_within =
-            timeout_max * ELECTION_TIMEOUTS_MAX + restart + forming_time + voting_time;
+            timeout_max * ELECTION_TIMEOUTS_MAX + restart_time + forming_time + voting_time;
         // Old requests may still wait for their timeout, and a follower may need a whole snapshot.
         let settle_within = elect_within + Duration::from_secs(60) + self.snapshot_send_time();
-        Bounds {
+        TimeLimits {
             elect_within,
             serve_within: settle_within,
             settle_within,
-            stable_for: timeout_max * STABLE_TIMEOUTS_MIN,
+            stable_for: timeout_max * STABLE_ELECTION_TIMEOUTS_MIN,
         }
     }
 
@@ -158,32 +164,33 @@ impl<A: App> World<A> {
     /// for each chunk, plus the transmission time on the slowest link.
     fn snapshot_send_time(&self) -> Duration {
         let running = self.hosts.iter().filter_map(|host| host.running());
-        let largest = running.map(|it| it.replica.raft().log().snapshot().body_bytes).max();
-        let largest = largest.unwrap_or(0);
+        let largest_bytes = running.map(|it| it.replica.raft().log().snapshot().body_bytes).max();
+        let largest_bytes = largest_bytes.unwrap_or(0);
         let chunk_bytes = self.plan.machines().map(|it| self.plan.settings_of(it).chunk_bytes);
-        let chunk_count = largest / chunk_bytes.min().unwrap_or(1).max(1) + 1;
+        let chunk_count = largest_bytes / chunk_bytes.min().unwrap_or(1).max(1) + 1;
         let delay = self.plan.settings.election_timeout_min / 8;
         (delay * 2 + self.plan.disk.sync_max) * u32::try_from(chunk_count).unwrap_or(u32::MAX)
-            + Duration::from_secs(2 * largest / BANDWIDTH_MIN)
+            + Duration::from_secs(2 * largest_bytes / BANDWIDTH_MIN)
     }
 
     /// How long sending the whole log may take if a follower gets only one entry at a time. Zero if
     /// the size limits allow at least 4 KiB in flight.
     fn log_send_time(&self, cluster: Cluster) -> Duration {
         let settings = self.plan.machines().map(|it| self.plan.settings_of(it));
-        let in_flight = settings.map(|it| it.append_bytes_max.min(it.inflight_bytes_max)).min();
-        if 4096 <= in_flight.unwrap_or(0) {
+        let in_flight_bytes =
+            settings.map(|it| it.append_bytes_max.min(it.inflight_bytes_max)).min();
+        if 4096 <= in_flight_bytes.unwrap_or(0) {
             return Duration::ZERO;
         }
         let round_trip = self.plan.settings.election_timeout_min / 4 + self.plan.disk.sync_max;
-        let entries = self.progress[usize::from(cluster.0)].committed;
-        round_trip * u32::try_from(entries).unwrap_or(u32::MAX)
+        let entry_count = self.cluster_progress[usize::from(cluster.0)].commit_index;
+        round_trip * u32::try_from(entry_count).unwrap_or(u32::MAX)
     }
 
-    /// Makes the network reliable. In half of the runs its delays are short. In the others they are
-    /// long and nearly equal, as between distant data centres. With equal delays no candidate has
-    /// an advantage, so split votes are likely.
-    fn repair_network(&mut self) {
+    /// In half of the runs, makes all delays long and nearly equal, as between distant data
+    /// centres. With equal delays no candidate has an advantage, so split votes are likely. The
+    /// other runs keep the short delays of a network without faults.
+    fn maybe_slow_down_network(&mut self) {
         if self.rng.coin() {
             let timeout = self.plan.settings.election_timeout_min;
             let delay = self.rng.uniform_duration(timeout / 80, timeout / 8);
@@ -196,41 +203,46 @@ impl<A: App> World<A> {
                 quality.bytes_per_second = self.rng.log_uniform(BANDWIDTH_MIN, 100 * BANDWIDTH_MIN);
                 quality.queue_bytes_max = 4 * quality.bytes_per_second;
             }
-            let all = self.network.select(Links::All, |_| None);
-            self.network.begin(QUALITY_FAULT_NUMBER, all, LinkEffect::Quality(quality));
+            let all_links = self.network.select_links(Links::All, |_| None);
+            self.network.begin_fault(
+                LINK_QUALITY_FAULT_NUMBER,
+                all_links,
+                LinkEffect::Quality(quality),
+            );
         }
     }
 
     /// Chooses a quorum that has to serve again, and stops or isolates the other machines. Returns
     /// `None` if so many disks are damaged that the cluster is not required to recover.
-    fn choose_quorum(&mut self, cluster: Cluster) -> Option<MachineSet> {
+    fn isolate_random_quorum(&mut self, cluster: Cluster) -> Option<MachineSet> {
         let memberships = &self.memberships[usize::from(cluster.0)];
         if memberships.is_empty() {
             // A cluster forms only if every founder (initial member) takes part. A founder with a
             // damaged disk might never start, so recovery is then not required.
             let founders: MachineSet = self.plan.initial_members_of(cluster).collect();
-            let are_all_intact = founders.iter().all(|it| !self.hosts[it].damaged);
+            let are_all_intact = founders.iter().all(|it| !self.hosts[it].is_disk_damaged);
             founders.iter().for_each(|it| self.start_if_down(it));
             return are_all_intact.then_some(founders);
         }
-        let mut chosen = memberships.voters();
-        chosen.retain(|node| !self.is_lost(*node));
-        if !memberships.have_quorum(|node| chosen.contains(&node)) {
+        let mut quorum_nodes = memberships.voters();
+        quorum_nodes.retain(|node| !self.is_data_lost(*node));
+        if !memberships.have_quorum(|node| quorum_nodes.contains(&node)) {
             assert!(!self.plan.recoverable, "a recoverable plan leaves a quorum undamaged");
             return None;
         }
         // Remove nodes in random order, as long as the remaining nodes are still a quorum.
-        let mut untried = chosen.clone();
-        while !untried.is_empty() {
-            let node = untried.swap_remove(self.rng.below(untried.len() as u64) as usize);
-            if memberships.have_quorum(|other| other != node && chosen.contains(&other)) {
-                chosen.retain(|other| *other != node);
+        let mut untried_nodes = quorum_nodes.clone();
+        while !untried_nodes.is_empty() {
+            let node =
+                untried_nodes.swap_remove(self.rng.below(untried_nodes.len() as u64) as usize);
+            if memberships.have_quorum(|other| other != node && quorum_nodes.contains(&other)) {
+                quorum_nodes.retain(|other| *other != node);
             }
         }
         let quorum: MachineSet =
-            chosen.into_iter().filter_map(|node| self.machine_of_node(node)).collect();
+            quorum_nodes.into_iter().filter_map(|node| self.machine_of_node(node)).collect();
         quorum.iter().for_each(|it| self.start_if_down(it));
-        self.stop_others(cluster, quorum);
+        self.stop_or_isolate_others(cluster, quorum);
         Some(quorum)
     }
 
@@ -241,8 +253,8 @@ impl<A: App> World<A> {
     }
 
     /// Begins the second check by restarting all machines of the cluster that are down.
-    fn begin_second_check(&mut self, cluster: Cluster) -> Recovery {
-        self.network.end(FIRST_CUT_FAULT_NUMBER + usize::from(cluster.0));
+    fn begin_second_check(&mut self, cluster: Cluster) -> RecoveryCheck {
+        self.network.end_fault(FIRST_CUT_FAULT_NUMBER + usize::from(cluster.0));
         let machines: MachineSet = self.plan.machines_of(cluster).collect();
         for machine in machines.iter() {
             if self.hosts[machine].is_up() {
@@ -250,24 +262,26 @@ impl<A: App> World<A> {
             }
             // Replace a damaged disk only for a member, because a removed node does not have to
             // rejoin.
-            if self.hosts[machine].damaged && self.has_member_data(machine) {
+            if self.hosts[machine].is_disk_damaged && self.has_member_data(machine) {
                 self.replace_disk(machine, Duration::from_millis(10));
             } else {
                 self.schedule_start(machine, Duration::from_millis(10));
             }
         }
-        let bounds = self.bounds(cluster);
+        let limits = self.time_limits(cluster);
         let extra_time = SECOND_CHECK_EXTRA_TIME + self.log_send_time(cluster);
         let [serve_within, settle_within] =
-            [bounds.serve_within, bounds.settle_within].map(|it| it + extra_time);
-        let liveness =
-            Liveness::begin(self.stalls_end_at(), Bounds { serve_within, settle_within, ..bounds });
-        Recovery { cluster, machines, is_second_check: true, liveness, is_probing: false }
+            [limits.serve_within, limits.settle_within].map(|it| it + extra_time);
+        let liveness = Liveness::begin(
+            self.stalls_end_at(),
+            TimeLimits { serve_within, settle_within, ..limits },
+        );
+        RecoveryCheck { cluster, machines, is_second_check: true, liveness, is_probing: false }
     }
 
-    /// Stops all machines outside the quorum, except perhaps one, which can send messages but not
-    /// receive any.
-    fn stop_others(&mut self, cluster: Cluster, quorum: MachineSet) {
+    /// Keeps the machines outside the quorum from helping it, by stopping them. At random, one of
+    /// them runs instead, with its inbound links cut: it can send messages, but receives none.
+    fn stop_or_isolate_others(&mut self, cluster: Cluster, quorum: MachineSet) {
         let mut send_only_machine = None;
         for machine in self.plan.machines_of(cluster).filter(|it| !quorum.contains(*it)) {
             if send_only_machine.is_none() && self.rng.coin() {
@@ -275,15 +289,15 @@ impl<A: App> World<A> {
                 self.start_if_down(machine);
             } else {
                 self.crash(machine, 0, CrashLoss::Nothing);
-                // An event is ignored if `incarnation` has changed since it was scheduled. So this
-                // cancels any pending start of the process.
+                // Cancel any pending start of the process: the simulator ignores an event if the
+                // host's `incarnation` has changed since the event was scheduled.
                 self.hosts[machine].incarnation += 1;
             }
         }
         if let Some(machine) = send_only_machine {
-            let into = Links::Into(Target::Machine(machine));
-            let links = self.network.select(into, |_| Some(machine));
-            self.network.begin(
+            let inbound_links = Links::Into(Target::Machine(machine));
+            let links = self.network.select_links(inbound_links, |_| Some(machine));
+            self.network.begin_fault(
                 FIRST_CUT_FAULT_NUMBER + usize::from(cluster.0),
                 links,
                 LinkEffect::Cut,
@@ -300,40 +314,40 @@ impl<A: App> World<A> {
         let (mut due_probes, mut recovered_clusters) = (Vec::new(), Vec::new());
         let mut failure = None;
         recoveries.retain_mut(|recovery| {
-            let status = self.status(recovery);
-            let has_served = recovery.liveness.has_served();
+            let status = self.cluster_status(recovery);
+            let has_served = recovery.liveness.have_probes_succeeded();
             match recovery.liveness.check(now, status) {
-                Progress::Waiting => {}
-                Progress::Live => {
+                LivenessVerdict::Waiting => {}
+                LivenessVerdict::Live => {
                     self.marks.hit(if recovery.is_second_check {
-                        Mark::Healed
+                        CoverageMark::MembershipSettledAfterFaults
                     } else {
-                        Mark::LiveAgain
+                        CoverageMark::ServedAfterFaults
                     });
                     if !recovery.is_second_check && self.plan.recoverable {
                         recovered_clusters.push(recovery.cluster);
                     }
                     return false;
                 }
-                Progress::NotLive(why) => {
+                LivenessVerdict::NotLive(why) => {
                     let machines: Vec<Machine> = recovery.machines.iter().collect();
                     let membership = self.membership_of_leader(recovery.cluster);
                     let membership = membership.map(Membership::to_string).unwrap_or_default();
                     failure.get_or_insert(format!("{why}, on {machines:?}; {membership}"));
                 }
             }
-            let client = &self.clients[usize::from(recovery.client())];
-            let cluster = self.progress[usize::from(recovery.cluster.0)];
-            let can_serve = self.plan.clusters == 1 || cluster.has_shard_map;
+            let client = &self.clients[usize::from(recovery.probe_client())];
+            let progress = self.cluster_progress[usize::from(recovery.cluster.0)];
+            let can_serve = self.plan.clusters == 1 || progress.has_shard_map;
             if can_serve && !has_served && !recovery.is_probing && client.is_idle() {
                 match self.key_to_probe(recovery.cluster) {
                     Some(key) => {
                         recovery.is_probing = true;
                         let kind = recovery.liveness.next_probe();
-                        let machines = self.serving_machines(recovery);
+                        let machines = self.member_machines(recovery);
                         due_probes.push((
                             recovery.cluster,
-                            recovery.client(),
+                            recovery.probe_client(),
                             machines,
                             (kind, key),
                         ));
@@ -349,19 +363,19 @@ impl<A: App> World<A> {
             true
         });
         if let Some(what) = failure {
-            return self.break_rule(Rule::Liveness, what);
+            return self.record_violation(Rule::Liveness, what);
         }
         recoveries
             .extend(recovered_clusters.into_iter().map(|cluster| self.begin_second_check(cluster)));
         if recoveries.is_empty() {
             if 1 < self.plan.clusters && self.plan.recoverable {
-                self.await_remaining_moves();
+                self.begin_finishing_moves();
             }
             return;
         }
         self.phase = Phase::Recovery(recoveries);
-        for (cluster, client, quorum, request) in due_probes {
-            self.probe(cluster, client, quorum, request);
+        for (cluster, client, machines, request) in due_probes {
+            self.send_probe(cluster, client, machines, request);
         }
         let check_interval = self.plan.settings.heartbeat.max(Duration::from_millis(20));
         self.schedule(check_interval, Event::CheckLiveness);
@@ -371,20 +385,20 @@ impl<A: App> World<A> {
     fn key_to_probe(&self, cluster: Cluster) -> Option<u16> {
         match self.plan.clusters {
             1 => Some(0),
-            _ => A::served_key(self.newest_state(cluster)?),
+            _ => A::any_served_key(self.newest_state(cluster)?),
         }
     }
 
     /// Sends a request to check whether the cluster serves. A write goes to any node; a read goes
     /// to a node other than the leader, if possible.
-    fn probe(
+    fn send_probe(
         &mut self,
         cluster: Cluster,
         client: u8,
-        quorum: MachineSet,
+        member_machines: MachineSet,
         (kind, key): (OpKind, u16),
     ) {
-        let mut machines: Vec<Machine> = quorum.iter().collect();
+        let mut machines: Vec<Machine> = member_machines.iter().collect();
         let leader = self.resolve_target(Target::LeaderOf(cluster));
         if kind == OpKind::Get && 1 < machines.len() {
             machines.retain(|machine| Some(*machine) != leader);
@@ -394,47 +408,48 @@ impl<A: App> World<A> {
         self.enqueue_op(ClientOp { client, via, kind, key, size: 8, timeout });
     }
 
-    /// Notes the end of an operation, which may be a probe.
-    pub(super) fn record_probe_result(&mut self, client: u8, answered: bool) {
+    /// Called whenever an operation of `client` ends. Records the result if it was a probe.
+    pub(super) fn record_probe_result(&mut self, client: u8, was_answered: bool) {
         if let Phase::Recovery(recoveries) = &mut self.phase
-            && let Some(recovery) = recoveries.iter_mut().find(|it| it.client() == client)
+            && let Some(recovery) = recoveries.iter_mut().find(|it| it.probe_client() == client)
             && std::mem::take(&mut recovery.is_probing)
-            && answered
+            && was_answered
         {
             recovery.liveness.record_probe_success();
         }
     }
 
-    fn status(&self, recovery: &Recovery) -> ClusterStatus {
-        let machines = self.serving_machines(recovery);
-        let is_membership_healed =
-            !recovery.is_second_check || self.is_membership_healed(recovery.cluster);
+    fn cluster_status(&self, recovery: &RecoveryCheck) -> ClusterStatus {
+        let machines = self.member_machines(recovery);
+        let is_membership_settled =
+            !recovery.is_second_check || self.is_membership_settled(recovery.cluster);
         ClusterStatus {
             has_leader: self.have_common_leader(machines),
             is_idle: self.clients.iter().all(|client| client.is_idle()),
-            has_converged: is_membership_healed && self.has_settled(machines),
-            elections: self.progress[usize::from(recovery.cluster.0)].elections,
+            has_converged: is_membership_settled && self.have_applied_same_log(machines),
+            election_count: self.cluster_progress[usize::from(recovery.cluster.0)].election_count,
         }
     }
 
     /// The machines of `recovery`, except those whose nodes are no longer members.
-    fn serving_machines(&self, recovery: &Recovery) -> MachineSet {
+    fn member_machines(&self, recovery: &RecoveryCheck) -> MachineSet {
         let membership = self.membership_of_leader(recovery.cluster);
-        let is_serving = |machine: &Machine| {
+        let is_member = |machine: &Machine| {
             membership.is_none_or(|membership| membership.contains(self.hosts[*machine].id))
         };
-        recovery.machines.iter().filter(is_serving).collect()
+        recovery.machines.iter().filter(is_member).collect()
     }
 
     /// Whether every change of the membership has ended, and every member runs.
-    fn is_membership_healed(&self, cluster: Cluster) -> bool {
-        let Some(membership) = self.memberships[usize::from(cluster.0)].only() else {
+    fn is_membership_settled(&self, cluster: Cluster) -> bool {
+        let Some(membership) = self.memberships[usize::from(cluster.0)].only_possible_membership()
+        else {
             return false;
         };
         let learners = membership.learners().values();
         let promotion_count = learners.filter(|goal| **goal != LearnerGoal::Reader).count();
-        // A cluster with one voter waits until it can promote two learners, because a cluster of
-        // two voters stops when either fails.
+        // A cluster with one voter waits until it can promote two learners. Promoting only one
+        // would give it two voters, and such a cluster stops when either voter fails.
         let awaits_second_learner = membership.voters().len() == 1 && promotion_count == 1;
         let is_running = |node: NodeId| {
             let machine = self.machine_of_node(node);
@@ -446,32 +461,32 @@ impl<A: App> World<A> {
             && membership.members().all(|(node, _)| is_running(node))
     }
 
-    /// Whether all machines of the quorum follow a leader that is one of them.
-    pub(super) fn have_common_leader(&self, quorum: MachineSet) -> bool {
-        let mut followed = quorum.iter().map(|machine| {
+    /// Whether all these machines know the same leader, and that leader is one of them.
+    pub(super) fn have_common_leader(&self, machines: MachineSet) -> bool {
+        let mut followed_leaders = machines.iter().map(|machine| {
             let raft = self.hosts[machine].running()?.replica.raft();
             raft.leader().map(|leader| (raft.term(), leader))
         });
-        let Some(Some((term, leader))) = followed.next() else { return false };
-        let is_leader_in_quorum = quorum.iter().any(|machine| {
+        let Some(Some((term, leader))) = followed_leaders.next() else { return false };
+        let is_leader_among_them = machines.iter().any(|machine| {
             let host = &self.hosts[machine];
             host.id == leader && host.running().is_some()
         });
-        is_leader_in_quorum && followed.all(|it| it == Some((term, leader)))
+        is_leader_among_them && followed_leaders.all(|it| it == Some((term, leader)))
     }
 
-    /// Whether all machines of the quorum hold the same log and have applied all of it.
-    fn has_settled(&self, quorum: MachineSet) -> bool {
-        let mut applied = quorum.iter().map(|machine| {
+    /// Whether all these machines hold the same log and have applied all of it.
+    fn have_applied_same_log(&self, machines: MachineSet) -> bool {
+        let mut applied_positions = machines.iter().map(|machine| {
             let running = self.hosts[machine].running()?;
             let log = running.replica.raft().log();
             // A member that still believes that it was removed has not settled.
             let is_done = log.applied() == log.last().index
                 && !running.replica.is_restoring()
-                && !running.replica.raft().status().removed;
+                && !running.replica.raft().status().is_removed;
             is_done.then(|| log.last())
         });
-        let first = applied.next().flatten();
-        first.is_some() && applied.all(|it| it == first)
+        let first = applied_positions.next().flatten();
+        first.is_some() && applied_positions.all(|it| it == first)
     }
 }

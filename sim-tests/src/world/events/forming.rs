@@ -1,30 +1,32 @@
-//! Simulates a process that has no cluster yet. It runs the daemon's real bootstrap code over the
-//! simulated network.
+//! Simulates a process that has no cluster yet. The process runs the real bootstrap code, which
+//! finds or forms a cluster, over the simulated network.
 
 use std::time::Duration;
 
-use raft_core::bootstrap::{BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, formation_of};
+use raft_core::bootstrap::{
+    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, cluster_formed_by,
+};
 use raft_core::membership::Membership;
 use raft_core::types::Time;
 
 use crate::app::App;
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
-use crate::world::host::{CandidateCluster, Process};
+use crate::world::host::{Process, ProposedCluster};
 use crate::world::node_config::{ALIAS_PREFIX, identity, storage_options};
 use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::ProcessEvent;
 
 impl<A: App> World<A> {
-    /// A node without peers forms a cluster by itself.
+    /// Makes a node that has no peers form a cluster by itself.
     pub(super) fn form_alone(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let me = identity(machine, host.id, host.has_alias);
         let Process::Forming(process) = &mut host.process else { return };
-        process.decided = Some(BootstrapDecision::Form(formation_of(&[me])));
+        process.decision = Some(BootstrapDecision::Form(cluster_formed_by(&[me])));
         self.begin_formation_write(machine);
     }
 
@@ -44,34 +46,36 @@ impl<A: App> World<A> {
     pub(super) fn advance_bootstrap(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
-        let (local, incarnation) = (host.clock.read(now), host.incarnation);
+        let (local_now, incarnation) = (host.clock.read(now), host.incarnation);
         let Process::Forming(process) = &mut host.process else { return };
-        if process.decided.is_some() {
+        if process.decision.is_some() {
             return;
         }
-        let requests = process.bootstrap.wake(local);
-        process.update_candidate_cluster(now);
-        let candidate_cluster = process.candidate_cluster;
+        let requests = process.bootstrap.wake(local_now);
+        process.update_proposed_cluster(now);
+        let proposed_cluster = process.proposed_cluster;
         let decision = process.bootstrap.decision().clone();
         if !matches!(decision, BootstrapDecision::Wait(_)) {
-            process.decided = Some(decision.clone());
+            process.decision = Some(decision.clone());
             match decision {
                 BootstrapDecision::Form(formation) => {
-                    self.check_agreement(machine, &formation.membership, candidate_cluster);
+                    self.check_agreement(machine, &formation.membership, proposed_cluster);
                 }
-                BootstrapDecision::Adopt(_) => self.marks.hit(Mark::FormationAdopted),
-                BootstrapDecision::Join(_) => self.marks.hit(Mark::Joined),
+                BootstrapDecision::AlreadyFormed(_) => {
+                    self.marks.hit(CoverageMark::PeerMembershipAdopted)
+                }
+                BootstrapDecision::Join(_) => self.marks.hit(CoverageMark::NodeJoined),
                 BootstrapDecision::Wait(_) => {}
             }
             return self.begin_formation_write(machine);
         }
-        let at = host
+        let wake_at = host
             .clock
             .world_time(process.bootstrap.deadline())
             .max(now + Duration::from_micros(10));
-        if at < process.wake_at {
-            process.wake_at = at;
-            self.schedule_at(machine, at, ProcessEvent::BootstrapWake);
+        if wake_at < process.wake_at {
+            process.wake_at = wake_at;
+            self.schedule_for_process_at(machine, wake_at, ProcessEvent::BootstrapTimer);
         }
         for request in requests {
             let Some(to) = self.machine_at(&request.address) else { continue };
@@ -83,32 +87,35 @@ impl<A: App> World<A> {
     }
 
     /// Checks rule I21 (see `rules.rs`): a node forms a cluster only after every other member has
-    /// agreed to form the same cluster. An agreement counts only if it was given after this node's
-    /// set of known nodes last changed. An earlier agreement may be outdated, because the other
-    /// node may have learned of more nodes since.
+    /// agreed to form the same cluster. A member agrees by proposing the same cluster id in its
+    /// answer to a hello request.
+    ///
+    /// An answer counts only if the member gave it after this node began to propose that id. An
+    /// older answer may be outdated, because the member may have learned of more nodes meanwhile.
     fn check_agreement(
         &mut self,
         machine: Machine,
         membership: &Membership,
-        candidate_cluster: CandidateCluster,
+        proposed_cluster: ProposedCluster,
     ) {
-        let CandidateCluster { id: Some(cluster), since } = candidate_cluster else { return };
+        let ProposedCluster { id: Some(cluster), since } = proposed_cluster else { return };
         let me = self.hosts[machine].id;
-        let without_agreement = membership.members().map(|(node, _)| node).find(|node| {
-            let agreed = self.agreed_at.get(&(*node, cluster));
-            *node != me && agreed.is_none_or(|agreed| *agreed < since)
+        let node_without_agreement = membership.members().map(|(node, _)| node).find(|node| {
+            let agreed_at = self.agreed_to_form_at.get(&(*node, cluster));
+            *node != me && agreed_at.is_none_or(|agreed_at| *agreed_at < since)
         });
-        if let Some(node) = without_agreement {
-            let what =
+        if let Some(node) = node_without_agreement {
+            let message =
                 format!("{me} forms {cluster}, but {node} has not agreed to it since {since:?}");
-            self.break_rule(Rule::I21, what);
+            self.record_violation(Rule::I21, message);
         }
     }
 
-    /// Begins to write the agreed membership. [`World::finish_forming`] follows when it is written.
+    /// Simulates the time that writing the agreed membership takes: schedules
+    /// [`World::finish_forming`], which does the actual write.
     fn begin_formation_write(&mut self, machine: Machine) {
-        let takes = self.hosts[machine].disk.random_call_duration();
-        self.schedule_after(machine, takes, ProcessEvent::Formed);
+        let write_duration = self.hosts[machine].disk.random_call_duration();
+        self.schedule_for_process(machine, write_duration, ProcessEvent::ClusterFormed);
     }
 
     /// Writes the agreed membership. The process then becomes a node.
@@ -121,10 +128,10 @@ impl<A: App> World<A> {
         };
         match process.write_decision(&storage_options(&self.plan.settings, seed)) {
             Ok(cluster) => {
-                self.emit_on(machine, MachineEvent::ClusterFormed(cluster));
+                self.emit_on_machine(machine, MachineEvent::ClusterFormed(cluster));
                 self.run_node(machine, process.dir);
             }
-            Err(error) => self.exit(machine, Exit::because(&error)),
+            Err(error) => self.exit_process(machine, Exit::from_storage_error(&error)),
         }
     }
 
@@ -135,8 +142,8 @@ impl<A: App> World<A> {
             Process::Down | Process::Opening => Err("connection refused".to_owned()),
             Process::Forming(process) => {
                 let hello = process.bootstrap.hello();
-                if let NodeState::Fresh { digest: Some(cluster) } = hello.state {
-                    self.agreed_at.insert((hello.identity.node_id, cluster), self.now);
+                if let NodeState::Fresh { proposed_cluster: Some(cluster) } = hello.state {
+                    self.agreed_to_form_at.insert((hello.identity.node_id, cluster), self.now);
                 }
                 Ok(hello)
             }
@@ -154,7 +161,7 @@ impl<A: App> World<A> {
                     state: NodeState::Formed { cluster: running.cluster },
                     known_nodes: identities.collect(),
                     peers: Vec::new(),
-                    protocol: PROTOCOL,
+                    protocol: PROTOCOL_VERSION,
                     version: "simulated".to_owned(),
                 })
             }
@@ -169,14 +176,15 @@ impl<A: App> World<A> {
     ) {
         let now = self.now;
         let host = &mut self.hosts[machine];
-        let local = host.clock.read(now);
+        let local_now = host.clock.read(now);
         let Process::Forming(process) = &mut host.process else { return };
-        process.bootstrap.handle_answer(local, request_id, answer);
-        process.update_candidate_cluster(now);
+        process.bootstrap.handle_answer(local_now, request_id, answer);
+        process.update_proposed_cluster(now);
         self.advance_bootstrap(machine);
     }
 
-    /// The machine that has this address or alias.
+    /// The machine that has this address, either as its normal address or as its alias (a second
+    /// host name).
     pub(super) fn machine_at(&self, address: &str) -> Option<Machine> {
         let address = address.strip_prefix(ALIAS_PREFIX).unwrap_or(address);
         self.plan.machines().find(|machine| machine.address() == address)

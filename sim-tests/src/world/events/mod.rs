@@ -7,10 +7,10 @@
 //! clients, calls                                   requests, at the client and in a node
 //! membership                                       changes of the membership, new disks
 //! sharding                                         which cluster owns which keys
-//! upkeep                                           what leaders propose without a request
+//! upkeep                                           commands that leaders propose on their own
 //! tasks                                            how leaders and operators move keys
-//! faults, triggers                                 the faults of the plan
-//! checks_between_faults                            a cluster recovers whenever no fault is active
+//! faults, triggers                                 injects the faults planned for the run
+//! checks_between_faults                            checks that clusters recover between faults
 //! final_checks                                     the end of the faults, and the checks after it
 //! ```
 
@@ -32,4 +32,4 @@ mod triggers;
 mod upkeep;
 
 pub(super) use checks_between_faults::CalmPeriod;
-pub(super) use final_checks::Recovery;
+pub(super) use final_checks::RecoveryCheck;

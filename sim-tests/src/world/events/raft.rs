@@ -1,6 +1,8 @@
-//! The simulated raft thread of a node. In each *pass* it feeds all waiting inputs to the replica,
-//! then carries out the work that the replica requests. Calls of `marks.hit` only record that a
-//! rare situation occurred, to measure coverage.
+//! The simulated raft thread of a node. In each *pass* it feeds all waiting inputs to the *replica*
+//! (the Raft core with its state machine), then carries out the work that the replica requests.
+//!
+//! The simulated network can duplicate a message, so each copy in flight has its own `DeliveryId`.
+//! Calls of `marks.hit` only record that a rare situation occurred, to measure coverage.
 
 use std::time::Duration;
 
@@ -18,21 +20,22 @@ use raft_core::write::{SnapshotWrite, Write};
 use crate::app::observed::StateEvent;
 use crate::app::{App, CallInput};
 use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
-use crate::observers::marks::Mark;
-use crate::observers::trace::{CopyId, Exit, Loss, MachineEvent, TraceEvent};
+use crate::observers::marks::CoverageMark;
+use crate::observers::trace::{DeliveryId, Exit, LossReason, MachineEvent, TraceEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::host::{AppWork, Process, ReadJob, SnapshotJob};
-use crate::world::network::Route;
+use crate::world::network::Delivery;
 use crate::world::packet::Packet;
 use crate::world::queue::ProcessEvent;
 use crate::world::{World, byzantine_peer, foreign_peer};
 
 impl<A: App> World<A> {
-    /// A frame has arrived: its message waits for the next pass, or is dropped.
+    /// Handles a frame (an encoded message) that has arrived. Puts the message into the inbox for
+    /// the next pass, or drops it.
     pub(in crate::world) fn on_frame(
         &mut self,
-        (copy, sent): (CopyId, Time),
+        (copy_id, sent_at): (DeliveryId, Time),
         from: Machine,
         to: Machine,
         frame: &mut BytesMut,
@@ -46,72 +49,80 @@ impl<A: App> World<A> {
                     Ok(Some((cluster, message)))
                         if cluster == running.cluster && message.to == host.id =>
                     {
-                        self.record_arrival_coverage(sent, from, to, &message);
-                        self.enqueue_message(copy, from, to, message);
-                        return self.request_pass(to);
+                        self.record_arrival_coverage(sent_at, from, to, &message);
+                        self.enqueue_message(copy_id, from, to, message);
+                        return self.wake_raft_thread(to);
                     }
-                    Ok(Some(_)) => Loss::Foreign,
-                    Ok(None) => Loss::Reset,
-                    Err(_) => Loss::Malformed,
+                    Ok(Some(_)) => LossReason::Foreign,
+                    Ok(None) => LossReason::ConnectionReset,
+                    Err(_) => LossReason::Malformed,
                 }
             }
-            Process::Running(_) => Loss::Full,
+            Process::Running(_) => LossReason::QueueFull,
             Process::Forming(process) => {
-                // The sender believes that this node is a member of the sender's cluster. Tell the
-                // bootstrap about the sender.
+                // The receiver has no cluster, but the sender treats it as a member. This happens,
+                // for example, after the receiver has lost its disk. Tell the receiver's bootstrap
+                // (the logic that forms or joins a cluster), so that the bootstrap can ask the
+                // sender about the sender's cluster.
                 let member = PeerSpec { name: None, address: from.address() };
-                process.bootstrap.record_caller(host.clock.read(self.now), member);
-                Loss::Down
+                process.bootstrap.record_member_contact(host.clock.read(self.now), member);
+                LossReason::NodeDown
             }
-            Process::Down | Process::Opening => Loss::Down,
+            Process::Down | Process::Opening => LossReason::NodeDown,
         };
         match why {
-            Loss::Malformed => self.marks.hit(Mark::FrameRefused),
-            Loss::Foreign => self.marks.hit(Mark::ForeignMessage),
+            LossReason::Malformed => self.marks.hit(CoverageMark::FrameRefused),
+            LossReason::Foreign => self.marks.hit(CoverageMark::ForeignMessage),
             _ => {}
         }
-        self.emit(TraceEvent::Lost { copy: Some(copy), from, to, why });
+        self.emit(TraceEvent::Lost { copy: Some(copy_id), from, to, why });
     }
 
     /// Records the coverage marks for a message that has just arrived.
     fn record_arrival_coverage(
         &mut self,
-        sent: Time,
+        sent_at: Time,
         from: Machine,
         to: Machine,
         message: &Message,
     ) {
         let Some(running) = self.hosts[to].running() else { return };
-        let is_vote = matches!(message.body, Body::VoteReply { granted: true });
-        if is_vote && sent < running.started {
-            self.marks.hit(Mark::VoteArrivedAfterRestart);
+        let is_granted_vote = matches!(message.body, Body::VoteReply { granted: true });
+        if is_granted_vote && sent_at < running.started_at {
+            self.marks.hit(CoverageMark::VoteArrivedAfterRestart);
         }
         if message.body.is_from_leader() && !self.hosts[from].is_up() {
-            self.marks.hit(Mark::MessageOfDeadLeader);
+            self.marks.hit(CoverageMark::MessageOfDeadLeader);
         }
-        if sent + Duration::from_secs(60) < self.now {
-            self.marks.hit(Mark::ArrivedAfterAMinute);
+        if sent_at + Duration::from_secs(60) < self.now {
+            self.marks.hit(CoverageMark::ArrivedAfterAMinute);
         }
         if let Body::Append { entries, .. } = &message.body
-            && self.plan.other_limits.is_some()
+            && self.plan.alternate_limits.is_some()
         {
-            let limit = self.plan.settings_of(to).entry_bytes_max;
+            let entry_bytes_max = self.plan.settings_of(to).entry_bytes_max;
             if entries
                 .iter()
-                .any(|it| matches!(&it.payload, Payload::Command(it) if limit < it.len() as u64))
+                .any(|it| matches!(&it.payload, Payload::Command(it) if entry_bytes_max < it.len() as u64))
             {
-                self.marks.hit(Mark::EntryBeyondOwnLimit);
+                self.marks.hit(CoverageMark::EntryBeyondOwnLimit);
             }
         }
     }
 
-    fn enqueue_message(&mut self, copy: CopyId, from: Machine, to: Machine, message: Message) {
+    fn enqueue_message(
+        &mut self,
+        copy_id: DeliveryId,
+        from: Machine,
+        to: Machine,
+        message: Message,
+    ) {
         let host = &mut self.hosts[to];
         if host.faults.has_foreign_peer || host.faults.has_byzantine_peer {
-            return self.enqueue_with_extra_message(copy, from, to, message);
+            return self.enqueue_with_extra_message(copy_id, from, to, message);
         }
         if let Some(running) = host.running_mut() {
-            running.inbox.messages.push_back((copy, from, message));
+            running.inbox.messages.push_back((copy_id, from, message));
         }
     }
 
@@ -120,14 +131,14 @@ impl<A: App> World<A> {
     #[cold]
     fn enqueue_with_extra_message(
         &mut self,
-        copy: CopyId,
+        copy_id: DeliveryId,
         from: Machine,
         to: Machine,
         message: Message,
     ) {
         let host = &mut self.hosts[to];
         let Process::Running(running) = &mut host.process else { return };
-        let foreign = host
+        let foreign_frame = host
             .faults
             .has_foreign_peer
             .then(|| foreign_peer::foreign_frame(running.cluster, &message, &mut host.rng));
@@ -136,28 +147,28 @@ impl<A: App> World<A> {
         } else {
             None
         };
-        running.inbox.messages.push_back((copy, from, message));
+        running.inbox.messages.push_back((copy_id, from, message));
         if let Some(invalid) = invalid {
             let mut frame = BytesMut::new();
             encode_frame(running.cluster, &invalid, &mut frame);
             match running.decoder.decode(&mut frame) {
                 Ok(Some((_, invalid))) => {
                     if TERM_JUMP_MAX < invalid.term.0 {
-                        self.marks.hit(Mark::AbsurdTermArrived);
+                        self.marks.hit(CoverageMark::AbsurdTermArrived);
                     }
-                    running.inbox.messages.push_back((copy, from, invalid));
+                    running.inbox.messages.push_back((copy_id, from, invalid));
                 }
-                _ => self.marks.hit(Mark::FrameRefused),
+                _ => self.marks.hit(CoverageMark::FrameRefused),
             }
         }
-        if let Some(frame) = foreign {
-            let sent = self.now;
-            self.send_packet(Duration::ZERO, Packet::Frame { copy, from, to, sent, frame });
+        if let Some(frame) = foreign_frame {
+            let sent_at = self.now;
+            self.send_packet(Duration::ZERO, Packet::Frame { copy_id, from, to, sent_at, frame });
         }
     }
 
-    /// Runs a pass now, or schedules one for when the raft thread is no longer busy.
-    pub(in crate::world) fn request_pass(&mut self, machine: Machine) {
+    /// Runs a pass as soon as the raft thread is free: either now, or in a scheduled event.
+    pub(in crate::world) fn wake_raft_thread(&mut self, machine: Machine) {
         let now = self.now;
         let Some(running) = self.hosts[machine].running_mut() else { return };
         if running.is_pass_scheduled {
@@ -168,14 +179,14 @@ impl<A: App> World<A> {
         }
         running.is_pass_scheduled = true;
         let at = running.busy_until;
-        self.schedule_at(machine, at, ProcessEvent::RaftPass);
+        self.schedule_for_process_at(machine, at, ProcessEvent::RaftPass);
     }
 
     /// Runs a pass that was postponed, for example because the thread was busy.
     pub(in crate::world) fn run_scheduled_pass(&mut self, machine: Machine) {
         if let Some(running) = self.hosts[machine].running_mut() {
             running.is_pass_scheduled = false;
-            self.request_pass(machine);
+            self.wake_raft_thread(machine);
         }
     }
 
@@ -184,15 +195,15 @@ impl<A: App> World<A> {
     pub(in crate::world) fn on_raft_timer(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
-        let local = host.clock.read(now);
+        let local_now = host.clock.read(now);
         let Some(running) = host.running_mut() else { return };
         if now < running.wake_at {
             // This timer event is stale: the timer has been rescheduled since.
             return;
         }
         running.wake_at = Time::NEVER;
-        if running.replica.deadline() <= local {
-            self.request_pass(machine);
+        if running.replica.deadline() <= local_now {
+            self.wake_raft_thread(machine);
         } else {
             self.schedule_raft_wake(machine);
         }
@@ -203,79 +214,87 @@ impl<A: App> World<A> {
     pub(super) fn run_pass(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
-        let local = host.clock.read(now);
-        let takes = host.rng.uniform_duration(Duration::from_micros(3), Duration::from_micros(60));
+        let local_now = host.clock.read(now);
+        let pass_duration =
+            host.rng.uniform_duration(Duration::from_micros(3), Duration::from_micros(60));
         let Some(running) = host.running_mut() else { return };
-        running.busy_until = now + takes;
-        while let Some(input) = running.inbox.completions.pop_front() {
-            running.replica.step(local, input);
+        running.busy_until = now + pass_duration;
+        while let Some(input) = running.inbox.io_results.pop_front() {
+            running.replica.step(local_now, input);
         }
         let running = loop {
             let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
-            let Some((copy, from, message)) = running.inbox.messages.pop_front() else {
+            let Some((copy_id, from, message)) = running.inbox.messages.pop_front() else {
                 break running;
             };
-            self.emit_on(machine, MachineEvent::Delivered { copy, from, message: &message });
+            self.emit_on_machine(
+                machine,
+                MachineEvent::Delivered { copy: copy_id, from, message: &message },
+            );
             let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
-            running.replica.step(local, Input::Receive(message));
-            self.emit_on(machine, MachineEvent::Received);
+            running.replica.step(local_now, Input::Receive(message));
+            self.emit_on_machine(machine, MachineEvent::MessageProcessed);
         };
         // A stopping node leaves new requests in the inbox; `stop_replica` refuses them later.
         while running.stop_deadline.is_none()
             && let Some(input) = running.inbox.requests.pop_front()
         {
-            running.replica.step(local, input);
+            running.replica.step(local_now, input);
         }
-        if running.replica.deadline() <= local {
-            running.replica.step(local, Input::Wake);
+        if running.replica.deadline() <= local_now {
+            running.replica.step(local_now, Input::Wake);
         }
-        let mut work = running.replica.exchange_work(self.spare_work.take().unwrap_or_default());
-        self.emit_on(machine, MachineEvent::Stepped);
-        self.carry_out(machine, &mut work);
-        self.spare_work = Some(work);
+        let mut work =
+            running.replica.exchange_work(self.spare_work_buffer.take().unwrap_or_default());
+        self.emit_on_machine(machine, MachineEvent::StepEnded);
+        self.carry_out_work(machine, &mut work);
+        self.spare_work_buffer = Some(work);
     }
 
-    pub(super) fn carry_out(&mut self, machine: Machine, work: &mut AppWork<A>) {
-        for note in &work.notes {
-            self.emit_on(machine, MachineEvent::Note(note));
+    pub(super) fn carry_out_work(&mut self, machine: Machine, work: &mut AppWork<A>) {
+        for note in &work.decision_notes {
+            self.emit_on_machine(machine, MachineEvent::Note(note));
         }
         if let Some(write) = work.write.take() {
             self.queue_write(machine, write);
         }
         self.report_applied(machine);
-        self.note_role(machine);
-        self.note_membership(machine);
+        self.record_role_and_commit(machine);
+        self.record_membership(machine);
         for message in &work.send {
             self.send(machine, message);
         }
-        if !work.chunks.is_empty() || work.restore.is_some() || work.snapshot.is_some() {
+        if !work.follower_chunk_requests.is_empty()
+            || work.restore_piece_request.is_some()
+            || work.snapshot_job.is_some()
+        {
             self.begin_snapshot_jobs(machine, work);
         }
-        if !work.answers.is_empty() {
+        if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
         }
-        for (id, ready) in &work.reads {
+        for (id, result) in &work.read_results {
             let running = self.hosts[machine].running_mut();
             if let Some(call) = running.and_then(|running| running.reads.remove(id)) {
-                self.step_call(call, CallInput::ReadBarrier(*ready), None);
+                self.step_call(call, CallInput::ReadBarrier(*result), None);
             }
         }
-        for (_, result) in &work.membership_changes {
+        for (_, result) in &work.membership_results {
             self.marks.hit(match result {
-                Ok(_) => Mark::MembershipChanged,
-                Err(_) => Mark::MembershipNotChanged,
+                Ok(_) => CoverageMark::MembershipChanged,
+                Err(_) => CoverageMark::MembershipChangeFailed,
             });
         }
-        for (_, ended) in &work.transfers {
-            self.on_transfer_end(machine, ended.is_ok());
+        for (_, result) in &work.transfer_results {
+            self.on_leadership_transfer_end(machine, result.is_ok());
         }
         if let Some(why) = work.restore_error.take() {
-            return self.fail(machine, Exit::Restore(why));
+            return self.fail_process(machine, Exit::Restore(why));
         }
         let Some(running) = self.hosts[machine].running() else { return };
         if running.stop_deadline.is_some() {
             if running.replica.has_ended() {
-                return self.exit(machine, Exit::Stopped);
+                return self.exit_process(machine, Exit::Stopped);
             }
             if running.is_drained(self.local_time(machine)) {
                 return self.stop_replica(machine);
@@ -290,15 +309,15 @@ impl<A: App> World<A> {
     fn begin_snapshot_jobs(&mut self, machine: Machine, work: &mut AppWork<A>) {
         if let Some(running) = self.hosts[machine].running_mut() {
             let was_idle = running.read_jobs.is_empty();
-            running.read_jobs.extend(work.chunks.drain(..).map(ReadJob::Chunk));
-            running.read_jobs.extend(work.restore.take().map(ReadJob::Piece));
+            running.read_jobs.extend(work.follower_chunk_requests.drain(..).map(ReadJob::Chunk));
+            running.read_jobs.extend(work.restore_piece_request.take().map(ReadJob::RestorePiece));
             if was_idle && !running.read_jobs.is_empty() {
                 self.schedule_snapshot_read(machine);
             }
         }
-        if let Some(request) = work.snapshot.take() {
+        if let Some(request) = work.snapshot_job.take() {
             let position = request.position;
-            self.emit_on(machine, MachineEvent::SnapshotBegun(position));
+            self.emit_on_machine(machine, MachineEvent::SnapshotBegun(position));
             if let Some(running) = self.hosts[machine].running_mut() {
                 let job = SnapshotJob::new(position, request.membership, request.source);
                 running.snapshot_job = Some(job);
@@ -308,7 +327,7 @@ impl<A: App> World<A> {
     }
 
     fn answer_proposals(&mut self, machine: Machine, work: &mut AppWork<A>) {
-        for (id, outcome) in work.answers.drain(..) {
+        for (id, outcome) in work.proposal_outcomes.drain(..) {
             let running = self.hosts[machine].running_mut();
             if let Some(call) = running.and_then(|running| running.proposals.remove(&id)) {
                 self.step_call(call, CallInput::Proposed(outcome), None);
@@ -317,32 +336,37 @@ impl<A: App> World<A> {
     }
 
     fn queue_write(&mut self, machine: Machine, write: Write) {
-        self.emit_on(machine, MachineEvent::WriteIssued(&write));
+        self.emit_on_machine(machine, MachineEvent::WriteIssued(&write));
         if write.truncate_from.is_some() {
-            self.marks.hit(Mark::LogTruncated);
+            self.marks.hit(CoverageMark::LogTruncated);
         }
         if write.snapshots.iter().any(|it| matches!(it, SnapshotWrite::Install(_))) {
-            self.marks.hit(Mark::SnapshotInstalled);
+            self.marks.hit(CoverageMark::SnapshotInstalled);
         }
         if let Some(running) = self.hosts[machine].running_mut() {
-            if write.truncate_from.is_some() && 1 < running.unsynced().count() {
-                self.marks.hit(Mark::TruncatedDuringWrites);
+            if write.truncate_from.is_some() && 1 < running.unsynced_writes().count() {
+                self.marks.hit(CoverageMark::TruncatedDuringWrites);
             }
-            running.log.queued.push(write);
+            running.log_thread.queued_writes.push(write);
         }
         self.run_log_thread(machine);
     }
 
     #[cold]
-    fn on_transfer_end(&mut self, machine: Machine, succeeded: bool) {
-        self.marks.hit(if succeeded { Mark::TransferDone } else { Mark::TransferFailed });
+    fn on_leadership_transfer_end(&mut self, machine: Machine, succeeded: bool) {
+        self.marks.hit(if succeeded {
+            CoverageMark::TransferDone
+        } else {
+            CoverageMark::TransferFailed
+        });
         let host = &self.hosts[machine];
-        if host.running().is_some_and(|running| running.restart_after.is_some()) {
-            // A leader that is stopping has transferred its leadership, or gives up trying.
+        if host.running().is_some_and(|running| running.downtime_after_stop.is_some()) {
+            // An operator is stopping this node, which first tried to hand over its leadership.
+            // Whether or not that succeeded, the node can stop now.
             if succeeded {
-                self.marks.hit(Mark::TransferredBeforeStop);
+                self.marks.hit(CoverageMark::TransferredBeforeStop);
             }
-            self.schedule_after(machine, Duration::ZERO, ProcessEvent::StopNode);
+            self.schedule_for_process(machine, Duration::ZERO, ProcessEvent::StopNode);
         }
     }
 
@@ -371,21 +395,22 @@ impl<A: App> World<A> {
         let Some(running) = host.running_mut() else { return };
         let deadline = running.replica.deadline();
         if deadline <= clock.read(now) {
-            return self.request_pass(machine);
+            return self.wake_raft_thread(machine);
         }
-        let at = clock.world_time(deadline);
-        if at < running.wake_at {
+        let due_at = clock.world_time(deadline);
+        if due_at < running.wake_at {
             let delay = match delay_max.is_zero() {
                 true => Duration::ZERO,
                 false => host.rng.uniform_duration(Duration::ZERO, delay_max),
             };
             let Some(running) = host.running_mut() else { return };
-            running.wake_at = at + delay;
-            self.schedule_at(machine, at + delay, ProcessEvent::RaftWake);
+            running.wake_at = due_at + delay;
+            self.schedule_for_process_at(machine, due_at + delay, ProcessEvent::RaftTimer);
         }
     }
 
-    /// Reports to observers what the state machine has done.
+    /// Emits a trace event for each command that the state machine has applied and each snapshot
+    /// that it has restored since the last call.
     fn report_applied(&mut self, machine: Machine) {
         while let Some(running) = self.hosts[machine].running()
             && let Some(event) = running.replica.state().take_event()
@@ -396,15 +421,21 @@ impl<A: App> World<A> {
                     let command = &command;
                     let applied =
                         MachineEvent::Applied { at, command, replies_digest, state_digest };
-                    self.emit_on(machine, applied);
+                    self.emit_on_machine(machine, applied);
                 }
                 StateEvent::Restored { state_digest } => {
                     let meta = running.replica.raft().log().snapshot().clone();
-                    self.marks.hit(Mark::Restored);
-                    self.emit_on(machine, MachineEvent::Restored { meta: &meta, state_digest });
+                    self.marks.hit(CoverageMark::StateRestored);
+                    self.emit_on_machine(
+                        machine,
+                        MachineEvent::Restored { meta: &meta, state_digest },
+                    );
                 }
-                StateEvent::Invalid { at, what } => {
-                    self.break_rule(Rule::Application, format!("{machine} at {at}: {what}"));
+                StateEvent::Invalid { at, reason } => {
+                    self.record_violation(
+                        Rule::Application,
+                        format!("{machine} at {at}: {reason}"),
+                    );
                 }
             }
         }
@@ -412,51 +443,53 @@ impl<A: App> World<A> {
 
     /// Updates the cluster's commit index and election count, and records role changes for
     /// coverage.
-    fn note_role(&mut self, machine: Machine) {
+    fn record_role_and_commit(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let role = running.replica.raft().role_name();
         let committed = running.replica.raft().log().committed().0;
-        let before = std::mem::replace(&mut running.role, role);
-        let progress = &mut self.progress[usize::from(self.plan.cluster_of(machine).0)];
-        progress.committed = progress.committed.max(committed);
-        if before == role {
+        let previous_role = std::mem::replace(&mut running.role, role);
+        let progress = &mut self.cluster_progress[usize::from(self.plan.cluster_of(machine).0)];
+        progress.commit_index = progress.commit_index.max(committed);
+        if previous_role == role {
             return;
         }
-        match (before, role) {
+        match (previous_role, role) {
             (_, RoleName::Leader) => {
-                progress.elections += 1;
-                self.marks.hit(Mark::Elected);
+                progress.election_count += 1;
+                self.marks.hit(CoverageMark::LeaderElected);
             }
-            (RoleName::Leader, _) => self.marks.hit(Mark::SteppedDown),
-            (RoleName::PreCandidate, RoleName::Follower) => self.marks.hit(Mark::PreVoteFailed),
-            (RoleName::Candidate, RoleName::Follower) => self.marks.hit(Mark::ElectionLost),
+            (RoleName::Leader, _) => self.marks.hit(CoverageMark::SteppedDown),
+            (RoleName::PreCandidate, RoleName::Follower) => {
+                self.marks.hit(CoverageMark::PreVoteFailed)
+            }
+            (RoleName::Candidate, RoleName::Follower) => self.marks.hit(CoverageMark::ElectionLost),
             _ => {}
         }
     }
 
     fn send(&mut self, machine: Machine, message: &Message) {
         let Some(running) = self.hosts[machine].running() else { return };
-        let mut frame = self.spare_frames.pop().unwrap_or_default();
+        let mut frame = self.spare_frame_buffers.pop().unwrap_or_default();
         encode_frame(running.cluster, message, &mut frame);
         self.counts.messages += 1;
         self.hash.add_frame(&frame);
-        self.emit_on(machine, MachineEvent::Sent(message));
+        self.emit_on_machine(machine, MachineEvent::Sent(message));
         let Some(to) = self.machine_of_node(message.to) else { return };
         let is_control = StreamKind::of(&message.body) == Some(StreamKind::Control);
         let queued_bytes = if is_control { 0 } else { frame.len() as u64 };
         match self.network.route(self.now, machine, to, queued_bytes) {
-            Route::Lost(why) => {
-                if why == Loss::Full {
-                    self.marks.hit(Mark::LinkFull);
+            Delivery::Lost(why) => {
+                if why == LossReason::QueueFull {
+                    self.marks.hit(CoverageMark::LinkFull);
                 }
                 self.emit(TraceEvent::Lost { copy: None, from: machine, to, why });
             }
-            Route::Arrives { after, again, corrupt } => {
-                if let Some(again) = again {
-                    self.marks.hit(Mark::MessageDuplicated);
-                    self.send_copy(machine, to, message, frame.clone(), again);
+            Delivery::Arrives { delay, duplicate_delay, is_corrupt } => {
+                if let Some(duplicate_delay) = duplicate_delay {
+                    self.marks.hit(CoverageMark::MessageDuplicated);
+                    self.send_copy(machine, to, message, frame.clone(), duplicate_delay);
                 }
-                if corrupt {
+                if is_corrupt {
                     let rng = &mut self.hosts[machine].rng;
                     if rng.coin() {
                         let bit = rng.below(frame.len() as u64 * 8) as usize;
@@ -465,7 +498,7 @@ impl<A: App> World<A> {
                         frame.truncate(rng.below(frame.len() as u64) as usize);
                     }
                 }
-                self.send_copy(machine, to, message, frame, after);
+                self.send_copy(machine, to, message, frame, delay);
             }
         }
     }
@@ -476,13 +509,13 @@ impl<A: App> World<A> {
         to: Machine,
         message: &Message,
         frame: BytesMut,
-        after: Duration,
+        delay: Duration,
     ) {
-        self.last_copy.0 += 1;
-        let copy = self.last_copy;
-        let arrives = self.now + after;
-        self.emit(TraceEvent::InFlight { copy, from, to, arrives, message });
-        let sent = self.now;
-        self.send_packet(after, Packet::Frame { copy, from, to, sent, frame });
+        self.last_delivery_id.0 += 1;
+        let copy_id = self.last_delivery_id;
+        let arrives_at = self.now + delay;
+        self.emit(TraceEvent::InFlight { copy: copy_id, from, to, arrives_at, message });
+        let sent_at = self.now;
+        self.send_packet(delay, Packet::Frame { copy_id, from, to, sent_at, frame });
     }
 }

@@ -1,5 +1,5 @@
-//! The start of a process: it opens its data directory, and becomes a node if the directory belongs
-//! to a cluster.
+//! The start of a simulated process: it opens its data directory, and runs a Raft node if the
+//! directory belongs to a cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,22 +8,22 @@ use std::time::Duration;
 use raft_core::bootstrap::{Bootstrap, PeerSpec};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::log_writer::{LogWriter, PieceReader};
+use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::replica::Replica;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::{FileRemover, Storage};
 use raft_core::types::{LogPosition, Term, Time};
-use raft_core::write::Recovered;
+use raft_core::write::RecoveredState;
 
 use crate::app::App;
 use crate::app::observed::ObservedState;
 use crate::checkers::invariants::durability;
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Machine, PeerListError};
 use crate::world::World;
 use crate::world::host::{
-    CandidateCluster, FormingProcess, Inbox, LogThread, Process, RunningNode, StartFlags,
+    FormingProcess, Inbox, LogThread, Process, ProposedCluster, RunningNode, StartFlags,
 };
 use crate::world::node_config::{
     ALIAS_PREFIX, identity, node_id_for, raft_config, storage_options,
@@ -34,80 +34,88 @@ use crate::world::queue::ProcessEvent;
 const RECOVER_TWICE_ONE_IN: u64 = 6;
 
 impl<A: App> World<A> {
-    /// Starts a process, which begins to read its disk.
+    /// Starts the machine's process, which begins to read its disk. Does nothing if the process is
+    /// already up, or if the machine is a spare that no operator has added to a cluster yet.
     pub(in crate::world) fn start(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        if host.is_up() || host.flags == StartFlags::NotStarted {
+        if host.is_up() || host.start_flags == StartFlags::UnusedSpare {
             return;
         }
         host.incarnation += 1;
         host.process = Process::Opening;
-        let takes =
+        let duration =
             host.rng.log_uniform_duration(Duration::from_micros(500), Duration::from_millis(20));
-        self.schedule_after(machine, takes, ProcessEvent::Opened);
+        self.schedule_for_process(machine, duration, ProcessEvent::DiskOpened);
     }
 
-    /// The process has read its data directory. If the directory belongs to a cluster, the node
-    /// runs. Otherwise the process looks for its peers.
+    /// Called when the process has read its data directory. If the directory belongs to a cluster,
+    /// starts the node. Otherwise the process begins to look for its peers.
     pub(in crate::world) fn finish_opening(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let dir = match host.open_dir(machine, node_id_for(machine, host.wipe_count)) {
             Ok(dir) => dir,
-            Err(error) => return self.exit(machine, Exit::because(&error)),
+            Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
         };
         host.id = dir.meta().node_id;
         if dir.meta().cluster.is_some() {
             return self.run_node(machine, dir);
         }
-        let (id, flags) = (host.id, host.flags);
+        let (id, flags) = (host.id, host.start_flags);
         let me = identity(machine, id, host.has_alias);
         let now = self.local_time(machine);
         let bootstrap = match flags {
             StartFlags::Join { .. } => {
                 let members = self.plan.peers(machine).map(Machine::address).collect();
-                Bootstrap::join(me, to_specs(members), "simulated", now)
+                Bootstrap::join(me, to_peer_specs(members), "simulated", now)
             }
-            StartFlags::Peers | StartFlags::NotStarted => {
+            StartFlags::Peers | StartFlags::UnusedSpare => {
                 Bootstrap::new(me, self.peer_list(machine), Duration::ZERO, "simulated", now)
             }
         };
         let forming = FormingProcess {
             dir,
             bootstrap,
-            decided: None,
+            decision: None,
             wake_at: Time::NEVER,
-            candidate_cluster: CandidateCluster::default(),
+            proposed_cluster: ProposedCluster::default(),
             admission_requested_at: Time(0),
         };
         self.hosts[machine].process = Process::Forming(Box::new(forming));
-        self.emit_on(machine, MachineEvent::Started { node: id, recovered: None });
-        if flags == StartFlags::Peers && self.other_founders(machine).next().is_none() {
+        self.emit_on_machine(machine, MachineEvent::Started { node: id, recovered: None });
+        if flags == StartFlags::Peers && self.other_initial_members(machine).next().is_none() {
             return self.form_alone(machine);
         }
         self.advance_bootstrap(machine);
     }
 
-    /// A node starts on a data directory that belongs to a cluster.
+    /// Starts a node on a data directory that belongs to a cluster.
     pub(super) fn run_node(&mut self, machine: Machine, dir: DataDir) {
         let id = dir.meta().node_id;
         let seed = self.hosts[machine].rng.bits();
         let Some((storage, recovered)) = self.recover(machine, &dir) else { return };
         let host = &mut self.hosts[machine];
-        let local = host.clock.read(self.now);
+        let local_time = host.clock.read(self.now);
+        // A fault may have put a wrong file on the disk, such as a file of another cluster.
+        // Recovery has succeeded, which is correct only if the node can safely ignore that file.
         if let Some(wrong_file) = host.disk.wrong_file() {
-            if let Err(broken) = durability::check_start_with_wrong_file(machine, wrong_file) {
-                return self.break_rule(broken.rule, broken.what);
+            if let Err(violation) = durability::check_start_with_wrong_file(machine, wrong_file) {
+                return self.record_violation(violation.rule, violation.details);
             }
-            self.marks.hit(Mark::IgnoredWrongSnapshot);
+            self.marks.hit(CoverageMark::IgnoredWrongSnapshot);
         }
-        let snapshots = storage.snapshots().clone();
+        let snapshot_store = storage.snapshots().clone();
         let recovered_copy = recovered.clone();
         let settings = self.plan.settings_of(machine);
         let config = raft_config(&settings, id, seed);
-        let waiting_max = settings.waiting_max as usize;
-        let mut replica =
-            Replica::new(config, recovered, ObservedState::default(), waiting_max, local);
-        replica.trace(self.is_traced);
+        let pending_requests_max = settings.waiting_max as usize;
+        let mut replica = Replica::new(
+            config,
+            recovered,
+            ObservedState::default(),
+            pending_requests_max,
+            local_time,
+        );
+        replica.set_tracing(self.is_traced);
         let running = RunningNode {
             replica,
             cluster: dir.meta().cluster.expect("the directory belongs to a cluster"),
@@ -115,40 +123,43 @@ impl<A: App> World<A> {
             log_writer: LogWriter::new(storage),
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             inbox: Inbox::default(),
-            started: self.now,
+            started_at: self.now,
             busy_until: self.now,
             is_pass_scheduled: false,
             wake_at: Time::NEVER,
-            log: LogThread::default(),
+            log_thread: LogThread::default(),
             segment_job: None,
             removal_job: None,
-            remover: FileRemover::default(),
-            pieces: PieceReader::new(snapshots.clone()),
-            snapshots,
+            file_remover: FileRemover::default(),
+            snapshot_file_reader: SnapshotFileReader::new(snapshot_store.clone()),
+            snapshot_store,
             snapshot_job: None,
             read_jobs: VecDeque::new(),
-            last_id: 0,
+            last_request_id: 0,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             waiting_for_leader: Vec::new(),
             leader: None,
             role: RoleName::Follower,
             last_seen_membership: ((LogPosition::ORIGIN, Term(0)), false),
-            restart_after: None,
+            downtime_after_stop: None,
             stop_deadline: None,
         };
         self.hosts[machine].process = Process::Running(Box::new(running));
         if recovered_copy.snapshot.is_some() {
-            self.marks.hit(Mark::RecoveredFromSnapshot);
+            self.marks.hit(CoverageMark::RecoveredFromSnapshot);
         }
-        self.emit_on(machine, MachineEvent::Started { node: id, recovered: Some(&recovered_copy) });
+        self.emit_on_machine(
+            machine,
+            MachineEvent::Started { node: id, recovered: Some(&recovered_copy) },
+        );
         self.run_log_thread(machine);
         self.run_pass(machine);
     }
 
-    /// Reads the log and the snapshots. Returns `None` if the process has exited or an invariant
-    /// was violated.
-    fn recover(&mut self, machine: Machine, dir: &DataDir) -> Option<(Storage, Recovered)> {
+    /// Runs storage recovery, which reads the log and the snapshots.
+    /// Returns `None` if the process has exited or an invariant was violated.
+    fn recover(&mut self, machine: Machine, dir: &DataDir) -> Option<(Storage, RecoveredState)> {
         let host = &mut self.hosts[machine];
         let seed = host.rng.bits();
         let open = |seed| {
@@ -158,26 +169,26 @@ impl<A: App> World<A> {
         let mut opened = open(seed);
         // Sometimes simulate a crash right after recovery: a second recovery must find the same
         // data as the first.
-        let first = match &opened {
+        let first_recovery = match &opened {
             Ok((_, first)) if host.rng.below(RECOVER_TWICE_ONE_IN) == 0 => Some(first.clone()),
             _ => None,
         };
-        if first.is_some() {
+        if first_recovery.is_some() {
             drop(opened);
             // Use a different seed, as a new process would. The seed determines the checksum salts
             // of new log segments.
             opened = open(seed ^ 1);
         }
-        match (opened, first) {
+        match (opened, first_recovery) {
             (Err(error), _) => {
-                self.exit(machine, Exit::because(&error));
+                self.exit_process(machine, Exit::from_storage_error(&error));
                 None
             }
             (Ok((storage, second)), Some(first)) => {
-                if let Err(broken) =
+                if let Err(violation) =
                     durability::check_second_recovery(dir.meta().node_id, &first, &second)
                 {
-                    self.break_rule(broken.rule, broken.what);
+                    self.record_violation(violation.rule, violation.details);
                     return None;
                 }
                 Some((storage, second))
@@ -186,9 +197,11 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The `--peers` with which an operator starts the process.
+    /// The `--peers` with which an operator starts the process. A fault may add a mistake to the
+    /// list.
     fn peer_list(&self, machine: Machine) -> Vec<PeerSpec> {
-        let mut peers: Vec<String> = self.other_founders(machine).map(Machine::address).collect();
+        let mut peers: Vec<String> =
+            self.other_initial_members(machine).map(Machine::address).collect();
         match self.hosts[machine].faults.peer_list_error {
             None => {}
             Some(PeerListError::Missing) => drop(peers.pop()),
@@ -198,16 +211,16 @@ impl<A: App> World<A> {
                 peers.iter_mut().for_each(|peer| peer.insert_str(0, ALIAS_PREFIX));
             }
         }
-        to_specs(peers)
+        to_peer_specs(peers)
     }
 
     /// The initial members of this machine's cluster, except the machine itself.
-    fn other_founders(&self, machine: Machine) -> impl Iterator<Item = Machine> + use<A> {
-        let founders = self.plan.initial_members_of(self.plan.cluster_of(machine));
-        founders.filter(move |other| *other != machine)
+    fn other_initial_members(&self, machine: Machine) -> impl Iterator<Item = Machine> + use<A> {
+        let members = self.plan.initial_members_of(self.plan.cluster_of(machine));
+        members.filter(move |other| *other != machine)
     }
 }
 
-fn to_specs(addresses: Vec<String>) -> Vec<PeerSpec> {
+fn to_peer_specs(addresses: Vec<String>) -> Vec<PeerSpec> {
     addresses.into_iter().map(|address| PeerSpec { name: None, address }).collect()
 }

@@ -14,9 +14,9 @@ use raft_core::types::{NodeId, ProposalId, ReadId, Time};
 
 use crate::app::App;
 use crate::disk::Crash;
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
-use crate::plan::{CrashLoss, Machine, Origin};
+use crate::plan::{CrashLoss, Machine, WrongFileOrigin};
 use crate::world::World;
 use crate::world::host::Process;
 use crate::world::node_config::{node_id_for, storage_options};
@@ -31,50 +31,51 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<A: App> World<A> {
     /// Schedules a start of the machine's process after this delay.
-    pub(super) fn schedule_start(&mut self, machine: Machine, after: Duration) {
-        self.schedule_after(machine, after, ProcessEvent::Start);
+    pub(super) fn schedule_start(&mut self, machine: Machine, delay: Duration) {
+        self.schedule_for_process(machine, delay, ProcessEvent::Start);
     }
 
-    /// The node cannot go on: open requests end with an unknown outcome, then the process exits.
-    pub(super) fn fail(&mut self, machine: Machine, exit: Exit) {
-        let local = self.local_time(machine);
+    /// Handles a fatal error: open requests end with an unknown outcome, then the process exits.
+    pub(super) fn fail_process(&mut self, machine: Machine, exit: Exit) {
+        let local_time = self.local_time(machine);
         if let Some(running) = self.hosts[machine].running_mut() {
-            running.replica.step(local, Input::Failed);
+            running.replica.step(local_time, Input::Failed);
             let mut work = running.replica.take_work();
-            self.carry_out(machine, &mut work);
+            self.carry_out_work(machine, &mut work);
         }
-        self.exit(machine, exit);
+        self.exit_process(machine, exit);
     }
 
     /// An operator stops the process and starts it again later. As in the daemon, a leader first
     /// transfers its leadership.
-    pub(super) fn stop(&mut self, machine: Machine, down: Duration) {
+    pub(super) fn stop_and_restart(&mut self, machine: Machine, downtime: Duration) {
         let Some(running) = self.hosts[machine].running_mut() else {
-            self.exit(machine, Exit::Stopped);
-            return self.schedule_start(machine, down);
+            self.exit_process(machine, Exit::Stopped);
+            return self.schedule_start(machine, downtime);
         };
-        if running.restart_after.replace(down).is_some() {
+        // If a stop is already in progress, only the time until the restart changes.
+        if running.downtime_after_stop.replace(downtime).is_some() {
             return;
         }
         let raft = running.replica.raft();
-        let is_alone = raft.log().membership().voters().len() < 2;
-        if raft.role_name() != RoleName::Leader || is_alone {
+        let is_only_voter = raft.log().membership().voters().len() < 2;
+        if raft.role_name() != RoleName::Leader || is_only_voter {
             return self.stop_node(machine);
         }
         self.send_admin_request(machine, |id| Input::Transfer { id, to: None });
-        self.schedule_after(machine, TRANSFER_TIMEOUT, ProcessEvent::StopNode);
+        self.schedule_for_process(machine, TRANSFER_TIMEOUT, ProcessEvent::StopNode);
     }
 
-    /// Begins or continues an orderly stop. The node takes no new requests, and exits when
-    /// everything it accepted is synced and answered, or at its stop deadline.
+    /// Begins or continues an orderly stop. The node takes no new requests. It exits as soon as it
+    /// is *drained* (all accepted requests are synced and answered), or after `STOP_TIMEOUT`.
     pub(in crate::world) fn stop_node(&mut self, machine: Machine) {
-        let (now, local) = (self.now, self.local_time(machine));
+        let (now, local_time) = (self.now, self.local_time(machine));
         let Some(running) = self.hosts[machine].running_mut() else { return };
         match running.stop_deadline {
             None => {
                 running.stop_deadline = Some(now + STOP_TIMEOUT);
-                let is_drained_now = running.is_drained(local);
-                self.schedule_after(machine, STOP_TIMEOUT, ProcessEvent::StopNode);
+                let is_drained_now = running.is_drained(local_time);
+                self.schedule_for_process(machine, STOP_TIMEOUT, ProcessEvent::StopNode);
                 if is_drained_now {
                     self.stop_replica(machine);
                 }
@@ -84,106 +85,113 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The replica answers every open request, then the process ends.
+    /// Stops the replica, which then answers every open request. The call of `carry_out_work` at
+    /// the end delivers those answers, and then makes the process exit.
     pub(super) fn stop_replica(&mut self, machine: Machine) {
-        let local = self.local_time(machine);
+        let local_time = self.local_time(machine);
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        running.replica.step(local, Input::Stop);
+        running.replica.step(local_time, Input::Stop);
         // The replica must also answer requests that come after `Stop`. To test that, send it the
         // queued requests and a few synthetic ones.
-        let (id, deadline) = (AdminRequestId(running.next_id()), Time::NEVER);
+        let (id, deadline) = (AdminRequestId(running.next_request_id()), Time::NEVER);
         let late_requests = [
             Input::SnapshotNow { id },
             Input::Transfer { id, to: None },
-            Input::Read { id: ReadId(running.next_id()), deadline },
-            Input::Propose { id: ProposalId(running.next_id()), command: Bytes::new(), deadline },
+            Input::Read { id: ReadId(running.next_request_id()), deadline },
+            Input::Propose {
+                id: ProposalId(running.next_request_id()),
+                command: Bytes::new(),
+                deadline,
+            },
         ];
         for input in std::mem::take(&mut running.inbox.requests).into_iter().chain(late_requests) {
-            running.replica.step(local, input);
+            running.replica.step(local_time, input);
         }
         let mut work = running.replica.take_work();
-        self.carry_out(machine, &mut work);
+        self.carry_out_work(machine, &mut work);
     }
 
     /// The process exits without crashing. Its unsynced writes survive, because the machine keeps
     /// running.
-    pub(super) fn exit(&mut self, machine: Machine, exit: Exit) {
+    pub(super) fn exit_process(&mut self, machine: Machine, exit: Exit) {
         let host = &mut self.hosts[machine];
         if !host.is_up() {
             return;
         }
-        let wrong_file = host.disk.wrong_file().map(|wrong| wrong.origin);
-        // A wrong file planted by a fault is not lasting damage, because the original file is
-        // restored later.
-        host.damaged |= matches!(exit, Exit::Damage(_)) && wrong_file.is_none();
-        match (&exit, wrong_file) {
-            (Exit::Damage(_), None) => self.marks.hit(Mark::DamageFound),
-            (Exit::Damage(_), Some(_)) => self.marks.hit(Mark::ContradictoryFileRefused),
-            (Exit::Storage(_), _) => self.marks.hit(Mark::StorageFailed),
-            (Exit::Foreign(_), None) => self.marks.hit(Mark::SwappedDiskRefused),
-            (Exit::Foreign(_), Some(Origin::Machine(_))) => {
-                self.marks.hit(Mark::OtherNodesFileRefused);
+        let wrong_file_origin = host.disk.wrong_file().map(|wrong| wrong.origin);
+        // A fault can replace a file with a wrong one, for example with another node's file. That
+        // is not lasting damage, because the simulator restores the original file later.
+        host.is_disk_damaged |= matches!(exit, Exit::Damage(_)) && wrong_file_origin.is_none();
+        // `Damage` with a wrong file means that the file has valid checksums, but its parts
+        // contradict each other. `Foreign` means that the data belongs to another node or cluster.
+        match (&exit, wrong_file_origin) {
+            (Exit::Damage(_), None) => self.marks.hit(CoverageMark::DamageFound),
+            (Exit::Damage(_), Some(_)) => self.marks.hit(CoverageMark::InconsistentFileRefused),
+            (Exit::Storage(_), _) => self.marks.hit(CoverageMark::StorageFailed),
+            (Exit::Foreign(_), None) => self.marks.hit(CoverageMark::SwappedDiskRefused),
+            (Exit::Foreign(_), Some(WrongFileOrigin::Machine(_))) => {
+                self.marks.hit(CoverageMark::OtherNodesFileRefused);
             }
-            (Exit::Foreign(_), Some(_)) => self.marks.hit(Mark::OtherClustersFileRefused),
-            (Exit::NewerFormat(_), _) => self.marks.hit(Mark::NewerFileRefused),
+            (Exit::Foreign(_), Some(_)) => self.marks.hit(CoverageMark::OtherClustersFileRefused),
+            (Exit::NewerFormat(_), _) => self.marks.hit(CoverageMark::NewerFileRefused),
             _ => {}
         }
         if matches!(exit, Exit::Stopped) {
             self.close_log(machine);
         }
-        self.emit_on(machine, MachineEvent::Exited(&exit));
+        self.emit_on_machine(machine, MachineEvent::Exited(&exit));
         let running = self.hosts[machine].running();
-        let restart_after = running.and_then(|running| running.restart_after);
+        let downtime_after_stop = running.and_then(|running| running.downtime_after_stop);
         self.end_process(machine);
-        self.hosts[machine].disk.end_processes();
-        if let Some(down) = restart_after {
-            return self.schedule_start(machine, down);
+        self.hosts[machine].disk.close_files_and_unlock();
+        if let Some(downtime) = downtime_after_stop {
+            return self.schedule_start(machine, downtime);
         }
-        if matches!(exit, Exit::Damage(_)) && wrong_file.is_none() {
+        if matches!(exit, Exit::Damage(_)) && wrong_file_origin.is_none() {
             return self.maybe_replace_disk(machine);
         }
         // A supervisor restarts the process if a restart may help.
         if matches!(exit, Exit::Storage(_) | Exit::Restore(_)) {
             let rng = &mut self.hosts[machine].rng;
-            let after = rng.uniform_duration(Duration::from_millis(200), Duration::from_secs(2));
-            self.schedule_start(machine, after);
+            let delay = rng.uniform_duration(Duration::from_millis(200), Duration::from_secs(2));
+            self.schedule_start(machine, delay);
         }
     }
 
     /// The last step of an orderly stop: the log thread writes all queued entries and closes the
     /// log.
     fn close_log(&mut self, machine: Machine) {
-        let local = self.local_time(machine);
+        let local_time = self.local_time(machine);
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        let mut writes = running.log.writing.take().unwrap_or_default();
-        writes.append(&mut running.log.queued);
+        let mut writes = running.log_thread.writes_in_progress.take().unwrap_or_default();
+        writes.append(&mut running.log_thread.queued_writes);
         // A failure does no harm: the next process can read a log that was not closed.
-        if let Ok(result) = running.log_writer.work(local, writes, true)
+        if let Ok(result) = running.log_writer.run_due_writes(local_time, writes, true)
             && let Some((_, writes)) = result.written
         {
-            self.emit_on(machine, MachineEvent::Persisted(&writes));
+            self.emit_on_machine(machine, MachineEvent::Persisted(&writes));
         }
     }
 
-    /// The process crashes and starts again after `down`.
+    /// The process crashes and starts again after `downtime`.
     pub(super) fn crash_and_restart(
         &mut self,
         machine: Machine,
-        down: Duration,
+        downtime: Duration,
         after_disk_ops: u8,
         loss: CrashLoss,
     ) {
         let loss = match loss {
-            CrashLoss::Garbage if !self.is_damage_allowed(machine) => CrashLoss::Some,
+            CrashLoss::Garbage if !self.is_damage_allowed(machine) => CrashLoss::RandomSectors,
             loss => loss,
         };
         self.crash(machine, after_disk_ops, loss);
-        self.hosts[machine].damaged |= loss == CrashLoss::Garbage;
-        self.schedule_start(machine, down);
+        self.hosts[machine].is_disk_damaged |= loss == CrashLoss::Garbage;
+        self.schedule_start(machine, downtime);
     }
 
-    /// Crashes the process. Its storage calls in progress are cut off after `after_disk_ops` more
-    /// disk operations.
+    /// Crashes the process. If storage calls are in progress, they perform at most `after_disk_ops`
+    /// more disk operations before the crash.
     pub(super) fn crash(&mut self, machine: Machine, after_disk_ops: u8, loss: CrashLoss) {
         if !self.hosts[machine].is_up() {
             return;
@@ -191,19 +199,20 @@ impl<A: App> World<A> {
         self.counts.crashes += 1;
         self.run_storage_calls_partially(machine, after_disk_ops);
         self.record_crash_coverage(machine);
-        self.emit_on(machine, MachineEvent::Crashed);
+        self.emit_on_machine(machine, MachineEvent::Crashed);
         self.end_process(machine);
         self.hosts[machine].disk.crash(match loss {
             CrashLoss::Nothing => Crash::Process,
-            CrashLoss::Some => Crash::Power,
+            CrashLoss::RandomSectors => Crash::Power,
             CrashLoss::Garbage => Crash::PowerAndDamage,
         });
     }
 
+    /// Runs the storage calls that are in progress, but stops the disk after `disk_ops` operations.
     fn run_storage_calls_partially(&mut self, machine: Machine, disk_ops: u8) {
         let settings = &self.plan.settings;
         let host = &mut self.hosts[machine];
-        let local = host.clock.read(self.now);
+        let local_time = host.clock.read(self.now);
         let (seed, runs_log_first) = (host.rng.bits(), host.rng.coin());
         host.disk.stop_after_ops(Some(u64::from(disk_ops)));
         // Errors do not matter: the process is gone before it could handle them.
@@ -218,16 +227,16 @@ impl<A: App> World<A> {
                 }
             }
             Process::Forming(process) => {
-                if process.decided.is_some() {
+                if process.decision.is_some() {
                     let _ = process.write_decision(&storage_options(settings, seed));
                 }
             }
             Process::Running(running) => {
                 let running = &mut **running;
-                let (log_writer, log) = (&mut running.log_writer, &mut running.log);
+                let (log_writer, log) = (&mut running.log_writer, &mut running.log_thread);
                 let mut run_log_thread = || {
-                    if let Some(writes) = log.writing.take() {
-                        let _ = log_writer.work(local, writes, false);
+                    if let Some(writes) = log.writes_in_progress.take() {
+                        let _ = log_writer.run_due_writes(local_time, writes, false);
                     }
                 };
                 if runs_log_first {
@@ -237,10 +246,10 @@ impl<A: App> World<A> {
                     let _ = job.run();
                 }
                 if let Some(job) = running.removal_job.take() {
-                    let _ = running.remover.run(job);
+                    let _ = running.file_remover.run(job);
                 }
                 if let Some(job) = &mut running.snapshot_job {
-                    let _ = job.step(&running.snapshots);
+                    let _ = job.step(&running.snapshot_store);
                 }
                 if !runs_log_first {
                     run_log_thread();
@@ -250,31 +259,31 @@ impl<A: App> World<A> {
         let was_cut_short = host.disk.has_stopped();
         host.disk.stop_after_ops(None);
         if was_cut_short {
-            self.marks.hit(Mark::CrashInStorageCall);
+            self.marks.hit(CoverageMark::CrashInStorageCall);
         }
     }
 
     /// Records the coverage marks for the state in which the process crashes.
     fn record_crash_coverage(&mut self, machine: Machine) {
         match &self.hosts[machine].process {
-            Process::Opening => self.marks.hit(Mark::CrashInRecovery),
-            Process::Forming(process) if process.decided.is_some() => {
-                self.marks.hit(Mark::CrashInForming);
+            Process::Opening => self.marks.hit(CoverageMark::CrashInRecovery),
+            Process::Forming(process) if process.decision.is_some() => {
+                self.marks.hit(CoverageMark::CrashInForming);
             }
             Process::Running(running) => {
                 let raft = running.replica.raft();
                 if running.replica.is_restoring() {
-                    self.marks.hit(Mark::CrashInRestore);
+                    self.marks.hit(CoverageMark::CrashInRestore);
                 }
                 if running.snapshot_job.is_some() {
-                    self.marks.hit(Mark::CrashInSnapshot);
+                    self.marks.hit(CoverageMark::CrashInSnapshot);
                 }
-                let has_unsynced = raft.log().durable() < raft.log().last().index;
-                if raft.role_name() == RoleName::Leader && has_unsynced {
-                    self.marks.hit(Mark::LeaderCrashedBeforeSync);
+                let has_unsynced_entries = raft.log().durable() < raft.log().last().index;
+                if raft.role_name() == RoleName::Leader && has_unsynced_entries {
+                    self.marks.hit(CoverageMark::LeaderCrashedBeforeSync);
                 }
                 if raft.role_name() == RoleName::Candidate {
-                    self.marks.hit(Mark::CandidateCrashed);
+                    self.marks.hit(CoverageMark::CandidateCrashed);
                 }
             }
             Process::Forming(_) | Process::Down => {}
@@ -285,31 +294,31 @@ impl<A: App> World<A> {
     /// was working on are lost, and its peers are notified.
     fn end_process(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        let node = host.id;
+        let node_id = host.id;
         host.incarnation += 1;
         host.process = Process::Down;
         host.paused_until = Time(0);
         host.disk_busy_until = Time(0);
         self.drop_calls(machine);
         for other in self.plan.peers(machine) {
-            if self.network.is_open(machine, other) && self.network.is_open(other, machine) {
-                let after =
+            if self.network.is_link_up(machine, other) && self.network.is_link_up(other, machine) {
+                let delay =
                     self.rng.uniform_duration(Duration::from_millis(1), Duration::from_millis(30));
                 self.send_packet(
-                    after,
-                    Packet::PeerDown { to: other, down_machine: machine, node },
+                    delay,
+                    Packet::PeerDown { to: other, down_machine: machine, node: node_id },
                 );
             }
         }
     }
 
     /// Tells the node on machine `to` that the process of a peer has ended.
-    pub(super) fn on_peer_down(&mut self, to: Machine, down_machine: Machine, node: NodeId) {
+    pub(super) fn on_peer_down(&mut self, to: Machine, down_machine: Machine, node_id: NodeId) {
         if !self.hosts[down_machine].is_up()
             && let Some(running) = self.hosts[to].running_mut()
         {
-            running.inbox.requests.push_back(Input::PeerDown(node));
-            self.request_pass(to);
+            running.inbox.requests.push_back(Input::PeerDown(node_id));
+            self.wake_raft_thread(to);
         }
     }
 
@@ -317,12 +326,12 @@ impl<A: App> World<A> {
     pub(super) fn send_admin_request(
         &mut self,
         machine: Machine,
-        request: impl FnOnce(AdminRequestId) -> Input,
+        make_request: impl FnOnce(AdminRequestId) -> Input,
     ) {
         if let Some(running) = self.hosts[machine].running_mut() {
-            let id = AdminRequestId(running.next_id());
-            running.inbox.requests.push_back(request(id));
-            self.request_pass(machine);
+            let id = AdminRequestId(running.next_request_id());
+            running.inbox.requests.push_back(make_request(id));
+            self.wake_raft_thread(machine);
         }
     }
 }

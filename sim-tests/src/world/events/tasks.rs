@@ -1,9 +1,10 @@
 //! Runs the tasks of leaders and operators, step by step. A task is background work, such as
-//! importing slots or changing the shard map.
+//! importing slots (groups of keys) from another cluster or changing the shard map.
 //!
-//! Each step gets a new [`CallId`], so its result is delivered in the same way as the result of a
-//! call (a request in progress). A late result of an earlier step is ignored, because no task waits
-//! for that id any more.
+//! A step, such as sending a request, gets its result later. To match results to steps, each step
+//! gets a new [`CallId`], just as a client's request does. The task is stored under that id until
+//! the result arrives or the step times out. A result that arrives after the timeout is ignored,
+//! because no task is stored under its id any more.
 
 use std::time::Duration;
 
@@ -13,12 +14,12 @@ use raft_core::types::ProposalId;
 
 use crate::app::task::{TaskInput, TaskStep};
 use crate::app::{AnswerKind, App, CallInput};
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{Cluster, Machine, MachineSet, MapChange};
 use crate::world::World;
 use crate::world::call::{CallId, Caller};
-use crate::world::network::Route;
+use crate::world::network::Delivery;
 use crate::world::packet::Packet;
 use crate::world::queue::Event;
 use crate::world::task::{ActiveTask, Leadership};
@@ -26,77 +27,82 @@ use crate::world::task::{ActiveTask, Leadership};
 impl<A: App> World<A> {
     /// Starts the tasks of the node on this machine if it has become the leader.
     pub(super) fn start_leader_tasks(&mut self, machine: Machine) {
-        let Some(leader) = self.leadership(machine) else { return };
-        if self.tasks.values().any(|task| task.leader == Some(leader)) {
+        let Some(leadership) = self.leadership(machine) else { return };
+        if self.tasks.values().any(|task| task.leadership == Some(leadership)) {
             return;
         }
         let Some(running) = self.hosts[machine].running() else { return };
         for task in A::leader_tasks(running.replica.state().inner(), &self.plan) {
-            self.await_result(ActiveTask::new(task, Some(leader)), Duration::ZERO);
+            self.schedule_task_step(ActiveTask::new(task, Some(leadership)), Duration::ZERO);
         }
     }
 
-    /// An operator begins to change the shard map, provided that every cluster already has a map.
+    /// Starts an operator's task that changes the shard map. Does nothing unless there are several
+    /// clusters and each of them already has a map.
     pub(super) fn start_operator_task(&mut self, change: MapChange) {
         if 1 < self.plan.clusters
             && self.all_clusters_have_shard_map()
             && let Some(task) = A::operator_task(&self.plan, change)
         {
-            self.await_result(ActiveTask::new(task, None), Duration::ZERO);
+            self.schedule_task_step(ActiveTask::new(task, None), Duration::ZERO);
         }
     }
 
     /// Gives a task the result of its last step, and carries out the next step.
     pub(in crate::world) fn step_task(&mut self, id: CallId) {
-        let Some(leader) = self.tasks.get(&id).map(|active| active.leader) else { return };
-        let machine = leader.map(|leader| leader.machine);
-        if let Some(until) = machine.map(|machine| self.hosts[machine].paused_until)
-            && self.now < until
+        let Some(leadership) = self.tasks.get(&id).map(|active| active.leadership) else { return };
+        let machine = leadership.map(|leader| leader.machine);
+        if let Some(paused_until) = machine.map(|machine| self.hosts[machine].paused_until)
+            && self.now < paused_until
         {
-            return self.queue.push(until, Event::Task(id));
+            return self.queue.push(paused_until, Event::StepTask(id));
         }
-        let mut active = self.tasks.remove(&id).expect("the task was just found");
-        if machine.is_some_and(|machine| self.leadership(machine) != leader) {
+        let mut active_task = self.tasks.remove(&id).expect("the task was just found");
+        // The task of a leader ends when that leadership ends.
+        if machine.is_some_and(|machine| self.leadership(machine) != leadership) {
             return;
         }
-        let input = std::mem::replace(&mut active.input, TaskInput::Failed);
-        match (active.asked.take(), &input) {
-            (Some(asked), TaskInput::Answered(it)) if A::classify(it) == AnswerKind::Answered => {
-                active.responsive_machines.insert(asked);
+        // The next step gets `Failed` as its input unless a result arrives before the timeout.
+        let input = std::mem::replace(&mut active_task.next_input, TaskInput::Failed);
+        match (active_task.asked_machine.take(), &input) {
+            (Some(asked_machine), TaskInput::Answered(it))
+                if A::classify(it) == AnswerKind::Answered =>
+            {
+                active_task.responsive_machines.insert(asked_machine);
             }
-            (Some(asked), _) => active.responsive_machines.remove(asked),
+            (Some(asked_machine), _) => active_task.responsive_machines.remove(asked_machine),
             (None, _) => {}
         }
         let now = machine.map_or(self.now, |machine| self.local_time(machine));
-        let step = active.task.step(now, input);
+        let step = active_task.task.step(now, input);
         self.emit(TraceEvent::TaskStep { machine, step: &step });
         let timeout = self.plan.settings.election_timeout_min * 4 + self.plan.disk.sync_max * 6;
         match step {
             TaskStep::Propose(command) => {
                 let machine = machine.expect("only the task of a leader proposes");
-                let id = self.await_result(active, timeout);
+                let id = self.schedule_task_step(active_task, timeout);
                 let running = self.hosts[machine].running_mut().expect("a leader runs");
-                let (proposal, deadline) = (ProposalId(running.next_id()), now + timeout);
+                let (proposal, deadline) = (ProposalId(running.next_request_id()), now + timeout);
                 running.proposals.insert(proposal, id);
                 running.inbox.requests.push_back(Input::Propose {
                     id: proposal,
                     command,
                     deadline,
                 });
-                self.request_pass(machine);
+                self.wake_raft_thread(machine);
             }
-            TaskStep::Ask(cluster, request) => {
-                let to = self.machine_to_ask(cluster, active.responsive_machines);
-                active.asked = Some(to);
-                let id = self.await_result(active, timeout);
+            TaskStep::SendRequest(cluster, request) => {
+                let to = self.machine_to_ask(cluster, active_task.responsive_machines);
+                active_task.asked_machine = Some(to);
+                let id = self.schedule_task_step(active_task, timeout);
                 match machine {
                     Some(from) => self.ask_as_leader(id, (from, to), &request, timeout),
                     None => self.ask_as_operator(id, to, request, timeout),
                 }
             }
             TaskStep::Wait(pause) => {
-                active.input = TaskInput::Done;
-                self.await_result(active, pause);
+                active_task.next_input = TaskInput::Done;
+                self.schedule_task_step(active_task, pause);
             }
             TaskStep::End => {}
         }
@@ -104,23 +110,23 @@ impl<A: App> World<A> {
 
     /// Records the result of a step, if a task still waits for it.
     pub(super) fn record_task_result(&mut self, id: CallId, result: CallInput<A>) {
-        let Some(active) = self.tasks.get_mut(&id) else { return };
-        active.input = match result {
+        let Some(active_task) = self.tasks.get_mut(&id) else { return };
+        active_task.next_input = match result {
             CallInput::Proposed(Outcome::Applied { .. }) => TaskInput::Done,
             CallInput::Proposed(Outcome::Refused(refusal)) => TaskInput::Refused(refusal),
             CallInput::Forwarded(answer) => TaskInput::Answered(answer),
             _ => TaskInput::Failed,
         };
-        self.schedule(Duration::ZERO, Event::Task(id));
+        self.schedule(Duration::ZERO, Event::StepTask(id));
     }
 
-    /// Lets a task wait for a result, for at most `timeout`. Returns the id under which the result
-    /// has to be delivered.
-    fn await_result(&mut self, active: ActiveTask<A>, timeout: Duration) -> CallId {
-        self.last_call.0 += 1;
-        let id = self.last_call;
-        self.tasks.insert(id, active);
-        self.schedule(timeout, Event::Task(id));
+    /// Stores a task and schedules its next step, which for a new task is the first step. The step
+    /// runs after `timeout`, or earlier if a result is delivered under the returned id.
+    fn schedule_task_step(&mut self, active_task: ActiveTask<A>, timeout: Duration) -> CallId {
+        self.last_call_id.0 += 1;
+        let id = self.last_call_id;
+        self.tasks.insert(id, active_task);
+        self.schedule(timeout, Event::StepTask(id));
         id
     }
 
@@ -129,7 +135,7 @@ impl<A: App> World<A> {
     pub(super) fn leadership(&self, machine: Machine) -> Option<Leadership> {
         let host = &self.hosts[machine];
         let running = host.running().filter(|running| running.stop_deadline.is_none())?;
-        let term = running.replica.raft().leader_term()?;
+        let term = running.replica.raft().term_if_ready_leader()?;
         Some(Leadership { machine, incarnation: host.incarnation, term })
     }
 
@@ -137,8 +143,9 @@ impl<A: App> World<A> {
     /// answered when the task last asked them. Otherwise picks at random.
     fn machine_to_ask(&mut self, cluster: Cluster, responsive_machines: MachineSet) -> Machine {
         let machines: Vec<Machine> = self.plan.machines_of(cluster).collect();
-        let known = machines.iter().copied().find(|machine| responsive_machines.contains(*machine));
-        known.unwrap_or_else(|| *self.rng.pick(&machines))
+        let responsive_machine =
+            machines.iter().copied().find(|machine| responsive_machines.contains(*machine));
+        responsive_machine.unwrap_or_else(|| *self.rng.pick(&machines))
     }
 
     fn ask_as_leader(
@@ -148,24 +155,26 @@ impl<A: App> World<A> {
         request: &A::Request,
         timeout: Duration,
     ) {
-        let Route::Arrives { after, again, .. } = self.network.route(self.now, from, to, 0) else {
+        let Delivery::Arrives { delay, duplicate_delay, .. } =
+            self.network.route(self.now, from, to, 0)
+        else {
             return self.on_forward_lost(from, call, to);
         };
-        if again.is_some() {
-            self.marks.hit(Mark::TaskRequestDuplicated);
+        if duplicate_delay.is_some() {
+            self.marks.hit(CoverageMark::InterClusterRequestDuplicated);
         }
-        for after in again.into_iter().chain([after]) {
+        for delivery_delay in duplicate_delay.into_iter().chain([delay]) {
             let request = A::reencode_request(request.clone());
             let packet = Packet::Forward {
                 call,
                 from,
                 to,
-                node: None,
+                leader: None,
                 request: Box::new(request),
                 hops: 0,
                 timeout,
             };
-            self.send_packet(after, packet);
+            self.send_packet(delivery_delay, packet);
         }
     }
 

@@ -7,7 +7,7 @@ use raft_core::replica::Input;
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
-use crate::observers::marks::Mark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{
     Fault, FileKind, Machine, MachineSet, Moment, MoveRole, MoveStep, Target, TriggeredFault,
@@ -19,49 +19,59 @@ impl<A: App> World<A> {
     /// Injects each waiting fault whose moment has come.
     pub(in crate::world) fn fire_triggers(&mut self) {
         let machines_with_new_commands = std::mem::take(&mut self.machines_with_new_commands);
-        let mut next = 0;
-        while let Some(&number) = self.triggers.get(next) {
-            next += 1;
-            let (victim, effect) = match self.plan.faults[number].what {
-                Fault::Triggered { target, moment, effect, .. } => {
-                    (self.resolve_target(target).filter(|it| self.hosts[*it].is_at(moment)), effect)
-                }
+        let mut next_trigger = 0;
+        while let Some(&fault_index) = self.waiting_triggers.get(next_trigger) {
+            next_trigger += 1;
+            let (victim, effect) = match self.plan.faults[fault_index].what {
+                Fault::Triggered { target, moment, effect, .. } => (
+                    self.resolve_target(target).filter(|it| self.hosts[*it].is_at_moment(moment)),
+                    effect,
+                ),
                 Fault::DuringMove { step, role, effect, .. } => {
-                    (self.leader_in_move(machines_with_new_commands, step, role), effect)
+                    (self.victim_during_move(machines_with_new_commands, step, role), effect)
                 }
                 _ => continue,
             };
             let Some(machine) = victim else { continue };
-            let fault = self.plan.faults[number].what;
+            let fault = self.plan.faults[fault_index].what;
             if matches!(fault, Fault::DuringMove { .. }) {
-                self.marks.hit(Mark::FaultDuringMove);
+                self.marks.hit(CoverageMark::FaultDuringMove);
             }
-            next -= 1;
-            self.triggers.remove(next);
-            self.emit(TraceEvent::Fault { number, fault: &fault, on: Some(machine) });
+            next_trigger -= 1;
+            self.waiting_triggers.remove(next_trigger);
+            self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: Some(machine) });
             match effect {
                 TriggeredFault::Crash { down, after_disk_ops, loss } => {
                     if self.rng.coin() {
-                        self.drop_some_frames_of(machine);
+                        self.drop_some_frames_from(machine);
                     }
                     self.crash_and_restart(machine, down, after_disk_ops, loss);
                 }
                 TriggeredFault::Rot(rot) => self.inject_rot(machine, rot, FileKind::Snapshot),
-                TriggeredFault::Pause(lasts) => {
-                    // `checks_between_faults.rs` expects a cluster to recover while this counter
-                    // does not change. Count the pause, or that check could miss a short one and
-                    // wrongly expect the recovery.
+                TriggeredFault::Pause(duration) => {
+                    // `checks_between_faults.rs` requires a working cluster once `counts.faults`
+                    // has not changed for a while. Count the pause, so that the check does not
+                    // blame the cluster for an outage that the pause caused.
                     self.counts.faults += 1;
-                    self.pause(machine, lasts);
+                    self.pause(machine, duration);
                 }
             }
         }
     }
 
-    /// Looks among the given machines for a leader whose state shows a slot move at `step`. Returns
-    /// the leader of the cluster that has `role` in that move.
-    fn leader_in_move(&self, among: MachineSet, step: MoveStep, role: MoveRole) -> Option<Machine> {
-        let mut leaders = among.iter().filter(|machine| self.leadership(*machine).is_some());
+    /// Finds the victim of a `Fault::DuringMove`. A move transfers slots (groups of keys) between
+    /// clusters.
+    ///
+    /// First searches the leaders among `machines` for one whose state shows a move at `step`. Then
+    /// returns the leader of the cluster that has `role` in that move. The two leaders can differ:
+    /// for example, the source's state shows the step, and the victim leads the destination.
+    fn victim_during_move(
+        &self,
+        machines: MachineSet,
+        step: MoveStep,
+        role: MoveRole,
+    ) -> Option<Machine> {
+        let mut leaders = machines.iter().filter(|machine| self.leadership(*machine).is_some());
         leaders.find_map(|machine| {
             let state = self.hosts[machine].running()?.replica.state().inner();
             self.resolve_target(Target::LeaderOf(A::cluster_in_move(state, step, role)?))
@@ -70,18 +80,18 @@ impl<A: App> World<A> {
 }
 
 impl<A: App> Host<A> {
-    fn is_at(&self, moment: Moment) -> bool {
+    fn is_at_moment(&self, moment: Moment) -> bool {
         match &self.process {
             Process::Opening => moment == Moment::Recovering,
-            Process::Forming(process) => moment == Moment::Forming && process.decided.is_some(),
-            Process::Running(running) => running.is_at(moment),
+            Process::Forming(process) => moment == Moment::Forming && process.decision.is_some(),
+            Process::Running(running) => running.is_at_moment(moment),
             Process::Down => false,
         }
     }
 }
 
 impl<A: App> RunningNode<A> {
-    fn is_at(&self, moment: Moment) -> bool {
+    fn is_at_moment(&self, moment: Moment) -> bool {
         let raft = self.replica.raft();
         let (log, is_leader) = (raft.log(), raft.role_name() == RoleName::Leader);
         match moment {
@@ -89,17 +99,22 @@ impl<A: App> RunningNode<A> {
             Moment::Campaigning => raft.role_name() == RoleName::Candidate,
             Moment::JustElected => is_leader && log.term_at(log.durable()) != Some(raft.term()),
             Moment::Synced => {
-                self.inbox.completions.iter().any(|it| matches!(it, Input::Persisted(_)))
+                self.inbox.io_results.iter().any(|it| matches!(it, Input::Persisted(_)))
             }
             Moment::Voting => {
                 let has_vote = |write: &Write| write.hard_state.is_some_and(|it| it.vote.is_some());
-                self.unsynced().any(has_vote)
+                self.unsynced_writes().any(has_vote)
             }
             Moment::Restoring => self.replica.is_restoring(),
             Moment::Snapshotting => self.snapshot_job.is_some(),
-            Moment::Receiving => self.unsynced().flat_map(|write| &write.snapshots).any(|it| {
-                matches!(it, SnapshotWrite::Chunk { offset: 1.., .. } | SnapshotWrite::Install(_))
-            }),
+            Moment::Receiving => {
+                self.unsynced_writes().flat_map(|write| &write.snapshots).any(|it| {
+                    matches!(
+                        it,
+                        SnapshotWrite::Chunk { offset: 1.., .. } | SnapshotWrite::Install(_)
+                    )
+                })
+            }
             Moment::ChangingVoters => {
                 let changes_voters =
                     log.membership().is_joint() || log.previous_membership().is_joint();

@@ -1,5 +1,5 @@
 //! Lets each leader propose maintenance commands that no client requested, such as ending expired
-//! leases, and starts the background tasks (such as moving slots) of new leaders.
+//! leases. Also starts the background tasks of new leaders, such as moving keys between clusters.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::app::App;
 use crate::world::World;
 use crate::world::queue::Event;
 
-/// How often each leader checks for due maintenance, and how long a proposal may take.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// How often each leader checks whether any maintenance is due.
+const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<A: App> World<A> {
@@ -21,27 +21,29 @@ impl<A: App> World<A> {
                 self.start_leader_tasks(machine);
             }
             let host = &mut self.hosts[machine];
-            let local = host.clock.read(self.now);
+            let local_now = host.clock.read(self.now);
             if self.now < host.paused_until {
                 continue;
             }
             let Some(running) = host.running_mut() else { continue };
-            let Some(term) = running.replica.raft().leader_term() else { continue };
+            let Some(term) = running.replica.raft().term_if_ready_leader() else { continue };
             if running.stop_deadline.is_some() {
                 continue;
             }
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
-            let commands = A::due_commands(state, &self.plan, local, term, applied);
+            let commands = A::due_maintenance_commands(state, &self.plan, local_now, term, applied);
             if commands.is_empty() {
                 continue;
             }
             for command in commands {
                 // Nobody waits for the outcome.
-                let (id, deadline) = (ProposalId(running.next_id()), local + PROPOSAL_TIMEOUT);
+                let (id, deadline) =
+                    (ProposalId(running.next_request_id()), local_now + PROPOSAL_TIMEOUT);
                 running.inbox.requests.push_back(Input::Propose { id, command, deadline });
             }
-            self.request_pass(machine);
+            // Make the machine's Raft thread process its inbox.
+            self.wake_raft_thread(machine);
         }
-        self.schedule(INTERVAL, Event::Upkeep);
+        self.schedule(UPKEEP_INTERVAL, Event::Upkeep);
     }
 }

@@ -1,22 +1,25 @@
-//! The bytes of a transaction in the log.
+//! How transactions and compactions are encoded in the log. A transaction ([`Command`]) has
+//! conditions, called *compares*, and two lists of operations. A compaction makes the store forget
+//! the history of old changes.
 //!
 //! Integers are LEB128: 7 bits per byte, the lowest first. Keys and values are stored as raw bytes,
-//! so that a value in the store can be a slice of the log entry. In the tables, the first column
-//! gives the size of a field: a number of bytes, `int` for a LEB128 integer, or `n` for a run of
-//! raw bytes. If that column is empty, the row refers to a part that has its own table; the heading
-//! of each table's first column names the part. A prefix such as "put:" means that the field is
-//! present only in that case.
+//! so that a value in the store can be a slice of the log entry.
 //!
-//! | bytes | field |
+//! Each table describes one part of the format, which is named in the table's top left cell. The
+//! first column gives the size of a field: a number of bytes, `int` for a LEB128 integer, or `n`
+//! for a run of raw bytes. A row without a size refers to a part that has its own table. A prefix
+//! such as "put:" means that the field is present only in that case.
+//!
+//! | transaction | field |
 //! |---|---|
-//! | 1 | kind of command and version of the format: 10 |
+//! | 1 | always 10, which identifies both the kind of command and the version of the format |
 //! | | the lists of compares and operations |
 //!
 //! | lists | field |
 //! |---|---|
 //! | int | number of compares |
-//! | int | number of operations if all compares hold |
-//! | int | number of operations if one does not hold |
+//! | int | number of operations to run if all compares hold (`then`) |
+//! | int | number of operations to run if any compare fails (`otherwise`) |
 //! | | the compares, then the operations of both lists, in order |
 //!
 //! | keys | field |
@@ -37,7 +40,7 @@
 //!
 //! | operation | field |
 //! |---|---|
-//! | 1 | kind: 1 put, 2 delete, 3 get, 4 list, 5 transaction, 6 never expire, 7 expire, 8 expire with a lease, 9 query, 10 rewrite with a value (fields as for put), 11 rewrite without a value (fields as for get) |
+//! | 1 | kind: 1 put, 2 delete, 3 get, 4 list, 5 transaction, 6 never expire, 7 expire, 8 expire with a lease, 9 query, 10 put that keeps the key's expiry (fields as for put), 11 put that keeps both the expiry and the value (fields as for get) |
 //! | int, int, n, n | put: value length, key length, key, value |
 //! | | delete: keys |
 //! | int, n | get: key length, key |
@@ -45,7 +48,7 @@
 //! | int | list: limit |
 //! | int, n | list: length of the key to continue after (0 for none), key |
 //! | | list: keys, always a range |
-//! | | transaction: the lists |
+//! | | transaction: the lists of the nested transaction |
 //! | int, n | kinds 6 to 8: key length, key |
 //! | int | kind 7: time to live in milliseconds; kind 8: the id of the lease |
 //! | 1, 1 | query: the same flags byte as for list, then what to sort by ([`SortBy`]) |
@@ -62,27 +65,27 @@ use bytes::{BufMut, Bytes};
 use raft_core::buffer;
 use raft_core::state_machine::Malformed;
 
-use super::{Command, Compare, Field, Keys, Operation, Relation, Test};
+use super::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
 use crate::key_range::KeyRange;
 use crate::reader::{Reader, put_varint, varint_length};
 use crate::request::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
 use crate::store::query::{Query, SortBy};
 
-/// The first byte of a transaction. Older versions, in which an empty store was at revision 0,
-/// wrote 1 instead. Logs written by those versions are refused, because their compares would now
-/// give different results.
-pub(crate) const TRANSACTION: u8 = 10;
+/// The first byte of a transaction. Older versions of the program wrote 1 instead, and the decoder
+/// refuses their transactions. In those versions an empty store had revision 0 instead of 1. So an
+/// old compare with a revision could give a different result if it were replayed now.
+pub(crate) const TRANSACTION_TAG: u8 = 10;
 
 /// A range bound can be one byte longer than a key: "just after this key" is written as the key
 /// plus a zero byte.
 const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// The first byte of a compaction.
-pub(crate) const COMPACT: u8 = 4;
+pub(crate) const COMPACT_TAG: u8 = 4;
 
 /// Encodes the command that forgets the changes before a revision.
 pub(crate) fn encode_compact(revision: u64) -> Bytes {
-    let mut out = vec![COMPACT];
+    let mut out = vec![COMPACT_TAG];
     put_varint(&mut out, revision);
     out.into()
 }
@@ -97,7 +100,7 @@ pub(crate) fn decode_compact(bytes: &Bytes) -> Result<u64, Malformed> {
 
 /// The maximum nesting depth of transactions, including the outermost. Deeper nesting could exhaust
 /// the stack.
-pub const DEPTH_MAX: usize = 8;
+pub const NESTING_DEPTH_MAX: usize = 8;
 
 impl Command {
     /// Encodes the command for the log, in a buffer of exactly the right size.
@@ -112,39 +115,40 @@ impl Command {
     pub fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
         let mut reader = Reader::new("command", bytes);
         let version = reader.u8("version")?;
-        if version != TRANSACTION {
-            return Err(
-                reader.malformed(format_args!("version {version}, only {TRANSACTION} is known"))
-            );
+        if version != TRANSACTION_TAG {
+            return Err(reader
+                .malformed(format_args!("version {version}, only {TRANSACTION_TAG} is known")));
         }
-        let command = Command::decode_lists(&mut reader, DEPTH_MAX)?;
+        let command = Command::decode_lists(&mut reader, NESTING_DEPTH_MAX)?;
         reader.finish()?;
         Ok(command)
     }
 
-    /// `depth` is the number of nesting levels still allowed, including this transaction.
-    fn decode_lists(reader: &mut Reader<'_>, depth: usize) -> Result<Command, Malformed> {
-        if depth == 0 {
-            return Err(reader.malformed(format_args!("more than {DEPTH_MAX} levels")));
+    /// `levels_left` is the number of nesting levels still allowed, including this transaction.
+    fn decode_lists(reader: &mut Reader<'_>, levels_left: usize) -> Result<Command, Malformed> {
+        if levels_left == 0 {
+            return Err(reader.malformed(format_args!("more than {NESTING_DEPTH_MAX} levels")));
         }
-        let [compares, then, otherwise] = [
+        let [compare_count, then_count, otherwise_count] = [
             reader.varint("number of compares")?,
             reader.varint("number of operations")?,
             reader.varint("number of operations")?,
         ];
-        // The counts may be corrupt, so reserve room for only a few items.
+        // A corrupt count could cause a huge allocation, so reserve room for only a few items.
         let capacity = |count: u64| count.min(4) as usize;
         let mut command = Command {
-            compares: Vec::with_capacity(capacity(compares)),
-            then: Vec::with_capacity(capacity(then)),
-            otherwise: Vec::with_capacity(capacity(otherwise)),
+            compares: Vec::with_capacity(capacity(compare_count)),
+            then: Vec::with_capacity(capacity(then_count)),
+            otherwise: Vec::with_capacity(capacity(otherwise_count)),
         };
-        for _ in 0..compares {
+        for _ in 0..compare_count {
             command.compares.push(Compare::decode(reader)?);
         }
-        for (list, count) in [(&mut command.then, then), (&mut command.otherwise, otherwise)] {
+        for (list, count) in
+            [(&mut command.then, then_count), (&mut command.otherwise, otherwise_count)]
+        {
             for _ in 0..count {
-                list.push(Operation::decode(reader, depth)?);
+                list.push(Operation::decode(reader, levels_left)?);
             }
         }
         Ok(command)
@@ -157,19 +161,19 @@ pub(super) fn encode_lists(
     then: &[Operation],
     otherwise: &[Operation],
 ) -> Bytes {
-    /// Short commands are encoded on the stack and copied once.
+    /// Commands of up to this size are encoded on the stack and then copied once.
     const SHORT_BYTES_MAX: usize = 512;
     let size = 1 + lists_length(compares, then, otherwise);
     if size <= SHORT_BYTES_MAX {
         let mut stack_buffer = [0; SHORT_BYTES_MAX];
         let mut unwritten = &mut stack_buffer[..size];
-        unwritten.put_u8(TRANSACTION);
+        unwritten.put_u8(TRANSACTION_TAG);
         put_lists(&mut unwritten, compares, then, otherwise);
         assert!(unwritten.is_empty(), "the encoded command does not have the computed size");
         return buffer::from_slice(&stack_buffer[..size]);
     }
     let mut heap_buffer = Vec::with_capacity(size);
-    heap_buffer.put_u8(TRANSACTION);
+    heap_buffer.put_u8(TRANSACTION_TAG);
     put_lists(&mut heap_buffer, compares, then, otherwise);
     assert_eq!(heap_buffer.len(), size, "the encoded command does not have the computed size");
     buffer::from_vec(heap_buffer)
@@ -195,66 +199,66 @@ fn put_lists(
     then.iter().chain(otherwise).for_each(|operation| operation.encode(out));
 }
 
-impl Keys {
+impl KeyOrRange {
     fn encoded_length(&self) -> usize {
         match self {
-            Keys::One(key) => bytes_length(key),
-            Keys::Range(range) => range_length(range),
+            KeyOrRange::One(key) => length_with_prefix(key),
+            KeyOrRange::Range(range) => range_length(range),
         }
     }
 
     fn encode(&self, out: &mut impl BufMut) {
         match self {
-            Keys::One(key) => put_key(out, key),
-            Keys::Range(range) => put_range(out, range),
+            KeyOrRange::One(key) => put_key(out, key),
+            KeyOrRange::Range(range) => put_range(out, range),
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Keys, Malformed> {
+    fn decode(reader: &mut Reader<'_>) -> Result<KeyOrRange, Malformed> {
         let key = read_key_or_empty(reader)?;
         if !key.is_empty() {
-            return Ok(Keys::One(key));
+            return Ok(KeyOrRange::One(key));
         }
         let start = read_bound(reader)?;
         let end = read_bound(reader)?;
-        Ok(Keys::Range(KeyRange { start, end }))
+        Ok(KeyOrRange::Range(KeyRange { start, end }))
     }
 }
 
 impl Compare {
     fn encoded_length(&self) -> usize {
-        let test = match &self.test {
-            Test::Number(_, _, number) => 1 + varint_length(*number),
-            Test::Value(_, value) => 1 + bytes_length(value),
-            Test::RevisionAmong(revisions) | Test::RevisionNotAmong(revisions) => {
+        let test_length = match &self.predicate {
+            Predicate::Number(_, _, number) => 1 + varint_length(*number),
+            Predicate::Value(_, value) => 1 + length_with_prefix(value),
+            Predicate::RevisionAmong(revisions) | Predicate::RevisionNotAmong(revisions) => {
                 varint_length(revisions.len() as u64)
-                    + revisions.iter().map(|it| varint_length(*it)).sum::<usize>()
+                    + revisions.iter().map(|revision| varint_length(*revision)).sum::<usize>()
             }
         };
-        1 + self.keys.encoded_length() + test
+        1 + self.keys.encoded_length() + test_length
     }
 
     fn encode(&self, out: &mut impl BufMut) {
-        out.put_u8(match &self.test {
-            Test::Number(Field::Version, ..) => 1,
-            Test::Number(Field::CreateRevision, ..) => 2,
-            Test::Number(Field::ModRevision, ..) => 3,
-            Test::Value(..) => 4,
-            Test::RevisionAmong(_) => 5,
-            Test::RevisionNotAmong(_) => 6,
-            Test::Number(Field::Lease, ..) => 7,
+        out.put_u8(match &self.predicate {
+            Predicate::Number(RecordField::Version, ..) => 1,
+            Predicate::Number(RecordField::CreateRevision, ..) => 2,
+            Predicate::Number(RecordField::ModRevision, ..) => 3,
+            Predicate::Value(..) => 4,
+            Predicate::RevisionAmong(_) => 5,
+            Predicate::RevisionNotAmong(_) => 6,
+            Predicate::Number(RecordField::Lease, ..) => 7,
         });
         self.keys.encode(out);
-        match &self.test {
-            Test::Number(_, relation, number) => {
+        match &self.predicate {
+            Predicate::Number(_, relation, number) => {
                 relation.encode(out);
                 put_varint(out, *number);
             }
-            Test::Value(relation, value) => {
+            Predicate::Value(relation, value) => {
                 relation.encode(out);
                 put_bytes(out, value);
             }
-            Test::RevisionAmong(revisions) | Test::RevisionNotAmong(revisions) => {
+            Predicate::RevisionAmong(revisions) | Predicate::RevisionNotAmong(revisions) => {
                 put_varint(out, revisions.len() as u64);
                 revisions.iter().for_each(|revision| put_varint(out, *revision));
             }
@@ -266,21 +270,21 @@ impl Compare {
         if !(1..=7).contains(&tag) {
             return Err(reader.malformed(format_args!("test {tag}, 1 to 7 are known")));
         }
-        let keys = Keys::decode(reader)?;
-        let number = |field, reader: &mut Reader<'_>| {
+        let keys = KeyOrRange::decode(reader)?;
+        let read_number_test = |field, reader: &mut Reader<'_>| {
             let relation = Relation::decode(reader)?;
-            Ok(Test::Number(field, relation, reader.varint("number")?))
+            Ok(Predicate::Number(field, relation, reader.varint("number")?))
         };
-        let test = match tag {
-            1 => number(Field::Version, reader)?,
-            2 => number(Field::CreateRevision, reader)?,
-            3 => number(Field::ModRevision, reader)?,
-            4 => Test::Value(Relation::decode(reader)?, read_bytes(reader, "value")?),
-            5 => Test::RevisionAmong(read_revisions(reader)?),
-            6 => Test::RevisionNotAmong(read_revisions(reader)?),
-            _ => number(Field::Lease, reader)?,
+        let predicate = match tag {
+            1 => read_number_test(RecordField::Version, reader)?,
+            2 => read_number_test(RecordField::CreateRevision, reader)?,
+            3 => read_number_test(RecordField::ModRevision, reader)?,
+            4 => Predicate::Value(Relation::decode(reader)?, read_bytes(reader, "value")?),
+            5 => Predicate::RevisionAmong(read_revisions(reader)?),
+            6 => Predicate::RevisionNotAmong(read_revisions(reader)?),
+            _ => read_number_test(RecordField::Lease, reader)?,
         };
-        Ok(Compare { keys, test })
+        Ok(Compare { keys, predicate })
     }
 }
 
@@ -308,29 +312,32 @@ impl Relation {
 impl Operation {
     fn encoded_length(&self) -> usize {
         1 + match self {
-            Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
-                bytes_length(value) + bytes_length(key)
+            Operation::Put { key, value }
+            | Operation::PutKeepingExpiry { key, value: Some(value) } => {
+                length_with_prefix(value) + length_with_prefix(key)
             }
             Operation::Delete(keys) => keys.encoded_length(),
-            Operation::Get(key) | Operation::Rewrite { key, value: None } => bytes_length(key),
+            Operation::Get(key) | Operation::PutKeepingExpiry { key, value: None } => {
+                length_with_prefix(key)
+            }
             Operation::Query(query) => {
-                2 + query.numbers().map(varint_length).iter().sum::<usize>()
+                2 + query.integer_fields().map(varint_length).iter().sum::<usize>()
                     + range_length(&query.range)
             }
             Operation::List(query) => {
                 let after = query.after.as_deref().unwrap_or_default();
                 1 + varint_length(query.limit.into())
-                    + bytes_length(after)
+                    + length_with_prefix(after)
                     + range_length(&query.range)
             }
             Operation::Expire { key, expiry } => {
-                let number = match expiry {
+                let expiry_length = match expiry {
                     Expiry::Never => 0,
                     Expiry::After { ttl_ms: number } | Expiry::WithLease { id: number } => {
                         varint_length(*number)
                     }
                 };
-                bytes_length(key) + number
+                length_with_prefix(key) + expiry_length
             }
             Operation::Transaction(inner) => {
                 lists_length(&inner.compares, &inner.then, &inner.otherwise)
@@ -340,7 +347,8 @@ impl Operation {
 
     fn encode(&self, out: &mut impl BufMut) {
         match self {
-            Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
+            Operation::Put { key, value }
+            | Operation::PutKeepingExpiry { key, value: Some(value) } => {
                 out.put_u8(if matches!(self, Operation::Put { .. }) { 1 } else { 10 });
                 put_varint(out, value.len() as u64);
                 put_key(out, key);
@@ -375,10 +383,10 @@ impl Operation {
             }
             Operation::Query(query) => {
                 out.put_slice(&[9, list_flags(query.shape, query.reverse), query.sort_by as u8]);
-                query.numbers().into_iter().for_each(|number| put_varint(out, number));
+                query.integer_fields().into_iter().for_each(|number| put_varint(out, number));
                 put_range(out, &query.range);
             }
-            Operation::Rewrite { key, value: None } => {
+            Operation::PutKeepingExpiry { key, value: None } => {
                 out.put_u8(11);
                 put_key(out, key);
             }
@@ -389,7 +397,7 @@ impl Operation {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Malformed> {
+    fn decode(reader: &mut Reader<'_>, levels_left: usize) -> Result<Operation, Malformed> {
         match reader.u8("operation")? {
             tag @ (1 | 10) => {
                 let value_length = reader.varint("value length")?;
@@ -397,10 +405,10 @@ impl Operation {
                 let value = reader.bytes(saturating_usize(value_length), "value")?;
                 Ok(match tag {
                     1 => Operation::Put { key, value },
-                    _ => Operation::Rewrite { key, value: Some(value) },
+                    _ => Operation::PutKeepingExpiry { key, value: Some(value) },
                 })
             }
-            2 => Ok(Operation::Delete(Keys::decode(reader)?)),
+            2 => Ok(Operation::Delete(KeyOrRange::decode(reader)?)),
             3 => Ok(Operation::Get(read_key(reader)?)),
             4 => {
                 let (shape, reverse) = read_list_flags(reader)?;
@@ -411,7 +419,10 @@ impl Operation {
                 let range = read_range(reader)?;
                 Ok(Operation::List(Box::new(ListQuery { range, reverse, after, limit, shape })))
             }
-            5 => Ok(Operation::Transaction(Box::new(Command::decode_lists(reader, depth - 1)?))),
+            5 => Ok(Operation::Transaction(Box::new(Command::decode_lists(
+                reader,
+                levels_left - 1,
+            )?))),
             tag @ 6..=8 => {
                 let key = read_key(reader)?;
                 let expiry = match tag {
@@ -422,7 +433,7 @@ impl Operation {
                 Ok(Operation::Expire { key, expiry })
             }
             9 => Ok(Operation::Query(Box::new(Query::decode(reader)?))),
-            11 => Ok(Operation::Rewrite { key: read_key(reader)?, value: None }),
+            11 => Ok(Operation::PutKeepingExpiry { key: read_key(reader)?, value: None }),
             tag => Err(reader.malformed(format_args!("operation {tag}, 1 to 11 are known"))),
         }
     }
@@ -430,10 +441,17 @@ impl Operation {
 
 impl Query {
     /// The integer fields, in the order in which they are encoded.
-    fn numbers(&self) -> [u64; 6] {
-        let Query { revision, limit, created, modified, .. } = self;
+    fn integer_fields(&self) -> [u64; 6] {
+        let Query { revision, limit, create_revisions, mod_revisions, .. } = self;
         let revision = revision.map_or(0, |revision| revision.saturating_add(1));
-        [revision, *limit, *created.start(), *created.end(), *modified.start(), *modified.end()]
+        [
+            revision,
+            *limit,
+            *create_revisions.start(),
+            *create_revisions.end(),
+            *mod_revisions.start(),
+            *mod_revisions.end(),
+        ]
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Query, Malformed> {
@@ -448,23 +466,32 @@ impl Query {
         };
         let revision = reader.varint("revision")?.checked_sub(1);
         let limit = reader.varint("limit")?;
-        let created = reader.varint("revision")?..=reader.varint("revision")?;
-        let modified = reader.varint("revision")?..=reader.varint("revision")?;
+        let create_revisions = reader.varint("revision")?..=reader.varint("revision")?;
+        let mod_revisions = reader.varint("revision")?..=reader.varint("revision")?;
         let range = read_range(reader)?;
-        Ok(Query { range, revision, created, modified, sort_by, reverse, limit, shape })
+        Ok(Query {
+            range,
+            revision,
+            create_revisions,
+            mod_revisions,
+            sort_by,
+            reverse,
+            limit,
+            shape,
+        })
     }
 }
 
 fn list_flags(shape: ListShape, reverse: bool) -> u8 {
-    let shape = match shape {
+    let shape_bits = match shape {
         ListShape::Items => 0,
         ListShape::Keys => 2,
         ListShape::Count => 4,
     };
-    shape | u8::from(reverse)
+    shape_bits | u8::from(reverse)
 }
 
-/// Returns the shape, and whether the order is descending.
+/// Returns what to list (items, only keys, or only a count), and whether the order is descending.
 fn read_list_flags(reader: &mut Reader<'_>) -> Result<(ListShape, bool), Malformed> {
     let flags = reader.u8("kind of list")?;
     let shape = match flags & !1 {
@@ -477,9 +504,9 @@ fn read_list_flags(reader: &mut Reader<'_>) -> Result<(ListShape, bool), Malform
 }
 
 fn read_range(reader: &mut Reader<'_>) -> Result<KeyRange, Malformed> {
-    match Keys::decode(reader)? {
-        Keys::Range(range) => Ok(range),
-        Keys::One(_) => Err(reader.malformed("a list of a single key")),
+    match KeyOrRange::decode(reader)? {
+        KeyOrRange::Range(range) => Ok(range),
+        KeyOrRange::One(_) => Err(reader.malformed("a list of a single key")),
     }
 }
 
@@ -500,7 +527,7 @@ fn put_range(out: &mut impl BufMut, range: &KeyRange) {
 }
 
 fn range_length(range: &KeyRange) -> usize {
-    1 + bytes_length(&range.start) + bytes_length(&range.end)
+    1 + length_with_prefix(&range.start) + length_with_prefix(&range.end)
 }
 
 fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
@@ -508,7 +535,7 @@ fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-fn bytes_length(bytes: &[u8]) -> usize {
+fn length_with_prefix(bytes: &[u8]) -> usize {
     varint_length(bytes.len() as u64) + bytes.len()
 }
 
@@ -542,7 +569,8 @@ fn read_bytes(reader: &mut Reader<'_>, field: &str) -> Result<Bytes, Malformed> 
     reader.bytes(saturating_usize(length), field)
 }
 
-/// Converts a length to `usize`, saturating: a length that does not fit exceeds any buffer anyway.
+/// Converts a length to `usize`. A length that does not fit becomes `usize::MAX`, which is still
+/// longer than any buffer.
 fn saturating_usize(length: u64) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }

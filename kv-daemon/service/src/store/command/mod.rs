@@ -1,12 +1,11 @@
-//! The commands in the log that change keys: one transaction per entry. The commands about
-//! sharding, leases and the answers kept for retries are in the modules `ownership`, `leases` and
-//! `answers`.
+//! The commands in the log that change keys: one transaction per entry. Other commands are in the
+//! modules `ownership` (sharding), `leases`, and `answers` (the answers that are kept for retries).
 //!
 //! A [`Command`] consists of a list of compares (conditions), the operations to execute if all of
 //! them hold, and the operations to execute otherwise. Put, compare-and-swap, delete and batches
-//! are all expressed this way. The leader encodes a command (`encoding`) and every replica decodes
-//! it. Decoding has the same result on every replica, so an invalid command changes nothing on any
-//! of them ([`Reply::Malformed`]).
+//! are all expressed this way. The leader encodes a command (see the module `encoding`), and every
+//! replica decodes it. Decoding is deterministic, so all replicas reject an invalid command in the
+//! same way ([`Reply::Malformed`]).
 
 mod encoding;
 
@@ -21,13 +20,13 @@ use carp::shard_map::Epoch;
 use carp::slots::hashed_part;
 use raft_core::state_machine::Malformed;
 
-pub use self::encoding::DEPTH_MAX;
-pub(crate) use self::encoding::{COMPACT, TRANSACTION, decode_compact, encode_compact};
+pub use self::encoding::NESTING_DEPTH_MAX;
+pub(crate) use self::encoding::{COMPACT_TAG, TRANSACTION_TAG, decode_compact, encode_compact};
 use crate::key_range::KeyRange;
 use crate::request::{
     Condition, Expiry, ListQuery, Reason, Request, RevisionMatch, TTL_MS_RANGE, TransactionResult,
 };
-use crate::store::answers::{KeepValues, encode_with_retry_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
 use crate::store::ownership::WrongCluster;
 use crate::store::query::Query;
 
@@ -35,7 +34,7 @@ use crate::store::query::Query;
 /// compare counts as at least `OPERATION_BYTES_MIN`.
 pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
-/// The approximate memory that an operation without a value takes while it is executed.
+/// The approximate memory needed to execute an operation, not counting its value.
 const OPERATION_BYTES_MIN: usize = 64;
 
 /// A transaction.
@@ -51,10 +50,10 @@ pub struct Command {
 
 /// Which keys a compare or a delete is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Keys {
+pub enum KeyOrRange {
     /// A single key.
     One(Bytes),
-    /// All keys of a range that exist.
+    /// All existing keys in a range.
     Range(KeyRange),
 }
 
@@ -65,16 +64,16 @@ pub enum Keys {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The keys.
-    pub keys: Keys,
+    pub keys: KeyOrRange,
     /// The condition.
-    pub test: Test,
+    pub predicate: Predicate,
 }
 
 /// What a [`Compare`] tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Test {
+pub enum Predicate {
     /// Compares a numeric field of the record with the given number.
-    Number(Field, Relation, u64),
+    Number(RecordField, Relation, u64),
     /// Compares the record's value with the given value, byte by byte.
     Value(Relation, Bytes),
     /// The `mod_revision` is one of these.
@@ -85,14 +84,15 @@ pub enum Test {
 
 /// A numeric field of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Field {
+pub enum RecordField {
     /// The number of writes since the key was created.
     Version,
     /// The store's revision when the key was created.
     CreateRevision,
     /// The store's revision when the key was last changed.
     ModRevision,
-    /// The id of the key's lease; 0 if the key has no lease, or only its own time to live.
+    /// The id of the key's lease; 0 if the key has no lease. A time to live that was set directly
+    /// on the key does not count as a lease.
     Lease,
 }
 
@@ -120,10 +120,10 @@ pub enum Operation {
         value: Bytes,
     },
     /// Deletes keys. Deleting a key that does not exist is not an error.
-    Delete(Keys),
+    Delete(KeyOrRange),
     /// Reads a key.
     Get(Bytes),
-    /// Lists keys.
+    /// Reads one page of a range, in the order of the keys.
     List(Box<ListQuery>),
     /// Sets how long a key lives. A later put of the key clears the expiry.
     Expire {
@@ -132,13 +132,15 @@ pub enum Operation {
         /// How long the key lives.
         expiry: Expiry,
     },
-    /// Executes a nested transaction, which shares the revision of the outermost transaction. As in
-    /// etcd, its compares see the store as it was before the outermost transaction.
+    /// Executes a nested transaction. Its writes get the same revision as those of the outermost
+    /// transaction. As in etcd, its compares see the store as it was before the outermost
+    /// transaction began.
     Transaction(Box<Command>),
-    /// Reads a range in one step, filtered and sorted.
+    /// Reads a range without paging, like etcd's `Range` call. Unlike `List`, a query can filter
+    /// the keys by their revisions, and can sort by other fields than the key.
     Query(Box<Query>),
-    /// Like a put, but the key has to exist, and keeps its expiry.
-    Rewrite {
+    /// Like a put, but the key must already exist, and the key keeps its expiry.
+    PutKeepingExpiry {
         /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
         key: Bytes,
         /// The new value; `None` keeps the current value.
@@ -188,7 +190,7 @@ pub enum Reply {
     /// Old answers that were kept for retries were discarded.
     AnswersForgotten,
     /// A copy-on-write clone of the store at this entry was saved, so that the replicas can be
-    /// compared (`SharedStore::take_checkpoint`).
+    /// compared (`SharedStore::remove_checkpoint`).
     Checkpoint,
     /// Old changes were discarded from the history.
     Compacted {
@@ -208,12 +210,14 @@ pub enum Reply {
     },
     /// The shard map was rejected; the previous one stays in use.
     MapRefused(Box<MapRefused>),
-    /// The state of a move after a step at its source; `None` if the source does not know the move.
-    Export(Option<ExportState>),
-    /// The result of a step at the destination of a move, or of a step that drops the keys left
-    /// over from a move.
-    Import {
-        /// False if the step was repeated or came too late, or if there were no keys to drop.
+    /// The result of a command at the source cluster of a move (a transfer of keys between
+    /// clusters). Holds the new state of the move, or `None` if the source does not know the move.
+    ExportStep(Option<ExportState>),
+    /// The result of a command that imports keys at the destination cluster of a move, or of a
+    /// command that deletes the keys left over from a move.
+    ImportStep {
+        /// Whether the command had an effect. It has none if it is a duplicate, if the move is
+        /// already past that step, or if there are no keys to delete.
         changed: bool,
     },
 }
@@ -231,8 +235,8 @@ pub enum Refusal {
         /// The id of the lease.
         id: u64,
     },
-    /// The transaction rewrites a key that does not exist.
-    NoKey,
+    /// The transaction has an [`Operation::PutKeepingExpiry`] for a key that does not exist.
+    KeyNotFound,
     /// The transaction reads a revision that is older than the history.
     Compacted {
         /// The oldest revision that can be read.
@@ -253,7 +257,7 @@ impl From<Refusal> for Reason {
                 "the results of the transaction are larger than 8 MiB; read less at a time",
             ),
             Refusal::NoLease { id } => Reason::NoLease { id },
-            Refusal::NoKey => Reason::NoKey,
+            Refusal::KeyNotFound => Reason::KeyNotFound,
             Refusal::Compacted { oldest } => Reason::Compacted { oldest },
             Refusal::FutureRevision { current } => Reason::FutureRevision { current },
         }
@@ -262,20 +266,29 @@ impl From<Refusal> for Reason {
 
 impl Command {
     /// Makes the transaction for a put or delete; `None` for other requests.
-    pub fn of(request: &Request) -> Option<Command> {
-        let (compares, operation, read) = transaction_parts(request)?;
-        Some(Command { compares, then: vec![operation], otherwise: Vec::from_iter(read) })
+    pub fn from_request(request: &Request) -> Option<Command> {
+        let (compares, operation, read_on_failure) = transaction_parts(request)?;
+        Some(Command {
+            compares,
+            then: vec![operation],
+            otherwise: Vec::from_iter(read_on_failure),
+        })
     }
 
     /// Encodes the transaction for a put or delete, with its retry key if it has one; `None` for
-    /// other requests. Needs fewer allocations than [`of`](Command::of) and
+    /// other requests. Needs fewer allocations than [`from_request`](Command::from_request) and
     /// [`encode`](Command::encode).
     pub fn encode_request(request: &Request) -> Option<Bytes> {
-        let (compares, operation, read) = transaction_parts(request)?;
-        let command =
-            encoding::encode_lists(&compares, std::slice::from_ref(&operation), read.as_slice());
+        let (compares, operation, read_on_failure) = transaction_parts(request)?;
+        let command = encoding::encode_lists(
+            &compares,
+            std::slice::from_ref(&operation),
+            read_on_failure.as_slice(),
+        );
+        // The store keeps the answer for retries, but can leave the key's value out of that answer:
+        // if the condition fails, the client gets only the key's revision.
         Some(match request.retry_key() {
-            Some(retry_key) => encode_with_retry_key(retry_key, &command, KeepValues::No),
+            Some(retry_key) => encode_with_retry_key(retry_key, &command, ValuesInAnswer::Omit),
             None => command,
         })
     }
@@ -295,17 +308,17 @@ impl Command {
         })
     }
 
-    /// The ids of the leases that either branch attaches keys to, once per operation.
-    pub(crate) fn leases(&self) -> Vec<u64> {
-        let mut leases = Vec::new();
+    /// The ids of the leases that either branch attaches keys to. An id can occur several times.
+    pub(crate) fn lease_ids(&self) -> Vec<u64> {
+        let mut lease_ids = Vec::new();
         for operation in self.operations() {
             match operation {
-                Operation::Expire { expiry: Expiry::WithLease { id }, .. } => leases.push(*id),
-                Operation::Transaction(inner) => leases.extend(inner.leases()),
+                Operation::Expire { expiry: Expiry::WithLease { id }, .. } => lease_ids.push(*id),
+                Operation::Transaction(inner) => lease_ids.extend(inner.lease_ids()),
                 _ => {}
             }
         }
-        leases
+        lease_ids
     }
 
     /// Whether both branches of the transaction are read-only.
@@ -314,33 +327,37 @@ impl Command {
             Operation::Put { .. }
             | Operation::Delete(_)
             | Operation::Expire { .. }
-            | Operation::Rewrite { .. } => false,
+            | Operation::PutKeepingExpiry { .. } => false,
             Operation::Get(_) | Operation::List(_) | Operation::Query(_) => true,
             Operation::Transaction(inner) => inner.only_reads(),
         })
     }
 
-    /// Checks a client's transaction against the limits that are the same on every node. `length`
-    /// is the length of the encoded transaction.
-    pub fn validate(&self, length: usize) -> Result<(), Reason> {
-        let sizes = self.measure();
-        let size = length.max(sizes.estimated_bytes) - sizes.largest_value;
-        if TRANSACTION_BYTES_MAX < size {
+    /// Checks a client's transaction against the limits that are the same on every node.
+    /// `encoded_bytes` is the length of the encoded transaction.
+    pub fn validate(&self, encoded_bytes: usize) -> Result<(), Reason> {
+        let size = self.estimate_size();
+        let counted_bytes = encoded_bytes.max(size.estimated_bytes) - size.largest_value_bytes;
+        if TRANSACTION_BYTES_MAX < counted_bytes {
             return Err(Reason::invalid(format!(
                 "a transaction may have at most 8 MiB, not counting its largest value; \
-                 this one has {size} bytes"
+                 this one has {counted_bytes} bytes"
             )));
         }
-        self.check_branches().map(drop)
+        self.validate_branches().map(drop)
     }
 
     /// The size of the largest value that the transaction writes.
-    pub fn largest_value(&self) -> usize {
-        self.measure().largest_value
+    pub fn largest_value_bytes(&self) -> usize {
+        self.estimate_size().largest_value_bytes
     }
 
-    /// The keys that decide which cluster can execute the transaction. A range contributes the
-    /// common prefix of its keys if that prefix has a hash tag (`{tag}`; see `routing_key`).
+    /// The keys that decide which cluster can execute the transaction. Each key belongs to a slot
+    /// (a group of keys), and each slot to one cluster.
+    ///
+    /// A compare or operation on a single key contributes that key. A range that lies within one
+    /// slot contributes one key of that slot (see [`routing_key`]). A range that can span several
+    /// slots contributes nothing.
     pub(crate) fn routing_keys(&self) -> Vec<&[u8]> {
         let mut routing_keys = Vec::with_capacity(self.then.len() + 1);
         self.add_routing_keys(&mut routing_keys);
@@ -349,16 +366,16 @@ impl Command {
 
     /// The keys that the transaction reads or writes.
     pub fn key_ranges(&self) -> Vec<KeyRange> {
-        let range_of = |keys: &Keys| match keys {
-            Keys::One(key) => KeyRange::of_key(key),
-            Keys::Range(range) => range.clone(),
+        let range_of = |keys: &KeyOrRange| match keys {
+            KeyOrRange::One(key) => KeyRange::of_key(key),
+            KeyOrRange::Range(range) => range.clone(),
         };
         let mut ranges: Vec<KeyRange> =
             self.compares.iter().map(|compare| range_of(&compare.keys)).collect();
         for operation in self.operations() {
             match operation {
                 Operation::Put { key, .. }
-                | Operation::Rewrite { key, .. }
+                | Operation::PutKeepingExpiry { key, .. }
                 | Operation::Expire { key, .. }
                 | Operation::Get(key) => ranges.push(KeyRange::of_key(key)),
                 Operation::Delete(keys) => ranges.push(range_of(keys)),
@@ -370,17 +387,19 @@ impl Command {
         ranges
     }
 
-    /// Whether the transaction might need keys of several clusters, so that no cluster can execute
-    /// it atomically. That is the case if the shard map lists other clusters, and the transaction
-    /// combines a range that can span several slots (groups of keys) with another compare or
-    /// operation.
-    pub(crate) fn spans_clusters(&self, ownership: &Ownership) -> bool {
-        ownership.has_other_clusters() && self.combines_multi_slot_range()
+    /// Whether the transaction might need keys of several clusters. No cluster could execute such a
+    /// transaction atomically. True if both of these hold:
+    ///
+    /// - The shard map lists other clusters.
+    /// - The transaction has a range that can span several slots (groups of keys), and at least one
+    ///   more compare or operation.
+    pub(crate) fn may_span_clusters(&self, ownership: &Ownership) -> bool {
+        ownership.has_other_clusters() && self.mixes_multi_slot_range_with_others()
     }
 
     /// Whether the transaction has a range that can span several slots, plus at least one other
     /// compare or operation.
-    pub(crate) fn combines_multi_slot_range(&self) -> bool {
+    pub(crate) fn mixes_multi_slot_range_with_others(&self) -> bool {
         let mut routing_keys = Vec::new();
         self.add_routing_keys(&mut routing_keys);
         1 < routing_keys.len() && routing_keys.iter().any(Option::is_none)
@@ -397,7 +416,7 @@ impl Command {
         for operation in self.operations() {
             match operation {
                 Operation::Put { key, .. }
-                | Operation::Rewrite { key, .. }
+                | Operation::PutKeepingExpiry { key, .. }
                 | Operation::Expire { key, .. }
                 | Operation::Get(key) => routing_keys.push(Some(key)),
                 Operation::Delete(keys) => routing_keys.push(keys.routing_key()),
@@ -408,41 +427,45 @@ impl Command {
         }
     }
 
-    fn measure(&self) -> TransactionSize {
+    fn estimate_size(&self) -> TransactionSize {
         let overhead_bytes =
             OPERATION_BYTES_MIN * (self.compares.len() + self.then.len() + self.otherwise.len());
-        let mut sum = TransactionSize { estimated_bytes: overhead_bytes, largest_value: 0 };
+        let mut total = TransactionSize { estimated_bytes: overhead_bytes, largest_value_bytes: 0 };
         for operation in self.operations() {
-            let other = match operation {
-                Operation::Put { value, .. } | Operation::Rewrite { value: Some(value), .. } => {
-                    TransactionSize { estimated_bytes: value.len(), largest_value: value.len() }
-                }
-                Operation::Transaction(inner) => inner.measure(),
+            let operation_size = match operation {
+                Operation::Put { value, .. }
+                | Operation::PutKeepingExpiry { value: Some(value), .. } => TransactionSize {
+                    estimated_bytes: value.len(),
+                    largest_value_bytes: value.len(),
+                },
+                Operation::Transaction(inner) => inner.estimate_size(),
                 Operation::Delete(_)
                 | Operation::Get(_)
                 | Operation::List(_)
                 | Operation::Expire { .. }
                 | Operation::Query(_)
-                | Operation::Rewrite { value: None, .. } => continue,
+                | Operation::PutKeepingExpiry { value: None, .. } => continue,
             };
-            sum.estimated_bytes += other.estimated_bytes;
-            sum.largest_value = sum.largest_value.max(other.largest_value);
+            total.estimated_bytes += operation_size.estimated_bytes;
+            total.largest_value_bytes =
+                total.largest_value_bytes.max(operation_size.largest_value_bytes);
         }
-        sum
+        total
     }
 
-    /// Validates both branches, including nested transactions. Returns the keys that are put.
-    fn check_branches(&self) -> Result<BTreeSet<&[u8]>, Reason> {
-        let mut all = BTreeSet::new();
-        for list in [&self.then, &self.otherwise] {
-            let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
-            for operation in list {
+    /// Validates both branches, including nested transactions: no branch may put a key twice, and
+    /// list queries and times to live must be valid. Returns the keys that either branch puts.
+    fn validate_branches(&self) -> Result<BTreeSet<&[u8]>, Reason> {
+        let mut all_put_keys = BTreeSet::new();
+        for branch in [&self.then, &self.otherwise] {
+            let mut put_keys: BTreeSet<&[u8]> = BTreeSet::new();
+            for operation in branch {
                 let duplicate_key = match operation {
-                    Operation::Put { key, .. } | Operation::Rewrite { key, .. } => {
-                        (!keys.insert(key)).then_some(key.as_ref())
+                    Operation::Put { key, .. } | Operation::PutKeepingExpiry { key, .. } => {
+                        (!put_keys.insert(key)).then_some(key.as_ref())
                     }
                     Operation::Transaction(inner) => {
-                        inner.check_branches()?.into_iter().find(|key| !keys.insert(key))
+                        inner.validate_branches()?.into_iter().find(|key| !put_keys.insert(key))
                     }
                     Operation::List(query) => {
                         query.validate().map_err(Reason::invalid)?;
@@ -462,32 +485,35 @@ impl Command {
                     return Err(Reason::DuplicateKey { key: Bytes::copy_from_slice(key) });
                 }
             }
-            // Only one of the lists is executed, so both may put the same key.
-            all.extend(keys);
+            // Only one of the branches is executed, so both may put the same key.
+            all_put_keys.extend(put_keys);
         }
-        Ok(all)
+        Ok(all_put_keys)
     }
 }
 
 /// The size of a transaction, as counted against [`TRANSACTION_BYTES_MAX`].
 struct TransactionSize {
-    /// `OPERATION_BYTES_MIN` for each compare and operation, and the size of all values.
+    /// `OPERATION_BYTES_MIN` for each compare and operation, plus the size of all values.
     estimated_bytes: usize,
-    largest_value: usize,
+    largest_value_bytes: usize,
 }
 
-impl Keys {
+impl KeyOrRange {
     fn routing_key(&self) -> Option<&[u8]> {
         match self {
-            Keys::One(key) => Some(key),
-            Keys::Range(range) => routing_key(range),
+            KeyOrRange::One(key) => Some(key),
+            KeyOrRange::Range(range) => routing_key(range),
         }
     }
 }
 
-/// The key that routes a whole range to one slot of the shard map: the range's only key, or a
-/// common prefix with a hash tag (in `{user:7}/name`, only `user:7` is hashed). `None` if the range
-/// can span several slots.
+/// Returns a key from which the slot (group of keys) of the whole `range` can be computed, or
+/// `None` if the range can span several slots. A range is known to lie in one slot in two cases:
+///
+/// - The range has a single key. The result is that key.
+/// - All keys of the range share a prefix with a hash tag, such as `{user:7}/`. Only the tag
+///   `user:7` is hashed to find their slot. The result is the prefix.
 pub fn routing_key(range: &KeyRange) -> Option<&[u8]> {
     if let Some(key) = range.single_key() {
         return Some(key);
@@ -504,7 +530,7 @@ fn transaction_parts(request: &Request) -> Option<(Vec<Compare>, Operation, Opti
             (key, condition, Operation::Put { key: key.clone(), value: value.clone() })
         }
         Request::Delete { key, condition } => {
-            (key, condition, Operation::Delete(Keys::One(key.clone())))
+            (key, condition, Operation::Delete(KeyOrRange::One(key.clone())))
         }
         Request::Get { .. }
         | Request::Transaction { .. }
@@ -515,8 +541,8 @@ fn transaction_parts(request: &Request) -> Option<(Vec<Compare>, Operation, Opti
         | Request::Compact { .. } => return None,
     };
     let compares = compares_of(key, condition);
-    let read = (!compares.is_empty()).then(|| Operation::Get(key.clone()));
-    Some((compares, operation, read))
+    let read_on_failure = (!compares.is_empty()).then(|| Operation::Get(key.clone()));
+    Some((compares, operation, read_on_failure))
 }
 
 /// Converts the condition of a request to compares.
@@ -524,23 +550,24 @@ fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
     if condition.if_match.is_none() && condition.if_none_match.is_none() {
         return Vec::new();
     }
-    let if_match = condition.if_match.as_ref().map(|wanted| match wanted {
-        RevisionMatch::Any => Test::EXISTS,
-        RevisionMatch::Revisions(revisions) => Test::RevisionAmong(revisions.clone()),
+    let if_match = condition.if_match.as_ref().map(|revision_match| match revision_match {
+        RevisionMatch::Any => Predicate::EXISTS,
+        RevisionMatch::Revisions(revisions) => Predicate::RevisionAmong(revisions.clone()),
     });
-    let if_none_match = condition.if_none_match.as_ref().map(|wanted| match wanted {
-        RevisionMatch::Any => Test::ABSENT,
-        RevisionMatch::Revisions(revisions) => Test::RevisionNotAmong(revisions.clone()),
-    });
-    let tests = if_match.into_iter().chain(if_none_match);
-    tests.map(|test| Compare { keys: Keys::One(key.clone()), test }).collect()
+    let if_none_match =
+        condition.if_none_match.as_ref().map(|revision_match| match revision_match {
+            RevisionMatch::Any => Predicate::ABSENT,
+            RevisionMatch::Revisions(revisions) => Predicate::RevisionNotAmong(revisions.clone()),
+        });
+    let predicates = if_match.into_iter().chain(if_none_match);
+    predicates.map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate }).collect()
 }
 
-impl Test {
+impl Predicate {
     /// The key exists.
-    pub const EXISTS: Test = Test::Number(Field::Version, Relation::Greater, 0);
+    pub const EXISTS: Predicate = Predicate::Number(RecordField::Version, Relation::Greater, 0);
     /// The key does not exist.
-    pub const ABSENT: Test = Test::Number(Field::Version, Relation::Equal, 0);
+    pub const ABSENT: Predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
 }
 
 impl Relation {

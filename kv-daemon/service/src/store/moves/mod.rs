@@ -1,10 +1,10 @@
 //! Moves slots (groups of keys) from one cluster (the source) to another (the destination),
-//! together with their leases and the answers kept for retries. [`carp::moves`] has the rules for
-//! the steps, and [`crate::sharding`] decides when to take them. This module applies the steps to
-//! the store:
+//! together with their leases and the answers kept for retries. A move takes several steps.
+//! [`carp::moves`] has the rules for the steps, and [`crate::sharding`] decides when to take each
+//! step. This module applies the steps to the store:
 //!
-//! - `export`: the source notes which keys change, and reads the data in chunks called pieces
-//!   (`piece`).
+//! - `export`: the source tracks which keys change, and reads the data in chunks called pieces
+//!   (see the module `piece`).
 //! - `import`: the destination adds the pieces to its store, where the keys stay hidden until the
 //!   destination serves their slots.
 //! - `boundaries`: both clusters remember at which revision a slot arrived or left, because the
@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::moves::{CancelReason, MoveId};
-use carp::{Epoch, MemberId, Ownership, Slot, SlotState};
+use carp::{ClusterName, Epoch, Ownership, Slot, SlotState};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
@@ -32,23 +32,23 @@ use serde::{Deserialize, Serialize};
 use self::boundaries::Boundaries;
 use self::export::ChangedKeys;
 use self::import::OpenImport;
-pub use self::import::{ImportProblem, ImportProgress, ImportTotals};
+pub use self::import::{ImportError, ImportProgress, ImportTotals};
 pub use self::piece::Cursor;
 use super::command::Reply;
 use super::record::{COUNTER_MAX, Key};
 use super::{Store, codec};
 
 /// The first byte of a [`MoveCommand`].
-pub(crate) const MOVE: u8 = 11;
+pub(crate) const MOVE_TAG: u8 = 11;
 
-/// The maximum number of keys that one [`MoveCommand::Drop`] scans, and the maximum that it drops.
-/// Each limit corresponds to about half a millisecond, during which reads wait.
-const DROP_VISITED_MAX: usize = 10_000;
+/// The maximum number of keys that one [`MoveCommand::DropKeys`] scans, and the maximum that it drops.
+/// Scanning or dropping that many keys takes about half a millisecond, during which reads wait.
+const SCANNED_KEYS_MAX: usize = 10_000;
 const DROPPED_KEYS_MAX: usize = 500;
 
-/// How far the revision rises when a cluster takes over slots from a forgotten (permanently lost)
-/// cluster. That cluster's revision is unknown, so the jump must be large enough that no earlier
-/// condition or watch matches the new keys.
+/// How far a cluster raises its revision when it takes over slots from a permanently lost cluster.
+/// Clients may still use revisions of the lost cluster in conditions and watches, so new writes
+/// must get higher revisions. Nobody knows the lost cluster's last revision, so the jump is large.
 const LOST_CLUSTER_REVISION_JUMP: u64 = 1 << 32;
 
 /// A step of a move, as an entry in the log.
@@ -57,18 +57,18 @@ pub enum MoveCommand {
     /// At the source: a step that the destination has asked for.
     Export(MoveId, ExportStep),
     /// At the source: cancel a move whose slots have been frozen (closed to writes) for too long.
-    Cancel(MoveId),
+    CancelExport(MoveId),
     /// At the destination: begin to import these slots.
-    Import(MoveId, Vec<Slot>),
+    BeginImport(MoveId, Vec<Slot>),
     /// At the destination: add a piece that the source has sent.
-    Stage(MoveId, Bytes),
+    ImportPiece(MoveId, Bytes),
     /// At the destination: serve the slots, which the source has released at this revision.
-    Activate(MoveId, u64),
+    ActivateImport(MoveId, u64),
     /// At the destination: give up the import.
-    Discard(MoveId, ImportProblem),
+    DiscardImport(MoveId, ImportError),
     /// At the source or the destination: delete a batch of the keys left over from a completed or
     /// abandoned move.
-    Drop,
+    DropKeys,
 }
 
 /// A step that the destination asks the source to take.
@@ -90,40 +90,44 @@ pub enum ExportStep {
 /// What the store keeps about moves, in addition to its [`Ownership`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Moves {
-    /// The changes in the slots of each open export, by its destination.
-    changed: BTreeMap<MemberId, ChangedKeys>,
-    /// The state of the open import.
-    staged: Option<Arc<OpenImport>>,
-    /// The last key that [`MoveCommand::Drop`] has looked at.
-    dropped_up_to: Option<Key>,
+    /// For each export in progress, by destination: the keys that have changed in its slots.
+    changed_keys: BTreeMap<ClusterName, ChangedKeys>,
+    /// The state of the import in progress, if there is one.
+    open_import: Option<Arc<OpenImport>>,
+    /// The last key that [`MoveCommand::DropKeys`] has looked at.
+    drop_cursor: Option<Key>,
     pub boundaries: Boundaries,
     /// The highest revision of any source that has sent keys. No imported key has a higher
     /// revision.
-    pub source_revision: u64,
-    totals: Arc<ImportTotals>,
+    pub source_revision_max: u64,
+    import_totals: Arc<ImportTotals>,
 }
 
 impl MoveCommand {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![MOVE];
+        let mut out = vec![MOVE_TAG];
         codec::encode(self, &mut out);
         Bytes::from(out.into_boxed_slice())
     }
 
-    /// Decodes what [`encode`](MoveCommand::encode) returned. A piece is not checked.
+    /// Decodes what [`encode`](MoveCommand::encode) returned. The piece in an `ImportPiece` command
+    /// stays encoded, and is not validated here.
     pub fn decode(bytes: &Bytes) -> Result<MoveCommand, Malformed> {
         let decoded = codec::decode(bytes.get(1..).unwrap_or_default());
         decoded.map_err(|why| Malformed::new(format!("command to move slots: {why}")))
     }
 
-    /// Whether the command is applied to the store in place, instead of to a clone. `Stage` and
-    /// `Drop` change keys all over the B-tree, so on a clone they would copy a tree node for each
-    /// key.
-    pub(super) fn is_short(&self) -> bool {
+    /// Whether to apply the command to the store in place, which makes reads wait. The alternative
+    /// is to apply the command to a copy-on-write clone of the store, while reads continue.
+    ///
+    /// Importing a piece and dropping keys both change keys all over the B-tree. In a clone, each
+    /// such change would copy a tree node. So these two commands are applied in place, unless the
+    /// piece is larger than 1 MiB.
+    pub(super) fn is_quick(&self) -> bool {
         match self {
-            MoveCommand::Stage(_, piece) => piece.len() <= 1 << 20,
-            command => *command == MoveCommand::Drop,
+            MoveCommand::ImportPiece(_, piece) => piece.len() <= 1 << 20,
+            command => *command == MoveCommand::DropKeys,
         }
     }
 }
@@ -131,8 +135,9 @@ impl MoveCommand {
 impl Moves {
     /// Validates this state after it was read from a snapshot. The error says what is wrong.
     pub fn validate(&self) -> Result<(), &'static str> {
-        let is_valid = self.source_revision.max(self.boundaries.last()) <= COUNTER_MAX
-            && self.staged.as_ref().is_none_or(|staged| staged.is_valid());
+        let is_valid = self.source_revision_max.max(self.boundaries.last_move_revision())
+            <= COUNTER_MAX
+            && self.open_import.as_ref().is_none_or(|import| import.is_valid());
         if is_valid { Ok(()) } else { Err("a move has an impossible revision or lease") }
     }
 }
@@ -143,72 +148,76 @@ impl Store {
         let changed = match command {
             MoveCommand::Export(id, step) => {
                 self.apply_export(&id, step);
-                return Reply::Export(self.export_state(&id));
+                return Reply::ExportStep(self.export_state(&id));
             }
-            MoveCommand::Cancel(id) => {
+            MoveCommand::CancelExport(id) => {
                 self.change_ownership(None, |it| it.cancel(&id, CancelReason::FrozenTooLong));
-                return Reply::Export(self.export_state(&id));
+                return Reply::ExportStep(self.export_state(&id));
             }
-            MoveCommand::Import(id, slots) => self.begin_import(id, slots),
-            MoveCommand::Stage(id, piece) => self.stage(&id, &piece, index),
-            MoveCommand::Activate(id, released_at) => self.activate(&id, released_at),
-            MoveCommand::Discard(id, problem) => self.discard(&id, problem),
-            MoveCommand::Drop => self.drop_keys(),
+            MoveCommand::BeginImport(id, slots) => self.begin_import(id, slots),
+            MoveCommand::ImportPiece(id, piece) => self.import_piece(&id, &piece, index),
+            MoveCommand::ActivateImport(id, released_at) => self.activate_import(&id, released_at),
+            MoveCommand::DiscardImport(id, error) => self.discard_import(&id, error),
+            MoveCommand::DropKeys => self.drop_keys(),
         };
-        Reply::Import { changed }
+        Reply::ImportStep { changed }
     }
 
-    /// Whether [`MoveCommand::Drop`] has something to do. A cluster that was removed from the map
-    /// as lost (`kv carp forget`) keeps its keys, because nobody else has them.
+    /// Whether [`MoveCommand::DropKeys`] has something to do. A cluster that was removed from the shard
+    /// map as lost (`kv carp forget`) keeps its keys, because no other cluster has a copy of them.
     pub(crate) fn has_keys_to_drop(&self) -> bool {
-        let has_keys = |it: &Ownership| it.is_member() && 0 < it.count(SlotState::Dropping);
+        let has_keys = |it: &Ownership| it.is_member() && 0 < it.slot_count_in(SlotState::Dropping);
         self.ownership.as_deref().is_some_and(has_keys)
     }
 
-    /// Replaces the ownership, and updates everything that depends on it. If slots arrive,
-    /// `released_at` is the revision at which their source released them, or `None` if the source
-    /// was removed from the map as permanently lost.
+    /// Replaces the ownership (the shard map, and the state of each slot in this cluster). If slots
+    /// arrive or leave, raises the revision and records the move in `boundaries`. Also discards the
+    /// state of exports and imports that have ended.
+    ///
+    /// `released_at` matters only if slots arrive. It is the revision at which their source
+    /// released them, or `None` if the source was removed from the map as permanently lost.
     pub(super) fn set_ownership(&mut self, next: Ownership, released_at: Option<u64>) {
-        let before = self.ownership.replace(Arc::new(next));
+        let old_ownership = self.ownership.replace(Arc::new(next));
         let next = self.ownership.clone().expect("it was just set");
         let state_before =
-            |slot| before.as_ref().map_or(SlotState::Serving, |it| it.slot_state(slot));
-        let (mut arrived, mut left) = (Vec::new(), Vec::new());
-        for slot in next.shard_map().slots().all() {
+            |slot| old_ownership.as_ref().map_or(SlotState::Serving, |it| it.slot_state(slot));
+        let (mut arrived_slots, mut departed_slots) = (Vec::new(), Vec::new());
+        for slot in next.shard_map().slot_bits().all_slots() {
             let (before, after) = (state_before(slot), next.slot_state(slot));
-            if before.is_served() != after.is_served() {
-                if after.is_served() { &mut arrived } else { &mut left }.push(slot);
+            if before.serves_reads() != after.serves_reads() {
+                if after.serves_reads() { &mut arrived_slots } else { &mut departed_slots }
+                    .push(slot);
             }
             if before != after && after == SlotState::Dropping {
-                self.moves.dropped_up_to = None;
+                self.moves.drop_cursor = None;
             }
         }
-        // A cluster that gets its first map has no keys in the slots that the map gives to other
-        // clusters. If the cluster has no history either, readers see no difference, so no
-        // departure is recorded.
-        if before.is_none() && self.history.len() == 0 {
-            left.clear();
+        // A cluster without a map serves all slots. Its first map therefore makes the slots of the
+        // other clusters look like departures, although this cluster has no keys in those slots.
+        // If its history is empty too, readers lose nothing, so record no departure.
+        if old_ownership.is_none() && self.history.len() == 0 {
+            departed_slots.clear();
         }
-        if !arrived.is_empty() {
+        if !arrived_slots.is_empty() {
             let released_at = released_at.unwrap_or(self.revision + LOST_CLUSTER_REVISION_JUMP);
             self.revision = self.revision.max(released_at) + 1;
-            self.moves.boundaries.add_arrival(&arrived, released_at, self.revision);
+            self.moves.boundaries.add_arrival(&arrived_slots, released_at, self.revision);
         }
-        if !left.is_empty() {
+        if !departed_slots.is_empty() {
             self.revision += 1;
-            self.moves.boundaries.add_departure(&left, self.revision);
+            self.moves.boundaries.add_departure(&departed_slots, self.revision);
         }
-        let is_open = |to: &MemberId, number| {
+        let is_export_open = |to: &ClusterName, number| {
             next.open_exports().any(|(id, _)| id.to == *to && id.number == number)
         };
-        self.moves.changed.retain(|to, changed| is_open(to, changed.move_number));
+        self.moves.changed_keys.retain(|to, changed| is_export_open(to, changed.move_number));
         if next.import().is_none() {
-            self.moves.staged = None;
+            self.moves.open_import = None;
         }
     }
 
-    /// Applies `change` to the ownership; `released_at` is as for `set_ownership`. Does nothing if
-    /// the cluster has no shard map.
+    /// Applies `change` to the ownership, and passes the result and `released_at` to
+    /// `set_ownership`. Does nothing if the cluster has no shard map.
     fn change_ownership<T: Default>(
         &mut self,
         released_at: Option<u64>,
@@ -226,27 +235,27 @@ impl Store {
         let Some(ownership) = self.ownership.clone().filter(|_| self.has_keys_to_drop()) else {
             return false;
         };
-        let after = self.moves.dropped_up_to.take();
-        let keys = self.map.range(after.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
+        let cursor = self.moves.drop_cursor.take();
+        let keys = self.map.range(cursor.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
         let mut to_drop = Vec::new();
-        for (visited, (key, _)) in (1..).zip(keys) {
+        for (scanned_count, (key, _)) in (1..).zip(keys) {
             if ownership.state_of_key(key.as_bytes()) == SlotState::Dropping {
                 to_drop.push(key.clone());
             }
-            if visited == DROP_VISITED_MAX || to_drop.len() == DROPPED_KEYS_MAX {
-                self.moves.dropped_up_to = Some(key.clone());
+            if scanned_count == SCANNED_KEYS_MAX || to_drop.len() == DROPPED_KEYS_MAX {
+                self.moves.drop_cursor = Some(key.clone());
                 break;
             }
         }
-        to_drop.iter().for_each(|key| self.remove_hidden(key.as_bytes()));
-        if self.moves.dropped_up_to.is_none() {
+        to_drop.iter().for_each(|key| self.remove_hidden_key(key.as_bytes()));
+        if self.moves.drop_cursor.is_none() {
             self.change_ownership(None, Ownership::finish_dropping);
         }
         true
     }
 
-    /// Removes a key that this cluster does not serve. The history does not record this.
-    fn remove_hidden(&mut self, key: &[u8]) {
+    /// Removes a key that this cluster does not serve. The history does not record the removal.
+    fn remove_hidden_key(&mut self, key: &[u8]) {
         self.leases.detach(key);
         if let Some(stored) = self.map.remove(key) {
             self.bytes -= (key.len() + stored.value.len()) as u64;

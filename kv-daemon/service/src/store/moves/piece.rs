@@ -1,11 +1,13 @@
 //! When slots (groups of keys) move to another cluster, their data is sent in chunks called pieces.
 //! Pieces are encoded by `store::codec`.
 //!
-//! The first pieces contain all keys of the slots, in order. They are read at different times, so
-//! they do not form a consistent snapshot. The later pieces contain the keys that have changed
-//! since the move began, and the answers kept for retries. The last piece is read after the slots
-//! are frozen (closed to writes). Once the destination has applied that piece, both clusters have
-//! exactly the same data in these slots. A digest (checksum) in the last piece confirms that.
+//! 1. The first pieces contain all keys of the slots, in order. The source cluster keeps accepting
+//!    writes meanwhile, so these pieces do not form a consistent snapshot.
+//! 2. The later pieces contain the keys that have changed since the move began, and the answers to
+//!    recent writes. The destination needs these answers in case a client retries a write.
+//! 3. The last piece is read after the slots are frozen (closed to writes). Once the destination
+//!    has applied it, both clusters have exactly the same data in these slots. The last piece
+//!    carries a digest (checksum), with which the destination verifies its copy.
 
 use std::hash::Hasher;
 
@@ -15,12 +17,13 @@ use twox_hash::XxHash64;
 
 use crate::request::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use crate::store::Store;
-use crate::store::answers::{AnswerPosition, StoredAnswers, is_retry_key};
+use crate::store::answers::{AnswerList, AnswerPosition, is_valid_retry_key};
 use crate::store::leases::Lease;
-use crate::store::record::{COUNTER_MAX, Key, Stored};
+use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 
-/// The largest revision or version that is accepted from a source. The destination keeps
-/// incrementing these counters, and they must stay within what a snapshot can hold.
+/// The largest revision or version that is accepted from the source cluster. It is only half of
+/// `COUNTER_MAX`, the limit in snapshots, so that the destination has room to keep incrementing
+/// revisions and versions.
 pub(super) const MOVED_COUNTER_MAX: u64 = COUNTER_MAX / 2;
 
 /// A position in the data of a move, at which a piece begins. The default is the beginning.
@@ -33,44 +36,45 @@ pub(super) enum Position {
     Beginning,
     /// In the first pass over all keys, after this key.
     AfterKey(Key),
-    /// All keys have been sent once.
+    /// All keys have been sent once. Only changed keys and the answers to recent writes follow.
     Changes {
-        /// The number (in the source's `ChangedKeys`) of the last change that was sent.
-        change: u64,
+        /// The source numbers the changes to the moving keys (see `ChangedKeys`). This is the
+        /// number of the last change that was sent.
+        last_change: u64,
         /// How far the source has scanned the answers that it keeps for retries.
-        answer: Option<AnswerPosition>,
+        answer_position: Option<AnswerPosition>,
         /// The digest that the slots had when the move began.
-        digest_at_begin: u64,
+        initial_digest: u64,
     },
 }
 
 /// One chunk of the data that a move transfers.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Piece {
-    pub from: Cursor,
+    pub start: Cursor,
     /// Where the next piece begins.
     pub next: Cursor,
     /// The revision of the source's store when the piece was read.
     pub revision: u64,
     /// `None` stands for a key that was deleted.
     pub records: Vec<(Key, Option<MovedRecord>)>,
-    pub answers: StoredAnswers,
-    /// Whether the source had no more changes or answers to send at that time.
+    pub answers: AnswerList,
+    /// Whether the source had no more changes or answers to send when the piece was read.
     pub is_up_to_date: bool,
-    /// Only in the last piece.
-    pub ending: Option<Ending>,
+    /// Set only in the last piece.
+    pub trailer: Option<Trailer>,
 }
 
-/// The record of a key, with its own time to live if it has one.
+/// The record of a key, and the time to live that was set directly on the key, if any.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MovedRecord {
-    pub stored: Stored,
+    pub stored: StoredRecord,
     pub ttl_ms: Option<u64>,
 }
 
 /// The extra data in the last piece, which is read while the slots are frozen.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Ending {
+pub(super) struct Trailer {
     /// The slots that move, each with its slot epoch (the version of its ownership).
     pub slots: Vec<(Slot, u32)>,
     pub leases: Vec<MovedLease>,
@@ -78,13 +82,13 @@ pub(super) struct Ending {
     pub digest: u64,
 }
 
-/// A lease and the keys attached to it. The lease's id is never 0. Id 0 stands for the time to live
-/// of a single key, and such a time to live is sent in [`MovedRecord`] instead.
+/// A lease and the keys attached to it. The lease's id is never 0. The store uses id 0 for a time
+/// to live that was set directly on a key, and a move sends that time in [`MovedRecord`] instead.
 pub(super) type MovedLease = (Lease, Vec<Key>);
 
 impl Cursor {
     /// Whether all keys have been sent once, so that only changes follow.
-    pub fn is_past_first_pass(&self) -> bool {
+    pub fn is_past_initial_copy(&self) -> bool {
         matches!(self.0, Position::Changes { .. })
     }
 }
@@ -92,18 +96,18 @@ impl Cursor {
 impl Piece {
     /// Whether the data is within the store's limits, and `is_moving` is true for all its keys.
     pub fn is_valid(&self, is_moving: impl Fn(&Key) -> bool) -> bool {
-        let is_valid = |MovedRecord { stored, ttl_ms }: &MovedRecord| {
+        let is_valid_record = |MovedRecord { stored, ttl_ms }: &MovedRecord| {
             stored.is_valid_at(self.revision)
                 && stored.version <= MOVED_COUNTER_MAX
                 && stored.value.len() as u64 <= VALUE_BYTES_MAX
                 && ttl_ms.is_none_or(|ttl_ms| TTL_MS_RANGE.contains(&ttl_ms))
         };
-        let mut leases = self.ending.iter().flat_map(|ending| &ending.leases);
+        let mut leases = self.trailer.iter().flat_map(|trailer| &trailer.leases);
         self.revision <= MOVED_COUNTER_MAX
             && self.records.iter().all(|(key, record)| {
-                is_valid_key(key) && is_moving(key) && record.as_ref().is_none_or(is_valid)
+                is_valid_key(key) && is_moving(key) && record.as_ref().is_none_or(is_valid_record)
             })
-            && self.answers.iter().all(|(retry_key, _)| is_retry_key(retry_key))
+            && self.answers.iter().all(|(retry_key, _)| is_valid_retry_key(retry_key))
             && leases.all(|lease| is_valid_lease(lease) && lease.1.iter().all(&is_moving))
     }
 }
@@ -129,8 +133,8 @@ impl Store {
     }
 }
 
-pub(super) fn digest_of(key: &[u8], stored: &Stored, ttl_ms: Option<u64>) -> u64 {
-    let Stored { value, create_revision, mod_revision, version, lease } = stored;
+pub(super) fn digest_of(key: &[u8], stored: &StoredRecord, ttl_ms: Option<u64>) -> u64 {
+    let StoredRecord { value, create_revision, mod_revision, version, lease } = stored;
     let numbers = [*create_revision, *mod_revision, *version, *lease, ttl_ms.unwrap_or(0)];
     let mut hasher = XxHash64::with_seed(XxHash64::oneshot(0, key));
     hasher.write(numbers.map(u64::to_le_bytes).as_flattened());

@@ -1,4 +1,5 @@
-//! Builds a map from entries in ascending order. This needs no search and fills every leaf.
+//! Builds the tree of an [`OrderedMap`] from entries in ascending order. Unlike inserting the
+//! entries one by one, this needs no search, and every leaf except the last ends up full.
 
 use std::mem;
 use std::sync::Arc;
@@ -12,12 +13,12 @@ pub struct Builder<K, V, const WIDTH: usize = 32> {
     /// The finished leaves, each with its first key.
     leaves: Vec<(K, Node<K, V, WIDTH>)>,
     /// The leaf that is being filled.
-    entries: Leaf<K, V, WIDTH>,
+    current_leaf: Leaf<K, V, WIDTH>,
 }
 
 impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     pub fn new() -> Self {
-        Builder { leaves: Vec::new(), entries: ArrayVec::new() }
+        Builder { leaves: Vec::new(), current_leaf: ArrayVec::new() }
     }
 
     /// Appends an entry.
@@ -26,21 +27,21 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     /// If `key` is not greater than the previous key.
     pub fn push(&mut self, key: K, value: V) {
         assert!(self.last_key().is_none_or(|last| *last < key), "keys must be in ascending order");
-        if self.entries.is_full() {
+        if self.current_leaf.is_full() {
             self.finish_leaf();
         }
-        self.entries.push((key, value));
+        self.current_leaf.push((key, value));
     }
 
     pub fn len(&self) -> usize {
-        self.leaves.len() * WIDTH + self.entries.len()
+        self.leaves.len() * WIDTH + self.current_leaf.len()
     }
 
     /// The key of the last entry.
     pub fn last_key(&self) -> Option<&K> {
         // A full leaf is finished only by the next `push`, so the last entry is always in
-        // `entries`.
-        self.entries.last().map(|(key, _)| key)
+        // `current_leaf`.
+        self.current_leaf.last().map(|(key, _)| key)
     }
 
     pub fn finish(mut self) -> OrderedMap<K, V, WIDTH> {
@@ -58,8 +59,8 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     }
 
     fn finish_leaf(&mut self) {
-        let first_key = self.entries[0].0.clone();
-        self.leaves.push((first_key, Node::Leaf(Arc::new(mem::take(&mut self.entries)))));
+        let first_key = self.current_leaf[0].0.clone();
+        self.leaves.push((first_key, Node::Leaf(Arc::new(mem::take(&mut self.current_leaf)))));
     }
 }
 
@@ -68,18 +69,20 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
 fn build_parent_level<K, V, const WIDTH: usize>(
     nodes: Vec<(K, Node<K, V, WIDTH>)>,
 ) -> Vec<(K, Node<K, V, WIDTH>)> {
-    let (count, inner_count) = (nodes.len(), nodes.len().div_ceil(WIDTH));
+    let (node_count, parent_count) = (nodes.len(), nodes.len().div_ceil(WIDTH));
     let mut nodes = nodes.into_iter();
-    let inner = |number: usize| {
-        let children_count = (number + 1) * count / inner_count - number * count / inner_count;
-        let (first_key, first) = nodes.next().expect("each inner node gets at least two children");
+    let build_parent = |parent_index: usize| {
+        let child_count = (parent_index + 1) * node_count / parent_count
+            - parent_index * node_count / parent_count;
+        let (first_key, first_child) =
+            nodes.next().expect("each inner node gets at least two children");
         let mut inner = Inner { separators: ArrayVec::new(), children: ArrayVec::new() };
-        inner.children.push(first);
-        for (separator, child) in nodes.by_ref().take(children_count - 1) {
+        inner.children.push(first_child);
+        for (separator, child) in nodes.by_ref().take(child_count - 1) {
             inner.separators.push(separator);
             inner.children.push(child);
         }
         (first_key, Node::Inner(Arc::new(inner)))
     };
-    (0..inner_count).map(inner).collect()
+    (0..parent_count).map(build_parent).collect()
 }

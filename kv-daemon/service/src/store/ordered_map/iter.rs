@@ -4,80 +4,80 @@ use std::borrow::Borrow;
 use std::ops::Bound;
 use std::slice;
 
-use super::{Node, OrderedMap, find};
+use super::{Node, OrderedMap, find_key};
 
-/// An iterator over the entries from some key on, in order.
+/// An iterator over the entries in ascending order, starting at a given key.
 pub struct Range<'a, K, V, const WIDTH: usize> {
     /// For each inner node above the current leaf: the children that are still to be visited.
-    above: Vec<slice::Iter<'a, Node<K, V, WIDTH>>>,
+    unvisited_children: Vec<slice::Iter<'a, Node<K, V, WIDTH>>>,
     /// The remaining entries of the current leaf.
     entries: slice::Iter<'a, (K, V)>,
 }
 
-/// An iterator over the entries from some key down, in descending order.
-pub struct RangeDown<'a, K, V, const WIDTH: usize> {
-    above: Vec<slice::Iter<'a, Node<K, V, WIDTH>>>,
+/// An iterator over the entries in descending order, starting at a given key.
+pub struct ReverseRange<'a, K, V, const WIDTH: usize> {
+    unvisited_children: Vec<slice::Iter<'a, Node<K, V, WIDTH>>>,
     entries: slice::Iter<'a, (K, V)>,
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
-    /// Iterates over the entries from a key on, including or excluding it.
+    /// Iterates over the entries in ascending order, starting at the lower bound `from`.
     pub fn range<Q: Ord + ?Sized>(&self, from: Bound<&Q>) -> Range<'_, K, V, WIDTH>
     where
         K: Borrow<Q>,
     {
-        let mut above = Vec::new();
+        let mut unvisited_children = Vec::new();
         let mut node = &self.root;
         loop {
             match node {
                 Node::Inner(inner) => {
-                    let at = match from {
+                    let child_index = match from {
                         Bound::Unbounded => 0,
-                        Bound::Included(key) | Bound::Excluded(key) => inner.child_of(key),
+                        Bound::Included(key) | Bound::Excluded(key) => inner.child_index_for(key),
                     };
-                    above.push(inner.children[at + 1..].iter());
-                    node = &inner.children[at];
+                    unvisited_children.push(inner.children[child_index + 1..].iter());
+                    node = &inner.children[child_index];
                 }
                 Node::Leaf(entries) => {
-                    let at = match from {
+                    let start = match from {
                         Bound::Unbounded => 0,
-                        Bound::Included(key) => find(entries, key).unwrap_or_else(|at| at),
+                        Bound::Included(key) => find_key(entries, key).unwrap_or_else(|at| at),
                         Bound::Excluded(key) => {
-                            find(entries, key).map_or_else(|at| at, |at| at + 1)
+                            find_key(entries, key).map_or_else(|at| at, |at| at + 1)
                         }
                     };
-                    return Range { above, entries: entries[at..].iter() };
+                    return Range { unvisited_children, entries: entries[start..].iter() };
                 }
             }
         }
     }
 
-    /// Iterates over the entries in descending order, from a key down, including or excluding it.
-    pub fn range_down<Q: Ord + ?Sized>(&self, from: Bound<&Q>) -> RangeDown<'_, K, V, WIDTH>
+    /// Iterates over the entries in descending order, starting at the upper bound `from`.
+    pub fn reverse_range<Q: Ord + ?Sized>(&self, from: Bound<&Q>) -> ReverseRange<'_, K, V, WIDTH>
     where
         K: Borrow<Q>,
     {
-        let mut above = Vec::new();
+        let mut unvisited_children = Vec::new();
         let mut node = &self.root;
         loop {
             match node {
                 Node::Inner(inner) => {
-                    let at = match from {
+                    let child_index = match from {
                         Bound::Unbounded => inner.children.len() - 1,
-                        Bound::Included(key) | Bound::Excluded(key) => inner.child_of(key),
+                        Bound::Included(key) | Bound::Excluded(key) => inner.child_index_for(key),
                     };
-                    above.push(inner.children[..at].iter());
-                    node = &inner.children[at];
+                    unvisited_children.push(inner.children[..child_index].iter());
+                    node = &inner.children[child_index];
                 }
                 Node::Leaf(entries) => {
                     let end = match from {
                         Bound::Unbounded => entries.len(),
                         Bound::Included(key) => {
-                            find(entries, key).map_or_else(|at| at, |at| at + 1)
+                            find_key(entries, key).map_or_else(|at| at, |at| at + 1)
                         }
-                        Bound::Excluded(key) => find(entries, key).unwrap_or_else(|at| at),
+                        Bound::Excluded(key) => find_key(entries, key).unwrap_or_else(|at| at),
                     };
-                    return RangeDown { above, entries: entries[..end].iter() };
+                    return ReverseRange { unvisited_children, entries: entries[..end].iter() };
                 }
             }
         }
@@ -107,16 +107,16 @@ impl<'a, K, V, const WIDTH: usize> Iterator for Range<'a, K, V, WIDTH> {
             }
             // Go up to the nearest node with an unvisited child, and down to that child's first
             // leaf.
-            match self.above.last_mut()?.next() {
-                None => _ = self.above.pop(),
-                Some(Node::Inner(inner)) => self.above.push(inner.children.iter()),
+            match self.unvisited_children.last_mut()?.next() {
+                None => _ = self.unvisited_children.pop(),
+                Some(Node::Inner(inner)) => self.unvisited_children.push(inner.children.iter()),
                 Some(Node::Leaf(entries)) => self.entries = entries.iter(),
             }
         }
     }
 }
 
-impl<'a, K, V, const WIDTH: usize> Iterator for RangeDown<'a, K, V, WIDTH> {
+impl<'a, K, V, const WIDTH: usize> Iterator for ReverseRange<'a, K, V, WIDTH> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -126,9 +126,9 @@ impl<'a, K, V, const WIDTH: usize> Iterator for RangeDown<'a, K, V, WIDTH> {
             }
             // Go up to the nearest node with an unvisited child, and down to that child's last
             // leaf.
-            match self.above.last_mut()?.next_back() {
-                None => _ = self.above.pop(),
-                Some(Node::Inner(inner)) => self.above.push(inner.children.iter()),
+            match self.unvisited_children.last_mut()?.next_back() {
+                None => _ = self.unvisited_children.pop(),
+                Some(Node::Inner(inner)) => self.unvisited_children.push(inner.children.iter()),
                 Some(Node::Leaf(entries)) => self.entries = entries.iter(),
             }
         }

@@ -1,11 +1,12 @@
 //! An ordered map whose clones are cheap and unaffected by later changes: a copy-on-write B+ tree.
 //!
 //! A clone (a "view") shares all nodes of the map and only increments one reference count. A change
-//! copies only those nodes on the path to the changed entry that a view still shares. So a view
-//! never changes, and a map without views is changed in place. The store consists of such maps, so
-//! the memory per entry matters most, and leaves are kept as full as possible. All leaves of a map
-//! have the same allocation size, as do all inner nodes, so the allocator can reuse the memory of a
-//! freed node for a new one.
+//! walks from the root to the entry, and copies each node on the way that is shared with a view. So
+//! a view never changes, and a map without views is changed in place.
+//!
+//! The store keeps all its data in such maps, so low memory use per entry is the main goal. To that
+//! end, leaves are kept as full as possible. Also, all leaves of a map have the same allocation
+//! size, as do all inner nodes, so the allocator can reuse the memory of a freed node.
 //!
 //! ```text
 //!   inner      [ ..  m  .. ]           separators: "m" is above all keys on its left,
@@ -18,9 +19,9 @@
 //! - A leaf holds at most `WIDTH` entries, an inner node at most `WIDTH` children and at least two.
 //! - Nodes are at least one third full, except the root and the nodes on the right edge, where
 //!   ascending keys are appended. Most nodes are much fuller: a full node first moves entries to a
-//!   sibling with free space, and is split only if no nearby sibling has any.
+//!   nearby sibling, and is split only if no such sibling has enough free space.
 //!
-//! The map never inspects values. The order of the keys is that of `K`.
+//! The map never inspects values. It orders the keys by the `Ord` implementation of `K`.
 
 mod build;
 mod iter;
@@ -37,9 +38,10 @@ use arrayvec::ArrayVec;
 
 pub use build::Builder;
 
-/// The map. Wider nodes need less memory for reference counts and separators, but each change has
-/// to copy more while a view exists; see `docs/decisions/copy-on-write-b-tree.md`. The tests use
-/// narrow nodes to get deep trees with few keys.
+/// The map. `WIDTH` is the capacity of a node. Wider nodes need less memory for reference counts
+/// and separators, but each change has to copy more while a view exists; see
+/// `docs/decisions/copy-on-write-b-tree.md`. The tests use narrow nodes to get deep trees with few
+/// keys.
 #[derive(Clone)]
 pub struct OrderedMap<K, V, const WIDTH: usize = 32> {
     root: Node<K, V, WIDTH>,
@@ -81,8 +83,8 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Leaf(entries) => return Some(&entries[find(entries, key).ok()?].1),
-                Node::Inner(inner) => node = &inner.children[inner.child_of(key)],
+                Node::Leaf(entries) => return Some(&entries[find_key(entries, key).ok()?].1),
+                Node::Inner(inner) => node = &inner.children[inner.child_index_for(key)],
             }
         }
     }
@@ -97,12 +99,12 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         loop {
             match node {
                 Node::Leaf(entries) => {
-                    let at = find(entries, key).ok()?;
-                    return Some(&mut unshare(entries)[at].1);
+                    let index = find_key(entries, key).ok()?;
+                    return Some(&mut unshare(entries)[index].1);
                 }
                 Node::Inner(inner) => {
-                    let at = inner.child_of(key);
-                    node = &mut Arc::make_mut(inner).children[at];
+                    let child_index = inner.child_index_for(key);
+                    node = &mut Arc::make_mut(inner).children[child_index];
                 }
             }
         }
@@ -127,20 +129,20 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
 
     /// Sets the value of a key. Returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        if self.root.width() == WIDTH {
+        if self.root.item_count() == WIDTH {
             let mut new_root = Inner { separators: ArrayVec::new(), children: ArrayVec::new() };
             new_root.children.push(mem::take(&mut self.root));
             new_root.split(0, &key, true);
             self.root = Node::Inner(Arc::new(new_root));
         }
-        // Every node on the way down has free space when it is reached, so if one of its children
-        // is split, there is space for the new child.
-        let (mut node, mut on_right_edge) = (&mut self.root, true);
+        // The loop makes space in a full node before it descends into that node. So when a child
+        // has to be split, its parent always has space for one more child.
+        let (mut node, mut is_on_right_edge) = (&mut self.root, true);
         loop {
             match node {
                 Node::Leaf(entries) => {
                     let entries = unshare(entries);
-                    match find(entries, &key) {
+                    match find_key(entries, &key) {
                         Ok(at) => return Some(mem::replace(&mut entries[at].1, value)),
                         Err(at) => entries.insert(at, (key, value)),
                     }
@@ -149,13 +151,13 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
                 }
                 Node::Inner(inner) => {
                     let inner = Arc::make_mut(inner);
-                    let mut at = inner.child_of(&key);
-                    if inner.children[at].width() == WIDTH {
-                        inner.make_space(at, &key, on_right_edge);
-                        at = inner.child_of(&key);
+                    let mut child_index = inner.child_index_for(&key);
+                    if inner.children[child_index].item_count() == WIDTH {
+                        inner.make_space(child_index, &key, is_on_right_edge);
+                        child_index = inner.child_index_for(&key);
                     }
-                    on_right_edge &= at + 1 == inner.children.len();
-                    node = &mut inner.children[at];
+                    is_on_right_edge &= child_index + 1 == inner.children.len();
+                    node = &mut inner.children[child_index];
                 }
             }
         }
@@ -164,45 +166,51 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
     /// The index of the child that a key belongs to.
-    fn child_of<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    fn child_index_for<Q: Ord + ?Sized>(&self, key: &Q) -> usize
     where
         K: Borrow<Q>,
     {
-        match search(&self.separators, |separator| separator.borrow().cmp(key)) {
+        match binary_search(&self.separators, |separator| separator.borrow().cmp(key)) {
             Ok(at) => at + 1,
             Err(at) => at,
         }
     }
 
-    /// Makes space for `key` in the full child `at`. Afterwards `key` may belong to another child.
-    fn make_space(&mut self, at: usize, key: &K, on_right_edge: bool) {
-        let last = self.children.len() - 1;
+    /// Makes space for `key` in the full child `child_index`. Afterwards `key` may belong to
+    /// another child.
+    fn make_space(&mut self, child_index: usize, key: &K, is_on_right_edge: bool) {
+        let last_index = self.children.len() - 1;
         for distance in 1..=SIBLING_DISTANCE_MAX {
-            // Free space is passed to the full child by balancing one pair of adjacent siblings
-            // after another. Each step passes on only half of the space, so a more distant sibling
-            // must have more of it. Less than an eighth of a node is not worth the effort.
-            let free_min = (1 << distance).max(WIDTH / 8);
-            let has_space = |node: &Node<K, V, WIDTH>| node.width() + free_min <= WIDTH;
-            if distance <= at && has_space(&self.children[at - distance]) {
-                (at - distance..at).for_each(|left| self.balance(left));
+            // Look for a sibling with free space, and pass that space to the full child by
+            // balancing neighbours. For example, if A has 4 free places and B and C are full,
+            // balancing A with B and then B with C gives C one free place. Each step halves the
+            // space, so the sibling needs 2^distance free places. Less than an eighth of a node is
+            // not worth the work.
+            let free_space_min = (1 << distance).max(WIDTH / 8);
+            let has_space = |node: &Node<K, V, WIDTH>| node.item_count() + free_space_min <= WIDTH;
+            if distance <= child_index && has_space(&self.children[child_index - distance]) {
+                (child_index - distance..child_index).for_each(|left| self.balance(left));
                 return;
             }
-            if at + distance <= last && has_space(&self.children[at + distance]) {
-                (at..at + distance).rev().for_each(|left| self.balance(left));
+            if child_index + distance <= last_index
+                && has_space(&self.children[child_index + distance])
+            {
+                (child_index..child_index + distance).rev().for_each(|left| self.balance(left));
                 return;
             }
         }
-        self.split(at, key, on_right_edge && at == last);
+        self.split(child_index, key, is_on_right_edge && child_index == last_index);
     }
 
-    /// Splits the full child `at`, into which `key` is about to be inserted. `on_right_edge` says
-    /// whether that child is the last node of its level.
-    fn split(&mut self, at: usize, key: &K, on_right_edge: bool) {
-        let (separator, right) = match &mut self.children[at] {
+    /// Splits the full child `child_index`, into which `key` is about to be inserted.
+    /// `is_on_right_edge` says whether that child is the last node of its level.
+    fn split(&mut self, child_index: usize, key: &K, is_on_right_edge: bool) {
+        let (separator, right) = match &mut self.children[child_index] {
             Node::Leaf(entries) => {
                 let is_after_last = entries.last().is_some_and(|(last, _)| last < key);
-                if on_right_edge && is_after_last {
-                    // For ascending keys, the full leaf stays full and the new one starts empty.
+                if is_on_right_edge && is_after_last {
+                    // Keys probably arrive in ascending order, so a half-empty left leaf would
+                    // never fill up again. Keep that leaf full, and start with an empty new one.
                     (key.clone(), Node::default())
                 } else {
                     let right: Leaf<_, _, _> = unshare(entries).drain(WIDTH / 2..).collect();
@@ -211,22 +219,22 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
             }
             Node::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
-                let cut = if on_right_edge { WIDTH - 2 } else { WIDTH / 2 };
-                let children = inner.children.drain(cut..).collect();
-                let separators = inner.separators.drain(cut..).collect();
+                let split_index = if is_on_right_edge { WIDTH - 2 } else { WIDTH / 2 };
+                let children = inner.children.drain(split_index..).collect();
+                let separators = inner.separators.drain(split_index..).collect();
                 let separator =
                     inner.separators.pop().expect("there is a separator between any two children");
                 (separator, Node::Inner(Arc::new(Inner { separators, children })))
             }
         };
-        self.separators.insert(at, separator);
-        self.children.insert(at + 1, right);
+        self.separators.insert(child_index, separator);
+        self.children.insert(child_index + 1, right);
     }
 
-    /// Distributes the entries or children of two neighbouring nodes evenly.
-    fn balance(&mut self, left: usize) {
-        let separator = &mut self.separators[left];
-        let (left, right) = self.children[left..].split_at_mut(1);
+    /// Distributes the entries or children evenly between child `left_index` and its right sibling.
+    fn balance(&mut self, left_index: usize) {
+        let separator = &mut self.separators[left_index];
+        let (left, right) = self.children[left_index..].split_at_mut(1);
         match (&mut left[0], &mut right[0]) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 let (left, right) = (unshare(left), unshare(right));
@@ -236,8 +244,8 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
             (Node::Inner(left), Node::Inner(right)) => {
                 let (left, right) = (Arc::make_mut(left), Arc::make_mut(right));
                 balance_lists(&mut left.children, &mut right.children);
-                // The order of the separators, including the one between the two nodes, stays the
-                // same.
+                // Line up the separators of both nodes, with the parent's separator between them.
+                // Then divide them to match the new numbers of children.
                 let mut separators = mem::take(&mut left.separators).into_iter();
                 let mut separators = separators
                     .by_ref()
@@ -254,7 +262,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
 }
 
 impl<K, V, const WIDTH: usize> Node<K, V, WIDTH> {
-    fn width(&self) -> usize {
+    fn item_count(&self) -> usize {
         match self {
             Node::Leaf(entries) => entries.len(),
             Node::Inner(inner) => inner.children.len(),
@@ -282,35 +290,35 @@ fn unshare<T: Clone, const WIDTH: usize>(
     Arc::get_mut(leaf).expect("only the owner of the map can share its nodes")
 }
 
-/// Moves items between two consecutive lists until both are equally long.
+/// Moves items between two consecutive lists until their lengths differ by at most one.
 fn balance_lists<T, const WIDTH: usize>(
     left: &mut ArrayVec<T, WIDTH>,
     right: &mut ArrayVec<T, WIDTH>,
 ) {
     let half = (left.len() + right.len()) / 2;
     if left.len() < half {
-        let missing = half - left.len();
-        left.extend(right.drain(..missing));
+        let missing_count = half - left.len();
+        left.extend(right.drain(..missing_count));
     } else {
-        let mut moved: ArrayVec<T, WIDTH> = left.drain(half..).collect();
-        moved.extend(mem::take(right));
-        *right = moved;
+        let mut new_right: ArrayVec<T, WIDTH> = left.drain(half..).collect();
+        new_right.extend(mem::take(right));
+        *right = new_right;
     }
 }
 
 /// The position of the key among the entries, or the position where it would be inserted.
-fn find<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
-    search(entries, |(entry_key, _)| entry_key.borrow().cmp(key))
+fn find_key<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
+    binary_search(entries, |(entry_key, _)| entry_key.borrow().cmp(key))
 }
 
-/// A binary search that deliberately uses conditional branches. `slice::binary_search_by` is
-/// branch-free, so each comparison waits for the previous one. With branches, the processor
-/// predicts the result and loads the next key in the meantime.
-fn search<T>(items: &[T], order: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
+/// A binary search that uses conditional branches, for speed: the processor guesses the result of
+/// a comparison and already loads the next key. `slice::binary_search_by` is branch-free, so there
+/// each load has to wait for the previous comparison.
+fn binary_search<T>(items: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
     let (mut low, mut high) = (0, items.len());
     while low < high {
         let middle = (low + high) / 2;
-        match order(&items[middle]) {
+        match compare(&items[middle]) {
             Ordering::Less => low = middle + 1,
             Ordering::Equal => return Ok(middle),
             Ordering::Greater => high = middle,

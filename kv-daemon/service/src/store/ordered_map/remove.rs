@@ -1,10 +1,11 @@
-//! Removes entries and keeps nodes at least one third full. A node that falls below this is merged
-//! with a neighbour or, if the two do not fit into one node, takes entries from the neighbour.
+//! Removes entries from the B-tree, and keeps its nodes at least one third full. A node that falls
+//! below one third is merged with a neighbour. If the two do not fit into one node, the underfull
+//! node takes entries from the neighbour instead.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use super::{Inner, Node, OrderedMap, find, unshare};
+use super::{Inner, Node, OrderedMap, find_key, unshare};
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     /// Removes a key. Returns its value.
@@ -12,7 +13,8 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     where
         K: Borrow<Q>,
     {
-        // Without this check, removing an absent key would copy shared nodes.
+        // Without this check, removing an absent key would needlessly copy the nodes that this map
+        // shares with its clones.
         self.get(key)?;
         let value = self.root.remove(key);
         self.len -= 1;
@@ -20,12 +22,13 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         Some(value)
     }
 
-    /// Removes entries from the front for as long as `is_removed` returns true. It is called in
-    /// order, and at most once for each entry. This is much faster than removing keys one by one.
-    pub fn remove_first_while(&mut self, mut is_removed: impl FnMut(&K, &V) -> bool) {
+    /// Removes entries from the front for as long as `should_remove` returns true. This is much
+    /// faster than removing keys one by one. `should_remove` is called in key order, at most once
+    /// per entry.
+    pub fn remove_first_while(&mut self, mut should_remove: impl FnMut(&K, &V) -> bool) {
         loop {
             let entries = self.root.first_leaf();
-            let count = entries.iter().take_while(|(key, value)| is_removed(key, value)).count();
+            let count = entries.iter().take_while(|(key, value)| should_remove(key, value)).count();
             if count == 0 {
                 return;
             }
@@ -43,9 +46,9 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     /// single child.
     fn collapse_root(&mut self) {
         if let Node::Inner(inner) = &self.root
-            && let [only] = inner.children.as_slice()
+            && let [only_child] = inner.children.as_slice()
         {
-            self.root = only.clone();
+            self.root = only_child.clone();
         }
     }
 }
@@ -58,15 +61,15 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
     {
         match self {
             Node::Leaf(entries) => {
-                let at = find(entries, key).expect("the caller checked that the key exists");
-                unshare(entries).remove(at).1
+                let index = find_key(entries, key).expect("the caller checked that the key exists");
+                unshare(entries).remove(index).1
             }
             Node::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
-                let at = inner.child_of(key);
-                let value = inner.children[at].remove(key);
-                if inner.children[at].width() < const { width_min(WIDTH) } {
-                    inner.refill(at);
+                let child_index = inner.child_index_for(key);
+                let value = inner.children[child_index].remove(key);
+                if inner.children[child_index].item_count() < const { width_min(WIDTH) } {
+                    inner.merge_or_balance(child_index);
                 }
                 value
             }
@@ -80,24 +83,24 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
             Node::Inner(inner) => Arc::make_mut(inner),
         };
         if matches!(&inner.children[0], Node::Leaf(entries) if entries.len() == count) {
-            // Unlinking the leaf copies no entries, even if a view shares it.
+            // Unlinking the leaf copies no entries, even if a clone of the map shares the leaf.
             inner.children.remove(0);
             inner.separators.remove(0);
             return;
         }
         inner.children[0].remove_first(count);
-        if inner.children[0].width() < const { width_min(WIDTH) } {
-            inner.refill(0);
+        if inner.children[0].item_count() < const { width_min(WIDTH) } {
+            inner.merge_or_balance(0);
         }
     }
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
-    /// Merges a child that is less than one third full with a neighbour, or balances the two. There
-    /// are always at least two children.
-    fn refill(&mut self, at: usize) {
-        let left = at.saturating_sub(1);
-        if WIDTH < self.children[left].width() + self.children[left + 1].width() {
+    /// Merges a child that is less than one third full with a neighbour, or balances the two. A
+    /// neighbour exists, because an inner node always has at least two children.
+    fn merge_or_balance(&mut self, child_index: usize) {
+        let left = child_index.saturating_sub(1);
+        if WIDTH < self.children[left].item_count() + self.children[left + 1].item_count() {
             self.balance(left);
             return;
         }
@@ -118,7 +121,8 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
     }
 }
 
-/// The minimum number of entries or children of a node, except for the root and the right edge.
+/// The minimum number of entries or children of a node. The root and the last node of each level
+/// may have fewer.
 pub(super) const fn width_min(width: usize) -> usize {
     assert!(6 <= width, "an inner node must have at least two children");
     width / 3

@@ -10,31 +10,31 @@ use proptest::prelude::*;
 use super::remove::width_min;
 use super::{Builder, Node, OrderedMap};
 
-/// A map with narrow nodes, which is deep with few keys.
+/// A map with at most 8 entries or children per node, so that even a few keys make a deep tree.
 type NarrowMap = OrderedMap<u16, u32, 8>;
 
 #[derive(Clone, Debug)]
 enum Step {
     Insert(u16, u32),
-    Change(u16, u32),
+    ChangeInPlace(u16, u32),
     Remove(u16),
     /// Removes consecutive keys, which empties whole nodes.
-    RemoveRun(u16, u16),
+    RemoveConsecutive(u16, u16),
     RemoveBelow(u16),
-    AppendRun(u16),
-    View,
+    AppendConsecutive(u16),
+    TakeView,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let key = 0..400_u16;
     let step = prop_oneof![
         6 => (key.clone(), any::<u32>()).prop_map(|(key, value)| Step::Insert(key, value)),
-        1 => (key.clone(), any::<u32>()).prop_map(|(key, value)| Step::Change(key, value)),
+        1 => (key.clone(), any::<u32>()).prop_map(|(key, value)| Step::ChangeInPlace(key, value)),
         3 => key.clone().prop_map(Step::Remove),
         1 => key.clone().prop_map(Step::RemoveBelow),
-        1 => (key, 0..60_u16).prop_map(|(key, count)| Step::RemoveRun(key, count)),
-        1 => (0..60_u16).prop_map(Step::AppendRun),
-        1 => Just(Step::View),
+        1 => (key, 0..60_u16).prop_map(|(key, count)| Step::RemoveConsecutive(key, count)),
+        1 => (0..60_u16).prop_map(Step::AppendConsecutive),
+        1 => Just(Step::TakeView),
     ];
     vec(step, 0..300)
 }
@@ -51,15 +51,15 @@ proptest! {
                 Step::Insert(key, value) => {
                     prop_assert_eq!(tree.insert(key, value), model.insert(key, value));
                 }
-                Step::Change(key, value) => {
-                    let (ours, theirs) = (tree.get_mut(&key), model.get_mut(&key));
-                    prop_assert_eq!(&ours, &theirs);
-                    if let (Some(ours), Some(theirs)) = (ours, theirs) {
-                        (*ours, *theirs) = (value, value);
+                Step::ChangeInPlace(key, value) => {
+                    let (actual, expected) = (tree.get_mut(&key), model.get_mut(&key));
+                    prop_assert_eq!(&actual, &expected);
+                    if let (Some(actual), Some(expected)) = (actual, expected) {
+                        (*actual, *expected) = (value, value);
                     }
                 }
                 Step::Remove(key) => prop_assert_eq!(tree.remove(&key), model.remove(&key)),
-                Step::RemoveRun(from, count) => for key in from..from + count {
+                Step::RemoveConsecutive(from, count) => for key in from..from + count {
                     prop_assert_eq!(tree.remove(&key), model.remove(&key));
                 },
                 Step::RemoveBelow(end) => {
@@ -72,14 +72,14 @@ proptest! {
                     prop_assert!(visited.iter().eq(model.keys().take(count + 1)));
                     model = model.split_off(&end);
                 }
-                Step::AppendRun(count) => {
+                Step::AppendConsecutive(count) => {
                     let last = model.last_key_value().map_or(0, |(last, _)| *last);
                     for key in (last..last.saturating_add(count)).map(|key| key + 1) {
                         tree.append(key, 1);
                         model.insert(key, 1);
                     }
                 }
-                Step::View => views.push((tree.clone(), model.clone())),
+                Step::TakeView => views.push((tree.clone(), model.clone())),
             }
             check_invariants(&tree);
             prop_assert_eq!(tree.len(), model.len());
@@ -99,26 +99,26 @@ proptest! {
     fn ranges_equal_those_of_the_standard_map(keys in vec(0..200_u16, 0..120), from in 0..200_u16) {
         let (mut tree, mut model) = (NarrowMap::default(), BTreeMap::new());
         for key in keys {
-            // These keys are not in order, which `append` has to notice.
+            // `append` is meant for ascending keys, but must also handle these unsorted ones.
             tree.append(key, u32::from(key));
             model.insert(key, u32::from(key));
         }
         for bound in [Bound::Unbounded, Bound::Included(&from), Bound::Excluded(&from)] {
             prop_assert!(tree.range(bound).eq(model.range((bound.cloned(), Bound::Unbounded))));
             let below = model.range((Bound::Unbounded, bound.cloned()));
-            prop_assert!(tree.range_down(bound).eq(below.rev()));
+            prop_assert!(tree.reverse_range(bound).eq(below.rev()));
         }
     }
 
     /// A map from [`Builder`] equals one whose entries were inserted, and can be changed in the
     /// same way.
     #[test]
-    fn a_built_map_equals_an_inserted_one(count in 0..1500_u16, removed in vec(0..1500_u16, 0..200)) {
+    fn a_built_map_equals_an_inserted_one(count in 0..1500_u16, keys_to_remove in vec(0..1500_u16, 0..200)) {
         let (mut built, mut inserted) = (build_map::<8>(count), NarrowMap::default());
         (0..count).for_each(|key| _ = inserted.insert(key, u32::from(key)));
         check_invariants(&built);
         prop_assert_eq!(&built, &inserted);
-        for key in removed {
+        for key in keys_to_remove {
             prop_assert_eq!(built.remove(&key), inserted.remove(&key));
             check_invariants(&built);
         }
@@ -130,7 +130,7 @@ proptest! {
 fn ascending_keys_fill_the_leaves() {
     let mut tree = OrderedMap::<u16, u32>::default();
     (0..10_000).for_each(|key| _ = tree.insert(key, 0));
-    assert!(0.99 < fullness(&tree), "{}", fullness(&tree));
+    assert!(0.99 < fill_ratio(&tree), "{}", fill_ratio(&tree));
 }
 
 /// "Nearly in order" is the pattern of many clients that together write ascending keys.
@@ -142,17 +142,17 @@ fn keys_in_any_other_order_leave_leaves_about_four_fifths_full() {
         ("nearly in order", |number| number ^ 0xa5),
         ("random", |number| (u32::from(number) * 7919 % 10_007) as u16),
     ];
-    for (name, key) in orders {
+    for (name, key_at) in orders {
         let mut tree = OrderedMap::<u16, u32>::default();
-        (0..10_000).for_each(|number| _ = tree.insert(key(number), 0));
+        (0..10_000).for_each(|number| _ = tree.insert(key_at(number), 0));
         check_invariants(&tree);
-        assert!(0.8 < fullness(&tree), "{name}: {}", fullness(&tree));
+        assert!(0.8 < fill_ratio(&tree), "{name}: {}", fill_ratio(&tree));
     }
 }
 
 #[test]
 fn a_built_map_has_full_leaves() {
-    assert!(0.99 < fullness(&build_map::<32>(10_000)));
+    assert!(0.99 < fill_ratio(&build_map::<32>(10_000)));
 }
 
 /// Removing all keys merges nodes until one empty leaf is left.
@@ -170,18 +170,18 @@ fn removing_all_keys_leaves_one_empty_leaf() {
     }
 }
 
-/// Changing one key must not copy the whole store.
+/// Changing one key must not copy the whole map, even if a view shares its nodes.
 #[test]
-fn a_change_copies_only_the_path_to_it() {
+fn a_change_copies_only_the_path_to_the_changed_entry() {
     let mut tree = build_map::<32>(10_000);
     let view = tree.clone();
     tree.remove(&60_000);
     assert!(
-        leaves(&tree) == leaves(&view) && changed_leaves(&tree, &view) == 0,
+        leaves(&tree) == leaves(&view) && unshared_leaf_count(&tree, &view) == 0,
         "removing an absent key must copy nothing"
     );
     *tree.get_mut(&5000).expect("one of the keys") = 7;
-    assert_eq!(changed_leaves(&tree, &view), 1);
+    assert_eq!(unshared_leaf_count(&tree, &view), 1);
     assert_eq!((tree.get(&5000), view.get(&5000)), (Some(&7), Some(&5000)));
 }
 
@@ -192,12 +192,12 @@ fn build_map<const WIDTH: usize>(count: u16) -> OrderedMap<u16, u32, WIDTH> {
 }
 
 /// The number of entries, relative to the capacity of the leaves.
-fn fullness<const WIDTH: usize>(tree: &OrderedMap<u16, u32, WIDTH>) -> f64 {
+fn fill_ratio<const WIDTH: usize>(tree: &OrderedMap<u16, u32, WIDTH>) -> f64 {
     tree.len() as f64 / (leaves(tree).len() * WIDTH) as f64
 }
 
 /// The number of leaves that the two maps do not share. Both must have equally many leaves.
-fn changed_leaves<const WIDTH: usize>(
+fn unshared_leaf_count<const WIDTH: usize>(
     one: &OrderedMap<u16, u32, WIDTH>,
     other: &OrderedMap<u16, u32, WIDTH>,
 ) -> usize {
@@ -232,23 +232,24 @@ fn check_invariants<const WIDTH: usize>(tree: &OrderedMap<u16, u32, WIDTH>) {
     assert_eq!(tree.iter().count(), tree.len());
 }
 
-/// Returns the depth of the leaves.
+/// Checks the subtree of `node`, whose keys must be in `low..high`. Returns the depth of its
+/// leaves.
 fn check_node<const WIDTH: usize>(
     node: &Node<u16, u32, WIDTH>,
     (low, high): (Option<u16>, Option<u16>),
     is_root: bool,
-    on_right_edge: bool,
+    is_on_right_edge: bool,
 ) -> usize {
-    let may_be_sparse = is_root || on_right_edge;
+    let may_be_sparse = is_root || is_on_right_edge;
     match node {
         Node::Leaf(entries) => {
             assert!(entries.len() <= WIDTH && (may_be_sparse || width_min(WIDTH) <= entries.len()));
             assert!(is_root || !entries.is_empty(), "a leaf other than the root is empty");
-            let is_inside =
+            let is_within_bounds =
                 |key| low.is_none_or(|low| low <= key) && high.is_none_or(|it| key < it);
             assert!(
-                entries.iter().all(|(key, _)| is_inside(*key)),
-                "keys must match the separators"
+                entries.iter().all(|(key, _)| is_within_bounds(*key)),
+                "keys must lie between the separators around their leaf"
             );
             0
         }
@@ -256,16 +257,24 @@ fn check_node<const WIDTH: usize>(
             let width = inner.children.len();
             assert!((2..=WIDTH).contains(&width) && (may_be_sparse || width_min(WIDTH) <= width));
             assert_eq!(inner.separators.len(), width - 1);
-            let bound = |at: usize| inner.separators.get(at).copied();
-            let depth = |(at, child): (usize, &Node<u16, u32, WIDTH>)| {
-                let low = at.checked_sub(1).and_then(bound).or(low);
-                let on_right_edge = on_right_edge && at + 1 == width;
-                check_node::<WIDTH>(child, (low, bound(at).or(high)), false, on_right_edge)
+            let separator_at = |at: usize| inner.separators.get(at).copied();
+            let check_child = |(at, child): (usize, &Node<u16, u32, WIDTH>)| {
+                let low = at.checked_sub(1).and_then(separator_at).or(low);
+                let is_on_right_edge = is_on_right_edge && at + 1 == width;
+                check_node::<WIDTH>(
+                    child,
+                    (low, separator_at(at).or(high)),
+                    false,
+                    is_on_right_edge,
+                )
             };
-            let mut depths = inner.children.iter().enumerate().map(depth);
-            let first = depths.next().expect("two or more children");
-            assert!(depths.all(|depth| depth == first), "all leaves must have the same depth");
-            first + 1
+            let mut depths = inner.children.iter().enumerate().map(check_child);
+            let first_depth = depths.next().expect("two or more children");
+            assert!(
+                depths.all(|depth| depth == first_depth),
+                "all leaves must have the same depth"
+            );
+            first_depth + 1
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The requests that peers forward to this node. Each peer sends them in the body of an HTTP
-//! request that never ends, and the answers go out in the response, in any order.
+//! Serves the requests that peers forward to this node. Each peer sends them in the endless body of
+//! one HTTP request. This node sends the answers in the body of the HTTP response, in any order.
 //!
 //! A request that has arrived completely is served, even if malformed data follows or the
-//! connection fails. Its answer may be lost; the peer then reports an unknown outcome.
+//! connection fails. If the answer is lost, the peer tells its client that the outcome is unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,25 +16,25 @@ use tokio::time::sleep;
 use warp::reply::{Reply, Response};
 
 use crate::cluster::transport::endpoints::{BodyChunks, with_content_type};
-use crate::cluster::transport::headers::FRAMES;
+use crate::cluster::transport::headers::FRAMES_CONTENT_TYPE;
 use crate::cluster::transport::queue::{QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
-use kv_service::codec::{Parts, decode_request, encode_result};
+use kv_service::codec::{EncodedMessage, decode_request, encode_result};
 use kv_service::frame::{append_answer_frame, read_request, take_frame};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// How many requests of one connection may be in progress at a time. Further requests are answered
 /// with "busy".
-const IN_PROGRESS_MAX: usize = 4096;
+const REQUESTS_IN_PROGRESS_MAX: usize = 4096;
 /// How many forwarding connections one peer may have open.
-const CONNECTIONS_MAX: usize = 4;
+const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// How long a peer may pause in the middle of a request.
 const MID_REQUEST_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The maximum total size of the answers queued for one connection.
 const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Encoded answers that were not sent yet, with the ids of their requests.
-type AnswerQueue = SendQueue<(u64, Parts)>;
+type AnswerQueue = SendQueue<(u64, EncodedMessage)>;
 
 impl Shared {
     /// Accepts a connection on which `sender` forwards requests. `is_large` says whether this is
@@ -46,43 +46,49 @@ impl Shared {
         body: BodyChunks,
     ) -> Response {
         let answers: Arc<AnswerQueue> =
-            Arc::new(SendQueue::new(IN_PROGRESS_MAX * 2, QUEUED_ANSWER_BYTES_MAX));
+            Arc::new(SendQueue::new(REQUESTS_IN_PROGRESS_MAX * 2, QUEUED_ANSWER_BYTES_MAX));
         let response_body = QueueBody::new(
             answers.clone(),
-            Box::new(|(id, result): (u64, Parts), chunk| append_answer_frame(chunk, id, &result)),
+            Box::new(|(id, result): (u64, EncodedMessage), chunk| {
+                append_answer_frame(chunk, id, &result)
+            }),
         );
-        let reading = self.clone().read_forwarded(sender, answers, body);
-        // Large values are received on the `bulk` runtime, where they delay neither heartbeats nor
-        // fast requests of clients.
-        let reading =
-            if is_large { self.threads.bulk.spawn(reading) } else { tokio::spawn(reading) };
-        // A peer uses one connection for small and one for large requests. Any further connections
-        // are left over from failures that this node has not noticed, so the oldest can be closed.
+        let read_requests = self.clone().serve_forwarded_requests(sender, answers, body);
+        // Large values are received on the `bulk` runtime (the threads for slow work), where they
+        // delay neither heartbeats nor fast requests of clients.
+        let reader_task = if is_large {
+            self.threads.bulk.spawn(read_requests)
+        } else {
+            tokio::spawn(read_requests)
+        };
+        // Limit the connections per peer by closing the oldest. A peer uses only two at a time: one
+        // for small requests and one for large requests. Any further connections are old ones that
+        // broke without this node noticing.
         let peer = self.peer(sender);
-        let mut streams = lock(&peer.forwarded_request_readers);
-        streams.retain(|stream| !stream.is_finished());
-        streams.push_back(reading.abort_handle());
-        if CONNECTIONS_MAX < streams.len() {
-            streams.pop_front().into_iter().for_each(|oldest| oldest.abort());
+        let mut readers = lock(&peer.forwarded_request_readers);
+        readers.retain(|reader| !reader.is_finished());
+        readers.push_back(reader_task.abort_handle());
+        if CONNECTIONS_PER_PEER_MAX < readers.len() {
+            readers.pop_front().into_iter().for_each(|oldest| oldest.abort());
         }
-        with_content_type(FRAMES, warp::reply::stream(response_body).into_response())
+        with_content_type(FRAMES_CONTENT_TYPE, warp::reply::stream(response_body).into_response())
     }
 
-    async fn read_forwarded(
+    async fn serve_forwarded_requests(
         self: Arc<Self>,
         sender: NodeId,
         answers: Arc<AnswerQueue>,
         mut body: BodyChunks,
     ) {
-        let _close = CloseOnDrop(answers.clone());
-        let in_progress = Arc::new(Semaphore::new(IN_PROGRESS_MAX));
+        let _close_guard = CloseOnDrop(answers.clone());
+        let request_permits = Arc::new(Semaphore::new(REQUESTS_IN_PROGRESS_MAX));
         let mut stopping = self.stopping.subscribe();
         let mut buffer = BytesMut::new();
-        let closed_by_peer = 'reading: loop {
-            let is_within_request = !buffer.is_empty();
+        let is_closed_by_peer = 'reading: loop {
+            let has_partial_request = !buffer.is_empty();
             let chunk = tokio::select! {
                 chunk = body.next() => chunk,
-                () = sleep(MID_REQUEST_PAUSE_MAX), if is_within_request => break false,
+                () = sleep(MID_REQUEST_PAUSE_MAX), if has_partial_request => break false,
                 _ = stopping.wait_for(|stop| *stop) => break false,
             };
             match chunk {
@@ -90,23 +96,23 @@ impl Shared {
                 Some(Err(_)) | None => break true,
             }
             loop {
-                match self.start_next_request(sender, &mut buffer, &answers, &in_progress) {
+                match self.start_next_request(sender, &mut buffer, &answers, &request_permits) {
                     Ok(true) => {}
                     Ok(false) => break,
-                    Err(fault) => {
-                        warn_malformed(sender, "forwarded request", &fault);
+                    Err(error) => {
+                        warn_malformed(sender, "forwarded request", &error);
                         break 'reading false;
                     }
                 }
             }
         };
-        if closed_by_peer {
+        if is_closed_by_peer {
             debug!("the connection with forwarded requests from {sender} ended");
             self.handle_broken_connection(&self.peer(sender));
         }
-        // Wait for the requests in progress before `_close` ends the response: their answers may
-        // still reach the sender.
-        let _all_permits = in_progress.acquire_many(IN_PROGRESS_MAX as u32).await;
+        // The answers to the requests in progress may still reach the sender, so wait for them
+        // before `_close_guard` ends the response. Each request holds a permit until it is done.
+        let _all_permits = request_permits.acquire_many(REQUESTS_IN_PROGRESS_MAX as u32).await;
     }
 
     /// Takes one request out of the buffer and starts to work on it. Returns `false` if the buffer
@@ -116,19 +122,22 @@ impl Shared {
         sender: NodeId,
         buffer: &mut BytesMut,
         answers: &Arc<AnswerQueue>,
-        in_progress: &Arc<Semaphore>,
+        request_permits: &Arc<Semaphore>,
     ) -> Result<bool, String> {
         let Some(frame) = take_frame(buffer)? else {
             return Ok(false);
         };
         let forwarded = read_request(frame)?;
-        let link = self.link_to(sender).reversed();
-        if forwarded.link != link {
-            return Err(format!("a frame has the link {}, expected {link}", forwarded.link));
+        let expected_link = self.link_to(sender).reversed();
+        if forwarded.link != expected_link {
+            return Err(format!(
+                "a frame has the link {}, expected {expected_link}",
+                forwarded.link
+            ));
         }
-        let request = decode_request(&forwarded.request).map_err(|fault| fault.to_string())?;
+        let request = decode_request(&forwarded.request).map_err(|error| error.to_string())?;
         let id = forwarded.id;
-        let permit = in_progress.clone().try_acquire_owned();
+        let permit = request_permits.clone().try_acquire_owned();
         let (Ok(permit), Some(service)) = (permit, self.service.get()) else {
             let outcome = request.is_write().then_some(Outcome::NotApplied);
             let busy = Err(Failure { reason: Reason::Busy, outcome });
@@ -155,9 +164,9 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Queues an answer. If there is no room for it, the response is ended: the peer then reports the
-/// outcome of its requests as unknown, instead of waiting for an answer that never comes.
-fn queue_answer(answers: &AnswerQueue, id: u64, result: Parts) {
+/// Queues an answer. If the queue is full, ends the HTTP response instead. The peer then reports
+/// the outcome of its requests as unknown, and does not wait for an answer that never comes.
+fn queue_answer(answers: &AnswerQueue, id: u64, result: EncodedMessage) {
     let bytes = result.len();
     if answers.push((id, result), bytes).is_err() {
         answers.close();

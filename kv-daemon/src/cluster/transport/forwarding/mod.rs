@@ -2,11 +2,12 @@
 //!
 //! One connection carries hundreds of requests at a time, and their answers arrive in any order. A
 //! request that may have left this node is never sent again, because the leader could apply it
-//! twice. [`Forwarded::NothingSent`] means that no byte of the request has left this node.
+//! twice. A retry is safe after [`ForwardResult::NothingSent`], which means that no byte of the
+//! request has left this node.
 //!
-//! The format is in [`kv_service::frame`].
+//! The wire format is defined in [`kv_service::frame`].
 //!
-//! [`Forwarded::NothingSent`]: kv_service::call::Forwarded::NothingSent
+//! [`ForwardResult::NothingSent`]: kv_service::call::ForwardResult::NothingSent
 
 mod incoming;
 mod outgoing;

@@ -3,8 +3,8 @@
 //! ends either.
 //!
 //! Requests that are queued together are written together. No request is sent until the peer has
-//! accepted the `POST` with status 200. So if the peer refuses the `POST`, it has not received any
-//! forwarded request.
+//! accepted the `POST` with status 200. A peer that refuses the `POST` has therefore received no
+//! forwarded request, and the callers can safely retry.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,23 +19,23 @@ use raft_core::transport::stream::PeerLink;
 use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout};
 
-use crate::cluster::transport::headers::{FRAMES, insert_peer_headers};
+use crate::cluster::transport::headers::{FRAMES_CONTENT_TYPE, insert_peer_headers};
 use crate::cluster::transport::http1::{
-    OpenConnection, PeerError, drive, endless_body, open_to, read_refusal,
+    OpenConnection, PeerError, drive_connection, open_to_peer, read_refusal_reason, streaming_body,
 };
 use crate::cluster::transport::peer::{Peer, PeerTask};
-use crate::cluster::transport::queue::{Encode, QueueBody, SendQueue};
+use crate::cluster::transport::queue::{EncodeFn, QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
-use kv_service::call::Forwarded;
-use kv_service::codec::{Parts, decode_result, encode_request};
+use kv_service::call::ForwardResult;
+use kv_service::codec::{EncodedMessage, decode_result, encode_request};
 use kv_service::frame::{append_request_frame, read_answer, take_frame};
 use kv_service::request::Request;
 
-/// How long the peer may take to accept the connection.
+/// How long the peer may take to accept or refuse the `POST`.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Requests above this size use a separate connection, so that small ones do not wait behind them.
-const SMALL_BYTES_MAX: usize = 64 << 10;
+const SMALL_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The maximum number and total size of the requests queued for one connection. An empty queue
 /// accepts one request of any size.
 const QUEUED_REQUESTS_MAX: usize = 4096;
@@ -45,9 +45,10 @@ const QUEUED_BYTES_MAX: usize = 128 << 20;
 pub(in crate::cluster::transport) struct ForwardQueue {
     path: &'static str,
     link: PeerLink,
-    /// How long this connection is allowed to stay silent after the Raft streams to the peer were
-    /// reopened because they were stuck. If no data arrives in that time, this connection counts as
-    /// stuck too, and is closed.
+    /// The time limit for detecting a stuck connection. Raft messages travel to the peer on
+    /// separate streams, which this node reopens if the peer stops answering. The connection for
+    /// forwarded requests may then be stuck too, so the node closes it unless data arrives within
+    /// this time.
     silence_timeout: Duration,
     queue: Arc<SendQueue<QueuedRequest>>,
     /// The callers that wait for an answer, by the id of their request.
@@ -57,20 +58,21 @@ pub(in crate::cluster::transport) struct ForwardQueue {
 
 struct QueuedRequest {
     id: u64,
-    encoded: Parts,
+    encoded: EncodedMessage,
     deadline: Instant,
     hops: u8,
 }
 
 /// A caller of [`forward`] that waits for the answer to its request.
 struct Caller {
-    answer: oneshot::Sender<Forwarded>,
+    answer_sender: oneshot::Sender<ForwardResult>,
     /// Whether bytes of the request might have left this node.
     is_sent: bool,
 }
 
-/// Forwards a request to this peer, which is asked to answer by `deadline`. Waits for the answer
-/// until `give_up` resolves.
+/// Forwards a request to this peer, and asks the peer to answer by `deadline`. Waits for the answer
+/// until `give_up` resolves. `hops` counts how often the request has been forwarded, so that the
+/// peer can stop a request that goes round in circles.
 pub(in crate::cluster::transport) async fn forward(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
@@ -78,29 +80,29 @@ pub(in crate::cluster::transport) async fn forward(
     deadline: Instant,
     give_up: impl Future<Output = ()>,
     hops: u8,
-) -> Forwarded {
+) -> ForwardResult {
     let encoded = encode_request(request);
-    let bytes = encoded.len();
-    let (requests, task) = if bytes <= SMALL_BYTES_MAX {
+    let request_bytes = encoded.len();
+    let (requests, task) = if request_bytes <= SMALL_REQUEST_BYTES_MAX {
         (&peer.small_requests, PeerTask::SmallRequests)
     } else {
         (&peer.large_requests, PeerTask::LargeRequests)
     };
     let id = requests.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-    let (answer, answered) = oneshot::channel();
-    lock(&requests.callers).insert(id, Caller { answer, is_sent: false });
-    let caller = RemoveCallerOnDrop { requests, id };
+    let (answer_sender, answer_receiver) = oneshot::channel();
+    lock(&requests.callers).insert(id, Caller { answer_sender, is_sent: false });
+    let caller_guard = RemoveCallerOnDrop { requests, id };
     let queued = QueuedRequest { id, encoded, deadline, hops };
-    if requests.queue.push(queued, bytes).is_err() {
-        return Forwarded::NothingSent;
+    if requests.queue.push(queued, request_bytes).is_err() {
+        return ForwardResult::NothingSent;
     }
     shared.ensure_task_started(peer, task);
     tokio::select! {
         biased;
         // An error is not expected: the sender in `callers` is dropped only after it has sent an
         // answer, or when this function stops waiting.
-        forwarded = answered => forwarded.unwrap_or(Forwarded::Broken),
-        () = give_up => caller.give_up(),
+        forwarded = answer_receiver => forwarded.unwrap_or(ForwardResult::Unanswered),
+        () = give_up => caller_guard.give_up(),
     }
 }
 
@@ -112,11 +114,11 @@ struct RemoveCallerOnDrop<'a> {
 }
 
 impl RemoveCallerOnDrop<'_> {
-    /// Stops waiting. Returns `NothingSent` if the request is still queued, otherwise `Broken`.
-    fn give_up(self) -> Forwarded {
+    /// Stops waiting. Returns `NothingSent` if the request is still queued, otherwise `Unanswered`.
+    fn give_up(self) -> ForwardResult {
         match lock(&self.requests.callers).remove(&self.id) {
-            Some(Caller { is_sent: false, .. }) => Forwarded::NothingSent,
-            _ => Forwarded::Broken,
+            Some(Caller { is_sent: false, .. }) => ForwardResult::NothingSent,
+            _ => ForwardResult::Unanswered,
         }
     }
 }
@@ -144,13 +146,13 @@ impl ForwardQueue {
         }
     }
 
-    /// Accepts no more requests.
+    /// Closes the queue, so that it accepts no more requests.
     pub(in crate::cluster::transport) fn close(&self) {
         self.queue.close();
     }
 
-    /// Encodes requests as they are sent.
-    fn encoder(self: &Arc<Self>) -> Encode<QueuedRequest> {
+    /// Returns the callback that encodes each request when the connection takes it from the queue.
+    fn encoder(self: &Arc<Self>) -> EncodeFn<QueuedRequest> {
         let this = self.clone();
         Box::new(move |queued, chunk| {
             let QueuedRequest { id, encoded, deadline, hops } = queued;
@@ -166,13 +168,13 @@ impl ForwardQueue {
     }
 
     /// Takes all complete answers out of the buffer and passes them to their callers.
-    fn take_answers(&self, buffer: &mut BytesMut) -> Result<(), String> {
+    fn deliver_answers(&self, buffer: &mut BytesMut) -> Result<(), String> {
         while let Some(frame) = take_frame(buffer)? {
             let (id, result) = read_answer(frame)?;
-            let result = decode_result(&result).map_err(|fault| fault.to_string())?;
+            let result = decode_result(&result).map_err(|error| error.to_string())?;
             if let Some(caller) = lock(&self.callers).remove(&id) {
                 // Fails only if the caller has just been cancelled.
-                let _ = caller.answer.send(Forwarded::Answered(result));
+                let _ = caller.answer_sender.send(ForwardResult::Answered(result));
             }
         }
         Ok(())
@@ -183,8 +185,12 @@ impl ForwardQueue {
     fn fail_all(&self) {
         drop(self.queue.take_all());
         let callers = std::mem::take(&mut *lock(&self.callers));
-        for Caller { answer, is_sent } in callers.into_values() {
-            let _ = answer.send(if is_sent { Forwarded::Broken } else { Forwarded::NothingSent });
+        for Caller { answer_sender, is_sent } in callers.into_values() {
+            let _ = answer_sender.send(if is_sent {
+                ForwardResult::Unanswered
+            } else {
+                ForwardResult::NothingSent
+            });
         }
     }
 }
@@ -200,7 +206,7 @@ pub(in crate::cluster::transport) async fn run(
     let mut stopping = shared.stopping.subscribe();
     while requests.queue.wait_for_item().await {
         let is_stopping = tokio::select! {
-            () = use_connection(&shared, &peer, &requests) => false,
+            () = run_connection(&shared, &peer, &requests) => false,
             _ = stopping.wait_for(|stop| *stop) => true,
         };
         requests.queue.set_readable(false);
@@ -214,68 +220,72 @@ pub(in crate::cluster::transport) async fn run(
 }
 
 /// Opens a connection, then sends requests and receives answers until it fails.
-async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<ForwardQueue>) {
-    let OpenConnection { address, mut sender, mut connection } = match open_to(shared, peer).await {
-        Ok(opened) => opened,
-        Err(error) => return peer.record_error(error),
-    };
-    let mut reconnects = peer.reconnects.subscribe();
+async fn run_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<ForwardQueue>) {
+    let OpenConnection { address, mut sender, mut connection } =
+        match open_to_peer(shared, peer).await {
+            Ok(opened) => opened,
+            Err(error) => return peer.record_request_error(error),
+        };
+    let mut raft_stream_reconnects = peer.reconnect_count.subscribe();
 
     let body = QueueBody::new(requests.queue.clone(), requests.encoder());
     let request = HttpRequest::post(requests.path)
         .header(HOST, &address)
-        .header(CONTENT_TYPE, FRAMES)
-        .body(endless_body(body));
+        .header(CONTENT_TYPE, FRAMES_CONTENT_TYPE)
+        .body(streaming_body(body));
     let Ok(mut request) = request else {
-        return peer.record_failure("its address is not valid in an HTTP header");
+        return peer.record_unreachable("its address is not valid in an HTTP header");
     };
     insert_peer_headers(shared.link_to(peer.id), request.headers_mut());
 
-    let accepted = timeout(ACCEPT_TIMEOUT, drive(&mut connection, sender.send_request(request)));
-    let response = match accepted.await {
+    let pending_response =
+        timeout(ACCEPT_TIMEOUT, drive_connection(&mut connection, sender.send_request(request)));
+    let response = match pending_response.await {
         Ok(Ok(Ok(response))) => response,
-        Ok(Ok(Err(error))) => return peer.record_failure(&error.to_string()),
-        Ok(Err(error)) => return peer.record_failure(&error),
-        Err(_) => return peer.record_failure("no answer in time"),
+        Ok(Ok(Err(error))) => return peer.record_unreachable(&error.to_string()),
+        Ok(Err(error)) => return peer.record_unreachable(&error),
+        Err(_) => return peer.record_unreachable("no answer in time"),
     };
     let status = response.status();
     let mut body = response.into_body();
     if status != StatusCode::OK {
-        let detail = timeout(ACCEPT_TIMEOUT, drive(&mut connection, read_refusal(body))).await;
+        let detail =
+            timeout(ACCEPT_TIMEOUT, drive_connection(&mut connection, read_refusal_reason(body)))
+                .await;
         let detail = detail.ok().and_then(Result::ok).unwrap_or_default();
-        return peer.record_error(PeerError::from_response(status, detail));
+        return peer.record_request_error(PeerError::from_response(status, detail));
     }
     peer.reachability.record_success();
     requests.queue.set_readable(true);
 
     let mut buffer = BytesMut::new();
-    // A deadline, set when the Raft streams are reopened because the peer stopped answering. If no
-    // data arrives before it, we assume that this connection is stuck too.
-    let mut give_up_at: Option<Instant> = None;
+    // This deadline is set when the Raft streams are reopened because the peer stopped answering.
+    // If no data arrives before the deadline, we assume that this connection is stuck too.
+    let mut silence_deadline: Option<Instant> = None;
     loop {
         let silent_for_too_long = async {
-            match give_up_at {
+            match silence_deadline {
                 Some(at) => sleep_until(at.into()).await,
                 None => std::future::pending().await,
             }
         };
         let frame = tokio::select! {
-            frame = drive(&mut connection, body.frame()) => frame,
-            _ = reconnects.changed() => {
-                give_up_at = Some(Instant::now() + requests.silence_timeout);
+            frame = drive_connection(&mut connection, body.frame()) => frame,
+            _ = raft_stream_reconnects.changed() => {
+                silence_deadline = Some(Instant::now() + requests.silence_timeout);
                 continue;
             }
             () = silent_for_too_long => return,
         };
-        give_up_at = None;
+        silence_deadline = None;
         let Ok(Some(Ok(frame))) = frame else { break };
         let Ok(data) = frame.into_data() else { continue };
         buffer.extend_from_slice(&data);
-        if let Err(fault) = requests.take_answers(&mut buffer) {
-            warn_malformed(peer.id, "answer to a forwarded request", &fault);
+        if let Err(error) = requests.deliver_answers(&mut buffer) {
+            warn_malformed(peer.id, "answer to a forwarded request", &error);
             break;
         }
     }
-    peer.errors.fetch_add(1, Ordering::Relaxed);
+    peer.error_count.fetch_add(1, Ordering::Relaxed);
     shared.handle_broken_connection(peer);
 }

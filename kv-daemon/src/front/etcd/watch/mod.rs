@@ -1,5 +1,6 @@
-//! Serves an etcd `Watch` stream, which carries many watches: creates and cancels them, and reports
-//! their progress. The module `watcher` reads and sends the events of each watch.
+//! Serves an etcd `Watch` stream, which carries many watches. This module creates and cancels the
+//! watches, and reports their progress. The module `watcher` reads and sends the events of each
+//! watch.
 
 mod watcher;
 
@@ -25,7 +26,8 @@ const NO_WATCH: i64 = -1;
 /// example because the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch with `progress_notify` gets a progress report (a response with the current revision and
-/// no events) after this long without a response. kubeadm configures etcd with the same interval.
+/// no events) after this long without a response. Kubernetes' installer, kubeadm, configures etcd
+/// with the same interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 struct WatchStream<'a> {
@@ -40,18 +42,19 @@ struct WatchStream<'a> {
 pub async fn watch(call: Call<'_>) -> Result<(), Status> {
     let mut stream =
         WatchStream { call, watchers: BTreeMap::new(), wake_ups: SelectAll::new(), next_id: 0 };
-    let mut check = interval(CHECK_INTERVAL);
-    check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut check_timer = interval(CHECK_INTERVAL);
+    check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             request = next_request(&mut stream.call) => stream.handle(request?).await?,
             Some(id) = stream.wake_ups.next() => {
-                // A watch that is behind is ready again at once. Let other calls run first.
-                if stream.advance(id, u64::MAX).await? {
+                // A watch that has more events to send wakes this loop again at once, so let other
+                // calls run first.
+                if stream.send_next_events(id, u64::MAX).await? {
                     tokio::task::yield_now().await;
                 }
             }
-            _ = check.tick() => stream.send_due_progress_reports().await?,
+            _ = check_timer.tick() => stream.send_due_progress_reports().await?,
         }
         // Yield now and then, because requests and events may keep this loop busy for a long time.
         tokio::task::consume_budget().await;
@@ -92,7 +95,7 @@ impl WatchStream<'_> {
         };
         let revision = context.view(level).await?.revision();
         let mut response = WatchResponse {
-            header: context.header_at(revision),
+            header: context.response_header_at(revision),
             created: true,
             ..Default::default()
         };
@@ -118,80 +121,92 @@ impl WatchStream<'_> {
         self.call.send(response).await
     }
 
-    /// The id for a new watch: `wanted`, or the next free id if `wanted` is 0.
-    fn choose_id(&mut self, wanted: i64) -> Result<i64, Status> {
-        if wanted == 0 {
+    /// The id for a new watch: `requested_id`, or the next free id if `requested_id` is 0.
+    fn choose_id(&mut self, requested_id: i64) -> Result<i64, Status> {
+        if requested_id == 0 {
             while self.watchers.contains_key(&self.next_id) {
                 self.next_id += 1;
             }
             self.next_id += 1;
             return Ok(self.next_id - 1);
         }
-        if wanted == NO_WATCH || self.watchers.contains_key(&wanted) {
+        if requested_id == NO_WATCH || self.watchers.contains_key(&requested_id) {
             return Err(Status::new(
                 Code::Unknown,
                 "mvcc: duplicate watch ID provided on the WatchStream",
             ));
         }
-        Ok(wanted)
+        Ok(requested_id)
     }
 
-    /// Ends a watch, if it exists. The fields of `why` are copied into the response, to tell the
-    /// client the reason.
-    async fn cancel(&mut self, watch_id: i64, why: WatchResponse) -> Result<(), Status> {
+    /// Ends a watch, if it exists. The fields of `cancel_response` are copied into the response, to
+    /// tell the client the reason.
+    async fn cancel(
+        &mut self,
+        watch_id: i64,
+        cancel_response: WatchResponse,
+    ) -> Result<(), Status> {
         if self.watchers.remove(&watch_id).is_none() {
             return Ok(());
         }
-        let header = self.call.context.header();
-        self.call.send(WatchResponse { header, watch_id, canceled: true, ..why }).await
+        let header = self.call.context.response_header();
+        self.call.send(WatchResponse { header, watch_id, canceled: true, ..cancel_response }).await
     }
 
-    /// Sends the next events of a watch, but none after the revision `last`. Returns whether the
-    /// store might have more events up to `last`.
-    async fn advance(&mut self, id: i64, last: u64) -> Result<bool, Status> {
-        self.call.context.check_can_continue()?;
+    /// Sends the next events of a watch, but none after `last_revision`. Returns whether the
+    /// store might have more events up to `last_revision`.
+    async fn send_next_events(&mut self, id: i64, last_revision: u64) -> Result<bool, Status> {
+        self.call.context.check_token_and_availability()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
-        match watcher.send_next(&mut self.call, last).await? {
-            SendProgress::Before(next) => {
-                Ok(next <= last.min(self.call.context.shared.node.revision()))
+        match watcher.send_next(&mut self.call, last_revision).await? {
+            SendProgress::SentAllBefore(next_revision) => {
+                Ok(next_revision <= last_revision.min(self.call.context.shared.node.revision()))
             }
-            SendProgress::Ended(why) => self.cancel(id, why).await.map(|()| false),
+            SendProgress::Ended(cancel_response) => {
+                self.cancel(id, cancel_response).await.map(|()| false)
+            }
         }
     }
 
-    /// Sends the events of these watches up to the current revision, then reports that revision. A
-    /// client that reconnects resumes after the reported revision, so every one of these watches
-    /// must have reached exactly that revision.
-    async fn report_progress(&mut self, watch_id: i64, ids: Vec<i64>) -> Result<(), Status> {
+    /// Tells the client that the watches in `covered_ids` have reached the current revision. A
+    /// client that reconnects resumes after the reported revision. So this method first sends all
+    /// events of these watches up to that revision, and no later ones.
+    ///
+    /// The report carries `watch_id`: the id of one watch, or `NO_WATCH` if it covers all watches.
+    async fn report_progress(
+        &mut self,
+        watch_id: i64,
+        covered_ids: Vec<i64>,
+    ) -> Result<(), Status> {
         let revision = self.call.context.shared.node.revision();
-        for id in &ids {
-            while self.advance(*id, revision).await? {
+        for id in &covered_ids {
+            while self.send_next_events(*id, revision).await? {
                 tokio::task::yield_now().await;
             }
             tokio::task::consume_budget().await;
         }
         // Send no report if a watch starts at a future revision, or if the single watch to report
         // on has ended.
-        let begins_later =
+        let starts_in_future =
             |id| self.watchers.get(id).is_some_and(|it| revision + 1 < it.start_revision);
         let has_ended = watch_id != NO_WATCH && !self.watchers.contains_key(&watch_id);
-        if has_ended || ids.iter().any(begins_later) {
+        if has_ended || covered_ids.iter().any(starts_in_future) {
             return Ok(());
         }
-        let header = self.call.context.header_at(revision);
+        let header = self.call.context.response_header_at(revision);
         self.call.send(WatchResponse { header, watch_id, ..Default::default() }).await
     }
 
     async fn send_due_progress_reports(&mut self) -> Result<(), Status> {
-        self.call.context.check_can_continue()?;
-        let (now, mut due) = (Instant::now(), Vec::new());
+        self.call.context.check_token_and_availability()?;
+        let (now, mut due_ids) = (Instant::now(), Vec::new());
         for watcher in self.watchers.values_mut() {
             if watcher.wants_progress && watcher.last_response_at + PROGRESS_INTERVAL <= now {
                 watcher.last_response_at = now;
-                due.push(watcher.id);
+                due_ids.push(watcher.id);
             }
         }
-        for id in due {
+        for id in due_ids {
             self.report_progress(id, vec![id]).await?;
         }
         Ok(())

@@ -1,8 +1,9 @@
 //! One watch on an etcd `Watch` stream: reads events from the store's history and sends them.
 //!
-//! After a reconnect, an etcd client resumes after the revision of its last event. So the events of
-//! one revision are never split between responses, except into fragments that the client has asked
-//! for.
+//! After a reconnect, an etcd client resumes after the revision of its last event. If the client
+//! had received only some events of that revision, it would miss the rest. So one response always
+//! holds all events of a revision. A client may ask for large responses to be sent in *fragments*,
+//! which it reassembles.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,9 +17,9 @@ use crate::connection::allowance::Reservation;
 use crate::front::etcd::call::{Call, MEMORY_RETRY_INTERVAL};
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
-use crate::front::etcd::errors::{canceled, from_reason};
+use crate::front::etcd::errors::{canceled, status_from_reason};
 use crate::front::etcd::keys::RESPONSE_BYTES_MAX;
-use crate::watches::OpenWatch;
+use crate::watches::WatchRegistration;
 use kv_proto::event::EventType;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_create_request::FilterType;
@@ -33,9 +34,9 @@ use kv_service::watch::{Interruption, Watch};
 /// clients refuse messages of more than 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The approximate memory use of a watch, not counting its keys.
-const WATCH_BYTES: usize = 1 << 10;
+const WATCH_OVERHEAD_BYTES: usize = 1 << 10;
 /// The approximate memory use of an event, not counting its keys and values.
-const EVENT_BYTES: usize = 512;
+const EVENT_OVERHEAD_BYTES: usize = 512;
 
 pub struct Watcher {
     pub id: i64,
@@ -43,42 +44,43 @@ pub struct Watcher {
     pub start_revision: u64,
     pub wants_progress: bool,
     pub last_response_at: Instant,
-    wanted: WantedEvents,
+    event_filter: EventFilter,
     wants_fragments: bool,
     watch: Watch,
-    /// The watch's registration with this node, which wakes it when its keys change.
-    open: Arc<OpenWatch>,
-    /// Set while memory is short: the bytes that the next events need, and when the wait began.
+    /// The watch's registration with this node. It wakes the watch when a watched key changes.
+    registration: Arc<WatchRegistration>,
+    /// Set while memory is short: the bytes that the next events need, and the wait's start time.
     memory_wait: Option<(usize, Instant)>,
     /// Ends the stream of wake-ups that [`Watcher::open`] returned.
-    stop_waking: AbortHandle,
+    wake_ups_abort_handle: AbortHandle,
     _memory: Reservation,
 }
 
-/// The events that the client has asked for, and whether they include the previous record.
+/// The kinds of events that the client wants, and whether each event should include the previous
+/// record of its key.
 #[derive(Clone, Copy)]
-struct WantedEvents {
-    puts: bool,
-    deletes: bool,
-    with_previous: bool,
+struct EventFilter {
+    wants_puts: bool,
+    wants_deletes: bool,
+    wants_previous_record: bool,
 }
 
 /// How far a watch has got after `send_next`.
 pub enum SendProgress {
     /// All events before this revision were sent.
-    Before(u64),
+    SentAllBefore(u64),
     /// The watch cannot go on. The response says why.
     Ended(WatchResponse),
 }
 
 impl Watcher {
-    /// Begins a watch on a store that is at `revision`. Also returns a stream that yields `id`
-    /// whenever the watch may have new events.
+    /// Begins a watch. `store_revision` is the store's current revision. Also returns a stream that
+    /// yields `id` whenever the watch may have new events.
     pub fn open(
         context: &Context,
         id: i64,
         request: WatchCreateRequest,
-        revision: u64,
+        store_revision: u64,
     ) -> Result<(Watcher, BoxStream<'static, i64>), Status> {
         // Copy the keys, so that the watch does not keep the request's buffer alive. An empty key
         // means the lowest key.
@@ -88,22 +90,25 @@ impl Watcher {
             return Err(Status::new(Code::Unknown, "mvcc: watcher range is empty"));
         }
         context.check_range_access(&range)?;
-        let ownership = context.serving()?.store.ownership();
+        let ownership = context.require_serving()?.store.ownership();
         if let Some(moved) = ownership.and_then(|it| it.redirect(routing_key(&range)?)) {
-            return Err(from_reason(Reason::Moved(Box::new(moved))));
+            return Err(status_from_reason(Reason::Moved(Box::new(moved))));
         }
         if context.allowance.is_almost_full() {
-            return Err(context.no_memory());
+            return Err(context.no_memory_error());
         }
-        let memory = context.reserve(WATCH_BYTES + 2 * key.len() + request.range_end.len())?;
-        let open = Arc::new(OpenWatch::new(Arc::clone(&context.shared.node), range.clone()));
-        let changes = stream::unfold(Arc::clone(&open), move |open| async move {
-            open.changed().await;
-            Some((id, open))
+        let memory =
+            context.reserve(WATCH_OVERHEAD_BYTES + 2 * key.len() + request.range_end.len())?;
+        let registration =
+            Arc::new(WatchRegistration::new(Arc::clone(&context.shared.node), range.clone()));
+        let changes = stream::unfold(Arc::clone(&registration), move |registration| async move {
+            registration.changed().await;
+            Some((id, registration))
         });
-        let (wake_ups, stop_waking) = stream::abortable(stream::iter([id]).chain(changes));
+        let (wake_ups, wake_ups_abort_handle) =
+            stream::abortable(stream::iter([id]).chain(changes));
         let start_revision = match request.start_revision {
-            0 => revision + 1,
+            0 => store_revision + 1,
             start => start.max(0) as u64,
         };
         let watcher = Watcher {
@@ -111,29 +116,29 @@ impl Watcher {
             start_revision,
             wants_progress: request.progress_notify,
             last_response_at: Instant::now(),
-            wanted: WantedEvents {
-                puts: request.filters().all(|it| it != FilterType::Noput),
-                deletes: request.filters().all(|it| it != FilterType::Nodelete),
-                with_previous: request.prev_kv,
+            event_filter: EventFilter {
+                wants_puts: request.filters().all(|it| it != FilterType::Noput),
+                wants_deletes: request.filters().all(|it| it != FilterType::Nodelete),
+                wants_previous_record: request.prev_kv,
             },
             wants_fragments: request.fragment,
-            watch: Watch::from(range, EventId { revision: start_revision, number: 0 }),
-            open,
+            watch: Watch::starting_at(range, EventId { revision: start_revision, number: 0 }),
+            registration,
             memory_wait: None,
-            stop_waking,
+            wake_ups_abort_handle,
             _memory: memory,
         };
         Ok((watcher, wake_ups.boxed()))
     }
 
-    /// Sends the next events, but none after the revision `last`. If more events remain, the stream
+    /// Sends the next events, but none after `last_revision`. If more events remain, the stream
     /// returned by `open` yields again.
     pub async fn send_next(
         &mut self,
         call: &mut Call<'_>,
-        last: u64,
+        last_revision: u64,
     ) -> Result<SendProgress, Status> {
-        if self.open.has_ended() {
+        if self.registration.has_ended() {
             return Err(Status::NO_LEADER);
         }
         let mut reservation = call.context.allowance.empty_reservation();
@@ -141,14 +146,17 @@ impl Watcher {
             && !reservation.resize(bytes)
         {
             if call.context.shared.limits.write_timeout < since.elapsed() {
-                return Err(call.context.no_memory());
+                return Err(call.context.no_memory_error());
             }
             return match timeout(MEMORY_RETRY_INTERVAL, call.transport.canceled()).await {
                 Ok(()) => Err(canceled()),
-                Err(_) => Ok(self.rewind(self.watch.next().revision)),
+                Err(_) => Ok(self.rewind(self.watch.next_id().revision)),
             };
         }
-        let events = match self.read(&call.context, &call.context.serving()?.store, last).await {
+        let events = match self
+            .read_batch(&call.context, &call.context.require_serving()?.store, last_revision)
+            .await
+        {
             Ok(events) => events,
             Err(Interruption::Moved) => {
                 let cancel_reason = "the keys have moved to another cluster".into();
@@ -157,16 +165,18 @@ impl Watcher {
                     ..Default::default()
                 }));
             }
-            Err(Interruption::Compacted(Compacted { oldest })) => {
-                let compact_revision = oldest as i64;
+            Err(Interruption::Compacted(Compacted { oldest_revision })) => {
+                let compact_revision = oldest_revision as i64;
                 return Ok(SendProgress::Ended(WatchResponse {
                     compact_revision,
                     ..Default::default()
                 }));
             }
         };
-        let next = self.watch.next().revision;
-        let Some(first) = events.first() else { return Ok(SendProgress::Before(next)) };
+        let next_revision = self.watch.next_id().revision;
+        let Some(first) = events.first() else {
+            return Ok(SendProgress::SentAllBefore(next_revision));
+        };
         let bytes = events.iter().map(event_bytes).sum();
         if RESPONSE_BYTES_MAX < bytes && 1 < events.len() && !self.wants_fragments {
             let cancel_reason = "one revision exceeds 256 MiB; watch with `fragment`".into();
@@ -174,67 +184,71 @@ impl Watcher {
         }
         // Reserve all the memory at once. If several watches each held a part and waited for the
         // rest, they could deadlock.
-        let bytes =
+        let needed_bytes =
             if self.wants_fragments { memory_for_fragments(&events).min(bytes) } else { bytes };
-        self.memory_wait = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
+        self.memory_wait =
+            (!reservation.resize(needed_bytes)).then(|| (needed_bytes, Instant::now()));
         if self.memory_wait.is_some() {
             // Drop the events while waiting for memory, and read them again later.
             return Ok(self.rewind(first.id.revision));
         }
-        let (header, watch_id) = (call.context.header_at(next - 1), self.id);
-        let (mut rest, reservation) = (events.into_iter(), Arc::new(reservation));
-        while rest.len() != 0 {
+        let (header, watch_id) = (call.context.response_header_at(next_revision - 1), self.id);
+        let (mut unsent_events, reservation) = (events.into_iter(), Arc::new(reservation));
+        while unsent_events.len() != 0 {
             let count = if self.wants_fragments {
-                count_events_that_fit(rest.as_slice().chunks(1))
+                count_events_that_fit(unsent_events.as_slice().chunks(1))
             } else {
-                rest.len()
+                unsent_events.len()
             };
-            let events = rest.by_ref().take(count).map(translate).collect();
-            let fragment = rest.len() != 0;
+            let events = unsent_events.by_ref().take(count).map(to_etcd_event).collect();
+            let fragment = unsent_events.len() != 0;
             let response =
                 WatchResponse { header, watch_id, events, fragment, ..Default::default() };
-            call.send_with(response, Arc::clone(&reservation)).await?;
+            call.send_reserved(response, Arc::clone(&reservation)).await?;
         }
         self.last_response_at = Instant::now();
-        Ok(SendProgress::Before(next))
+        Ok(SendProgress::SentAllBefore(next_revision))
     }
 
-    /// Reads the events for one response: only complete revisions, and none after `last`.
-    async fn read(
+    /// Reads the events for one response: only complete revisions, and none after `last_revision`.
+    async fn read_batch(
         &mut self,
         context: &Context,
         store: &SharedStore,
-        last: u64,
+        last_revision: u64,
     ) -> Result<Vec<Event>, Interruption> {
-        let mut events = self.open.read(&mut self.watch, store)?;
-        let (revision, wanted) = (self.watch.next().revision, self.wanted);
+        let mut events = self.registration.read(&mut self.watch, store)?;
+        // One read returns a limited number of events, so it can stop in the middle of a revision.
+        // `revision` is the revision of the first event that was not read.
+        let (revision, event_filter) = (self.watch.next_id().revision, self.event_filter);
         if events.first().is_some_and(|first| first.id.revision == revision) {
             // The read did not even reach the end of its first revision. A revision can have
-            // 100,000 events, so this revision is read in the background. The events read so far
-            // are dropped and read again in the background, so that they take no memory while this
-            // call waits for a background thread.
+            // 100,000 events, so a background thread reads the whole revision again. Drop the
+            // events read so far, so that they take no memory while we wait for that thread.
             drop(events);
             self.rewind(revision);
-            let (open, store, mut watch) =
-                (Arc::clone(&self.open), store.clone(), self.watch.clone());
+            let (registration, store, mut watch) =
+                (Arc::clone(&self.registration), store.clone(), self.watch.clone());
             let read_revision = async move {
                 let mut events = Vec::new();
-                while watch.next().revision == revision {
-                    let mut more = open.read(&mut watch, &store)?;
-                    wanted.filter(&mut more);
+                while watch.next_id().revision == revision {
+                    let mut more = registration.read(&mut watch, &store)?;
+                    event_filter.apply(&mut more);
                     events.append(&mut more);
                 }
                 Ok((events, watch))
             };
-            (events, self.watch) = context.in_background(read_revision).await?;
+            (events, self.watch) = context.run_in_background(read_revision).await?;
         } else {
-            wanted.filter(&mut events);
+            event_filter.apply(&mut events);
         }
-        let last = last.min(self.watch.next().revision - 1);
+        let last_complete_revision = last_revision.min(self.watch.next_id().revision - 1);
         let revisions = events.chunk_by(|a, b| a.id.revision == b.id.revision);
-        let count = count_events_that_fit(revisions.take_while(|it| it[0].id.revision <= last));
-        if let Some(left_out) = events.get(count) {
-            self.rewind(left_out.id.revision);
+        let count = count_events_that_fit(
+            revisions.take_while(|it| it[0].id.revision <= last_complete_revision),
+        );
+        if let Some(first_left_out) = events.get(count) {
+            self.rewind(first_left_out.id.revision);
         }
         events.truncate(count);
         Ok(events)
@@ -242,15 +256,15 @@ impl Watcher {
 
     /// Moves the watch back to the start of `revision`, so that its events are read again.
     fn rewind(&mut self, revision: u64) -> SendProgress {
-        self.open.rewind(&mut self.watch, revision);
-        SendProgress::Before(revision)
+        self.registration.rewind(&mut self.watch, revision);
+        SendProgress::SentAllBefore(revision)
     }
 }
 
-impl WantedEvents {
-    fn filter(self, events: &mut Vec<Event>) {
-        events.retain(|it| if it.record.is_some() { self.puts } else { self.deletes });
-        if !self.with_previous {
+impl EventFilter {
+    fn apply(self, events: &mut Vec<Event>) {
+        events.retain(|it| if it.record.is_some() { self.wants_puts } else { self.wants_deletes });
+        if !self.wants_previous_record {
             events.iter_mut().for_each(|event| event.previous = None);
         }
     }
@@ -258,12 +272,12 @@ impl WantedEvents {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.stop_waking.abort();
+        self.wake_ups_abort_handle.abort();
     }
 }
 
-/// Returns the number of events in the leading `groups` that together fit into one response. The
-/// first group is always included, whatever its size.
+/// Takes whole groups from the start of `groups` for as long as they fit into one response, and
+/// returns the number of events taken. The first group is always taken, whatever its size.
 fn count_events_that_fit<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for group in groups {
@@ -280,16 +294,17 @@ fn count_events_that_fit<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize
 /// while the previous one is still being sent.
 fn memory_for_fragments(events: &[Event]) -> usize {
     // Each event has a copy of its key, but shares its values with the store.
-    let waiting_bytes: usize = events.iter().map(|event| EVENT_BYTES + event.key.len()).sum();
-    waiting_bytes + 2 * events.iter().map(event_bytes).fold(BATCH_BYTES_MAX, usize::max)
+    let unsent_event_bytes: usize =
+        events.iter().map(|event| EVENT_OVERHEAD_BYTES + event.key.len()).sum();
+    unsent_event_bytes + 2 * events.iter().map(event_bytes).fold(BATCH_BYTES_MAX, usize::max)
 }
 
 fn event_bytes(event: &Event) -> usize {
-    let values = event.record.iter().chain(&event.previous).map(|it| it.value.len());
-    EVENT_BYTES + 2 * event.key.len() + values.sum::<usize>()
+    let value_lengths = event.record.iter().chain(&event.previous).map(|it| it.value.len());
+    EVENT_OVERHEAD_BYTES + 2 * event.key.len() + value_lengths.sum::<usize>()
 }
 
-fn translate(Event { id, key, record, previous }: Event) -> kv_proto::Event {
+fn to_etcd_event(Event { id, key, record, previous }: Event) -> kv_proto::Event {
     let prev_kv = previous.map(|record| convert::key_value((key.clone(), record)));
     let (kind, kv) = match record {
         Some(record) => (EventType::Put, convert::key_value((key, record))),

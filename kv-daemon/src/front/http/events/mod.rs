@@ -1,12 +1,12 @@
 //! `GET /events` streams this node's Raft activity as server-sent events: role changes, new log
 //! entries, and the status of the cluster.
 //!
-//! A stream polls the node a few times per second instead of being notified. So streams add no work
-//! to writes, and their cost does not depend on the write rate. The drawback is that a stream skips
-//! entries under load. Use `/watch` to get every change.
+//! A stream polls the node a few times per second instead of being notified. So streams do not slow
+//! down writes, and their cost does not depend on the write rate. The drawback is that a stream
+//! skips entries under load. Use `/watch` to get every change.
 
 mod entries;
-mod leader_view;
+mod leader_status;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::{Reply, sse};
 
-use self::leader_view::LeaderStatusCache;
+use self::leader_status::LeaderStatusCache;
 use super::reply::Response;
-use super::request::{HttpApi, Refused, RequestContext};
+use super::request::{HttpApi, HttpError, RequestContext};
 use crate::front::access::{Access, Role};
-use crate::node::{KvNode, Serving};
+use crate::node::{KvNode, RaftParts};
 use crate::observe::status;
 use kv_service::request::{Failure, Reason};
 
@@ -31,7 +31,7 @@ use kv_service::request::{Failure, Reason};
 const STREAMS_MAX: usize = 32;
 /// If clients need tokens, this many of the streams are reserved for admins, so that other clients
 /// cannot lock the admins out.
-const STREAMS_FOR_ADMINS: usize = 8;
+const STREAMS_RESERVED_FOR_ADMINS: usize = 8;
 /// The time between two samples (polls of the node) while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a sample that found a change. It limits the cost of a stream under load.
@@ -39,39 +39,40 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 /// While nothing changes, only one in this many samples sends the status.
 const IDLE_SAMPLES_PER_STATUS: u32 = 4;
 /// The maximum number of log entries that one sample sends.
-const ENTRIES_MAX: usize = 16;
+const ENTRIES_PER_SAMPLE_MAX: usize = 16;
 
 /// What all streams of a node share.
 pub struct EventStreams {
+    /// Limits the number of streams: each open stream holds one permit.
     permits: Arc<Semaphore>,
-    leader_view: LeaderStatusCache,
+    leader_status: LeaderStatusCache,
 }
 
 impl Default for EventStreams {
     fn default() -> EventStreams {
         let permits = Arc::new(Semaphore::new(STREAMS_MAX));
-        EventStreams { permits, leader_view: LeaderStatusCache::default() }
+        EventStreams { permits, leader_status: LeaderStatusCache::default() }
     }
 }
 
-pub async fn events(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
-    context.serving()?;
+pub async fn stream_events(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    context.require_serving()?;
     let permits = Arc::clone(&context.api.event_streams.permits);
     let is_admin = context.access.as_ref().is_none_or(|it| it.check_role(Role::Admin).is_ok());
-    let may_open = is_admin || STREAMS_FOR_ADMINS < permits.available_permits();
+    let may_open = is_admin || STREAMS_RESERVED_FOR_ADMINS < permits.available_permits();
     let permit = permits.try_acquire_owned().ok().filter(|_| may_open);
     let sampler = Sampler {
         api: Arc::clone(context.api),
         access: context.access.clone(),
-        permit: Arc::new(permit.ok_or(Failure::without_outcome(Reason::Busy))?),
-        last_role_change_sent: 0,
-        entries_sent: Vec::new(),
+        permit: Arc::new(permit.ok_or(Failure::from_reason(Reason::Busy))?),
+        last_sent_role_change_number: 0,
+        sent_positions: Vec::new(),
         log_indexes: None,
-        unchanged_samples: 0,
+        unchanged_sample_count: 0,
     };
     let samples = stream::unfold(sampler, |mut sampler| async move {
-        let events = sampler.next().await?;
+        let events = sampler.next_sample().await?;
         Some((stream::iter(events), sampler))
     });
     Ok(sse::reply(samples.flatten().map(Ok::<_, Infallible>)).into_response())
@@ -83,82 +84,90 @@ struct Sampler {
     access: Option<Arc<Access>>,
     permit: Arc<OwnedSemaphorePermit>,
     /// The sequence number of the last role change that was sent.
-    last_role_change_sent: u64,
-    /// The positions of the log entries that the previous fetch returned. These entries are not
-    /// sent again.
-    entries_sent: Vec<LogPosition>,
+    last_sent_role_change_number: u64,
+    /// The positions of the newest log entries, as of the last time that the stream read them.
+    /// These entries are not sent again.
+    sent_positions: Vec<LogPosition>,
     /// Four log indexes from the previous sample: last, synced, committed, applied. `None` before
     /// the first sample.
     log_indexes: Option<[Index; 4]>,
     /// How many samples in a row have found no change.
-    unchanged_samples: u32,
+    unchanged_sample_count: u32,
 }
 
 impl Sampler {
     /// Takes the next sample and returns its events; the list may be empty. Returns `None` to end
     /// the stream, if the node is stopping or was removed, or if the token is no longer valid.
-    async fn next(&mut self) -> Option<Vec<sse::Event>> {
+    async fn next_sample(&mut self) -> Option<Vec<sse::Event>> {
         if self.log_indexes.is_some() {
-            let is_busy = self.unchanged_samples == 0;
+            let is_busy = self.unchanged_sample_count == 0;
             tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
         let api = Arc::clone(&self.api);
         let node = &*api.shared.node;
-        api.shared.check_token(self.access.as_deref()).ok()?;
-        let serving = node.require_serving().ok().filter(|_| !node.is_stopping())?;
+        api.shared.check_token_still_valid(self.access.as_deref()).ok()?;
+        let raft_parts = node.require_serving().ok().filter(|_| !node.is_stopping())?;
 
-        let core = &serving.handle.status().core;
-        let mut events = self.role_changes(node);
-        if self.entries_sent.last() != Some(&core.last) {
-            events.extend(self.new_entries(serving).await);
+        let core = &raft_parts.handle.status().core;
+        let mut events = self.new_role_events(node);
+        if self.sent_positions.last() != Some(&core.last_entry) {
+            events.extend(self.new_entries_event(raft_parts).await);
         }
-        let log_indexes = Some([core.last.index, core.durable, core.committed, core.applied]);
+        let log_indexes = Some([core.last_entry.index, core.durable, core.committed, core.applied]);
         let has_changed = !events.is_empty() || self.log_indexes != log_indexes;
         self.log_indexes = log_indexes;
-        self.unchanged_samples = if has_changed { 0 } else { self.unchanged_samples + 1 };
-        // Also send the status in the first sample after a change, because followers apply entries
-        // a moment after the leader, which changes the status again.
-        if self.unchanged_samples == 1
-            || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
+        self.unchanged_sample_count = if has_changed { 0 } else { self.unchanged_sample_count + 1 };
+        // Send the status in each sample with a change (count 0), and periodically while idle. Also
+        // send it in the first sample after a change (count 1), to show the progress of followers:
+        // they apply entries a moment after the leader.
+        if self.unchanged_sample_count == 1
+            || self.unchanged_sample_count.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
         {
-            let mut status = json!(status::cluster(node, serving));
-            api.event_streams.leader_view.merge_into(&mut status, node, serving).await;
-            events.push(event("status", &status));
+            let mut status = json!(status::cluster_status(node, raft_parts));
+            api.event_streams.leader_status.merge_into(&mut status, node, raft_parts).await;
+            events.push(sse_event("status", &status));
         }
         Some(events)
     }
 
-    fn role_changes(&mut self, node: &KvNode) -> Vec<sse::Event> {
-        let changes = node.role_history.after(self.last_role_change_sent).into_iter();
+    fn new_role_events(&mut self, node: &KvNode) -> Vec<sse::Event> {
+        let changes =
+            node.role_history.changes_after(self.last_sent_role_change_number).into_iter();
         let events = changes.map(|change| {
-            self.last_role_change_sent = change.number;
+            self.last_sent_role_change_number = change.number;
             let data = json!({
                 "term": change.term, "role": change.role.as_str(), "leader": change.leader,
                 "ago_ms": change.at.elapsed().as_millis() as u64,
             });
-            event("role", &data)
+            sse_event("role", &data)
         });
         events.collect()
     }
 
-    /// The entries at the end of the log that were not sent yet. Compares positions (index and
+    /// An event with the newest log entries that were not sent yet. Compares positions (index and
     /// term) rather than indexes, because a new leader may have replaced entries.
-    async fn new_entries(&mut self, serving: &Serving) -> Option<sse::Event> {
-        // The request stays in the Raft node's queue even if the client disconnects. So a separate
-        // task holds the stream's permit until the request is answered.
-        let (request, permit) = (serving.handle.newest_entries(ENTRIES_MAX), self.permit.clone());
+    async fn new_entries_event(&mut self, raft_parts: &RaftParts) -> Option<sse::Event> {
+        // If the client disconnects, our request for the entries still stays in the Raft node's
+        // queue. A client that reconnects again and again could fill that queue. So a separate task
+        // holds the stream's permit until the request is answered, and the stream keeps counting
+        // against `STREAMS_MAX` until then.
+        let (request, permit) =
+            (raft_parts.handle.newest_entries(ENTRIES_PER_SAMPLE_MAX), self.permit.clone());
         let (newest, _) = tokio::spawn(async move { (request.await, permit) }).await.ok()?;
         let newest = newest?;
         // An event with an empty list tells the client that a snapshot has replaced the entries
         // sent earlier.
-        let was_log_emptied = newest.is_empty() && !self.entries_sent.is_empty();
-        let new = newest.iter().filter(|entry| !self.entries_sent.contains(&entry.position));
-        let new: Vec<Value> = new.map(|it| entries::describe(it, self.access.as_deref())).collect();
-        self.entries_sent = newest.iter().map(|entry| entry.position).collect();
-        (was_log_emptied || !new.is_empty()).then(|| event("entries", &new.into()))
+        let was_log_emptied = newest.is_empty() && !self.sent_positions.is_empty();
+        let unsent_entries =
+            newest.iter().filter(|entry| !self.sent_positions.contains(&entry.position));
+        let descriptions: Vec<Value> =
+            unsent_entries.map(|it| entries::describe(it, self.access.as_deref())).collect();
+        self.sent_positions = newest.iter().map(|entry| entry.position).collect();
+        (was_log_emptied || !descriptions.is_empty())
+            .then(|| sse_event("entries", &descriptions.into()))
     }
 }
 
-fn event(name: &str, data: &Value) -> sse::Event {
+fn sse_event(name: &str, data: &Value) -> sse::Event {
     sse::Event::default().event(name).data(data.to_string())
 }

@@ -1,10 +1,13 @@
-//! Handlers of `/carp` and below, for the shard map: keys are hashed to slots, and the map assigns
-//! each slot to a cluster. [`show`] returns the map and statistics of its slots, [`change`]
-//! replaces the map and plans changes, [`moves`] changes the members and controls the moves of
-//! slots, and [`ask`] answers requests of other clusters.
+//! The HTTP handlers for the shard map, whose paths begin with `/carp`. Keys are hashed to slots,
+//! and the map assigns each slot to one of its members. Each member is a whole cluster.
+//!
+//! - [`show`] returns the map, and statistics about its slots.
+//! - [`change`] replaces the map, and computes what a change would do.
+//! - [`moves`] changes the members, and controls how slots move between them.
+//! - [`inter_cluster`] answers requests of other clusters.
 
-pub mod ask;
 pub mod change;
+pub mod inter_cluster;
 pub mod moves;
 pub mod show;
 
@@ -14,12 +17,12 @@ use carp::Ownership;
 use warp::http::StatusCode;
 
 use crate::front::http::reply::Problem;
-use crate::front::http::request::{Refused, RequestContext};
+use crate::front::http::request::{HttpError, RequestContext};
 
 /// The shard map and the slots of this cluster; refuses the request if there is no map.
-fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, Refused> {
-    let serving = context.serving()?;
-    serving.store.ownership().ok_or_else(|| {
+fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
+    let raft_parts = context.require_serving()?;
+    raft_parts.store.ownership().ok_or_else(|| {
         Problem::new(
             StatusCode::NOT_FOUND,
             "no-map",

@@ -14,44 +14,44 @@ use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
-use crate::front::http::request::{Refused, RequestContext, bad_param};
+use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
 use kv_client::headers::CLUSTER;
 use kv_service::store::SlotLoad;
 
 /// How many members `/carp/route` lists: those with the highest scores for the slot. A score is a
-/// weighted hash of member and slot; the highest usually decides the owner.
+/// weighted hash of member and slot. The member with the highest score usually owns the slot.
 const RANKED_MEMBERS_MAX: usize = 5;
 /// How many slots `/carp/stats` lists without `?top=`.
 const TOP_SLOTS_DEFAULT: u64 = 10;
 
 /// `GET /carp`: the map as JSON. `?format=ranges` lists the slots of each member in a readable
-/// form, `?since=EPOCH` returns only the changes, `?wait=EPOCH` waits for a newer map. An epoch is
-/// the version number of a map.
-pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    let wait = context.params.take_number("wait")?;
-    let since = context.params.take_number("since")?;
+/// form, `?since=EPOCH` returns only the changes since that epoch, and `?wait=EPOCH` waits for a
+/// map with a higher epoch. An epoch is the version number of a map.
+pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let wait_epoch = context.params.take_number("wait")?;
+    let since_epoch = context.params.take_number("since")?;
     let format = context.params.take_text("format")?;
-    context.refuse_more_params()?;
+    context.refuse_unknown_params()?;
     let condition = condition::from_headers(context.headers)?;
     if condition.if_match.is_some() {
         return Err(bad_param("`if-match` does not apply to this request; leave it out".into()));
     }
-    if let Some(known_epoch) = wait {
-        let mut epochs = context.node.sharding.epochs();
-        let newer = epochs.wait_for(|epoch| known_epoch < *epoch);
+    if let Some(known_epoch) = wait_epoch {
+        let mut epochs = context.node.sharding.subscribe_to_epochs();
+        let newer_epoch = epochs.wait_for(|epoch| known_epoch < *epoch);
         // If the wait times out, the client's map is still current, so the answer is 304.
-        let _ = tokio::time::timeout_at(context.deadline.into(), newer).await;
+        let _ = tokio::time::timeout_at(context.deadline.into(), newer_epoch).await;
     }
     let ownership = require_shard_map(&context)?;
     let (map, epoch) = (ownership.shard_map(), ownership.shard_map().epoch().0);
-    let matches_epoch = |wanted| condition::matches(&wanted, Some(epoch));
+    let matches_epoch = |revision_match| condition::matches(&revision_match, Some(epoch));
     let is_unchanged = condition.if_none_match.is_some_and(matches_epoch)
-        || wait.is_some_and(|known_epoch| epoch <= known_epoch);
-    let mut response = match (is_unchanged, format.as_deref(), since) {
+        || wait_epoch.is_some_and(|known_epoch| epoch <= known_epoch);
+    let mut response = match (is_unchanged, format.as_deref(), since_epoch) {
         (true, _, _) => reply::empty(StatusCode::NOT_MODIFIED),
         (false, None, None) => {
-            reply::with_type(StatusCode::OK, &reply::JSON, format!("{}\n", map.to_json()))
+            reply::with_content_type(StatusCode::OK, &reply::JSON, format!("{}\n", map.to_json()))
         }
         (false, None, Some(since)) => changes_since(&context, map, since),
         (false, Some("ranges"), None) => {
@@ -68,12 +68,12 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
 
 /// `GET /carp.txt`: the map in the membership table format of the Internet draft for CARP (Cache
 /// Array Routing Protocol).
-pub async fn text(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn get_table(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
     let map = ownership.shard_map();
     let table = MembershipTable {
-        enabled: true,
+        is_enabled: true,
         config_id: map.epoch().0 as u32,
         array_name: map.name().to_owned(),
         list_ttl_s: map.ttl_s(),
@@ -81,15 +81,15 @@ pub async fn text(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     };
     match table.to_text() {
         Ok(text) => Ok(reply::text(StatusCode::OK, text)),
-        Err(fault) => {
+        Err(error) => {
             let title = "this map cannot be written as a CARP table";
-            Err(Problem::new(StatusCode::CONFLICT, "no-text", title, format!("{fault}.")))
+            Err(Problem::new(StatusCode::CONFLICT, "no-text", title, format!("{error}.")))
         }
     }
 }
 
 /// Converts a cluster and its slot count to a table row; `None` if the cluster has no URL.
-fn table_member((member, slots): (&carp::Member, usize)) -> Option<TableMember> {
+fn table_member((member, slot_count): (&carp::Member, usize)) -> Option<TableMember> {
     let url = member.urls.first()?.trim_end_matches('/');
     let (scheme, authority) = url.split_once("://").unwrap_or(("http", url));
     let (address, port) = authority.rsplit_once(':').unwrap_or((authority, ""));
@@ -98,21 +98,21 @@ fn table_member((member, slots): (&carp::Member, usize)) -> Option<TableMember> 
         address: address.to_owned(),
         port: port.parse().unwrap_or(if scheme == "https" { 443 } else { 80 }),
         table_url: format!("{scheme}://{authority}/carp.txt"),
-        // Warns readers of the table that keys are assigned by slot, not by the draft's hash
-        // function.
+        // This text warns readers of the table that kv-daemon assigns keys by slot, not with the
+        // draft's hash function.
         agent: "kv-daemon(slots,see-/carp)".to_owned(),
         state_time_s: 0,
-        up: member.state == MemberState::Active,
+        is_up: member.state == MemberState::Active,
         load_factor: member.effective_weight().max(1),
         // The draft has no field for the number of slots, so it is shown as the cache size.
-        cache_mb: u32::try_from(slots).unwrap_or(u32::MAX),
+        cache_mb: u32::try_from(slot_count).unwrap_or(u32::MAX),
     })
 }
 
 /// `GET /carp/route?key=`: which cluster owns a key, and why.
-pub async fn route(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+pub async fn get_route(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let key = context.params.take("key");
-    context.refuse_more_params_or_conditions()?;
+    context.refuse_unknown_params_and_conditions()?;
     let key = key.filter(|key| !key.is_empty());
     let key = key.ok_or_else(|| bad_param("give the `key` to look up".to_owned()))?;
     let ownership = require_shard_map(&context)?;
@@ -125,70 +125,72 @@ pub async fn route(mut context: RequestContext<'_>) -> Result<Response, Refused>
 }
 
 /// `GET /carp/slots/{n}`: which cluster owns a slot, and why.
-pub async fn slot(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    context.refuse_more_params_or_conditions()?;
+pub async fn get_slot(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
     let slot = context
         .path_param
         .parse()
         .ok()
         .map(Slot)
-        .filter(|slot| ownership.shard_map().slots().contains(*slot));
+        .filter(|slot| ownership.shard_map().slot_bits().contains(*slot));
     let slot = slot.ok_or_else(|| {
-        let last = ownership.shard_map().slots().count() - 1;
-        let detail = format!("Slots are numbered from 0 to {last}.");
+        let last_slot = ownership.shard_map().slot_bits().slot_count() - 1;
+        let detail = format!("Slots are numbered from 0 to {last_slot}.");
         Problem::new(StatusCode::NOT_FOUND, "no-slot", "there is no such slot", detail)
     })?;
     Ok(reply::json(StatusCode::OK, &slot_json(&ownership, slot), context.pretty))
 }
 
-/// `GET /carp/stats`: keys and bytes of this cluster, and its largest slots (`?top=`).
-pub async fn stats(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+/// `GET /carp/stats`: how many keys and bytes this cluster holds, and its largest slots. `?top=`
+/// says how many slots to list.
+pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     #[derive(Serialize)]
     struct Load {
         slot: usize,
         keys: u64,
         bytes: u64,
     }
-    let top = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
-    context.refuse_more_params_or_conditions()?;
+    let top_count = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
+    context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
-    let view = context.serving()?.store.view();
+    let view = context.require_serving()?.store.view();
     let (keys, bytes) = (view.key_count(), view.bytes());
-    // Visits every key, so it runs on a thread for blocking work.
-    let loads = match top {
+    // `slot_loads` visits every key, so it runs on a thread for blocking work.
+    let loads = match top_count {
         0 => Vec::new(),
         _ => tokio::task::spawn_blocking(move || view.slot_loads()).await.unwrap_or_default(),
     };
     let has_keys = |(_, load): &(usize, SlotLoad)| 0 < load.keys;
-    let mut largest: Vec<(usize, SlotLoad)> =
+    let mut largest_slots: Vec<(usize, SlotLoad)> =
         loads.into_iter().enumerate().filter(has_keys).collect();
-    largest.sort_by_key(|(slot, load)| (std::cmp::Reverse((load.bytes, load.keys)), *slot));
-    let slots_with_keys = (top != 0).then_some(largest.len());
-    largest.truncate(usize::try_from(top).unwrap_or(usize::MAX));
-    let top: Vec<Load> = largest
+    largest_slots.sort_by_key(|(slot, load)| (std::cmp::Reverse((load.bytes, load.keys)), *slot));
+    let slots_with_keys = (top_count != 0).then_some(largest_slots.len());
+    largest_slots.truncate(usize::try_from(top_count).unwrap_or(usize::MAX));
+    let top_slots: Vec<Load> = largest_slots
         .into_iter()
         .map(|(slot, SlotLoad { keys, bytes })| Load { slot, keys, bytes })
         .collect();
     let sharding = &context.node.sharding;
-    let count =
-        |number: &std::sync::atomic::AtomicU64| number.load(std::sync::atomic::Ordering::Relaxed);
+    let read_counter =
+        |counter: &std::sync::atomic::AtomicU64| counter.load(std::sync::atomic::Ordering::Relaxed);
     let map = ownership.shard_map();
-    let importing = ownership.count(SlotState::Importing) + ownership.count(SlotState::Ready);
+    let slots_importing =
+        ownership.slot_count_in(SlotState::Importing) + ownership.slot_count_in(SlotState::Ready);
     let body = json!({
         "cluster": ownership.cluster(), "map": map.name(),
-        "epoch": map.epoch(), "digest": digest(map),
-        "slots": map.slots().count(), "slots_serving": ownership.slots_serving(),
-        "slots_importing": importing, "slots_with_keys": slots_with_keys,
+        "epoch": map.epoch(), "digest": map_digest(map),
+        "slots": map.slot_bits().slot_count(), "slots_serving": ownership.slots_serving(),
+        "slots_importing": slots_importing, "slots_with_keys": slots_with_keys,
         "keys": keys, "bytes": bytes,
-        "forwarded": count(&sharding.forwarded), "misdirected": count(&sharding.redirected),
-        "members": members_json(map), "top": top,
+        "forwarded": read_counter(&sharding.forwarded_requests), "misdirected": read_counter(&sharding.redirected_requests),
+        "members": members_json(map), "top": top_slots,
     });
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
 /// A hash of the map, as 16 hex digits.
-pub fn digest(map: &ShardMap) -> String {
+pub fn map_digest(map: &ShardMap) -> String {
     format!("{:016x}", XxHash64::oneshot(0, map.to_json().as_bytes()))
 }
 
@@ -202,11 +204,11 @@ fn add_headers(headers: &mut HeaderMap, ownership: &Ownership) {
 /// The changes since the map of epoch `since`, or the whole current map if this node no longer has
 /// that earlier map.
 fn changes_since(context: &RequestContext<'_>, map: &ShardMap, since: u64) -> Response {
-    let Some(earlier) = context.node.sharding.recent_map(since) else {
-        let whole = format!("{}\n", map.to_json());
-        return reply::with_type(StatusCode::OK, &reply::JSON, whole);
+    let Some(earlier_map) = context.node.sharding.recent_map(since) else {
+        let whole_map = format!("{}\n", map.to_json());
+        return reply::with_content_type(StatusCode::OK, &reply::JSON, whole_map);
     };
-    let changes: Vec<Value> = earlier
+    let changes: Vec<Value> = earlier_map
         .diff(map)
         .into_iter()
         .map(|change| {
@@ -223,10 +225,10 @@ fn changes_since(context: &RequestContext<'_>, map: &ShardMap, since: u64) -> Re
 }
 
 fn members_json(map: &ShardMap) -> Vec<Value> {
-    let member = |(member, slots): (&carp::Member, usize)| {
+    let member = |(member, slot_count): (&carp::Member, usize)| {
         json!({
             "id": member.id, "weight": member.weight, "state": member.state,
-            "urls": member.urls, "slots": slots,
+            "urls": member.urls, "slots": slot_count,
         })
     };
     map.members().iter().zip(map.slot_counts()).map(member).collect()
@@ -234,20 +236,20 @@ fn members_json(map: &ShardMap) -> Vec<Value> {
 
 /// The members, each with its slots in the form `0-3,7`.
 fn ranges_json(map: &ShardMap) -> Value {
-    let mut texts = vec![String::new(); map.members().len()];
+    let mut range_texts = vec![String::new(); map.members().len()];
     // Runs of consecutive slots with the same owner: (member index, first slot, last slot).
     let mut runs: Vec<(usize, Slot, Slot)> = Vec::new();
-    for slot in map.slots().all() {
+    for slot in map.slot_bits().all_slots() {
         let owner = map.owner(slot).map(|owner| &owner.id);
         let index = map.members().iter().position(|member| Some(&member.id) == owner);
         let Some(index) = index else { continue };
         match runs.last_mut() {
-            Some((last, _, end)) if *last == index => *end = slot,
+            Some((run_owner, _, end)) if *run_owner == index => *end = slot,
             _ => runs.push((index, slot, slot)),
         }
     }
-    for (member, first, last) in runs {
-        let text = &mut texts[member];
+    for (member_index, first, last) in runs {
+        let text = &mut range_texts[member_index];
         let comma = if text.is_empty() { "" } else { "," };
         let written = match first == last {
             true => write!(text, "{comma}{first}"),
@@ -255,20 +257,20 @@ fn ranges_json(map: &ShardMap) -> Value {
         };
         written.expect("writing to a string cannot fail");
     }
-    let mut body = members_json(map);
-    for (member, text) in body.iter_mut().zip(texts) {
+    let mut members = members_json(map);
+    for (member, text) in members.iter_mut().zip(range_texts) {
         member["ranges"] = json!(text);
     }
-    json!({ "name": map.name(), "epoch": map.epoch(), "members": body })
+    json!({ "name": map.name(), "epoch": map.epoch(), "members": members })
 }
 
 fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
     let map = ownership.shard_map();
     let (owner, slot_epoch) = ownership.owner(slot);
     let state = ownership.slot_state(slot);
-    let rank: Vec<&str> =
-        map.rank(slot, RANKED_MEMBERS_MAX).iter().map(|one| one.id.as_str()).collect();
-    let why = match rank.first() {
+    let ranking: Vec<&str> =
+        map.rank(slot, RANKED_MEMBERS_MAX).iter().map(|member| member.id.as_str()).collect();
+    let why = match ranking.first() {
         Some(first) if *first == owner.id.as_str() => {
             format!("{first} has the highest score for slot {slot}")
         }
@@ -281,27 +283,27 @@ fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
     json!({
         "slot": slot, "owner": owner.id, "slot_epoch": slot_epoch,
         "epoch": map.epoch(), "urls": owner.urls, "here": state.name(), "moves_to": target,
-        "rank": rank, "why": why,
+        "rank": ranking, "why": why,
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use carp::{Member, MemberId};
+    use carp::{ClusterName, Member};
 
     use super::*;
 
     /// Regression: with TLS, the table used to have URLs like `http://https://db1:8001/carp.txt`.
     #[test]
-    fn a_table_has_the_addresses_of_the_urls() {
+    fn a_table_row_takes_address_and_port_from_the_members_url() {
         for (url, address, port, table_url) in [
             ("http://db1:8001", "db1", 8001, "http://db1:8001/carp.txt"),
             ("https://db1:8001/", "db1", 8001, "https://db1:8001/carp.txt"),
             ("https://db1", "db1", 443, "https://db1/carp.txt"),
         ] {
-            let member = Member::new(MemberId::new("a").unwrap(), vec![url.to_owned()]);
-            let line = table_member((&member, 7)).unwrap();
-            assert_eq!((&*line.address, line.port, &*line.table_url), (address, port, table_url));
+            let member = Member::new(ClusterName::new("a").unwrap(), vec![url.to_owned()]);
+            let row = table_member((&member, 7)).unwrap();
+            assert_eq!((&*row.address, row.port, &*row.table_url), (address, port, table_url));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The rules that are checked when a replica receives or sends a message.
+//! The rules that are checked when a replica receives or sends a message. Names such as I17 are
+//! variants of [`Rule`], where each invariant is described.
 
 use raft_core::consensus::Raft;
 use raft_core::consensus::event::RoleName;
@@ -8,20 +9,20 @@ use raft_core::types::{NodeId, Term, Time};
 use super::{ClusterRules, DiskRecord, TERM_JUMP_MAX};
 use crate::app::App;
 use crate::checkers::invariants::durability;
-use crate::checkers::invariants::process::{self, IgnoredBecause, ReplicaState};
+use crate::checkers::invariants::process::{self, ComparedState, IgnoredBecause};
 use crate::observers::View;
 use crate::plan::Machine;
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// Requests for votes or pre-votes.
+/// One round of vote requests, or of pre-vote requests, that a process has sent.
 #[derive(Debug, Default)]
 pub(super) struct Campaign {
     /// The term of the requests, and whether they ask for real votes.
-    kind: (Term, bool),
+    term_and_is_vote: (Term, bool),
     /// The nodes that were asked.
     asked_nodes: Vec<NodeId>,
     /// The first and the last request id.
-    ids: (u64, u64),
+    id_range: (u64, u64),
 }
 
 impl Campaign {
@@ -29,16 +30,20 @@ impl Campaign {
         let is_vote = matches!(body, Body::RequestVote { .. });
         // All vote requests of a term belong to one campaign. Pre-vote requests belong to the same
         // campaign only if their ids are consecutive.
-        let is_new_pre_vote = !is_vote && *id != self.ids.1 + 1;
-        if self.kind != (*term, is_vote) || is_new_pre_vote {
-            *self = Campaign { kind: (*term, is_vote), asked_nodes: Vec::new(), ids: (*id, *id) };
+        let is_new_pre_vote = !is_vote && *id != self.id_range.1 + 1;
+        if self.term_and_is_vote != (*term, is_vote) || is_new_pre_vote {
+            *self = Campaign {
+                term_and_is_vote: (*term, is_vote),
+                asked_nodes: Vec::new(),
+                id_range: (*id, *id),
+            };
         }
         self.asked_nodes.push(*to);
-        self.ids.1 = *id;
+        self.id_range.1 = *id;
     }
 
     fn contains_request(&self, id: u64) -> bool {
-        !self.asked_nodes.is_empty() && self.ids.0 <= id && id <= self.ids.1
+        !self.asked_nodes.is_empty() && self.id_range.0 <= id && id <= self.id_range.1
     }
 }
 
@@ -46,21 +51,25 @@ impl Campaign {
 #[derive(Debug)]
 pub(super) struct IgnoredMessage {
     description: String,
-    because: IgnoredBecause,
+    reason: IgnoredBecause,
     /// The replica before it processed the message.
-    before: ReplicaState,
+    state_before: ComparedState,
 }
 
 impl<A: App> ClusterRules<A> {
     /// Called before the replica processes a message. Checks that some node of the cluster has
-    /// reached the message's term (I17). If the message must be ignored, saves the state for
-    /// `after_message`.
+    /// reached the message's term (I17). An absurdly high term is exempt from that check, but the
+    /// replica must ignore the message.
+    ///
+    /// For every message that must be ignored, saves the replica's state, so that `after_message`
+    /// can check that the state has not changed. `pending_counts` holds the numbers of unanswered
+    /// proposals and reads.
     pub(super) fn before_message(
         &mut self,
         machine: Machine,
         message: &Message,
         raft: &Raft,
-        pending: (usize, usize),
+        pending_counts: (usize, usize),
     ) -> CheckResult {
         let Message { from, term, id, body, .. } = message;
         let is_term_absurd = self.highest_term.0 + TERM_JUMP_MAX < term.0;
@@ -69,28 +78,31 @@ impl<A: App> ClusterRules<A> {
         }
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         if body.is_from_leader() && *term == raft.term() {
-            if (*term, *id) < process.newest_from_leader {
-                process.contact_before_late_message = Some(raft.contact());
+            if (*term, *id) < process.newest_leader_message {
+                process.last_contact_before_late_message = Some(raft.last_contact());
             } else if raft.leader().is_none_or(|leader| leader == *from) {
-                process.newest_from_leader = (*term, *id);
+                process.newest_leader_message = (*term, *id);
             }
         }
         // A pre-vote or its answer is processed even if its term is old.
         let is_pre_vote = matches!(body, Body::PreVote { .. } | Body::PreVoteReply { .. });
-        // A reply that says the node was removed does not count as a vote, because such a reply is
-        // valid even if it arrives late.
-        let is_vote =
-            matches!(body, Body::VoteReply { .. } | Body::PreVoteReply { removed: None, .. });
-        let because = if is_term_absurd || *term < raft.term() && !is_pre_vote {
-            IgnoredBecause::Term
-        } else if is_vote && *term <= raft.term() && !process.campaign.contains_request(*id) {
+        // The replica must ignore a late vote: one that answers no request of the latest campaign.
+        // A `PreVoteReply` with a `removal_position` is not a vote. It reports that the receiver
+        // was removed from the cluster, and stays valid even if it arrives late.
+        let is_vote_reply = matches!(
+            body,
+            Body::VoteReply { .. } | Body::PreVoteReply { removal_position: None, .. }
+        );
+        let reason = if is_term_absurd || *term < raft.term() && !is_pre_vote {
+            IgnoredBecause::InvalidTerm
+        } else if is_vote_reply && *term <= raft.term() && !process.campaign.contains_request(*id) {
             IgnoredBecause::LateVote
         } else {
             return Ok(());
         };
         let description = format!("{} from {from}@{term}", body.kind());
-        let before = ReplicaState::of(raft, pending);
-        process.ignored_message = Some(IgnoredMessage { description, because, before });
+        let state_before = ComparedState::of(raft, pending_counts);
+        process.ignored_message = Some(IgnoredMessage { description, reason, state_before });
         Ok(())
     }
 
@@ -100,23 +112,28 @@ impl<A: App> ClusterRules<A> {
         &mut self,
         machine: Machine,
         raft: &Raft,
-        pending: (usize, usize),
+        pending_counts: (usize, usize),
     ) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
-        if let Some(before) = process.contact_before_late_message.take() {
+        if let Some(contact_before) = process.last_contact_before_late_message.take() {
             // An out-of-order message may be minutes old, so it does not show that the leader is
             // alive.
-            ensure(raft.contact() <= before, Rule::I17, || {
+            ensure(raft.last_contact() <= contact_before, Rule::I17, || {
                 format!("{machine} counts an out-of-order message as contact with its leader")
             })?;
         }
-        let Some(message) = process.ignored_message.take() else { return Ok(()) };
-        let after = ReplicaState::of(raft, pending);
-        let IgnoredMessage { description, because, before } = message;
-        process::check_ignored(machine, (&description, because), &before, &after)
+        let Some(ignored) = process.ignored_message.take() else { return Ok(()) };
+        let state_after = ComparedState::of(raft, pending_counts);
+        let IgnoredMessage { description, reason, state_before } = ignored;
+        process::check_message_was_ignored(
+            machine,
+            (&description, reason),
+            &state_before,
+            &state_after,
+        )
     }
 
-    /// Called for each message that is sent. Records vote requests, and checks that snapshot chunks
+    /// Called for each sent message. Records vote requests, and checks that snapshot chunks
     /// are not resent too often (I22).
     pub(super) fn check_sent_request(
         &mut self,
@@ -132,7 +149,7 @@ impl<A: App> ClusterRules<A> {
             }
             Body::InstallSnapshot { meta, offset, .. } => {
                 let resend_pause = view.plan().settings.election_timeout_min * 4 / 5;
-                let transfer = process.transfers.entry(message.to).or_default();
+                let transfer = process.snapshot_transfers.entry(message.to).or_default();
                 transfer.record_chunk(now, resend_pause, meta, *offset);
                 return transfer.check(machine);
             }
@@ -141,17 +158,18 @@ impl<A: App> ClusterRules<A> {
         Ok(())
     }
 
-    /// I9: a message acknowledges only entries that are durable and that the leader holds too.
+    /// I9: a message acknowledges only entries that are durable and that the leader holds too. If
+    /// the message is a request, also checks its id (I17).
     pub(super) fn check_acknowledgement(
         &mut self,
         machine: Machine,
         message: &Message,
         view: &dyn View<A>,
     ) -> CheckResult {
-        let node = self.nodes[machine];
+        let node = self.node_ids[machine];
         let disk = self.disks.get_mut(&node).expect("a process has started on this disk");
         if !message.body.is_reply() {
-            disk.note_request(node, message.id)?;
+            disk.check_request_id(node, message.id)?;
         }
         durability::check_message(message, &disk.durable)?;
         let matched = match &message.body {
@@ -159,17 +177,17 @@ impl<A: App> ClusterRules<A> {
             Body::HeartbeatReply { matched, .. } => *matched,
             _ => return Ok(()),
         };
-        let to = view.machine_of(message.to).and_then(|to| view.replica(to));
-        let leader = to
+        let recipient = view.machine_of(message.to).and_then(|to| view.replica(to));
+        let leader = recipient
             .map(|replica| replica.raft())
             .filter(|raft| raft.role_name() == RoleName::Leader && raft.term() == message.term);
         if let Some(leader) = leader
-            && let Some(theirs) = leader.log().term_at(matched)
-            && let Some(ours) = disk.durable.log.term_at(matched)
+            && let Some(leader_term) = leader.log().term_at(matched)
+            && let Some(own_term) = disk.durable.log.term_at(matched)
         {
-            ensure(ours == theirs, Rule::I9, || {
+            ensure(own_term == leader_term, Rule::I9, || {
                 format!(
-                    "{node} acknowledges {matched}@{ours}, and the leader has {matched}@{theirs}"
+                    "{node} acknowledges {matched}@{own_term}, and the leader has {matched}@{leader_term}"
                 )
             })?;
         }
@@ -178,18 +196,22 @@ impl<A: App> ClusterRules<A> {
 }
 
 impl DiskRecord {
-    /// I17: a process never uses the request ids of an earlier process. Otherwise it could accept
-    /// late replies that were meant for the earlier process.
-    fn note_request(&mut self, node: NodeId, id: u64) -> CheckResult {
-        let Some(((first, last), earlier)) = self.request_ids.split_last_mut() else {
+    /// I17: a node never reuses a request id from before a restart. Otherwise the new process could
+    /// accept a late reply that was meant for an earlier process.
+    fn check_request_id(&mut self, node: NodeId, id: u64) -> CheckResult {
+        let Some(((first_id, last_id), earlier_id_ranges)) =
+            self.request_id_ranges.split_last_mut()
+        else {
             return Ok(());
         };
-        *last = id;
-        if *first != u64::MAX {
+        *last_id = id;
+        // Only the first request of each process is checked. `first` holds the placeholder
+        // `u64::MAX` until the process has sent a request.
+        if *first_id != u64::MAX {
             return Ok(());
         }
-        *first = id;
-        let is_used = earlier.iter().any(|(first, last)| (*first..=*last).contains(&id));
+        *first_id = id;
+        let is_used = earlier_id_ranges.iter().any(|(first, last)| (*first..=*last).contains(&id));
         ensure(!is_used, Rule::I17, || {
             format!("{node} uses request id {id} again, which an earlier process had used")
         })

@@ -1,8 +1,8 @@
 //! Checks the rules of one cluster. This module records the state of its machines, and decides
-//! which rules to check after each event. `messages.rs` and `steps.rs` do that for the most
-//! frequent events. Most rules are implemented in the other modules of `invariants`. `rules.rs`
-//! defines the rule numbers (I1, I2 ...). The *plan* lists the settings, requests and faults of a
-//! simulation run.
+//! which rules to check after each event. `messages.rs` and `steps.rs` handle the most frequent
+//! events. Most rules are implemented in the other modules of `invariants`. `rules.rs` defines the
+//! rule numbers (I1, I2 ...). The *plan* lists the settings, requests and faults of a simulation
+//! run.
 
 mod messages;
 mod steps;
@@ -12,16 +12,16 @@ use std::collections::BTreeMap;
 use raft_core::consensus::{Raft, invariants};
 use raft_core::message::Body;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term, Time};
-use raft_core::write::{Recovered, SnapshotWrite, Write};
+use raft_core::write::{RecoveredState, SnapshotWrite, Write};
 
 use self::messages::{Campaign, IgnoredMessage};
-use super::durability::Durable;
+use super::durability::DurableState;
 use super::freshness::Freshness;
-use super::ledger::{Ledger, LogPositions};
+use super::log_history::{LogHistory, LogPositions};
 use super::process::{self, InjectedFaults, RetainedData};
 use super::raft_state::{self, RaftState};
-use super::snapshots::{self, Transfer};
-use super::states::States;
+use super::snapshots::{self, TransferStats};
+use super::state_checker::StateChecker;
 use crate::app::observed::StateDigest;
 use crate::app::{App, OpId};
 use crate::observers::View;
@@ -31,21 +31,22 @@ use crate::plan::{
 };
 use crate::rules::CheckResult;
 
-/// The bounds of rule I19 are checked once in this many steps of a cluster, because that is slow.
+/// Checking rule I19 (queues, logs and files have a bounded size) is slow, so it is done only once
+/// in this many steps of a cluster.
 const STEPS_PER_BOUNDS_CHECK: u64 = 64;
 
-/// A replica has to ignore a message whose term exceeds the highest term in its cluster by more
-/// than this, because no cluster ever goes through so many elections.
+/// How far the term of a message may exceed the highest term in the cluster. A replica has to
+/// ignore a message beyond this limit, because no cluster ever goes through so many elections.
 pub const TERM_JUMP_MAX: u64 = 1 << 32;
 
 /// The rules for one cluster, and the state that they need.
 pub struct ClusterRules<A: App> {
     pub(super) freshness: Freshness,
-    ledger: Ledger,
-    states: States<A>,
+    log_history: LogHistory,
+    state_checker: StateChecker<A>,
     disks: BTreeMap<NodeId, DiskRecord>,
     /// The id of the node that last started on each machine.
-    nodes: PerMachine<NodeId>,
+    node_ids: PerMachine<NodeId>,
     processes: PerMachine<Option<ProcessRecord>>,
     /// Machines whose disks the plan has damaged.
     damaged_disks: MachineSet,
@@ -54,12 +55,12 @@ pub struct ClusterRules<A: App> {
     /// The highest term that any node has reached.
     highest_term: Term,
     /// The id of the cluster; `None` until the nodes have formed it.
-    id: Option<ClusterId>,
+    cluster_id: Option<ClusterId>,
     /// Whether the plan has destroyed the data of the whole cluster, and the nodes have formed a
     /// new cluster. Nothing is checked after that.
     was_destroyed: bool,
     /// How many steps the replicas of the cluster have taken.
-    steps: u64,
+    step_count: u64,
 }
 
 /// The recorded state of a disk. Records are keyed by the node id stored on the disk, because a
@@ -69,43 +70,48 @@ struct DiskRecord {
     /// The log after all writes that were handed to the disk, synced or not.
     issued_log: LogPositions,
     /// The data that the disk has synced.
-    durable: Durable,
-    /// The data that the disk has to keep.
-    retained: RetainedData,
-    /// One element for each snapshot chunk that was handed to the disk but is not synced: the
-    /// position of its snapshot.
+    durable: DurableState,
+    /// The snapshots and the part of the log that the disk has to keep. The limits on the size of
+    /// its files are computed from them.
+    retained_data: RetainedData,
+    /// The snapshot chunks that were handed to the disk but are not synced. Each chunk is
+    /// represented by the position of its snapshot.
     unsynced_chunks: Vec<LogPosition>,
-    /// For each process that has run on the disk: the first and the last id of its requests. The
+    /// For each process that has used the disk: the ids of its first and its last Raft request. The
     /// first id is `u64::MAX` until the process has sent a request.
-    request_ids: Vec<(u64, u64)>,
+    request_id_ranges: Vec<(u64, u64)>,
 }
 
 /// The recorded state of a running process.
 #[derive(Debug)]
 struct ProcessRecord {
-    raft: RaftState,
-    core_state: invariants::CoreState,
+    /// The replica's state after the previous step. The simulator's rules compare the state after
+    /// the next step with this copy.
+    last_step_state: RaftState,
+    /// A similar copy for the Raft core's own assertions (`invariants::assert_valid_step`).
+    assertion_baseline: invariants::CoreState,
     /// The message that the replica is processing, if the replica has to ignore it.
     ignored_message: Option<IgnoredMessage>,
-    /// The requests for votes or pre-votes in this process's last election attempt.
+    /// The vote or pre-vote requests that this process sent in its last election attempt.
     campaign: Campaign,
-    /// The last snapshot that this process has sent to each follower.
-    transfers: BTreeMap<NodeId, Transfer>,
+    /// For each follower: statistics about the last snapshot that this process sent to it.
+    snapshot_transfers: BTreeMap<NodeId, TransferStats>,
     /// The last term in which this process was the leader.
     last_term_led: Term,
-    /// When this process last received a reply to a heartbeat.
+    /// The time at which this process last received a reply to a heartbeat. Duplicate and outdated
+    /// replies do not count.
     last_heartbeat_reply_at: Time,
-    /// The value of `last_heartbeat_reply_at` at the previous `Stepped` event.
+    /// The value of `last_heartbeat_reply_at` at the previous `StepEnded` event.
     heartbeat_reply_at_last_step: Time,
     /// For each node: the term and round of the newest heartbeat that it has answered.
     answered_rounds: BTreeMap<NodeId, (Term, u64)>,
     /// The term and id of the newest message received from a leader.
-    newest_from_leader: (Term, u64),
-    /// When the replica had last heard from its leader (`raft.contact()`) before the current
-    /// message. The outer `Option` is `Some` only while the replica processes an out-of-order
-    /// message from the leader.
-    contact_before_late_message: Option<Option<Time>>,
-    /// Since when a snapshot has been due without having begun.
+    newest_leader_message: (Term, u64),
+    /// A copy of `Raft::last_contact`, the time at which the replica last heard from its leader.
+    /// The checker takes the copy before the replica processes a late (out-of-order) message from
+    /// the leader, and compares it with the value afterwards. `None` at all other times.
+    last_contact_before_late_message: Option<Option<Time>>,
+    /// The time at which a snapshot became due. Cleared when the process begins to write it.
     snapshot_due_since: Option<Time>,
     is_writing_snapshot: bool,
 }
@@ -122,17 +128,17 @@ impl<A: App> Default for ClusterRules<A> {
     fn default() -> ClusterRules<A> {
         ClusterRules {
             freshness: Freshness::default(),
-            ledger: Ledger::default(),
-            states: States::default(),
+            log_history: LogHistory::default(),
+            state_checker: StateChecker::default(),
             disks: BTreeMap::new(),
-            nodes: (0..MACHINES_MAX).map(|_| NodeId(0)).collect(),
+            node_ids: (0..MACHINES_MAX).map(|_| NodeId(0)).collect(),
             processes: PerMachine::default(),
             damaged_disks: MachineSet::default(),
             failing_disks: MachineSet::default(),
             highest_term: Term(0),
-            id: None,
+            cluster_id: None,
             was_destroyed: false,
-            steps: 0,
+            step_count: 0,
         }
     }
 }
@@ -152,7 +158,7 @@ impl<A: App> ClusterRules<A> {
         let replica = view.replica(machine);
         match (event, replica) {
             (MachineEvent::Started { node, recovered }, _) => {
-                if std::mem::replace(&mut self.nodes[machine], *node) != *node {
+                if std::mem::replace(&mut self.node_ids[machine], *node) != *node {
                     // A different node id means a different disk, so earlier damage does not apply.
                     self.damaged_disks.remove(machine);
                 }
@@ -171,7 +177,8 @@ impl<A: App> ClusterRules<A> {
             (MachineEvent::Exited(exit), _) => {
                 let has_wrong_file = view.disk(machine).wrong_file().is_some();
                 let result = self.check_exit(machine, exit, has_wrong_file);
-                // `Locked` ends a second process on the same directory; the first keeps running.
+                // `Locked` means that a second process found the data directory locked and exited.
+                // The first process, which holds the lock, keeps running.
                 if !matches!(exit, Exit::Locked) {
                     self.on_process_ended(machine);
                 }
@@ -187,8 +194,8 @@ impl<A: App> ClusterRules<A> {
                 if let Some(process) = &mut self.processes[machine]
                     && let Body::HeartbeatReply { round, .. } = message.body
                 {
-                    // A delayed or duplicate reply does not show that the follower is still
-                    // reachable.
+                    // Only a reply to a newer heartbeat counts. A delayed or duplicate reply does
+                    // not show that the follower is still reachable.
                     let newest = process.answered_rounds.entry(message.from).or_default();
                     if *newest < (message.term, round) {
                         *newest = (message.term, round);
@@ -197,19 +204,19 @@ impl<A: App> ClusterRules<A> {
                 }
                 self.before_message(machine, message, replica.raft(), replica.pending_counts())
             }
-            (MachineEvent::Received, Some(replica)) => {
+            (MachineEvent::MessageProcessed, Some(replica)) => {
                 self.after_message(machine, replica.raft(), replica.pending_counts())
             }
-            (MachineEvent::Stepped, Some(replica)) => {
-                self.check_proposals(
+            (MachineEvent::StepEnded, Some(replica)) => {
+                self.check_no_stuck_proposals(
                     machine,
                     replica.raft(),
                     replica.applied(),
                     replica.pending_counts().0,
                 )?;
                 self.after_step(now, machine, replica.raft(), view)?;
-                self.steps += 1;
-                if !self.steps.is_multiple_of(STEPS_PER_BOUNDS_CHECK) {
+                self.step_count += 1;
+                if !self.step_count.is_multiple_of(STEPS_PER_BOUNDS_CHECK) {
                     return Ok(());
                 }
                 self.check_bounds(now, machine, replica.raft(), view)
@@ -218,7 +225,7 @@ impl<A: App> ClusterRules<A> {
                 self.on_write_issued(machine, write, replica.raft())
             }
             (MachineEvent::Persisted(writes), _) => {
-                let disk = self.disks.entry(self.nodes[machine]).or_default();
+                let disk = self.disks.entry(self.node_ids[machine]).or_default();
                 writes.iter().for_each(|write| disk.record_persisted(write));
                 Ok(())
             }
@@ -227,27 +234,27 @@ impl<A: App> ClusterRules<A> {
                 self.check_acknowledgement(machine, message, view)
             }
             (MachineEvent::Applied { at, command, replies_digest, state_digest }, _) => {
-                self.ledger.check_committed(*at)?;
-                self.states.on_applied(machine, *at, command, *replies_digest, *state_digest)
+                self.log_history.check_committed(*at)?;
+                self.state_checker.on_applied(machine, *at, command, *replies_digest, *state_digest)
             }
             (MachineEvent::SnapshotBegun(position), Some(replica)) => {
-                self.note_snapshot(machine, SnapshotWriting::Begun);
-                let digest = StateDigest::at::<A>(position.index, replica.state().inner());
-                self.states.check_digest(position.index, digest)
+                self.record_snapshot_writing(machine, SnapshotWriting::Begun);
+                let digest = StateDigest::at_index::<A>(position.index, replica.state().inner());
+                self.state_checker.check_digest(position.index, digest)
             }
-            (MachineEvent::SnapshotWritten { meta, whole_digest }, _) => {
-                self.note_snapshot(machine, SnapshotWriting::Ended);
-                let disk = self.disks.entry(self.nodes[machine]).or_default();
-                disk.retained.add_snapshot_file(meta.body_bytes);
-                self.states.on_snapshot_written(machine, meta.position, *whole_digest)
+            (MachineEvent::SnapshotWritten { meta, whole_state_digest }, _) => {
+                self.record_snapshot_writing(machine, SnapshotWriting::Ended);
+                let disk = self.disks.entry(self.node_ids[machine]).or_default();
+                disk.retained_data.record_snapshot_size(meta.body_bytes);
+                self.state_checker.on_snapshot_written(machine, meta.position, *whole_state_digest)
             }
             (MachineEvent::SnapshotFailed(_), _) => {
-                self.note_snapshot(machine, SnapshotWriting::Ended);
+                self.record_snapshot_writing(machine, SnapshotWriting::Ended);
                 Ok(())
             }
             (MachineEvent::Restored { meta, state_digest }, _) => {
-                self.ledger.check_committed(meta.position)?;
-                self.states.on_restored(machine, meta.position, *state_digest)
+                self.log_history.check_committed(meta.position)?;
+                self.state_checker.on_restored(machine, meta.position, *state_digest)
             }
             _ => Ok(()),
         }
@@ -255,9 +262,9 @@ impl<A: App> ClusterRules<A> {
 
     fn on_process_ended(&mut self, machine: Machine) {
         self.processes[machine] = None;
-        let node = self.nodes[machine];
+        let node = self.node_ids[machine];
         for process in self.processes.iter_mut().flatten() {
-            if let Some(transfer) = process.transfers.get_mut(&node) {
+            if let Some(transfer) = process.snapshot_transfers.get_mut(&node) {
                 transfer.on_receiver_exit();
             }
         }
@@ -268,13 +275,13 @@ impl<A: App> ClusterRules<A> {
         if self.was_destroyed {
             return Ok(());
         }
-        self.freshness.check_answer(op, index, self.ledger.committed())
+        self.freshness.check_answer(op, index, self.log_history.commit_index())
     }
 
-    /// Remembers which disks the plan damages, and which it makes fail. `on` is the machine that
-    /// the fault hit.
-    pub(super) fn note_disk_fault(&mut self, fault: &Fault, on: Option<Machine>) {
-        match (fault, on) {
+    /// Records that a fault has damaged a disk or made it fail. If the process on that machine
+    /// later exits with a storage error, `check_exit` can then accept the exit as expected.
+    pub(super) fn record_disk_fault(&mut self, fault: &Fault, hit_machine: Option<Machine>) {
+        match (fault, hit_machine) {
             (Fault::Swap { one, other, .. }, _) => {
                 self.damaged_disks.insert(*one);
                 self.damaged_disks.insert(*other);
@@ -302,45 +309,45 @@ impl<A: App> ClusterRules<A> {
         &mut self,
         machine: Machine,
         node: NodeId,
-        recovered: &Recovered,
+        recovered: &RecoveredState,
         raft: &Raft,
     ) -> CheckResult {
         let disk = self.disks.entry(node).or_default();
         disk.durable.check_recovered(node, recovered, &disk.issued_log)?;
         let mut positions = LogPositions::new(recovered.log_start);
         for entry in &recovered.entries {
-            self.ledger.append(node, &positions, entry)?;
+            self.log_history.record_append(node, &positions, entry)?;
             positions.push(entry.position);
         }
         disk.issued_log = positions.clone();
         disk.unsynced_chunks.clear();
-        disk.request_ids.push((u64::MAX, 0));
-        disk.durable = Durable::from_recovered(recovered, positions);
-        self.states.on_started(machine);
+        disk.request_id_ranges.push((u64::MAX, 0));
+        disk.durable = DurableState::from_recovered(recovered, positions);
+        self.state_checker.on_started(machine);
         self.highest_term = self.highest_term.max(raft.term());
-        raft_state::check(&RaftState::of(raft))?;
+        raft_state::check_index_order(&RaftState::of(raft))?;
         self.processes[machine] = Some(ProcessRecord {
-            raft: RaftState::of(raft),
-            core_state: invariants::CoreState::of(raft),
+            last_step_state: RaftState::of(raft),
+            assertion_baseline: invariants::CoreState::of(raft),
             ignored_message: None,
             campaign: Campaign::default(),
-            transfers: BTreeMap::new(),
+            snapshot_transfers: BTreeMap::new(),
             last_term_led: Term(0),
             last_heartbeat_reply_at: Time(0),
             heartbeat_reply_at_last_step: Time(0),
             answered_rounds: BTreeMap::new(),
-            newest_from_leader: (Term(0), 0),
-            contact_before_late_message: None,
+            newest_leader_message: (Term(0), 0),
+            last_contact_before_late_message: None,
             snapshot_due_since: None,
             is_writing_snapshot: false,
         });
         Ok(())
     }
 
-    /// I21: all nodes form and join one cluster.
+    /// I21: checks that all nodes form or join the same cluster.
     fn on_cluster_formed(&mut self, cluster: ClusterId, view: &dyn View<A>) -> CheckResult {
-        let result = process::check_formation(self.id, cluster);
-        self.id = self.id.or(Some(cluster));
+        let result = process::check_formation(self.cluster_id, cluster);
+        self.cluster_id = self.cluster_id.or(Some(cluster));
         if result.is_err() && !view.plan().recoverable {
             self.was_destroyed = true;
             return Ok(());
@@ -350,14 +357,14 @@ impl<A: App> ClusterRules<A> {
 
     fn check_exit(&self, machine: Machine, exit: &Exit, has_wrong_file: bool) -> CheckResult {
         let injected = InjectedFaults {
-            damaged: self.damaged_disks.contains(machine),
+            is_disk_damaged: self.damaged_disks.contains(machine),
             disk_has_failed: self.failing_disks.contains(machine),
-            wrong_file: has_wrong_file,
+            has_wrong_file,
         };
         process::check_exit(machine, exit, injected)
     }
 
-    fn note_snapshot(&mut self, machine: Machine, writing: SnapshotWriting) {
+    fn record_snapshot_writing(&mut self, machine: Machine, writing: SnapshotWriting) {
         if let Some(process) = &mut self.processes[machine] {
             process.is_writing_snapshot = writing == SnapshotWriting::Begun;
             process.snapshot_due_since = None;
@@ -367,11 +374,11 @@ impl<A: App> ClusterRules<A> {
 
 impl DiskRecord {
     fn record_persisted(&mut self, write: &Write) {
-        self.durable.persist(write);
+        self.durable.record_synced_write(write);
         self.unsynced_chunks.drain(..snapshots::chunk_positions(write).count());
         for operation in &write.snapshots {
             if let SnapshotWrite::RecordInLog(meta) = operation {
-                self.retained.add_snapshot(meta.position.index);
+                self.retained_data.add_durable_snapshot(meta.position.index);
             }
         }
     }
@@ -393,10 +400,10 @@ mod tests {
         assert!(rules.check_exit(one, &exit, false).is_err());
         let fault = Fault::FullDisk {
             target: Target::Leader,
-            room_for: None,
+            exempt_file_kind: None,
             lasts: Duration::from_secs(1),
         };
-        rules.note_disk_fault(&fault, Some(one));
+        rules.record_disk_fault(&fault, Some(one));
         assert!(rules.check_exit(one, &exit, false).is_ok());
         assert!(rules.check_exit(other, &exit, false).is_err());
     }

@@ -1,4 +1,5 @@
 //! The rules that are checked after a step of a replica, and for the write that the step produces.
+//! Names such as I23 are invariants from `docs/simulation.md`.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use raft_core::write::{SnapshotWrite, Write};
 use super::{ClusterRules, DiskRecord};
 use crate::app::App;
 use crate::checkers::invariants::durability;
-use crate::checkers::invariants::ledger::LogPositions;
+use crate::checkers::invariants::log_history::LogPositions;
 use crate::checkers::invariants::process;
 use crate::checkers::invariants::raft_state::{self, RaftState};
 use crate::checkers::invariants::snapshots;
@@ -27,27 +28,27 @@ const UNSYNCED_CHUNKS_MAX: u64 = 2;
 const FILES_MAX: usize = 2_048;
 
 /// A snapshot that is due has to begin within this time. The limit allows for the ten seconds that
-/// the core waits after a failed snapshot.
+/// the replica waits after a failed snapshot.
 const SNAPSHOT_DELAY_MAX: Duration = Duration::from_secs(15);
 
 impl<A: App> ClusterRules<A> {
     /// I23: once a former leader has applied an entry of a later term, it must have answered all
-    /// its proposals, because the remaining ones can never be committed.
-    pub(super) fn check_proposals(
+    /// its proposals. Any proposal that has not been applied by then can never be committed.
+    pub(super) fn check_no_stuck_proposals(
         &self,
         machine: Machine,
         raft: &Raft,
-        applied: Index,
-        proposals: usize,
+        applied_index: Index,
+        open_proposal_count: usize,
     ) -> CheckResult {
         let Some(process) = &self.processes[machine] else { return Ok(()) };
-        let has_stuck_proposals = 0 < proposals
+        let has_stuck_proposals = 0 < open_proposal_count
             && raft.role_name() != RoleName::Leader
-            && raft.log().term_at(applied).is_some_and(|term| process.last_term_led < term);
+            && raft.log().term_at(applied_index).is_some_and(|term| process.last_term_led < term);
         ensure(!has_stuck_proposals, Rule::I23, || {
             format!(
-                "{machine} still has {proposals} unanswered proposals of term {} after applying \
-                 entry {applied}",
+                "{machine} still has {open_proposal_count} unanswered proposals of term {} after applying \
+                 entry {applied_index}",
                 process.last_term_led
             )
         })
@@ -61,71 +62,88 @@ impl<A: App> ClusterRules<A> {
         raft: &Raft,
         view: &dyn View<A>,
     ) -> CheckResult {
-        let node = self.nodes[machine];
+        let node = self.node_ids[machine];
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         let disk = self.disks.get_mut(&node).expect("a process has started on this disk");
-        disk.note_installed_snapshot(raft);
-        // After its process was paused, a leader might compact its log before it reads the replies
-        // that queued up. So a reply counts as contact with a follower only if it had arrived by
-        // the time of the previous step.
+        disk.record_installed_snapshot(raft);
+        // The compaction check below needs the time at which the leader last heard from a follower.
+        // A reply that has arrived since the previous step does not count, because the leader may
+        // not have read it yet. For example, a leader whose process was paused can compact its log
+        // first, and only then read the replies that have queued up.
         let last_reply_at = process.heartbeat_reply_at_last_step;
         process.heartbeat_reply_at_last_step = process.last_heartbeat_reply_at;
-        let now = RaftState::of(raft);
-        if now == process.raft {
+        let state = RaftState::of(raft);
+        if state == process.last_step_state {
             return Ok(());
         }
-        let before = std::mem::replace(&mut process.raft, now);
-        raft_state::check(&now)?;
-        self.highest_term = self.highest_term.max(now.hard_state.term);
-        raft_state::check_change(node, &before, &now)?;
-        // The core's own rules. They panic with a description; the panic is reported as I20.
-        invariants::check(raft);
-        invariants::check_change(&process.core_state, raft);
-        process.core_state.update(raft);
+        let previous_state = std::mem::replace(&mut process.last_step_state, state);
+        raft_state::check_index_order(&state)?;
+        self.highest_term = self.highest_term.max(state.hard_state.term);
+        raft_state::check_nothing_went_back(node, &previous_state, &state)?;
+        // Run the Raft core's own checks. They panic on a violation, which is reported as I20.
+        invariants::assert_invariants(raft);
+        invariants::assert_valid_step(&process.assertion_baseline, raft);
+        process.assertion_baseline.update(raft);
 
         let log = raft.log();
-        if now.role == RoleName::Leader {
-            if process.last_term_led < now.hard_state.term {
-                // A leader does not continue the snapshots that it sent in an earlier term.
-                process.transfers.clear();
+        if state.role == RoleName::Leader {
+            if process.last_term_led < state.hard_state.term {
+                // A leader does not resume the snapshot transfers that it began in an earlier term.
+                process.snapshot_transfers.clear();
             }
-            process.last_term_led = now.hard_state.term;
-            // Check that compaction keeps the entries that followers need, with two exceptions. A
-            // node may have removed such entries before it was elected. And a leader that hears
-            // from nobody does not know what its followers need.
-            let has_contact =
+            process.last_term_led = state.hard_state.term;
+            // A leader that compacts its log must keep the entries that its followers need. The
+            // check is skipped in two cases:
+            // - The node was elected in this step, so it may have compacted before it was leader.
+            // - No follower has replied recently, so the leader does not know what they need.
+            let has_follower_contact =
                 || time < last_reply_at + view.plan().settings.election_timeout_min / 4;
-            if before.role == RoleName::Leader && before.start < now.start && has_contact() {
+            if previous_state.role == RoleName::Leader
+                && previous_state.log_start < state.log_start
+                && has_follower_contact()
+            {
                 let settings = view.plan().settings_of(machine);
                 snapshots::check_needed_entries_kept(
                     machine,
                     raft,
-                    before.start,
-                    &process.transfers,
+                    previous_state.log_start,
+                    &process.snapshot_transfers,
                     &settings,
                 )?;
             }
-            self.ledger.check_leader(node, &before, &now, |index| log.term_at(index))?;
-            if before.role != RoleName::Leader || before.hard_state.term != now.hard_state.term {
-                durability::check_leader(node, &now, &disk.durable)?;
+            self.log_history
+                .check_leader(node, &previous_state, &state, |index| log.term_at(index))?;
+            if previous_state.role != RoleName::Leader
+                || previous_state.hard_state.term != state.hard_state.term
+            {
+                durability::check_leader(node, &state, &disk.durable)?;
             }
         }
-        durability::check_durable_index(node, &now, &disk.durable)?;
-        if before.committed < now.committed {
-            let ClusterRules { ledger, disks, damaged_disks, .. } = self;
-            // A damaged disk counts as holding every entry, because an injected fault caused the
-            // loss.
-            let holds = |member: NodeId, at| {
+        durability::check_durable_index(node, &state, &disk.durable)?;
+        if previous_state.committed < state.committed {
+            let ClusterRules { log_history, disks, damaged_disks, .. } = self;
+            // A damaged disk counts as holding every entry. If it lacks one, the cause is an
+            // injected fault and not a bug.
+            let has_durable_entry = |member: NodeId, at| {
                 view.machine_of(member).is_none_or(|machine| damaged_disks.contains(machine))
                     || disks.get(&member).is_some_and(|disk| disk.durable.log.holds_or_covers(at))
             };
-            let (from, term_at) = (before.committed, |index| log.term_at(index));
-            // A leader that has committed a membership may append the next one in the same step.
-            let is_new_membership = before.last.index < log.membership_position().index;
-            let previous =
+            let (previous_commit_index, term_at) =
+                (previous_state.committed, |index| log.term_at(index));
+            // A leader that has committed a membership may append the next one in the same step. In
+            // that case, the quorum for the commit may have come from the previous membership.
+            let is_new_membership = previous_state.last.index < log.membership_position().index;
+            let previous_membership =
                 Some(log.previous_membership()).filter(|it| is_new_membership && !it.is_empty());
-            let memberships = [log.membership(), previous.unwrap_or(log.membership())];
-            ledger.commit(node, from, &now, &memberships, term_at, holds)?;
+            let memberships = [log.membership(), previous_membership.unwrap_or(log.membership())];
+            log_history.record_commit(
+                node,
+                previous_commit_index,
+                &state,
+                &memberships,
+                term_at,
+                has_durable_entry,
+            )?;
         }
         Ok(())
     }
@@ -139,49 +157,62 @@ impl<A: App> ClusterRules<A> {
         raft: &Raft,
         view: &dyn View<A>,
     ) -> CheckResult {
-        let check = |quantity, value, limit| process::check_bound(machine, quantity, value, limit);
+        let check_bound =
+            |quantity, value, limit| process::check_bound(machine, quantity, value, limit);
         let settings = &view.plan().settings_of(machine);
-        // Allow a full inbox of messages, plus the same number of requests and of writes.
+        // Allow a full inbox of messages, plus as many requests and as many writes.
         let inputs_max = 3 * InboxLimits::default().messages_max;
-        check("waiting inputs", view.waiting_inputs(machine) as u64, inputs_max as u64)?;
-        let (files, bytes) = view.disk(machine).used();
-        check("files", files as u64, FILES_MAX as u64)?;
-        let DiskRecord { retained, issued_log, .. } =
-            &*self.disks.entry(self.nodes[machine]).or_default();
-        // If snapshots were damaged, the node keeps the log from an older snapshot, or all of it.
+        check_bound("waiting inputs", view.waiting_input_count(machine) as u64, inputs_max as u64)?;
+        let (files, bytes) = view.disk(machine).file_count_and_bytes();
+        check_bound("files", files as u64, FILES_MAX as u64)?;
+        let DiskRecord { retained_data, issued_log, .. } =
+            &*self.disks.entry(self.node_ids[machine]).or_default();
+        // The size limits do not apply to a damaged disk. If its newest snapshot is unreadable, the
+        // node keeps all entries since an older snapshot, or even its whole log.
         if !self.damaged_disks.contains(machine) {
-            check("bytes in files", bytes, retained.disk_bytes_max(settings))?;
-            if let Some(storage) = view.storage(machine) {
-                let limit = retained.segment_bytes_max(settings);
-                check("bytes in log segments", storage.wal_bytes, limit)?;
+            check_bound("bytes in files", bytes, retained_data.disk_bytes_max(settings))?;
+            if let Some(storage) = view.storage_stats(machine) {
+                let limit = retained_data.segment_bytes_max(settings);
+                check_bound("bytes in log segments", storage.wal_bytes, limit)?;
             }
         }
         let log = raft.log();
-        // The entries that were just appended are not handed to the disk yet.
-        let end = log.last().index.min(issued_log.last().index);
-        let bytes_in_memory = log.size_between(log.start().index.min(end), end);
-        check("bytes of log in memory", bytes_in_memory, retained.log_bytes_max(settings))?;
+        // The limit is computed from the writes that were handed to the disk. So leave out the
+        // entries that were just appended and are not in a write yet.
+        let last_issued_index = log.last().index.min(issued_log.last().index);
+        let bytes_in_memory =
+            log.size_between(log.start().index.min(last_issued_index), last_issued_index);
+        check_bound(
+            "bytes of log in memory",
+            bytes_in_memory,
+            retained_data.memory_log_bytes_max(settings),
+        )?;
         if let Some(process) = &mut self.processes[machine] {
             // A node that was removed from the cluster need not take snapshots.
-            let is_due = !process.is_writing_snapshot
+            let is_snapshot_due = !process.is_writing_snapshot
                 && raft.snapshot_due().is_some()
-                && !raft.status().removed;
+                && !raft.status().is_removed;
             process.snapshot_due_since =
-                if is_due { process.snapshot_due_since.or(Some(now)) } else { None };
-            let is_late =
+                if is_snapshot_due { process.snapshot_due_since.or(Some(now)) } else { None };
+            let is_snapshot_overdue =
                 process.snapshot_due_since.is_some_and(|since| since + SNAPSHOT_DELAY_MAX < now);
-            ensure(!is_late, Rule::I19, || format!("{machine} has not begun an overdue snapshot"))?;
+            ensure(!is_snapshot_overdue, Rule::I19, || {
+                format!("{machine} has not begun an overdue snapshot")
+            })?;
         }
         if raft.role_name() == RoleName::Leader {
-            // One append may exceed `inflight_bytes_max`, and one entry may exceed
-            // `append_bytes_max`. That entry may come from an earlier leader with a different
-            // `entry_bytes_max`.
-            let Plan { settings: common, other_limits, .. } = view.plan();
-            let other = other_limits.as_ref().map_or(0, |limits| limits.entry_bytes_max);
-            let window = settings.inflight_bytes_max + settings.append_bytes_max;
-            let limit = window + 2 * (common.entry_bytes_max.max(other) + 1024);
+            // A leader may exceed `inflight_bytes_max` by one append, and an append may exceed
+            // `append_bytes_max` by one entry. So the bound depends on the largest possible entry.
+            // Every second machine uses `alternate_limits`, and any machine may have created the entry
+            // as an earlier leader. So take the larger of the two values of `entry_bytes_max`.
+            let Plan { settings: common_settings, alternate_limits, .. } = view.plan();
+            let alternate_entry_bytes_max =
+                alternate_limits.as_ref().map_or(0, |limits| limits.entry_bytes_max);
+            let window_bytes = settings.inflight_bytes_max + settings.append_bytes_max;
+            let limit = window_bytes
+                + 2 * (common_settings.entry_bytes_max.max(alternate_entry_bytes_max) + 1024);
             for peer in raft.status().peers {
-                check("bytes in flight to a follower", peer.inflight_bytes, limit)?;
+                check_bound("bytes in flight to a follower", peer.inflight_bytes, limit)?;
             }
         }
         Ok(())
@@ -195,7 +226,7 @@ impl<A: App> ClusterRules<A> {
         write: &Write,
         raft: &Raft,
     ) -> CheckResult {
-        let node = self.nodes[machine];
+        let node = self.node_ids[machine];
         let disk = self.disks.entry(node).or_default();
         if let Some(from) = write.truncate_from {
             let is_leader = raft.role_name() == RoleName::Leader;
@@ -204,23 +235,24 @@ impl<A: App> ClusterRules<A> {
             })?;
             disk.issued_log.truncate(from);
         }
-        disk.retained.add_write(write);
+        disk.retained_data.add_write(write);
         disk.unsynced_chunks.extend(snapshots::chunk_positions(write));
-        if let Some(newest) = disk.unsynced_chunks.last() {
-            let chunks = disk.unsynced_chunks.iter().filter(|it| *it == newest).count() as u64;
+        if let Some(newest_snapshot) = disk.unsynced_chunks.last() {
+            let chunk_count =
+                disk.unsynced_chunks.iter().filter(|it| *it == newest_snapshot).count() as u64;
             let limit = UNSYNCED_CHUNKS_MAX;
-            process::check_bound(machine, "unsynced snapshot chunks", chunks, limit)?;
+            process::check_bound(machine, "unsynced snapshot chunks", chunk_count, limit)?;
         }
         for entry in &write.entries {
-            self.ledger.append(node, &disk.issued_log, entry)?;
+            self.log_history.record_append(node, &disk.issued_log, entry)?;
             disk.issued_log.push(entry.position);
         }
         for operation in &write.snapshots {
             if let SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta) = operation {
-                self.ledger.check_committed(meta.position)?;
+                self.log_history.check_committed(meta.position)?;
             }
             if let SnapshotWrite::Install(meta) = operation {
-                disk.retained.add_snapshot_file(meta.body_bytes);
+                disk.retained_data.record_snapshot_size(meta.body_bytes);
             }
         }
         Ok(())
@@ -228,15 +260,15 @@ impl<A: App> ClusterRules<A> {
 }
 
 impl DiskRecord {
-    /// Updates this record once the replica has installed a snapshot from the leader, which may
-    /// have replaced its log.
-    fn note_installed_snapshot(&mut self, raft: &Raft) {
+    /// Updates this record once the replica has installed a snapshot from the leader. That snapshot
+    /// may have replaced the replica's log.
+    fn record_installed_snapshot(&mut self, raft: &Raft) {
         let log = raft.log();
-        if let Some(at) = self.durable.installing
+        if let Some(at) = self.durable.installing_snapshot
             && log.snapshot().position == at
         {
-            self.durable.installing = None;
-            self.retained.add_snapshot(at.index);
+            self.durable.installing_snapshot = None;
+            self.retained_data.add_durable_snapshot(at.index);
             if log.start() == at && !self.issued_log.holds(at) {
                 self.issued_log = LogPositions::new(at);
                 self.durable.log = LogPositions::new(at);

@@ -1,11 +1,11 @@
 //! Runs several clusters that share a shard map, and spare clusters that can be added to the map.
-//! The map assigns each slot (a group of keys with the same hash) to one cluster. Together they are
-//! called an array, as in CARP (Cache Array Routing Protocol).
+//! The map assigns each slot (a group of keys with the same hash) to one cluster. A set of such
+//! clusters is called an array, as in CARP (Cache Array Routing Protocol).
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use carp::{Change, Member, MemberId, ShardMap, SlotBits};
+use carp::{Change, ClusterName, Member, ShardMap, SlotBits};
 use futures_util::future::join_all;
 use kv_client::{Client, MapChange, Precondition, Settings};
 use tokio::runtime::Runtime;
@@ -21,7 +21,7 @@ use super::{TIMEOUT, poll, wait_until};
 pub const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Running clusters, and a client for them.
-pub struct Array {
+pub struct ShardedClusters {
     /// The runtime of the client library. It is dropped first, which ends all tasks of the test.
     pub runtime: Runtime,
     pub client: Client,
@@ -29,58 +29,59 @@ pub struct Array {
 }
 
 /// The number and size of the clusters to start.
-pub struct Shape {
+pub struct ShardingLayout {
     /// The number of clusters in the first shard map. With 0, there is no map.
-    pub members: usize,
-    /// The number of spare clusters, which start without a map. They also start without
-    /// `--cluster-name`, except for the cluster at index 0.
-    pub spares: usize,
+    pub member_count: usize,
+    /// The number of spare clusters, which start without a map and without `--cluster-name`.
+    /// Exception: if `member_count` is 0, the first spare does get a name.
+    pub spare_count: usize,
     pub nodes_per_cluster: usize,
     /// The map has `2^slot_bits` slots. Slots move in groups of up to 256.
     pub slot_bits: u8,
 }
 
-impl Array {
-    pub fn start(shape: Shape) -> Array {
-        Array::start_with(shape, |_| {})
+impl ShardedClusters {
+    pub fn start(layout: ShardingLayout) -> ShardedClusters {
+        ShardedClusters::start_with(layout, |_| {})
     }
 
     /// Starts the clusters, and waits until every node of each cluster in the map has that map.
     /// `adjust` is called for each node before it starts.
-    pub fn start_with(shape: Shape, adjust: impl Fn(&mut Setup)) -> Array {
-        let prepare = |_| Cluster::prepare(shape.nodes_per_cluster, &[]);
-        let clusters: Vec<Cluster> = (0..shape.members + shape.spares).map(prepare).collect();
+    pub fn start_with(layout: ShardingLayout, adjust: impl Fn(&mut Setup)) -> ShardedClusters {
+        let prepare = |_| Cluster::prepare(layout.nodes_per_cluster, &[]);
+        let clusters: Vec<Cluster> =
+            (0..layout.member_count + layout.spare_count).map(prepare).collect();
         let client = new_client(&clusters[0].ports());
-        let mut array = Array { runtime: Runtime::new().unwrap(), client, clusters };
-        let map_file = array.path("carp.json");
-        if 0 < shape.members {
-            let members = (0..shape.members).map(|i| array.member(i)).collect();
-            let slots = SlotBits::new(shape.slot_bits).expect("a valid number of slots");
+        let mut sharded = ShardedClusters { runtime: Runtime::new().unwrap(), client, clusters };
+        let map_file = sharded.path("carp.json");
+        if 0 < layout.member_count {
+            let members = (0..layout.member_count).map(|i| sharded.member(i)).collect();
+            let slots = SlotBits::new(layout.slot_bits).expect("a valid number of slots");
             let map = ShardMap::with_members("kv", slots, 0, members).unwrap();
             std::fs::write(&map_file, map.to_json()).unwrap();
         }
-        for (i, cluster) in array.clusters.iter_mut().enumerate() {
-            for node in 0..shape.nodes_per_cluster {
-                let setup = cluster.setup(node);
-                if i < shape.members || i == 0 {
+        for (i, cluster) in sharded.clusters.iter_mut().enumerate() {
+            for node in 0..layout.nodes_per_cluster {
+                let setup = cluster.node_setup_mut(node);
+                if i < layout.member_count || i == 0 {
                     setup.flags.extend(["--cluster-name", NAMES[i]].map(str::to_owned));
                 }
-                if i < shape.members {
+                if i < layout.member_count {
                     setup.flags.extend(["--carp".to_owned(), map_file.display().to_string()]);
                 }
                 adjust(setup);
             }
             cluster.start_all();
         }
-        for cluster in &mut array.clusters {
+        for cluster in &mut sharded.clusters {
             cluster.wait_leader();
         }
-        for port in array.clusters[..shape.members].iter().flat_map(Cluster::ports) {
+        for port in sharded.clusters[..layout.member_count].iter().flat_map(Cluster::ports) {
             wait_until("every node has the shard map", || {
                 send_once(port, &Request::get("/carp")).is_ok_and(|it| it.status == 200)
             });
         }
-        array
+        sharded
     }
 
     /// A path for a file of the test.
@@ -97,7 +98,7 @@ impl Array {
     pub fn member(&self, cluster: usize) -> Member {
         let ports = self.clusters[cluster].ports();
         let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}"));
-        Member::new(id(NAMES[cluster]), urls.collect())
+        Member::new(to_cluster_name(NAMES[cluster]), urls.collect())
     }
 
     /// A new client with its own copy of the shard map. At first it knows only the nodes of the
@@ -126,49 +127,50 @@ impl Array {
         wait_for("a shard map", || self.runtime.block_on(self.client.shard_map()).ok()?)
     }
 
-    /// The map as it would be right after `change`: the slots have their new targets, but have not
-    /// moved yet.
+    /// The map as it would be right after `change`: the slots have their new targets (planned
+    /// owners), but have not moved yet.
     pub fn map_after(&self, change: Change) -> ShardMap {
         let mut map = self.shard_map();
         map.start_plan(&map.plan(change).unwrap()).unwrap();
         map
     }
 
-    /// Makes a change, without waiting for the moves. Returns the epoch (version number) of the
-    /// changed map.
-    pub fn begin(&self, change: MapChange) -> u64 {
+    /// Changes the shard map, without waiting for the slots to move. Returns the epoch (version
+    /// number) of the changed map.
+    pub fn start_change(&self, change: MapChange) -> u64 {
         let result = self.runtime.block_on(self.client.change_shard_map(&change));
         result.unwrap_or_else(|error| panic!("{change:?}: {error}")).epoch
     }
 
     /// Changes the members, and waits until the slots have moved.
-    pub fn change(&self, change: Change) {
-        self.wait_moved(self.begin(MapChange::Members(change)));
+    pub fn change_and_wait(&self, change: Change) {
+        self.wait_for_moves(self.start_change(MapChange::Members(change)));
     }
 
     /// Waits until all clusters have a map of this epoch or later, and no slot is left to move.
-    pub fn wait_moved(&self, epoch: u64) {
-        let mut last = None;
+    pub fn wait_for_moves(&self, epoch: u64) {
+        let mut last_progress = None;
         let finished = poll(|| {
             std::thread::sleep(Duration::from_millis(50));
-            let progress = last.insert(self.runtime.block_on(self.client.moves()));
+            let progress = last_progress.insert(self.runtime.block_on(self.client.moves()));
             progress.as_ref().ok().filter(|it| epoch <= it.epoch && it.is_finished()).map(drop)
         });
-        assert!(finished.is_some(), "timed out waiting for the moves: {last:#?}");
+        assert!(finished.is_some(), "timed out waiting for the moves: {last_progress:#?}");
     }
 
     /// Waits until the clusters together have this many keys, which shows that no moved key is
     /// still stored twice.
-    pub fn wait_key_count(&self, keys: u64) {
-        wait_until(&format!("the clusters together have {keys} keys"), || {
+    pub fn wait_key_count(&self, key_count: u64) {
+        wait_until(&format!("the clusters together have {key_count} keys"), || {
             let progress = self.runtime.block_on(self.client.moves());
-            progress.is_ok_and(|it| it.reports().map(|report| report.keys).sum::<u64>() == keys)
+            progress
+                .is_ok_and(|it| it.reports().map(|report| report.keys).sum::<u64>() == key_count)
         });
     }
 }
 
-pub fn id(name: &str) -> MemberId {
-    MemberId::new(name).expect("a valid name")
+pub fn to_cluster_name(name: &str) -> ClusterName {
+    ClusterName::new(name).expect("a valid name")
 }
 
 /// Whether the map plans to move a key.
@@ -178,7 +180,7 @@ pub fn is_moving(map: &ShardMap, key: &str) -> bool {
 }
 
 /// The first of the keys `{prefix}0`, `{prefix}1` ... that the map plans to move.
-pub fn moving_key(map: &ShardMap, prefix: &str) -> String {
+pub fn find_moving_key(map: &ShardMap, prefix: &str) -> String {
     let mut keys = (0..10_000).map(|number| format!("{prefix}{number}"));
     keys.find(|key| is_moving(map, key)).expect("the map moves some keys")
 }

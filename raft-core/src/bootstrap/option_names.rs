@@ -1,31 +1,32 @@
-//! The names that messages to operators use for a node's settings: flags in kv-daemon, and fields
-//! of [`MemberOptions`](crate::node::MemberOptions) in a program that embeds the library.
+//! Messages to operators mention a node's settings by name, and the names depend on the program.
+//! In kv-daemon they are flags. In a program that embeds the library they are the options of
+//! [`MemberOptions`](crate::node::MemberOptions).
 
 use super::Identity;
 
-/// The names of settings and remedies in texts for operators.
+/// The names of the settings and commands that messages to operators mention.
 #[derive(Clone, Copy, Debug)]
-pub struct Wording {
+pub struct OptionNames {
     /// The setting that lists the nodes that form a cluster.
     pub(super) peers: &'static str,
-    /// The setting that lists the members to contact in order to join.
+    /// The setting that lists the members that a new node contacts to join their cluster.
     pub(super) join: &'static str,
     /// The setting for a node's name.
     pub(super) name: &'static str,
     /// The command or function that recovers a cluster after the loss of its majority.
-    pub(super) recover: &'static str,
+    pub(super) recover_command: &'static str,
     /// Builds the instructions for adding a node, given that node and a member's address.
-    pub(super) add: fn(&Identity, &str) -> String,
+    pub(super) how_to_add: fn(&Identity, &str) -> String,
 }
 
-impl Wording {
+impl OptionNames {
     /// The flags and commands of kv-daemon.
-    pub const FLAGS: Wording = Wording {
+    pub const FLAGS: OptionNames = OptionNames {
         peers: "--peers",
         join: "--join",
         name: "--id",
-        recover: "kv recover",
-        add: |node, member| {
+        recover_command: "kv recover",
+        how_to_add: |node, member| {
             format!(
                 "run `kv member add {} {}`, or start it with --join {member} instead of --peers",
                 node.name, node.address
@@ -34,12 +35,12 @@ impl Wording {
     };
 
     /// The options of [`Node::open_member`](crate::node::Node::open_member).
-    pub const OPTIONS: Wording = Wording {
+    pub const MEMBER_OPTIONS: OptionNames = OptionNames {
         peers: "MemberOptions::form",
         join: "MemberOptions::join",
         name: "MemberOptions::name",
-        recover: "node::create_recovered",
-        add: |_, member| {
+        recover_command: "node::create_recovered_node",
+        how_to_add: |_, member| {
             format!(
                 "start it with MemberOptions::join([{member:?}]) instead of MemberOptions::form"
             )

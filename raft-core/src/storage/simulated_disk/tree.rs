@@ -1,5 +1,5 @@
-//! The names of the files and folders on the simulated disk. Changes to the names are separate
-//! values, so that a crash can keep some and lose others.
+//! The directory tree of the simulated disk. Each change to the tree is recorded as a [`Change`],
+//! so that a simulated crash can keep some changes and lose others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,7 +8,7 @@ use std::io;
 #[derive(Clone)]
 pub(super) struct Tree {
     /// The inode number of the file at each path.
-    pub(super) names: BTreeMap<String, u64>,
+    pub(super) inode_by_path: BTreeMap<String, u64>,
     pub(super) dirs: BTreeSet<String>,
 }
 
@@ -23,30 +23,30 @@ pub(super) enum Change {
 
 impl Tree {
     pub(super) fn inode(&self, path: &str) -> io::Result<u64> {
-        self.names.get(path).copied().ok_or_else(|| not_found_error(path))
+        self.inode_by_path.get(path).copied().ok_or_else(|| not_found_error(path))
     }
 
-    /// Fails if the folder of this path does not exist.
-    pub(super) fn check_folder_of(&self, path: &str) -> io::Result<()> {
-        let dir = folder(path);
+    /// Fails if the parent directory of this path does not exist.
+    pub(super) fn check_parent_exists(&self, path: &str) -> io::Result<()> {
+        let dir = parent_dir(path);
         if self.dirs.contains(dir) { Ok(()) } else { Err(not_found_error(dir)) }
     }
 
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
             Change::Link { path, inode } => {
-                self.names.insert(path.clone(), *inode);
+                self.inode_by_path.insert(path.clone(), *inode);
             }
             Change::Rename { from, to, inode } => {
-                // A crash can lose the creation of this file but keep its renaming. Then `from` may
-                // be the name of another file, which must stay.
-                if self.names.get(from) == Some(inode) {
-                    self.names.remove(from);
+                // Remove `from` only if it names the renamed file. A crash can keep the rename but
+                // lose the creation of that file, and then `from` may still name an older file.
+                if self.inode_by_path.get(from) == Some(inode) {
+                    self.inode_by_path.remove(from);
                 }
-                self.names.insert(to.clone(), *inode);
+                self.inode_by_path.insert(to.clone(), *inode);
             }
             Change::Unlink { path } => {
-                self.names.remove(path);
+                self.inode_by_path.remove(path);
             }
             Change::MakeDir { path } => {
                 self.dirs.insert(path.clone());
@@ -54,27 +54,27 @@ impl Tree {
         }
     }
 
-    /// Removes the names whose folder does not exist.
+    /// Removes the files whose directory does not exist.
     pub(super) fn drop_orphans(&mut self) {
-        let Tree { names, dirs } = self;
-        names.retain(|path, _| dirs.contains(folder(path)));
+        let Tree { inode_by_path, dirs } = self;
+        inode_by_path.retain(|path, _| dirs.contains(parent_dir(path)));
     }
 }
 
 impl Default for Tree {
     fn default() -> Tree {
-        Tree { names: BTreeMap::new(), dirs: BTreeSet::from([String::new()]) }
+        Tree { inode_by_path: BTreeMap::new(), dirs: BTreeSet::from([String::new()]) }
     }
 }
 
 impl Change {
-    /// The folder whose sync makes this change durable.
-    pub(super) fn dir(&self) -> &str {
+    /// The directory whose sync makes this change durable.
+    pub(super) fn parent_dir(&self) -> &str {
         match self {
             Change::Link { path, .. }
             | Change::Unlink { path }
             | Change::MakeDir { path }
-            | Change::Rename { to: path, .. } => folder(path),
+            | Change::Rename { to: path, .. } => parent_dir(path),
         }
     }
 
@@ -86,9 +86,9 @@ impl Change {
     }
 }
 
-/// The folder of a path; `""` is the data directory.
-pub(super) fn folder(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(folder, _)| folder)
+/// The parent directory of a path; `""` is the data directory.
+pub(super) fn parent_dir(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(dir, _)| dir)
 }
 
 pub(super) fn not_found_error(path: &str) -> io::Error {

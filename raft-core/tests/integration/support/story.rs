@@ -19,14 +19,16 @@ use raft_core::write::SnapshotMeta;
 use super::app::App;
 use super::cluster::Cluster;
 use super::node::Hold;
-use super::print;
-use super::storage::{Model, snapshot};
-use super::words::{
-    at, command_and_args, duration, hold, id, member, membership, number, option, option_text,
-    pattern, to_usize, voters,
+use super::parse::{
+    at, command_and_args, member, membership_of, option_number, option_text, parse_duration,
+    parse_hold, parse_membership, parse_node_id, parse_number, parse_pattern, to_usize,
 };
+use super::print;
+use super::storage::{DiskModel, snapshot};
 
-/// All commands, one per line. `3@2` is the entry at index 3 with term 2.
+/// All commands, one per line. `3@2` is the entry at index 3 with term 2. A *job* is background
+/// work of a node: reading a snapshot chunk, restoring a snapshot, or writing one. A *reader* is a
+/// member that does not vote.
 ///
 /// A message pattern is a link (`1->2`, `1->*` or `*->2`), a kind, or both. A kind is a name from
 /// `Body::kind`, such as `heartbeat` or `vote-reply`, or one of the short names `append`, `ack`,
@@ -78,10 +80,10 @@ log [N] | status [N] | peers N | applied [N] | wire | disk N
 pub struct Story {
     pub cluster: Cluster,
     /// Whether jobs run and disks sync after each command, unless they are held.
-    pub immediate: bool,
-    /// Whether the story is a file in `tests/stories`. In those files, a command that matches no
-    /// message is an error: the story would not show what it claims to show.
-    pub is_golden: bool,
+    pub is_immediate: bool,
+    /// Whether a command fails if its message pattern matches no message. The files in
+    /// `tests/stories` run with this check, so that a command cannot silently do nothing.
+    pub requires_message_match: bool,
     /// The membership in entry 1 of the nodes that are created from now on.
     membership: Membership,
 }
@@ -92,7 +94,7 @@ pub fn story_config() -> Config {
     Config {
         id: NodeId(0),
         seed: 0,
-        heartbeat: Duration::from_millis(75),
+        heartbeat_interval: Duration::from_millis(75),
         election_timeout_min: Duration::from_millis(400),
         append_bytes_max: 1 << 20,
         inflight_bytes_max: 8 << 20,
@@ -126,14 +128,14 @@ impl Story {
     pub fn new() -> Story {
         Story {
             cluster: Cluster::new(story_config()),
-            immediate: true,
-            is_golden: false,
-            membership: voters(&[1, 2, 3], &[], &[]),
+            is_immediate: true,
+            requires_message_match: false,
+            membership: membership_of(&[1, 2, 3], &[], &[]),
         }
     }
 
     /// A new story that has run these commands.
-    pub fn of(commands: &str) -> Story {
+    pub fn from_commands(commands: &str) -> Story {
         let mut story = Story::new();
         story.run(commands);
         story
@@ -156,7 +158,7 @@ impl Story {
         let words: Vec<&str> = line.split_whitespace().collect();
         let Some((command, args)) = words.split_first() else { return };
         self.run_command(command, args);
-        if !self.immediate {
+        if !self.is_immediate {
             return;
         }
         for id in self.cluster.ids() {
@@ -175,50 +177,53 @@ impl Story {
 
     fn run_command(&mut self, command: &str, args: &[&str]) {
         match command {
-            "cluster" => self.create_cluster(number(args[0])),
-            "voters" => self.membership = membership(&command_and_args(command, args)),
+            "cluster" => self.create_cluster(parse_number(args[0])),
+            "voters" => self.membership = parse_membership(&command_and_args(command, args)),
             "node" => self.create_node(args),
             "config" => args.iter().for_each(|arg| self.set_config(arg)),
-            "campaign" => self.campaign(id(args[0])),
-            "lead" => self.lead(id(args[0])),
-            "put" => self.put(id(args[0]), &args[1..]),
-            "read" => drop(self.cluster.read(id(args[0]), Time::NEVER)),
-            "tick" => self.cluster.tick(duration(args[0])),
-            "run" => self.cluster.run(duration(args[0])),
+            "campaign" => self.campaign(parse_node_id(args[0])),
+            "lead" => self.elect(parse_node_id(args[0])),
+            "put" => self.put(parse_node_id(args[0]), &args[1..]),
+            "read" => drop(self.cluster.read(parse_node_id(args[0]), Time::NEVER)),
+            "tick" => self.cluster.advance_without_delivery(parse_duration(args[0])),
+            "run" => self.cluster.run(parse_duration(args[0])),
             "settle" => self.cluster.settle(),
             "deliver" => self.deliver(args, false),
             "copy" => self.deliver(args, true),
             "drop" => self.drop_messages(args),
             "corrupt" => self.corrupt(args),
-            "hold" => self.cluster.held.push(pattern(args)),
+            "hold" => self.cluster.held_patterns.push(parse_pattern(args)),
             "free" => self.free_messages(args),
             "cut" => self.cut(args),
-            "heal" => self.cluster.cut.clear(),
+            "heal" => self.cluster.cut_links.clear(),
             "sync" => self.sync(args),
-            "slow" => self.immediate = false,
-            "immediate" => self.immediate = true,
-            "work" => self.cluster.run_oldest_job(id(args[0])),
-            "crash" => {
-                self.cluster.node(id(args[0])).crash(option(args, "kept").map_or(0, to_usize))
+            "slow" => self.is_immediate = false,
+            "immediate" => self.is_immediate = true,
+            "work" => self.cluster.run_oldest_job(parse_node_id(args[0])),
+            "crash" => self
+                .cluster
+                .node(parse_node_id(args[0]))
+                .crash(option_number(args, "kept").map_or(0, to_usize)),
+            "restart" if self.cluster.is_up(parse_node_id(args[0])) => {}
+            "restart" => self.cluster.start(parse_node_id(args[0])),
+            "peer-down" => {
+                self.cluster.step(parse_node_id(args[0]), Input::PeerDown(parse_node_id(args[1])))
             }
-            "restart" if self.cluster.is_up(id(args[0])) => {}
-            "restart" => self.cluster.start(id(args[0])),
-            "peer-down" => self.cluster.step(id(args[0]), Input::PeerDown(id(args[1]))),
             "transfer" => self.transfer(args),
             "join" | "promote" | "remove" | "move" => self.change_membership(command, args),
             "snapshot" => {
-                self.cluster.admin_request(id(args[0]), |id| Input::SnapshotNow { id });
+                self.cluster.admin_request(parse_node_id(args[0]), |id| Input::SnapshotNow { id });
             }
-            "lose-snapshots" => self.cluster.node(id(args[0])).lose_snapshots(),
+            "lose-snapshots" => self.cluster.node(parse_node_id(args[0])).delete_snapshots(),
             "show" => self.show(args[0]),
             "log" => self.print_for_each_node(args, Story::print_log),
             "status" => self.print_for_each_node(args, Story::print_status),
             "peers" => self.print_for_each_node(args, Story::print_peers),
             "applied" => self.print_for_each_node(args, Story::print_applied),
             "disk" => self.print_for_each_node(args, Story::print_disk),
-            "wire" => self.print_wire(),
+            "wire" => self.print_in_transit(),
             _ => match command.split_once('-') {
-                Some(("hold", what)) => self.hold(what, args),
+                Some(("hold", what)) => self.add_hold(what, args),
                 Some(("free", what)) => self.free_hold(what, args),
                 _ => panic!("no such command: {command}\n{COMMANDS}"),
             },
@@ -241,7 +246,7 @@ impl Story {
 
     /// Index and term of each entry in the log of a node, synced or not.
     pub fn log(&self, node: u64) -> Vec<(u64, u64)> {
-        let log = &self.cluster.nodes[&NodeId(node)].live.log;
+        let log = &self.cluster.nodes[&NodeId(node)].issued_model.log;
         log.iter().map(|entry| (entry.index().0, entry.term().0)).collect()
     }
 
@@ -256,8 +261,8 @@ impl Story {
     }
 
     /// Delivers a hand-made message to its receiver, and returns the new lines of the transcript.
-    /// From then on, the transcript includes heartbeats.
-    pub fn forge(&mut self, from: u64, to: u64, term: u64, body: Body) -> String {
+    /// As a side effect, the transcript includes heartbeats from then on.
+    pub fn deliver_forged(&mut self, from: u64, to: u64, term: u64, body: Body) -> String {
         let (from, to) = (NodeId(from), NodeId(to));
         self.cluster.receive(Message { from, to, term: Term(term), id: 1 << 40, body });
         self.run("show heartbeats")
@@ -265,9 +270,9 @@ impl Story {
 
     // Creating nodes.
 
-    fn create_cluster(&mut self, nodes: u64) {
-        let ids: Vec<u64> = (1..=nodes).collect();
-        self.membership = voters(&ids, &[], &[]);
+    fn create_cluster(&mut self, size: u64) {
+        let ids: Vec<u64> = (1..=size).collect();
+        self.membership = membership_of(&ids, &[], &[]);
         for node in ids {
             self.create_node(&[&node.to_string()]);
         }
@@ -276,18 +281,20 @@ impl Story {
     /// Runs the command `node`, as in
     /// `node 3 term=2 vote=1 log=1,1,2 at 3 voters 1 2 4 outgoing 1 2 3`.
     fn create_node(&mut self, args: &[&str]) {
-        let node = id(args[0]);
+        let node = parse_node_id(args[0]);
         let terms: Vec<u64> = match option_text(args, "log") {
             _ if args.contains(&"empty") => Vec::new(),
-            Some(text) => text.split(',').map(number).collect(),
+            Some(text) => text.split(',').map(parse_number).collect(),
             None => vec![1],
         };
         let mut entries = Vec::new();
         let mut memberships = BTreeMap::from([(1, self.membership.clone())]);
         for part in args.join(" ").split(" at ").skip(1) {
             let (index, membership_text) = part.split_once(' ').expect("at INDEX voters ...");
-            memberships
-                .insert(number(index), membership(&membership_text.split(' ').collect::<Vec<_>>()));
+            memberships.insert(
+                parse_number(index),
+                parse_membership(&membership_text.split(' ').collect::<Vec<_>>()),
+            );
         }
         for (offset, term) in terms.iter().enumerate() {
             let index = offset as u64 + 1;
@@ -297,16 +304,16 @@ impl Story {
             };
             entries.push(Entry { position: at(index, *term), payload });
         }
-        let last = terms.last().copied().unwrap_or(0);
+        let last_term = terms.last().copied().unwrap_or(0);
         let hard_state = HardState {
-            term: Term(option(args, "term").unwrap_or(last)),
-            vote: option(args, "vote").map(NodeId),
+            term: Term(option_number(args, "term").unwrap_or(last_term)),
+            vote: option_number(args, "vote").map(NodeId),
         };
         let snapshot = option_text(args, "snapshot").map(|text| {
             let (index, term) = text.split_once('@').expect("snapshot=INDEX@TERM");
-            self.replace_with_snapshot(&mut entries, at(number(index), number(term)))
+            self.replace_with_snapshot(&mut entries, at(parse_number(index), parse_number(term)))
         });
-        self.cluster.add(node, Model::new(hard_state, entries), snapshot);
+        self.cluster.add_node(node, DiskModel::new(hard_state, entries), snapshot);
     }
 
     /// Replaces the entries up to `position` by a snapshot, and marks them as committed.
@@ -316,8 +323,8 @@ impl Story {
         position: LogPosition,
     ) -> (SnapshotMeta, Bytes) {
         let (mut app, mut membership) = (App::default(), Membership::default());
-        let count = log.iter().take_while(|entry| entry.index() <= position.index).count();
-        let covered: Vec<Entry> = log.drain(..count).collect();
+        let covered_count = log.iter().take_while(|entry| entry.index() <= position.index).count();
+        let covered: Vec<Entry> = log.drain(..covered_count).collect();
         for entry in &covered {
             match &entry.payload {
                 Payload::Command(command) => drop(app.apply(entry.position, command)),
@@ -328,26 +335,26 @@ impl Story {
         let positions: Vec<LogPosition> = covered.iter().map(|entry| entry.position).collect();
         assert_eq!(positions.last(), Some(&position), "the log holds no such entry to snapshot");
         self.cluster.safety.assume_committed(&positions);
-        snapshot(position, &membership, &app.pieces())
+        snapshot(position, &membership, &app.snapshot_pieces())
     }
 
     fn set_config(&mut self, setting: &str) {
         let (name, value) = setting.split_once('=').expect("config NAME=VALUE");
         let config = &mut self.cluster.config;
         match name {
-            "heartbeat" => config.heartbeat = duration(value),
-            "election_timeout_min" => config.election_timeout_min = duration(value),
-            "append_bytes_max" => config.append_bytes_max = number(value),
-            "inflight_bytes_max" => config.inflight_bytes_max = number(value),
-            "entry_bytes_max" => config.entry_bytes_max = number(value),
-            "uncommitted_bytes_max" => config.uncommitted_bytes_max = number(value),
-            "apply_bytes_max" => config.apply_bytes_max = number(value),
-            "reads_max" => config.reads_max = to_usize(number(value)),
-            "snapshot_bytes" => config.snapshot_bytes = number(value),
-            "snapshot_entries" => config.snapshot_entries = number(value),
-            "retained_bytes_min" => config.retained_bytes_min = number(value),
-            "retained_bytes_max" => config.retained_bytes_max = number(value),
-            "chunk_bytes" => config.chunk_bytes = number(value),
+            "heartbeat" => config.heartbeat_interval = parse_duration(value),
+            "election_timeout_min" => config.election_timeout_min = parse_duration(value),
+            "append_bytes_max" => config.append_bytes_max = parse_number(value),
+            "inflight_bytes_max" => config.inflight_bytes_max = parse_number(value),
+            "entry_bytes_max" => config.entry_bytes_max = parse_number(value),
+            "uncommitted_bytes_max" => config.uncommitted_bytes_max = parse_number(value),
+            "apply_bytes_max" => config.apply_bytes_max = parse_number(value),
+            "reads_max" => config.reads_max = to_usize(parse_number(value)),
+            "snapshot_bytes" => config.snapshot_bytes = parse_number(value),
+            "snapshot_entries" => config.snapshot_entries = parse_number(value),
+            "retained_bytes_min" => config.retained_bytes_min = parse_number(value),
+            "retained_bytes_max" => config.retained_bytes_max = parse_number(value),
+            "chunk_bytes" => config.chunk_bytes = parse_number(value),
             _ => panic!("no such setting: {name}"),
         }
     }
@@ -360,7 +367,7 @@ impl Story {
         self.cluster.step(node, Input::Wake);
     }
 
-    fn lead(&mut self, node: NodeId) {
+    fn elect(&mut self, node: NodeId) {
         let lines_before = self.cluster.transcript.len();
         self.campaign(node);
         self.cluster.settle();
@@ -373,32 +380,34 @@ impl Story {
     fn put(&mut self, node: NodeId, words: &[&str]) {
         for word in words {
             let command = match word.strip_prefix("size=") {
-                Some(size) => Bytes::from(vec![b'x'; to_usize(number(size))]),
+                Some(size) => Bytes::from(vec![b'x'; to_usize(parse_number(size))]),
                 None => Bytes::copy_from_slice(word.as_bytes()),
             };
             self.cluster.propose(node, command, Time::NEVER);
         }
     }
 
-    /// Proposes a command and returns its number in [`Cluster::outcomes`].
+    /// Proposes a command and returns the number under which its result will appear in
+    /// [`Cluster::proposal_outcomes`].
     pub fn propose(&mut self, node: u64, word: &str) -> u64 {
         self.cluster.propose(NodeId(node), word.to_owned(), Time::NEVER)
     }
 
     fn transfer(&mut self, args: &[&str]) {
-        let to = args.get(1).map(|word| id(word));
-        self.cluster.admin_request(id(args[0]), |id| Input::Transfer { id, to });
+        let to = args.get(1).map(|word| parse_node_id(word));
+        self.cluster.admin_request(parse_node_id(args[0]), |id| Input::Transfer { id, to });
     }
 
     fn change_membership(&mut self, command: &str, args: &[&str]) {
-        let (asked_node, id) = (id(args[0]), id(args[1]));
-        let goal = match option(args, "for") {
+        let (asked_node, id) = (parse_node_id(args[0]), parse_node_id(args[1]));
+        let goal = match option_number(args, "for") {
             _ if args.contains(&"reader") => LearnerGoal::Reader,
-            Some(old) => LearnerGoal::Replacement(NodeId(old)),
+            Some(replaced_id) => LearnerGoal::Replacement(NodeId(replaced_id)),
             None => LearnerGoal::Voter,
         };
-        // A replacement has the name and the address of the node whose disk was lost.
-        let member = member(option(args, "for").unwrap_or(id.0));
+        // With `for=K`, the new node replaces node K, which lost its disk. The new node takes over
+        // the name and the address of K.
+        let member = member(option_number(args, "for").unwrap_or(id.0));
         let change = match command {
             "join" => MembershipChange::Add { id, member, goal },
             "promote" => MembershipChange::Promote(id),
@@ -418,41 +427,52 @@ impl Story {
 
     // The network.
 
-    /// The numbers of the messages in transit that match. `nth=K` selects only the K-th match.
-    fn matching(&self, args: &[&str]) -> Vec<u64> {
-        let pattern = pattern(args);
-        let matches =
-            self.cluster.wire.iter().filter(|in_transit| pattern.matches(&in_transit.message));
+    /// Returns the serial numbers of the messages in transit that match the pattern in `args`.
+    /// `nth=K` selects only the K-th match.
+    fn matching_message_numbers(&self, args: &[&str]) -> Vec<u64> {
+        let pattern = parse_pattern(args);
+        let matches = self
+            .cluster
+            .in_transit
+            .iter()
+            .filter(|in_transit| pattern.matches(&in_transit.message));
         let numbers = matches.map(|in_transit| in_transit.number);
-        let found: Vec<u64> = match option(args, "nth") {
+        let selected_numbers: Vec<u64> = match option_number(args, "nth") {
             Some(nth) => numbers.skip(to_usize(nth.saturating_sub(1))).take(1).collect(),
             None => numbers.collect(),
         };
-        assert!(!self.is_golden || !found.is_empty(), "no message matches {args:?}");
-        found
+        assert!(
+            !self.requires_message_match || !selected_numbers.is_empty(),
+            "no message matches {args:?}"
+        );
+        selected_numbers
     }
 
-    /// Delivers the matching messages. If `copy` is set, they also stay in transit.
-    fn deliver(&mut self, args: &[&str], copy: bool) {
-        for number in self.matching(args) {
-            let in_transit =
-                self.cluster.wire.iter().find(|in_transit| in_transit.number == number).cloned();
-            if !copy {
-                self.cluster.take(number);
+    /// Delivers the matching messages. If `keep_in_transit` is set, they also stay in transit.
+    fn deliver(&mut self, args: &[&str], keep_in_transit: bool) {
+        for number in self.matching_message_numbers(args) {
+            let in_transit = self
+                .cluster
+                .in_transit
+                .iter()
+                .find(|in_transit| in_transit.number == number)
+                .cloned();
+            if !keep_in_transit {
+                self.cluster.take_message(number);
             }
             self.cluster.receive(in_transit.expect("the message is still in transit").message);
         }
     }
 
     fn drop_messages(&mut self, args: &[&str]) {
-        let lost = self.matching(args);
-        self.cluster.wire.retain(|in_transit| !lost.contains(&in_transit.number));
+        let dropped_numbers = self.matching_message_numbers(args);
+        self.cluster.in_transit.retain(|in_transit| !dropped_numbers.contains(&in_transit.number));
     }
 
     fn corrupt(&mut self, args: &[&str]) {
-        let pattern = pattern(args);
-        let wire = self.cluster.wire.iter_mut();
-        for in_transit in wire.filter(|in_transit| pattern.matches(&in_transit.message)) {
+        let pattern = parse_pattern(args);
+        let messages = self.cluster.in_transit.iter_mut();
+        for in_transit in messages.filter(|in_transit| pattern.matches(&in_transit.message)) {
             if let Body::InstallSnapshot { data, .. } = &mut in_transit.message.body {
                 let mut bytes = data.to_vec();
                 bytes[0] ^= 1;
@@ -461,45 +481,53 @@ impl Story {
         }
     }
 
+    /// Stops holding the messages of this pattern. Without a pattern, stops holding all messages.
     fn free_messages(&mut self, args: &[&str]) {
-        let freed = pattern(args);
-        self.cluster.held.retain(|held| !args.is_empty() && *held != freed);
+        let freed = parse_pattern(args);
+        self.cluster.held_patterns.retain(|held| !args.is_empty() && *held != freed);
     }
 
     fn cut(&mut self, args: &[&str]) {
         let links: Vec<(NodeId, NodeId)> = match args {
             [link] if link.contains("->") => {
                 let (from, to) = link.split_once("->").expect("FROM->TO");
-                vec![(id(from), id(to))]
+                vec![(parse_node_id(from), parse_node_id(to))]
             }
-            [one] => {
-                let others = self.cluster.ids().into_iter().filter(|other| *other != id(one));
-                others.flat_map(|other| [(id(one), other), (other, id(one))]).collect()
+            [node] => {
+                let others =
+                    self.cluster.ids().into_iter().filter(|other| *other != parse_node_id(node));
+                others
+                    .flat_map(|other| [(parse_node_id(node), other), (other, parse_node_id(node))])
+                    .collect()
             }
-            [a, b] => vec![(id(a), id(b)), (id(b), id(a))],
+            [a, b] => {
+                vec![(parse_node_id(a), parse_node_id(b)), (parse_node_id(b), parse_node_id(a))]
+            }
             _ => panic!("usage: cut 1->2 | cut 1 2 | cut 1"),
         };
-        self.cluster.cut.extend(links);
-        let Cluster { wire, cut, .. } = &mut self.cluster;
-        wire.retain(|in_transit| !cut.contains(&(in_transit.message.from, in_transit.message.to)));
+        self.cluster.cut_links.extend(links);
+        let Cluster { in_transit: wire, cut_links, .. } = &mut self.cluster;
+        wire.retain(|in_transit| {
+            !cut_links.contains(&(in_transit.message.from, in_transit.message.to))
+        });
     }
 
     // Disks and threads.
 
     fn sync(&mut self, args: &[&str]) {
-        let node = id(args[0]);
+        let node = parse_node_id(args[0]);
         self.cluster.sync(node, if args.contains(&"one") { 1 } else { usize::MAX });
     }
 
-    fn hold(&mut self, what: &str, args: &[&str]) {
-        self.cluster.node(id(args[0])).holds.insert(hold(what));
+    fn add_hold(&mut self, kind: &str, args: &[&str]) {
+        self.cluster.node(parse_node_id(args[0])).holds.insert(parse_hold(kind));
     }
 
-    fn free_hold(&mut self, what: &str, args: &[&str]) {
-        let (node, what) = (id(args[0]), hold(what));
-        self.cluster.node(node).holds.remove(&what);
-        if what == Hold::Effects {
-            self.cluster.carry_out(node);
+    fn free_hold(&mut self, kind: &str, args: &[&str]) {
+        let (node, kind) = (parse_node_id(args[0]), parse_hold(kind));
+        self.cluster.node(node).holds.remove(&kind);
+        if kind == Hold::Effects {
+            self.cluster.carry_out_work(node);
         }
         self.cluster.run_pending(node);
     }
@@ -515,8 +543,11 @@ impl Story {
     }
 
     fn print_for_each_node(&mut self, args: &[&str], print_one: fn(&mut Story, NodeId)) {
-        let ids =
-            if args.is_empty() { self.cluster.ids() } else { args.iter().map(|a| id(a)).collect() };
+        let ids = if args.is_empty() {
+            self.cluster.ids()
+        } else {
+            args.iter().map(|a| parse_node_id(a)).collect()
+        };
         for id in ids {
             if self.cluster.is_up(id) {
                 print_one(self, id);
@@ -538,18 +569,20 @@ impl Story {
     }
 
     fn print_disk(&mut self, node: NodeId) {
-        let Model { hard_state, snapshot, log, .. } = &self.cluster.nodes[&node].synced;
+        let DiskModel { hard_state, snapshot, log, .. } = &self.cluster.nodes[&node].synced_model;
         let vote = hard_state.vote.map_or("none".to_string(), |id| id.to_string());
         let snapshot =
             snapshot.as_ref().map_or(String::new(), |meta| format!(", snapshot {}", meta.position));
-        let (term, log) = (hard_state.term, print::range(log));
+        let (term, log) = (hard_state.term, print::entry_range(log));
         self.push_line(format!("{node} disk term {term} vote {vote}{snapshot}, log {log}"));
     }
 
     fn print_status(&mut self, node: NodeId) {
         let status = self.cluster.status(node);
         let leader = match (status.role, status.leader) {
-            (RoleName::Leader, _) => if status.ready { " (ready)" } else { "" }.to_string(),
+            (RoleName::Leader, _) => {
+                if status.is_ready_leader { " (ready)" } else { "" }.to_string()
+            }
             (_, Some(leader)) => format!(" of {leader}"),
             (_, None) => String::new(),
         };
@@ -557,7 +590,7 @@ impl Story {
             "{node}@{} {}{leader}: last {}, durable {}, committed {}, applied {}, {}",
             status.term,
             status.role.as_str(),
-            status.last,
+            status.last_entry,
             status.durable,
             status.committed,
             status.applied,
@@ -573,23 +606,24 @@ impl Story {
             let inflight = if peer.inflight_bytes == 0 { "" } else { ", more under way" };
             self.push_line(format!(
                 "{node} sees {}: {}, matched {}, next {}{inflight}",
-                peer.id, peer.state, peer.matched, peer.next
+                peer.id, peer.replication_state, peer.matched, peer.next
             ));
         }
     }
 
     fn print_applied(&mut self, node: NodeId) {
-        let (replica, commands) = (self.cluster.replica(node), self.cluster.applied(node));
-        let up_to = replica.applied();
-        let term = replica.raft().log().term_at(up_to).unwrap_or_default();
-        let position = LogPosition::new(up_to, term);
+        let (replica, commands) =
+            (self.cluster.replica(node), self.cluster.applied_commands_text(node));
+        let applied_index = replica.applied();
+        let term = replica.raft().log().term_at(applied_index).unwrap_or_default();
+        let position = LogPosition::new(applied_index, term);
         self.push_line(format!("{node} applied up to {position}: {commands}"));
     }
 
-    fn print_wire(&mut self) {
+    fn print_in_transit(&mut self) {
         let lines: Vec<String> = self
             .cluster
-            .wire
+            .in_transit
             .iter()
             .map(|in_transit| print::message(&in_transit.message))
             .collect();

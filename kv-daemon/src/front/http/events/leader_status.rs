@@ -1,6 +1,6 @@
 //! Only the leader knows each member's replication progress. A follower therefore fetches the
 //! leader's `/cluster/status`, so that `GET /events` shows the same progress on every node. The
-//! answer is cached and shared by all streams.
+//! answer is cached and shared by all `/events` streams of this node.
 
 use std::time::{Duration, Instant};
 
@@ -10,39 +10,40 @@ use tokio::sync::Mutex;
 use warp::http::{HeaderMap, Method};
 
 use crate::cluster::discovery;
-use crate::node::{KvNode, Serving};
+use crate::node::{KvNode, RaftParts};
 
 /// How long an answer is cached. This limits the rate of requests to the leader.
 const CACHE_DURATION: Duration = Duration::from_millis(200);
 /// How long an event stream waits for the leader's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The leader's last status and when it arrived. The status is null if the request failed.
+/// When the leader's status was last fetched, and that status, which is null if the request failed.
 #[derive(Default)]
 pub struct LeaderStatusCache(Mutex<Option<(Instant, Value)>>);
 
 impl LeaderStatusCache {
     /// Overwrites the fields about members in this node's `status` with the leader's values.
     /// Changes nothing if this node leads, knows no leader, or gets no answer.
-    pub async fn merge_into(&self, status: &mut Value, node: &KvNode, serving: &Serving) {
-        let own_status = serving.handle.status();
+    pub async fn merge_into(&self, status: &mut Value, node: &KvNode, raft_parts: &RaftParts) {
+        let own_status = raft_parts.handle.status();
         let leader = own_status.leader().filter(|_| !own_status.is_leader());
         let Some(leader) = leader.and_then(|id| own_status.core.membership.member(id)) else {
             return;
         };
-        let mut last = self.0.lock().await;
-        let (_, answer) = match &mut *last {
+        let mut cached = self.0.lock().await;
+        let (_, leader_status) = match &mut *cached {
             Some(fresh) if fresh.0.elapsed() < CACHE_DURATION => fresh,
             stale => {
-                let answer = fetch_status(node, &leader.address).await.unwrap_or_default();
-                stale.insert((Instant::now(), answer))
+                let leader_status = fetch_status(node, &leader.address).await.unwrap_or_default();
+                stale.insert((Instant::now(), leader_status))
             }
         };
         // Use the answer only if both nodes agree on the leader, and the leader itself sent it.
-        let agrees = ["cluster", "term", "leader"].iter().all(|it| answer[it] == status[it]);
-        if agrees && answer["id"] == answer["leader"] {
+        let nodes_agree =
+            ["cluster", "term", "leader"].iter().all(|it| leader_status[it] == status[it]);
+        if nodes_agree && leader_status["id"] == leader_status["leader"] {
             for field in ["members", "quorum", "failure_tolerance", "changing"] {
-                status[field] = answer[field].clone();
+                status[field] = leader_status[field].clone();
             }
         }
     }
@@ -51,9 +52,9 @@ impl LeaderStatusCache {
 /// Fetches the leader's status. No token is sent: in a cluster that requires tokens, nodes
 /// authenticate each other with certificates.
 async fn fetch_status(node: &KvNode, address: &str) -> Option<Value> {
-    let (tls, path) = (node.tls.nodes.as_deref(), "/cluster/status");
+    let (tls, path) = (node.tls.between_nodes.as_deref(), "/cluster/status");
     let (body, headers) = (Bytes::new(), HeaderMap::new());
-    let answer =
+    let response =
         discovery::send_request(address, tls, Method::GET, path, body, headers, ANSWER_TIMEOUT);
-    serde_json::from_slice(&answer.await.ok()?.body).ok()
+    serde_json::from_slice(&response.await.ok()?.body).ok()
 }

@@ -1,0 +1,52 @@
+//! Opens data directories. Their files are encrypted if `--encryption-key-file` is given.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::storage::disk::{Disk, FileDisk};
+use raft_core::storage::encrypted::EncryptedDisk;
+use raft_core::storage::error::StorageError;
+use raft_core::storage::meta;
+
+/// Opens data directories, with the encryption key if one is configured.
+#[derive(Clone, Default)]
+pub struct DataDirOpener {
+    /// The content of the key file.
+    secret: Option<Arc<[u8]>>,
+}
+
+impl DataDirOpener {
+    /// Reads the key file. If `key_file` is `None`, directories are not encrypted. The error is a
+    /// human-readable message.
+    pub fn new(key_file: Option<&Path>) -> Result<DataDirOpener, String> {
+        let Some(path) = key_file else { return Ok(DataDirOpener::default()) };
+        match std::fs::read(path) {
+            Ok(secret) => Ok(DataDirOpener { secret: Some(secret.into()) }),
+            Err(error) => Err(format!("--encryption-key-file {}: {error}", path.display())),
+        }
+    }
+
+    /// Opens a directory. If it does not exist, it is created.
+    pub fn open(&self, dir: &Path) -> Result<Arc<dyn Disk>, StorageError> {
+        let disk = FileDisk::open(dir)
+            .map_err(|error| StorageError::io(dir.display().to_string(), "open", error))?;
+        self.with_encryption(Arc::new(disk))
+    }
+
+    /// Opens a directory without changing it. The directory need not exist.
+    pub fn open_read_only(&self, dir: &Path) -> Result<Arc<dyn Disk>, StorageError> {
+        let disk: Arc<dyn Disk> = Arc::new(FileDisk::read_only(dir));
+        match meta::is_encrypted(&*disk)? {
+            true => self.with_encryption(disk),
+            false => Ok(disk),
+        }
+    }
+
+    /// Wraps the disk so that its files are encrypted and decrypted, if there is a key.
+    fn with_encryption(&self, disk: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
+        match &self.secret {
+            Some(secret) => Ok(Arc::new(EncryptedDisk::open(disk, secret)?)),
+            None => Ok(disk),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! `POST /carp/ask`: serves a request from another cluster of a sharded store. The sending side is
+//! in `sharding::remote`. Requests and results are encoded with `kv_service::codec`.
+//!
+//! The body of a 200 response contains the result, which is an answer or a failure. Any other
+//! status means that this node did not start to execute the request.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use carp::MapRefused;
+use warp::http::StatusCode;
+
+use crate::front::http::reply::{self, Problem, Response};
+use crate::front::http::request::{HttpError, RequestContext, bad_param};
+use crate::front::shared::Shared;
+use crate::node::RequestOrigin;
+use crate::sharding::change::map_refused_failure;
+use crate::sharding::remote::{RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
+use kv_client::headers::TIME_LEFT;
+use kv_service::codec::{decode_request, encode_result};
+use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
+use kv_service::sharding::ShardRequest;
+use kv_service::store::command::TRANSACTION_BYTES_MAX;
+
+/// How much larger than the node's limit for one value (`value_bytes_max`) a request body may be.
+/// The extra room fits the largest transaction, plus 1 MiB for the other fields of the request.
+const REQUEST_OVERHEAD_BYTES_MAX: u64 = TRANSACTION_BYTES_MAX as u64 + (1 << 20);
+
+/// Answers a request of another cluster.
+pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let origin = RequestOrigin { map_epoch: None, ..context.origin()? };
+    let time_left_ms =
+        context.headers.get(&TIME_LEFT).and_then(|left| left.to_str().ok()?.parse().ok());
+    let time_left = Duration::from_millis(
+        time_left_ms
+            .ok_or_else(|| bad_param(format!("`{TIME_LEFT}` must be a number of milliseconds")))?,
+    );
+    let bytes_max = context.node.value_bytes_max + REQUEST_OVERHEAD_BYTES_MAX;
+    let body = context.read_body(bytes_max).await?;
+    let invalid_body = |why: String| {
+        Problem::invalid(format!("The body is not a valid inter-cluster request: {why}."))
+    };
+    let request = remove_checksum(body.bytes.clone());
+    let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
+    let request = decode_request(&request).map_err(|error| invalid_body(error.0))?;
+    let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
+    let serve_and_encode = async move {
+        let result = serve(&shared, request, deadline, origin).await;
+        add_checksum(&encode_result(&result))
+    };
+    // The answer may be a long list that is slow to build and encode. Use a background thread, so
+    // that the other connections of the current thread do not have to wait.
+    let encoded_result = context.api.shared.run_in_background(serve_and_encode).await;
+    let mut response =
+        reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, encoded_result);
+    if let Some(cluster) = context.node.cluster() {
+        response.headers_mut().insert(&RAFT_CLUSTER_HEADER, cluster.0.into());
+    }
+    Ok(response)
+}
+
+async fn serve(
+    shared: &Shared,
+    request: Request,
+    deadline: Instant,
+    origin: RequestOrigin,
+) -> Result<Answer, Failure> {
+    match (request, shared.node.cluster_name()) {
+        (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
+            Err(map_refused_failure(MapRefused::WrongClusterName { ours, theirs }.to_string()))
+        }
+        // A piece is a batch of keys that are moving to another cluster. Reading a piece may scan
+        // the whole store. Do that on a blocking thread, so that the scan does not delay the other
+        // requests on the current thread.
+        (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
+            let store = shared.view(deadline, ReadLevel::Linearizable).await?;
+            let answer = tokio::task::spawn_blocking(move || request.read(&store)).await;
+            let answer = answer.unwrap_or(Err(Reason::ShuttingDown));
+            answer.map(Answer::Shard).map_err(Failure::from_reason)
+        }
+        (request, _) => shared.node.serve_request(request, deadline, origin).await,
+    }
+}
