@@ -15,7 +15,7 @@ use crate::support::http::{Connection, Request};
 use crate::support::kv::{kv, kv_command, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
-use crate::support::{SetOnDrop, wait_until};
+use crate::support::{SetOnDrop, wait_for, wait_until};
 
 /// Writes `number` to the keys `k{number}` and `last` in one transaction.
 fn write_number(port: u16, number: u64) {
@@ -121,19 +121,16 @@ fn periodic_backups_are_written_and_old_ones_removed() {
     let (port, path) = (node.port().to_string(), dir.path().display().to_string());
     let args = ["-p", &port, "backup", &path, "--every", "1s", "--keep", "2"];
     let mut backup_process = kv_command(&args).stderr(Stdio::null()).spawn().unwrap();
-    let mut revision = 1;
     let list_backup_names = || {
         let files = fs::read_dir(&path).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.ends_with(".backup")).collect::<Vec<_>>()
     };
-    wait_until("the first backup is removed and two remain", || {
+    let early_backup = wait_for("a backup is written", || list_backup_names().pop());
+    wait_until("that backup is removed and two newer ones remain", || {
         node.put("/kv/a", b"1");
-        revision += 1;
         let backup_names = list_backup_names();
-        backup_names.len() == 2
-            && backup_names.iter().all(|name| !name.ends_with("-1.backup"))
-            && 5 < revision
+        backup_names.len() == 2 && !backup_names.contains(&early_backup)
     });
     backup_process.kill().unwrap();
     backup_process.wait().unwrap();

@@ -130,7 +130,11 @@ fn move_and_kill(
     let importing_node = log.wait_for(if step == "publish" { "activate" } else { step });
     if step == "publish" {
         let port = sharded.clusters[destination].ports()[importing_node];
-        while moving_slot_states(port).contains("ready") {}
+        // The step is short, so poll without a pause.
+        let give_up_at = Instant::now() + TIMEOUT;
+        while moving_slot_states(port).contains("ready") {
+            assert!(Instant::now() < give_up_at, "the destination never activated the slots");
+        }
     }
     sharded.clusters[destination].pause(importing_node);
     let reached_step = match log.last_step() {

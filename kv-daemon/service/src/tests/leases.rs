@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{Index, LogPosition, Term, Time};
+use raft_core::types::{Index, LogPosition, Term};
 
 use super::call::ms;
 use super::snapshot::{collect_pieces, restore};
@@ -250,7 +250,6 @@ fn lease_commands_survive_encoding() {
             LogCommand::decode(&encoded.slice(..length)).expect_err("the command is truncated");
         }
     }
-    assert_eq!(Time(0), ms(0));
 }
 
 /// Builds a snapshot with invalid leases. The store gives each key with a TTL a private lease: here
