@@ -137,7 +137,7 @@ impl fmt::Display for SimulationError {
                 violation.details
             ),
             SimulationError::UnsupportedSize(voters) => {
-                write!(f, "cannot simulate a cluster of {voters} voters; use 3 or 5")
+                write!(f, "cannot simulate a cluster of {voters} voters; use 1 to 5, or 7")
             }
         }
     }

@@ -193,7 +193,7 @@ fn a_removed_member_does_not_disturb_the_cluster() {
         (answer.json()["type"] == "urn:kv:no-quorum").then_some(answer)
     });
     let detail = refusal.json()["detail"].to_string();
-    assert!(detail.contains("Of 2, 1 answer, but 2 are needed"), "{detail}");
+    assert!(detail.contains("Only 1 of 2 voters can be reached, but 2 are needed"), "{detail}");
 }
 
 /// A removed node that is added again keeps its identity, its votes and its log.

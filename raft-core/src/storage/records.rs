@@ -102,7 +102,9 @@ impl LogRecord {
                 let vote = match record.payload {
                     [] => None,
                     payload => Some(NodeId(u64::from_le_bytes(
-                        payload.try_into().map_err(|_| Malformed::new("a vote of 8 bytes"))?,
+                        payload
+                            .try_into()
+                            .map_err(|_| Malformed::new("a vote that is not 8 bytes long"))?,
                     ))),
                 };
                 Ok(LogRecord::HardState(HardState { term: Term(record.term), vote }))

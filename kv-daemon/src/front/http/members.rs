@@ -338,9 +338,9 @@ fn no_quorum_error(voters: usize, needed: usize, answered: usize) -> HttpError {
     conflict_error(
         "no-quorum",
         format!(
-            "The change needs a majority of both the old and the new voters. Of {voters}, \
-             {answered} answer, but {needed} are needed. Start more of them, or if they are lost \
-             for good, see kv recover."
+            "The change needs a majority of both the old and the new voters. Only {answered} \
+             of {voters} voters can be reached, but {needed} are needed. Start more of them, or if \
+             they are lost for good, see kv recover."
         ),
     )
 }
