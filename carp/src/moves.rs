@@ -244,8 +244,9 @@ impl Ownership {
 
 /// The steps at the source.
 impl Ownership {
-    /// How far a move has got. `None` if this cluster has not heard of the move. Only the last move
-    /// to each destination is remembered; earlier ones count as cancelled, however they ended.
+    /// How far a move has got. `None` if this cluster has not heard of the move. This cluster
+    /// remembers only the last move to each destination. This method reports every earlier move as
+    /// cancelled, even if that move succeeded.
     pub fn export_state(&self, id: &MoveId) -> Option<ExportState> {
         let last_export = self.moves.exports.get(&id.to).filter(|_| id.from == self.cluster)?;
         // The destination has begun a later move, so it no longer cares about the earlier ones.
@@ -281,9 +282,9 @@ impl Ownership {
     /// Does nothing in these cases:
     /// - This cluster's map is older than the destination's, and does not plan the move yet.
     /// - This cluster already knows the move.
-    /// - This cluster may have ended the move and then forgotten it. A cluster forgets its moves to
-    ///   a destination when a new map removes that destination. So a request with an epoch from
-    ///   before such a removal might be a late duplicate.
+    /// - `destination_epoch` is older than a map that removed a destination. This cluster forgot
+    ///   its moves to that destination when it installed that map. So it cannot tell whether the
+    ///   request is a late duplicate for a move that has already ended.
     pub fn begin_export(
         &mut self,
         id: &MoveId,

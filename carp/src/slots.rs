@@ -199,9 +199,9 @@ pub fn compare(a: (&Contender<'_>, u64), b: (&Contender<'_>, u64)) -> Ordering {
     left.cmp(&right).then_with(|| a.0.id.cmp(b.0.id))
 }
 
-/// The best contender among `candidate_indexes` (indexes into `contenders`), in the order of [`rank`];
-/// `None` if there are no candidates. Faster than `rank`: it skips the exact logarithm for
-/// candidates that cannot win.
+/// The best contender among `candidate_indexes` (indexes into `contenders`), in the order of
+/// [`rank`]; `None` if there are no candidates. Faster than `rank`: it skips the exact logarithm
+/// for candidates that cannot win.
 pub fn best_contender(
     slot: Slot,
     contenders: &[Contender<'_>],

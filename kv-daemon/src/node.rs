@@ -173,8 +173,8 @@ impl KvNode {
         self.raft_parts.get()
     }
 
-    /// Like [`raft_parts`](KvNode::raft_parts). The error says why the Raft node has not started yet, or
-    /// why its data must not be used.
+    /// Like [`raft_parts`](KvNode::raft_parts). The error says why the Raft node has not started
+    /// yet, or why its data must not be used.
     pub fn require_serving(&self) -> Result<&RaftParts, Reason> {
         let raft_parts = self.serving_unchecked()?;
         self.refusal_reason(raft_parts, &raft_parts.handle.status()).map_or(Ok(raft_parts), Err)

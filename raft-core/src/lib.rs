@@ -23,10 +23,10 @@
 //! ```
 //!
 //! All decisions are made by synchronous, deterministic code; the threads around it wait and do IO.
-//! *All work that the core (`Raft`) returns is safe to carry out at once*, and in any order. The
-//! one exception is that writes must be carried out in the order of their ids. The core itself
-//! withholds a message or a reply until the write it depends on is synced, so its callers need no
-//! rule such as "send only after the sync".
+//! *All work that the core (`Raft`) returns is safe to carry out at once*. Order matters in only
+//! two cases: writes must be carried out in the order of their ids, and entries must be applied in
+//! log order. The core itself withholds a message or a reply until the write it depends on is
+//! synced, so its callers need no rule such as "send only after the sync".
 //!
 //! `docs/architecture.md` arranges the modules in layers, and says what each layer must not use.
 //!

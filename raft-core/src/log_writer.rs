@@ -98,14 +98,16 @@ impl LogWriter {
         }
     }
 
-    /// The job to remove files that are no longer needed, if any; see [`Storage::take_removal_job`].
+    /// The job to remove files that are no longer needed, if any; see
+    /// [`Storage::take_removal_job`].
     pub fn take_removal_job(&mut self) -> Option<RemovalJob> {
         self.storage.take_removal_job()
     }
 
     /// Adds `writes` to the pending writes, and carries them all out in one batch with one sync.
     /// Writes must come in the order of their ids. If there is nothing to write and `seal_at` has
-    /// passed, this method seals the last batch instead.
+    /// passed, this method seals the last batch instead. If the disk is full, the writes stay
+    /// pending, and a later call retries them after a delay.
     ///
     /// `is_closing` means that the node is stopping. The writer then ignores the delays for retries
     /// and for sealing, and abandons writes that do not fit on the disk.

@@ -69,10 +69,11 @@ pub trait StateMachine: Send + 'static {
     fn snapshot(&self) -> Box<dyn SnapshotSource>;
 
     /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
-    /// were written, and in the same order. After [`RestoreStep::End`] the state is exactly what it was
-    /// when the snapshot was taken. If the process dies before the last step, the next start begins
-    /// again with [`RestoreStep::Begin`]. If restoring one piece takes a millisecond or more, call
-    /// [`yield_if_due`](crate::yielding::yield_if_due) regularly, so that other threads get to run.
+    /// were written, and in the same order. After [`RestoreStep::End`] the state is exactly what it
+    /// was when the snapshot was taken. If the process dies before the last step, the next start
+    /// begins again with [`RestoreStep::Begin`]. If restoring one piece takes a millisecond or
+    /// more, call [`yield_if_due`](crate::yielding::yield_if_due) regularly, so that other threads
+    /// get to run.
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed>;
 
     /// Returns an error if this state machine cannot continue, for example after a command that

@@ -18,7 +18,8 @@ use crate::types::LogPosition;
 /// The first bytes of every typed command. They tell apart two kinds of undecodable entries:
 /// - An entry without the prefix was proposed as raw bytes by mistake. All members skip it.
 /// - An entry with the prefix comes from a newer program. Members that run the newer program apply
-///   the entry, so a member that skipped it would have a different state. That member fails instead.
+///   the entry. A member that cannot decode the entry fails, because skipping it would make that
+///   member's state differ from theirs.
 const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 
 /// A replicated state with its own commands and replies.

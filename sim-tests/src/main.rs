@@ -198,7 +198,8 @@ fn shrink_plan(args: &Args, name: &str, plan: &Plan) -> Result<bool, Box<dyn Err
     Ok(false)
 }
 
-/// Runs many seeds on several threads and prints a report. Returns whether all runs passed.
+/// Runs many seeds on several threads and prints a report. Returns whether all runs passed and,
+/// with `--at-least`, met the coverage goals.
 fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
     let first_seed = args.from.unwrap_or_else(seed_from_clock);
     let threads = match args.threads {

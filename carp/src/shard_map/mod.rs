@@ -4,9 +4,9 @@
 //! A [`ShardMap`] is always valid: its members have different names, at least one is active, and
 //! each slot has an owner among them.
 //!
-//! A change is first planned (`plan`). If slots hold no data, as in a cache, `apply_plan_at_once` gives
-//! them to their new owners at once. Otherwise `start_plan` only sets the *target* (planned owner)
-//! of each slot, and the owners change as the data arrives ([`crate::moves`]). Each change
+//! A change is first planned (`plan`). If slots hold no data, as in a cache, `apply_plan_at_once`
+//! gives them to their new owners at once. Otherwise `start_plan` only sets the *target* (planned
+//! owner) of each slot, and the owners change as the data arrives ([`crate::moves`]). Each change
 //! increments the epoch.
 //!
 //! A copy of the map may be outdated, so it is only a hint: each cluster decides for itself which

@@ -165,8 +165,8 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     }
     // `copied_keys` records which of the target's keys came from the source. Each round of the loop
     // below copies all keys, and then deletes the recorded keys that the source no longer has. The
-    // target's other keys are left alone. With `--delete`, all keys of the target count as copied,
-    // so the first round deletes every key that the source lacks.
+    // target's other keys are left alone. With `--delete`, all of the target's keys with the prefix
+    // count as copied, so the first round deletes those of them that the source lacks.
     let mut copied_keys = match args.delete {
         true => all_keys(&target, &prefix).await?,
         false => BTreeSet::new(),

@@ -195,8 +195,8 @@ impl Pool {
         }
     }
 
-    /// Sends `http_request` to `server` over a dedicated connection, and returns as soon as the response
-    /// begins.
+    /// Sends `http_request` to `server` over a dedicated connection, and returns as soon as the
+    /// response begins.
     ///
     /// # Errors
     /// The request failed, or no response arrived before `deadline`.

@@ -66,7 +66,8 @@ impl Encoding {
         out
     }
 
-    /// Decodes what [`take_frame`] or [`take_json_message`] has returned. Unknown fields are ignored.
+    /// Decodes what [`take_frame`] or [`take_json_message`] has returned. Unknown fields are
+    /// ignored.
     ///
     /// # Errors
     /// The bytes are not a valid `T`, or contain too many operations.

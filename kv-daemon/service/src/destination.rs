@@ -41,10 +41,10 @@ pub(crate) struct Arrival {
     pub client_epoch: Option<u64>,
     /// Whether another node has forwarded the request.
     pub is_forwarded: bool,
-    /// Whether the request has used up its time to wait for a move. While a slot is handed over,
-    /// there is a moment in which neither cluster serves it. A request for that slot gets
-    /// [`Destination::Moving`], pauses, and tries again. The wait is over after about 100 ms of
-    /// such pauses, which is enough for a normal handover.
+    /// Whether the request has waited as long as a normal handover of a slot takes: about 100 ms.
+    /// During a handover, there is a moment in which neither cluster serves the slot. A request for
+    /// that slot gets [`Destination::Moving`], pauses, and tries again. Once this is true, the new
+    /// owner stops holding the request back. A write to a frozen slot still keeps waiting.
     pub is_move_wait_over: bool,
 }
 
@@ -74,10 +74,10 @@ pub(crate) fn destination(
         SlotState::Serving | SlotState::Exporting | SlotState::Frozen => {
             return Destination::ThisCluster;
         }
-        // This cluster has copied the slot, but has not heard yet how the move has ended. Usually
-        // the source releases the slot, and would send a forwarded request back here. So the
-        // request waits first. If the wait runs out, the source may have cancelled the move and
-        // still own the slot, so the request goes to the source after all.
+        // This cluster has copied the slot, but does not know yet whether the source has released
+        // it or cancelled the move. A release is more likely, and then the source would only send
+        // the request back here. So this node first lets the request wait. Once the wait is over,
+        // this node sends the request to the source, which may still own the slot.
         SlotState::Ready => !arrival.is_move_wait_over,
         // This node thinks that the slot is still being copied. But another node forwards a
         // request here only if it knows that the source has released the slot. In that case this

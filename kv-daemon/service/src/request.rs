@@ -615,7 +615,8 @@ impl Request {
         )
     }
 
-    /// The consistency that a read asks for. Requests that have no such setting are linearizable.
+    /// The consistency that a read needs. Gets and lists choose it themselves, and for a shard
+    /// request it depends on the kind. All other requests are linearizable.
     pub(crate) fn read_level(&self) -> ReadLevel {
         match self {
             Request::Get { level, .. } | Request::List { level, .. } => *level,

@@ -66,7 +66,8 @@ fn split_number_and_unit(text: &str) -> Option<(&str, &str)> {
         .then_some((number, unit))
 }
 
-/// Multiplies `number` by `factor`. Returns `None` if the result is too large or not a whole number.
+/// Multiplies `number` by `factor`. Returns `None` if the result is too large or not a whole
+/// number.
 fn multiply_decimal(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole = whole.parse::<u64>().ok()?.checked_mul(factor)?;

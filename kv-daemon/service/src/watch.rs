@@ -77,8 +77,8 @@ impl Watch {
 
     /// Like [`read`](Watch::read), but reads from a view (a clone) of the store.
     pub fn read_view(&mut self, store: &Store) -> Result<Vec<Event>, Interruption> {
-        // A range has a routing key if all its keys are in one slot. Slot moves affect only such
-        // ranges.
+        // A range has a routing key if all its keys are in one slot. Only the watch of such a range
+        // follows a move. Any other watch reports just the changes made in this cluster.
         let Some((key, ownership)) = routing_key(&self.range).zip(store.ownership()) else {
             return self.read_changes(store);
         };

@@ -1,9 +1,11 @@
 //! Keeps the addresses of the members up to date. A node that was started with a new address tells
 //! the cluster. If several members have new addresses and cannot find each other any more, each
 //! sends a hello request ("who are you?") to every address it knows, including the addresses in
-//! `--peers` and `--join`. Each answer also lists the members. A node that was removed before it
-//! received any log entries cannot read of its removal in its log. Instead, the node notices that
-//! these lists do not include it.
+//! `--peers` and `--join`.
+//!
+//! The hello requests have a second use: they can show a node that it was removed from the cluster.
+//! A node normally learns this from its log, but it may be removed before it receives any entries.
+//! Each answer to a hello lists the members, so such a node notices that it is not listed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -41,9 +41,9 @@ pub type SharedBootstrap = Arc<Mutex<Bootstrap>>;
 /// Polls the peers until it is clear which cluster this node will belong to: a new cluster, the
 /// peers' cluster, or the node's former cluster. The caller must persist this decision.
 ///
-/// `peer_server` reports when a member of the former cluster contacts this node. `wants_to_vote` says
-/// whether the node wants to become a voter of an existing cluster. `now` must be the clock that
-/// the [`Bootstrap`] was created with.
+/// `peer_server` reports when a member of the former cluster contacts this node. `wants_to_vote`
+/// says whether the node wants to become a voter of an existing cluster. `now` must be the clock
+/// that the [`Bootstrap`] was created with.
 pub async fn run(
     bootstrap: SharedBootstrap,
     peer_server: &PeerServer,

@@ -24,8 +24,8 @@ const SLOW_CALLS_MAX: usize = 4;
 #[derive(Debug)]
 pub struct ConnectionAllowance {
     /// The memory budgets that all connections share: one for small reservations, one for large
-    /// ones. A total of up to 64 KiB (`SMALL_BODY_BYTES`) is free of charge. For example, if the
-    /// small reservations of this connection add up to 40 KiB, they need no room in the budget.
+    /// ones. This connection takes nothing from a budget as long as its own reservations of that
+    /// kind add up to at most 64 KiB (`SMALL_BODY_BYTES`).
     budgets: [MemoryBudget; 2],
     /// The bytes that this connection has reserved, and the semaphore permits that stand for those
     /// bytes in `budgets`. Both arrays are indexed `[small, large]`.

@@ -153,8 +153,9 @@ fn describe_problem(
 }
 
 /// Tells the operator why the learner `id` has caught up but is not a voter yet. A cluster never
-/// grows from one voter to two, because two voters stop when either fails. So the first learner of
-/// a single voter waits for a second learner. Returns `None` unless `id` is such a learner.
+/// grows from one voter to two, because a cluster of two stops if either voter fails. So in a
+/// cluster with one voter, the first learner stays a learner until a second one joins. Returns
+/// `None` unless `id` is waiting for this reason.
 ///
 /// `progress` is what the leader knows about the member; it is `None` on other nodes.
 fn why_learner_waits(

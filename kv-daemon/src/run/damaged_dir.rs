@@ -36,8 +36,9 @@ pub struct DamagedDir {
 }
 
 impl DamagedDir {
-    /// Locks the damaged directory at `path`, and creates the directory of the new node. `damage_error`
-    /// describes the damage. If `path` cannot be replaced, returns `damage_error` with the reason added.
+    /// Locks the damaged directory at `path`, and creates the directory of the new node.
+    /// `damage_error` describes the damage. If `path` cannot be replaced, returns `damage_error`
+    /// with the reason added.
     pub fn lock(
         path: &Path,
         dir_opener: DataDirOpener,

@@ -199,8 +199,9 @@ fn keys_are_exported_imported_and_mirrored() {
 }
 
 /// If the source has discarded (compacted) changes before a mirror saw them, the mirror copies all
-/// keys again, and deletes its copies of the keys that are gone. The mirror deletes a key that
-/// another client wrote to the destination only with `--delete`, and never deletes a lock.
+/// keys again, and deletes its copies of the keys that are gone. The destination may also hold keys
+/// that other clients wrote. The mirror deletes those only if it runs with `--delete`. It never
+/// deletes a lock.
 #[test]
 fn a_mirror_deletes_keys_of_others_only_with_the_delete_flag() {
     for has_delete_flag in [false, true] {

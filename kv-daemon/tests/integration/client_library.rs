@@ -462,7 +462,11 @@ async fn a_cluster_without_a_map_does_not_hide_the_map_of_another_cluster() {
     assert_eq!(fetch_epoch().await, Some(Epoch(2)));
     assert_eq!(fetch_epoch().await, None, "no server has a map any more");
     assert_eq!(fetch_epoch().await, None);
-    assert_eq!(old_cluster.requests_to("/carp").len(), 3, "without a map, one answer is enough");
+    assert_eq!(
+        old_cluster.requests_to("/carp").len(),
+        3,
+        "a client that has no map must stop asking once one server answers that there is none"
+    );
 }
 
 #[tokio::test]

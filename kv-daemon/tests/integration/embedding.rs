@@ -18,8 +18,8 @@ use tokio::runtime::{Builder, Runtime};
 use crate::support::http::{Connection, Request};
 use crate::support::peers::{FakeService, bind_listeners, hello_of, serve};
 
-/// Adapts a node of the conformance test to `LocalNode`, the trait through which the daemon's transport
-/// delivers messages to a Raft node.
+/// Adapts a node of the conformance test to `LocalNode`, the trait through which the daemon's
+/// transport delivers messages to a Raft node.
 struct LocalNodeAdapter(Arc<dyn Endpoint>);
 
 impl LocalNode for LocalNodeAdapter {

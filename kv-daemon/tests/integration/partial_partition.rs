@@ -36,7 +36,8 @@ fn writes_resume_when_three_nodes_form_a_chain() {
 
 /// In each round, cuts some links, writes through the hub (the node that still reaches all others)
 /// for a few seconds, prints the longest time without a successful write, and restores the links.
-/// `choose_partition` gets the leader and the other nodes, and returns the hub and the links to cut.
+/// `choose_partition` gets the leader and the other nodes, and returns the hub and the links to
+/// cut.
 fn measure_recovery(
     scenario_name: &str,
     node_count: usize,

@@ -56,8 +56,8 @@ pub fn admit(
     };
     let goal = if joins_as_voter { LearnerGoal::Voter } else { LearnerGoal::Reader };
     // Two members may match: one that has lost its disk, and the node that is already replacing it.
-    // Check the one that answered most recently, so that the new node is refused as long as the
-    // earlier replacement still answers.
+    // Pick the one that answered most recently. The check below then refuses the joining node as
+    // long as either of the two members still answers.
     let conflicting = membership.members().filter(has_same_name_or_address);
     let Some((old_id, old_member)) = conflicting.min_by_key(|(id, _)| silent_for(*id)) else {
         return Ok((member, goal));

@@ -280,9 +280,9 @@ impl CommonState {
         self.hard_state.vote.is_some() && !self.outbox.is_hard_state_durable()
     }
 
-    /// Answers `request` with a `PreVoteReply`. `request` is a pre-vote, or a real vote request that
-    /// this node ignores because it has a leader. If the sender has been removed from the cluster,
-    /// the reply says so.
+    /// Answers `request` with a `PreVoteReply`. `request` is a pre-vote, or a real vote request
+    /// that this node ignores because it has a leader. If the sender has been removed from the
+    /// cluster, the reply says so.
     pub(crate) fn answer_pre_vote(&mut self, request: &Message, granted: bool) {
         let Message { from, id, term, .. } = *request;
         let removal_position = self.removal_position(from);

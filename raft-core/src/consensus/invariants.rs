@@ -1,6 +1,6 @@
 //! The invariants of a single node's consensus core. [`assert_invariants`] tests one state, and
-//! [`assert_valid_step`] compares the states before and after a step. The tests and the simulator call
-//! both after every step. `tests/integration/support/safety.rs` and the simulator check the
+//! [`assert_valid_step`] compares the states before and after a step. The tests and the simulator
+//! call both after every step. `tests/integration/support/safety.rs` and the simulator check the
 //! invariants of a whole cluster.
 
 use super::event::RoleName;

@@ -281,8 +281,9 @@ impl CommonState {
     ///
     /// The log proves a removal if the newest membership is committed and lacks this node, and the
     /// previous membership contained this node. The last condition protects a new node, whose log
-    /// might end before the entry that adds the node. A report from another node (`reported_removal_position`)
-    /// counts unless this node has a membership that is newer than the report.
+    /// might end before the entry that adds the node. A report from another node
+    /// (`reported_removal_position`) counts unless this node has a membership that is newer than
+    /// the report.
     pub(crate) fn is_removed(&self) -> bool {
         let (log, me) = (&self.log, self.config.id);
         let is_removed_by_log = log.has_membership_entry()
@@ -373,8 +374,9 @@ fn membership_after(
     }
 }
 
-/// Checks that `conflicts_with` is false for every member except `id` itself and the member that
-/// `id` replaces. A replacement may have the name and address of the member that it replaces.
+/// Checks that `conflicts_with` is false for every member except `id` itself, the member that `id`
+/// replaces, and an earlier replacement for that member. A replacement may have the name and
+/// address of the member that it replaces.
 fn check_no_conflict(
     current: &Membership,
     id: NodeId,

@@ -56,9 +56,9 @@ pub(crate) struct CommonState {
     /// The highest message id received from the leader of this term. A message with a lower id
     /// might have been delayed for minutes, so it does not show that the leader is alive.
     pub(crate) newest_leader_message_id: u64,
-    /// Evidence that this node was removed from the cluster: another node has reported that this
-    /// node is not a member as of this committed position. The report no longer counts once our own
-    /// log has a membership at a later position, which may have added this node again.
+    /// Set when a peer reports that this node was removed from the cluster. Holds a committed log
+    /// position at which this node was not a member. This node ignores the report once its own log
+    /// has a membership after that position, because that membership may have added it again.
     pub(crate) reported_removal_position: Option<LogPosition>,
     /// Set if this node stopped leading during a leadership transfer. The transfer has failed if no
     /// new leader is known by this deadline.
@@ -323,9 +323,9 @@ impl Raft {
         }
     }
 
-    /// Checks the term of a message (thesis 3.3), then dispatches it. Every message that is
-    /// dispatched is of our term; pre-votes are handled before the term check, because they never
-    /// change a term.
+    /// Checks the term of a message (thesis 3.3), then passes the message to `dispatch`. So
+    /// `dispatch` sees only messages of our current term. Pre-votes never change a term, so this
+    /// method handles them before the term check.
     fn receive(&mut self, message: Message) {
         let common = &mut self.common;
         let (our_term, their_term) = (common.hard_state.term, message.term);
@@ -350,12 +350,12 @@ impl Raft {
                 if our_term < their_term && self.has_recent_leader() =>
             {
                 // A node that was cut off must not replace a leader that others still hear from
-                // (thesis 4.2.3). So we neither vote nor adopt the sender's term.
+                // (thesis 4.2.3). So we neither vote nor adopt the candidate's term.
                 //
-                // The sender may have been removed from the cluster without knowing it. Only a
+                // The candidate may have been removed from the cluster without knowing it. Only a
                 // `PreVoteReply` has a field to report a removal, so we answer with that message,
-                // although the request is for a real vote. The sender reads only that field: it
-                // drops the rest because our term is lower than its own.
+                // although the request is for a real vote. The candidate reads only that field. It
+                // ignores the rest of our reply, because our term is lower than its own.
                 self.common.drop_message(&message, "we heard from a leader");
                 return self.common.answer_pre_vote(&message, false);
             }
@@ -594,9 +594,9 @@ impl CommonState {
 
     /// Whether this node is the only voter of its newest membership, committed or not.
     ///
-    /// The committed membership would be the wrong one to check: after a restart, a node does not
-    /// know what was committed. If the node relied on an older membership in which it was alone, it
-    /// could become a second leader of a cluster that has grown since.
+    /// Checking the committed membership would be unsafe, because a restarted node does not know
+    /// which of its entries are committed. The node could fall back on an old membership in which
+    /// it was the only voter, and elect itself although the cluster has grown and has a leader.
     pub(crate) fn is_only_voter(&self) -> bool {
         let membership = self.log.membership();
         !membership.is_joint() && membership.voters().iter().eq([&self.config.id])

@@ -102,8 +102,9 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-/// Creates a connected pair: the node reports through the `SubmissionReporter`, and the caller waits on the
-/// `Submission`. `convert` turns the reply of the state machine into the caller's result.
+/// Creates a connected pair: the node reports through the `SubmissionReporter`, and the caller
+/// waits on the `Submission`. `convert` turns the reply of the state machine into the caller's
+/// result.
 pub(super) fn new_submission<R: 'static, T: Send + 'static>(
     convert: fn(R) -> Result<T, SubmitError>,
 ) -> (SubmissionReporter<R>, Submission<T>) {
@@ -156,8 +157,8 @@ impl<R> Submission<R> {
     }
 
     /// Blocks until the command has a position in the leader's log, and returns that position. The
-    /// command might not be on any disk yet; see [`SubmissionStage::Appended`]. Returns `None` if the
-    /// submission has failed.
+    /// command might not be on any disk yet; see [`SubmissionStage::Appended`]. Returns `None` if
+    /// the submission has failed.
     pub fn wait_until_appended(&self) -> Option<LogPosition> {
         let SharedStage { current, changed } = &*self.stage;
         let stage_guard = changed.wait_while(lock(current), |it| {

@@ -169,9 +169,11 @@ impl<R> Submissions<R> {
     }
 
     /// Gives submitted commands their results after the node has processed a round of events.
-    /// `replies` are the state machine's replies from that round. `applied` is the last applied
-    /// entry, or `None` if the state machine is restoring or has failed. If a snapshot replaces the
-    /// state, `missed_through` is its last index: the entries that it covers produce no replies.
+    ///
+    /// - `replies` are the state machine's replies from that round.
+    /// - `applied` is the last applied entry; `None` if the state machine is restoring or failed.
+    /// - `missed_through` is set while a snapshot is being restored, and is the snapshot's last
+    ///   index. This node skips the entries that the snapshot covers, so they produce no replies.
     pub(super) fn record_applied(
         &self,
         replies: Replies<R>,

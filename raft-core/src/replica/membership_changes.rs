@@ -63,8 +63,9 @@ impl MembershipChanges {
     pub(super) fn record_applied(&mut self, applied: LogPosition) {
         self.answer_where(|it| match it.position? {
             position if position == applied => Some(Ok(position)),
-            // The request's entry will never be committed. It was not applied before this entry of
-            // a later term, and it cannot follow either, because terms never decrease along a log.
+            // The request's entry will never be committed. It is not among the entries applied so
+            // far. It cannot come after `applied` either, because its term is lower, and terms
+            // never decrease along a log.
             position if position.term < applied.term => Some(Err(MembershipFailure::NotApplied)),
             _ => None,
         });

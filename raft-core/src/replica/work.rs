@@ -115,8 +115,8 @@ pub struct Work<R> {
     pub send: Vec<Message>,
     /// Chunks of a snapshot to read for a follower; answer each with [`Input::FollowerChunk`].
     pub follower_chunk_requests: Vec<ChunkRequest>,
-    /// A piece of a snapshot to read for our own state machine; answer with [`Input::RestorePiece`]. At
-    /// most one is requested at a time.
+    /// A piece of a snapshot to read for our own state machine; answer with
+    /// [`Input::RestorePiece`]. At most one is requested at a time.
     pub restore_piece_request: Option<PieceRequest>,
     /// The outcomes of proposals. Each proposal appears exactly once.
     pub proposal_outcomes: Vec<(ProposalId, Outcome<R>)>,

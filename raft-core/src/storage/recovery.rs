@@ -346,8 +346,8 @@ impl Replay {
         Err(Mismatch::new(offset + 8, describe(expected), describe(found)))
     }
 
-    /// Adds the records of a batch. `earlier_batches` lists the earlier batches of its segment. Returns
-    /// whether the batch closes the segment.
+    /// Adds the records of a batch. `earlier_batches` lists the earlier batches of its segment.
+    /// Returns whether the batch closes the segment.
     fn add_batch(
         &mut self,
         earlier_batches: &[(u64, BatchHeader)],

@@ -48,7 +48,7 @@ pub enum Direction {
     Answers,
 }
 
-/// The sender, the receiver and the cluster of a stream.
+/// Says which node sends on a stream, which node receives, and which cluster both belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerLink {
     /// The cluster of both nodes.

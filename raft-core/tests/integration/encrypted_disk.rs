@@ -235,7 +235,8 @@ fn nothing_can_be_read_without_the_secret() {
     }
     // Equal text must not give equal sectors on disk, so count the distinct sectors:
     // - 3 hold a salt, one for each file.
-    // - 2 hold a file length ("one" and "two" are equally long, so their sectors are equal).
+    // - 2 hold a file length: one for `META_FILE`, and one for both "one" and "two". These two
+    //   files are equally long, so their length sectors are identical and count once.
     // - 5 hold the data of "one", and 5 the data of "two": the same text, encrypted differently.
     // - 1 holds the data of `META_FILE`.
     assert_eq!(sectors.len(), 3 + 2 + 5 + 5 + 1);

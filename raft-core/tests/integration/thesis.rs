@@ -9,6 +9,7 @@
 //! - `lead 1` elects node 1, and `put 1 a b` proposes the commands `a` and `b` to it.
 //! - `cut 1` disconnects node 1, and `heal` restores all links.
 //! - `hold append` delays all appends until `free`.
+//! - `hold-effects 1` delays node 1's effects, such as messages and writes, until `free-effects 1`.
 //! - `settle` delivers all messages and syncs all writes, without time passing.
 
 use crate::support::parse::{at, membership_of};
@@ -156,7 +157,7 @@ fn a_leader_only_appends() {
 /// committed the removed entries.
 #[test]
 fn a_leader_that_changes_its_entries_is_ignored() {
-    // given a follower with two entries of the leader of term 3
+    // given a follower with two entries that the leader of term 3 has sent
     let mut story = Story::from_commands("node 1 term=3");
     story.deliver_forged(2, 1, 3, append((1, 1), vec![entry(2, 2), entry(3, 2)], 0));
     // when that leader sends a different entry for index 2, in an append or in a snapshot

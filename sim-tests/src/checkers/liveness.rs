@@ -74,7 +74,7 @@ pub enum LivenessVerdict {
     NotLive(LivenessFailure),
 }
 
-/// The condition that a cluster has failed. All variants but the last hold the missed time limit.
+/// Which condition a cluster did not meet. All variants but the last hold the missed time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LivenessFailure {
     NoLeader(Duration),

@@ -575,9 +575,9 @@ impl<'a> ObservedValues<'a> {
     }
 }
 
-/// The order hint for an unanswered write that no read proves to have taken effect. The search tries
-/// operations with low hints first, so these writes get the highest hints. A write with a strict
-/// condition gets a slightly lower hint, because it fits in fewer places of the order.
+/// The order hint for an unanswered write that no read proves to have taken effect. The search
+/// tries operations with low hints first, so these writes get the highest hints. A write with a
+/// strict condition gets a slightly lower hint, because it fits in fewer places of the order.
 fn order_hint_for_unanswered_write(op: &Op) -> u64 {
     let Op::Write { compares, .. } = op else {
         return u64::MAX;

@@ -16,7 +16,8 @@
 //!   and order B reaches the same state with the same ended calls. If B has used every open call
 //!   that A used, B has no choice left that A did not have. So B is abandoned.
 //! - Every ended call must get a place in the order. So an order is abandoned as soon as one of the
-//!   remaining ended calls can no longer get its recorded answer ([`Model::is_answer_unreachable`]).
+//!   remaining ended calls can no longer get its recorded answer
+//!   ([`Model::is_answer_unreachable`]).
 //! - If an ended, read-only call can come next and gets its recorded answer, no other call is tried
 //!   at that position. This loses nothing: a valid order that has the read-only call later stays
 //!   valid if that call is moved to the earlier position.

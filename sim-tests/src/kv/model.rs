@@ -33,9 +33,10 @@ pub struct State {
     key_states: Vec<KeyState>,
     /// The store's revision is at least this.
     revision_min: u64,
-    /// For each key, a lower bound for the revision of the store that holds the key. The list is
-    /// empty unless keys can move. If they can, `step` computes `revision_min` from this list for
-    /// each operation, and resets `revision_min` to 0 afterwards.
+    /// For each key, a lower bound for the revision of the store that holds the key. This list is
+    /// used only if keys can move between clusters, and is empty otherwise. When it is used,
+    /// `revision_min` is temporary: `step` sets it from this list before each operation, and resets
+    /// it to 0 afterwards.
     revision_min_by_key: Vec<u64>,
 }
 

@@ -65,8 +65,9 @@ pub enum TraceEvent<'a, A: App> {
 
 /// Something that happened on one machine.
 ///
-/// The order within one step of a replica is: the received messages (`Delivered` and `MessageProcessed`),
-/// then `StepEnded`, then the work that the replica requests (`WriteIssued`, `Applied`, `Sent` ...).
+/// The order within one step of a replica is: the received messages (`Delivered` and
+/// `MessageProcessed`), then `StepEnded`, then the work that the replica requests (`WriteIssued`,
+/// `Applied`, `Sent` ...).
 #[derive(Debug)]
 pub enum MachineEvent<'a> {
     // Processes.
@@ -121,7 +122,8 @@ pub enum MachineEvent<'a> {
     /// The node begins to write a snapshot.
     SnapshotBegun(LogPosition),
     /// The snapshot is durable. A write that records the snapshot in the log follows.
-    /// `whole_state_digest` is the digest of all bytes that the state machine produced for the snapshot.
+    /// `whole_state_digest` is the digest of all bytes that the state machine produced for the
+    /// snapshot.
     SnapshotWritten { meta: &'a SnapshotMeta, whole_state_digest: u64 },
     /// The snapshot could not be written.
     SnapshotFailed(LogPosition),

@@ -314,8 +314,8 @@ pub enum CrashLoss {
     /// Each sector and each file name is kept or lost at random.
     #[serde(rename = "some")]
     RandomSectors,
-    /// As `RandomSectors`, but sectors may also be torn or contain garbage. Recovery cannot tell this from
-    /// bit rot, so the node is allowed to refuse to start.
+    /// As `RandomSectors`, but sectors may also be torn or contain garbage. Recovery cannot tell
+    /// this from bit rot, so the node is allowed to refuse to start.
     Garbage,
 }
 

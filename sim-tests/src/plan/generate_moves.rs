@@ -46,8 +46,8 @@ fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
     let has_two_lease_slots = rng.coin();
     for Timed { what: op, .. } in &mut plan.ops {
         op.size %= size_limit;
-        // Give more writes a retry key (idempotency key). `kv/app.rs` also reads the bits of
-        // `op.size` as flags: it adds a retry key if the two bits that are cleared here are 0.
+        // Give more writes a retry key (idempotency key). `kv/app.rs` adds a retry key to a write
+        // if bits 3 and 4 of `op.size` are both 0, so clear those bits.
         if rng.below(3) == 0 {
             op.size &= !0b11000;
         }

@@ -187,8 +187,8 @@ pub struct ClientOp {
     pub kind: OpKind,
     /// The number of the key. The application under test turns this number into a key name.
     pub key: u16,
-    /// Size of the value in bytes. An application may also use this random number to make other
-    /// choices, such as what a transaction does.
+    /// Size of the value in bytes. The size is chosen at random, so the application under test may
+    /// also use it as a random number, for example to choose what a transaction does.
     pub size: u32,
     /// How long the client waits for an answer.
     #[serde(with = "duration")]

@@ -327,8 +327,8 @@ impl<A: App> RunningNode<A> {
         self.log_writer.storage().stats()
     }
 
-    /// Whether a stopping node may exit: all its writes are synced, and the replica has no work due.
-    /// A node with a full disk may exit too, because its writes cannot finish.
+    /// Whether a stopping node may exit: all its writes are synced, and the replica has no work
+    /// due. A node with a full disk may exit too, because its writes cannot finish.
     pub(super) fn is_drained(&self, local_time: Time) -> bool {
         let log = &self.log_thread;
         let is_idle = log.queued_writes.is_empty()

@@ -1,5 +1,7 @@
 //! The simulator's event queue. Events are ordered by virtual time, then by a random tie-break,
-//! then by the order of scheduling. The *plan* lists the client operations and faults of a run.
+//! then by the order of scheduling.
+//!
+//! Many events come from the *plan*, which lists the client operations and faults of a run.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -41,8 +43,8 @@ pub(super) enum Event {
     SendFirstShardMaps,
     /// Time for the leaders to propose maintenance commands, such as ending expired leases.
     Upkeep,
-    /// A background task takes its next step, because its last step has a result or has timed out.
-    /// One such task moves slots (groups of keys) between clusters.
+    /// Time for a background task to take its next step, because its previous step has finished or
+    /// timed out. An example is the task that moves slots (groups of keys) between clusters.
     StepTask(CallId),
     /// Time to check whether all moves of slots between the clusters have ended.
     CheckMovesEnded,

@@ -477,8 +477,8 @@ impl Call {
         result: Result<Index, ReadRefusal>,
     ) -> Step {
         let reason = match result {
-            // Only the leader may serve this request. This node has lost its leadership, or has
-            // been elected again, since the barrier began. So start over.
+            // Only the leader may serve this request. This node has lost or gained the leadership
+            // since the barrier began, so another leader may have confirmed it. Start over.
             Ok(_)
                 if self.request.is_leader_only_read() && view.leader_term != self.barrier_term =>
             {

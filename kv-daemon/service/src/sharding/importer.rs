@@ -55,8 +55,8 @@ const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 /// takes too long, the source cancels the move.
 const CATCH_UP_PIECES_MAX: u32 = 200;
 
-/// Leaves the source time for its clients. If the shard map sets a speed limit, the importer pauses
-/// between pieces, so that the source spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on pieces.
+/// If the shard map sets a speed limit, the source spends at most 1/`DUTY_CYCLE_DIVISOR` of its
+/// time on pieces. The importer pauses between pieces, so that the source can serve its clients.
 /// For example, a piece that took 10 ms is followed by a pause of 30 ms. On busy clusters each
 /// piece takes longer, so the pauses grow too, and copying slows down.
 const DUTY_CYCLE_DIVISOR: u32 = 4;
@@ -128,7 +128,8 @@ pub struct Importer {
     /// The store's count of failed moves when the importer last read it. If the store's count has
     /// changed since, another move has failed.
     failed_move_count: u64,
-    /// The bytes fetched in excess of the speed limit, and the time of that number's last update.
+    /// How many more bytes the importer has fetched than the speed limit has allowed so far, and
+    /// when the importer last computed this number.
     rate_limit_debt: (u64, Time),
 }
 
@@ -301,8 +302,8 @@ impl Importer {
             // There are two possible causes. `DiscardImport` is right for both:
             // - One of the clusters was restored from a backup, so this import is useless.
             // - A newer leader of this cluster has already applied the last piece, so the import is
-            //   in fact ready. `DiscardImport` then does nothing, because a ready import is discarded
-            //   only after the source has cancelled it.
+            //   in fact ready. The store then ignores `DiscardImport`: it discards a ready import
+            //   only if the source has cancelled the move.
             //
             // No piece is damaged here. The reason `Corrupt` only means that the copy cannot be
             // trusted to match the source's data.

@@ -115,8 +115,8 @@ enum SavedReply {
 /// Saved answers as a plain list, which is written to a snapshot or sent to another cluster.
 pub(crate) type AnswerList = Vec<(RetryKey, SavedAnswer)>;
 
-/// Whether the saved answer includes the values that the write has read. A conditional put or delete
-/// does not need them: if its condition fails, the client gets only the key's revision.
+/// Whether the saved answer includes the values that the write has read. A conditional put or
+/// delete does not need them: if its condition fails, the client gets only the key's revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ValuesInAnswer {
     Keep,

@@ -87,8 +87,8 @@ impl History {
     }
 
     /// Sets the lease in the last change, if that change is a put of this key at this revision. A
-    /// put with a lease is two operations (put, then expire). Without this method, the put's event
-    /// would not show the lease.
+    /// put with a lease runs as two operations: the first writes the key and records the change,
+    /// and the second attaches the lease. This method adds the lease to the recorded change.
     pub fn set_last_lease(&mut self, revision: u64, key: &[u8], lease: u64) {
         if self.last_id.revision == revision
             && let Some(change) = self.changes.get_mut(&self.last_id)
@@ -124,10 +124,10 @@ impl History {
         History { changes: map.finish(), ..history }
     }
 
-    /// Returns the oldest revision that a compaction should keep. This method skips the oldest
-    /// changes until they add up to `bytes_to_free` bytes or to `changes_max` changes. It returns
-    /// the revision of the next change, or `None` if no change is left. A compaction keeps all
-    /// changes of that revision, so it may free fewer bytes than requested.
+    /// Returns the oldest revision that a compaction should keep. This method counts the changes
+    /// to discard, oldest first, until it reaches `bytes_to_free` bytes or `changes_max` changes.
+    /// It returns the revision of the next change, or `None` if no change is left. A compaction
+    /// keeps all changes of that revision, so it may free fewer bytes than requested.
     pub fn compaction_target(&self, mut bytes_to_free: u64, changes_max: usize) -> Option<u64> {
         let is_kept = |(index, (_, change)): &(usize, (&EventId, &Change))| {
             let is_kept = bytes_to_free == 0 || *index == changes_max;
@@ -241,8 +241,8 @@ impl Store {
     }
 
     /// For each key in `range` that has changed since `revision`, returns its record at that
-    /// revision (`None` if it did not exist). All other keys in `range` have the same record now as
-    /// at `revision`.
+    /// revision (`None` if it did not exist). All other keys in `range` have the same value and
+    /// revisions now as at `revision`.
     pub(super) fn old_records_at(
         &self,
         range: &KeyRange,
@@ -258,7 +258,8 @@ impl Store {
         for (_, change) in self.history.changes_from(EventId { revision: revision + 1, number: 0 })
         {
             if range.contains(change.key.as_bytes()) {
-                // The key's record at `revision` is the one that its first later change replaced.
+                // Use only the first change to each key after `revision`. That change's `before`
+                // is the record that the key had at `revision`.
                 old_records.entry(&change.key).or_insert(change.before.as_ref());
             }
         }

@@ -97,8 +97,8 @@ pub(crate) struct Lease {
     /// The id that clients see; 0 for the private lease of a key with its own time to live.
     pub id: u64,
     pub ttl_ms: u64,
-    /// The routing key, cut down to the part that is hashed to find its slot. `None` if the lease has
-    /// no routing key.
+    /// The routing key, cut down to the part that is hashed to find its slot. `None` if the lease
+    /// has no routing key.
     pub routing_key: Option<Key>,
     /// How many keys are attached to the lease.
     #[serde(skip)]

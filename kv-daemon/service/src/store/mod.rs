@@ -340,9 +340,9 @@ impl Store {
     /// cluster that starts from a backup: clients may remember revisions from the old cluster, and
     /// those must not match a revision of the new one. This method visits all keys.
     ///
-    /// The store's own revision rises by at least `amount + 1`, so no key has changed at the new
-    /// revision. The new, empty history starts there. Without the extra 1, a watch from that
-    /// revision would expect the last change, which the history does not have.
+    /// The store's own revision rises by at least `amount + 1`, and the new, empty history starts
+    /// at that revision. The extra 1 puts it above the revision of every key. Otherwise a watch
+    /// from the new revision would miss the changes made at that revision, as the history is empty.
     #[must_use]
     pub fn with_revisions_raised(&self, amount: u64) -> Store {
         let mut map = Builder::new();

@@ -38,12 +38,14 @@ pub struct SetMap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
     /// The request has to be routed again with the current shard map. Either all its keys belong to
-    /// a single other cluster, or the request has a range that spans several clusters.
+    /// a single other cluster, or the request has a range that may span several clusters. A range
+    /// does not give `SeveralClusters`, because that variant has to list individual keys.
     Elsewhere,
     /// The request would change a slot that is about to move to another cluster. The request can be
     /// tried again in a moment.
     Frozen,
-    /// The keys belong to more than one cluster. Holds the keys, grouped by cluster.
+    /// The request names individual keys that belong to more than one cluster. Holds the keys,
+    /// grouped by cluster.
     SeveralClusters(BTreeMap<ClusterName, Vec<Bytes>>),
 }
 

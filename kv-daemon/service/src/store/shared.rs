@@ -82,9 +82,9 @@ impl SharedStore {
         ListResult { slots_digest, ..view.list(query) }
     }
 
-    /// Returns a lease with its remaining time, after renewing it if `should_renew` is set. `None` if the
-    /// lease does not exist or is about to end. This method must be called only on the leader of
-    /// `term`; see [`crate::upkeep`].
+    /// Returns a lease with its remaining time, after renewing it if `should_renew` is set. `None`
+    /// if the lease does not exist or is about to end. This method must be called only on the
+    /// leader of `term`; see [`crate::upkeep`].
     pub(crate) fn show_or_renew_lease(
         &self,
         id: u64,

@@ -108,8 +108,8 @@ fn answer_to_put() -> Answer {
 struct CallTester(Call);
 
 impl CallTester {
-    /// Gives `input` to the call at time `now_ms`, with `leader` as the known leader, and checks the
-    /// step that the call returns.
+    /// Gives `input` to the call at time `now_ms`, with `leader` as the known leader, and checks
+    /// the step that the call returns.
     #[track_caller]
     fn assert_step(&mut self, now_ms: u64, leader: Option<NodeId>, input: Input, expected: Step) {
         let step = self.0.step(ms(now_ms), &view_with_leader(leader), input.clone());

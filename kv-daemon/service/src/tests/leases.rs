@@ -260,8 +260,8 @@ fn snapshot_with_patched_lease(key: u8, number: u8) -> Bytes {
     node.put("a", AFTER_A_SECOND);
     node.put("b", AFTER_A_SECOND);
     let mut snapshot = collect_pieces(node.store.snapshot()).concat();
-    // The leases come before the records. Their encoding ends with the last key and the number of
-    // its lease.
+    // Search for the key's length (1), the key `b`, and its lease number (2). The first match is in
+    // the list of leases, because a snapshot stores the leases before the records.
     let offset = snapshot.windows(3).position(|bytes| bytes == b"\x01b\x02").unwrap();
     snapshot[offset + 1..offset + 3].copy_from_slice(&[key, number]);
     snapshot.into()

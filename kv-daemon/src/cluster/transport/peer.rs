@@ -33,9 +33,9 @@ pub(super) struct Peer {
     pub(super) log_stream: Mutex<Weak<LogStream>>,
     /// Tells the tasks that send snapshots and forward requests that their connections may be
     /// stuck. After a network outage, TCP can wait a long time before it retransmits, so a new
-    /// connection is faster than an old one. The count rises whenever a stream to or from this peer
-    /// is replaced, which is a sign of such an outage. The tasks watch the count to decide when to
-    /// close their connections.
+    /// connection is faster than an old one. The count rises at two signs of such an outage: this
+    /// node reopens its streams because an answer was overdue, or the peer replaces a stream that
+    /// still seems open. The tasks watch the count to decide when to close their connections.
     pub(super) reconnect_count: watch::Sender<u64>,
     /// Counts the large messages that the peer has sent as single HTTP requests. The task that
     /// receives or answers such a message watches the count, and gives up when a newer message

@@ -22,9 +22,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(400);
 const UNLOGGED_NOT_READY_ANSWERS_MAX: u32 = 5;
 /// How long to wait before the next attempt after the peer has refused this node's messages.
 ///
-/// The peer may lose its disk and restart empty. An empty node waits for the time `--form-after` to
-/// hear from an existing cluster, and then forms a new cluster. This node must reach the peer
-/// before then, so `REFUSED_BACKOFF` must be shorter than `--form-after`.
+/// This wait must be shorter than `--form-after`, because the peer may lose its disk and restart
+/// empty. An empty peer forms a new cluster unless a node of the existing cluster contacts it
+/// within `--form-after`.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
 
 /// What is known about the connections to one peer.

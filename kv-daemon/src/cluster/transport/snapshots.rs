@@ -72,7 +72,7 @@ async fn send_chunks(shared: &Arc<Shared>, peer: &Arc<Peer>) {
     let mut reconnects = peer.reconnect_count.subscribe();
     loop {
         let chunk = peer.next_chunk.take().await;
-        // This node has several connections to the peer. If one of the others has to be reopened
+        // This node has several connections to the peer. If a stuck Raft stream is replaced
         // while the chunk is being sent, the connection for snapshots is probably stuck too, so
         // give up without waiting for the timeout. Reconnects before this point do not count.
         reconnects.mark_unchanged();

@@ -57,8 +57,8 @@ impl Connection {
     }
 
     /// An empty memory reservation, which the call enlarges as the bytes of its request arrive.
-    /// The reservation counts against `upload_allowance`, except for `Authenticate` (the only method
-    /// without a `required_role`), which uses `login_allowance`.
+    /// The reservation counts against `upload_allowance`, except for `Authenticate` (the only
+    /// method without a `required_role`), which uses `login_allowance`.
     pub fn new_request_reservation(&self, method: &Method) -> Reservation {
         match method.required_role {
             Some(_) => self.upload_allowance.empty_reservation(),

@@ -114,7 +114,8 @@ impl GrpcStream<'_> {
             Some(chunk) => chunk,
             // A streaming call may pause indefinitely between two requests.
             None if self.buffer.is_empty() && self.context.method.is_stream => {
-                // Release the reserved memory during the pause. Shrinking a reservation cannot fail.
+                // Release the reserved memory during the pause. Shrinking a reservation cannot
+                // fail.
                 let _ = self.request_memory.resize(0);
                 self.request_body.data().await
             }

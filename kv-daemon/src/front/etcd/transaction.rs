@@ -60,8 +60,8 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
         Ok::<_, Status>((command.into_request(), branches))
     });
     let (request, branches) = translation.await?;
-    // A read-only transaction runs on the thread that submits it. The current thread also serves
-    // other connections and must not be blocked, so a background thread submits such a transaction.
+    // `serve_request` executes a read-only transaction on the calling thread. Call it on a
+    // background thread in that case, because the current thread also serves other connections.
     let (task_context, is_slow) = (Arc::clone(&context), is_large || !request.is_write());
     let execution = context.run_in_background_if(is_slow, async move {
         let Answer::Transaction(result) = task_context.serve_request(request).await? else {

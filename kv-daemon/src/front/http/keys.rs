@@ -132,7 +132,8 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let condition = take_write_condition(&mut context)?;
     let origin = context.origin()?;
     // `Either` lets both encodings share one `await`, which keeps this function's future small.
-    // With an `await` in each arm, the future would be larger, because `condition` must outlive both.
+    // With an `await` in each arm, the future would be larger, because `condition` must outlive
+    // both.
     let body_future = match context.encoding {
         ValueEncoding::Text => Either::Left(context.read_body(context.node.value_bytes_max)),
         ValueEncoding::Base64 => Either::Right(Box::pin(api_v1::read_value(&mut context, &key))),

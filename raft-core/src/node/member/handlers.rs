@@ -39,8 +39,9 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
         Request::AppendCommands { leader, .. } => {
             match node_if_id_matches(member, leader).map(|it| it.append_commands(commands)) {
                 Some(Ok(positions)) => Answer::Appended(positions),
-                // The commands might have been appended despite the error. `Refused` is still
-                // correct: the sender of `AppendCommands` takes it to mean "outcome unknown".
+                // The commands might have been appended despite the error. It is still safe to
+                // answer `Refused`, because the node that forwarded the commands treats this answer
+                // as "outcome unknown".
                 Some(Err(why)) => Answer::Refused(why.to_string()),
                 None => not_leader_answer(member),
             }
@@ -51,8 +52,9 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
 /// Records the caller's address, unless the caller belongs to another cluster.
 ///
 /// Also detects a lost disk. `caller.lists_recipient` means that the caller's cluster has a member
-/// at this node's address. If this node nevertheless belongs to no cluster, it must have lost its
-/// disk. `bootstrap` is then told, so that this node does not form a second cluster.
+/// at this node's address. If this node nevertheless belongs to no cluster, it has either lost its
+/// disk or not finished forming or joining that cluster. `bootstrap` is then told, so that this
+/// node does not form a second cluster.
 fn record_caller<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
     match (member.cluster.get(), &member.bootstrap) {
         (Some(cluster), _) if *cluster != caller.cluster => {

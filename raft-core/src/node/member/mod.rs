@@ -63,8 +63,8 @@ const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The size limit for an answer from another node. The answer to a full batch of commands needs
 /// less than a fifth of the limit.
 ///
-/// The limit also keeps this node's own answers small, because they may quote an error text that
-/// another node has sent.
+/// This node may copy an error text from another node's answer into an answer of its own. So the
+/// limit also keeps this node's own answers small.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often to poll the status while waiting for a membership change.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -158,8 +158,9 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Removes a member from the cluster, and waits until that is committed. Works on every node
-    /// that was started by [`open_member`](Node::open_member). The removed node can then be stopped,
-    /// and its directory deleted. `status().core.membership.members()` lists the ids and addresses.
+    /// that was started by [`open_member`](Node::open_member). The removed node can then be
+    /// stopped, and its directory deleted. `status().core.membership.members()` lists the ids and
+    /// addresses.
     ///
     /// To add a member, start it with [`MemberOptions::join`].
     pub fn remove_member(&self, id: NodeId) -> Result<(), RemoveError> {
@@ -283,7 +284,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     }
 
     /// Asks the node at this address who it is. Set `lists_recipient` if our membership has a
-    /// member at this address. A recipient without a cluster then learns that it was a member.
+    /// member at this address. If the node there belongs to no cluster, the flag tells it that it
+    /// used to be a member and has lost its disk.
     fn request_hello(&self, address: &str, lists_recipient: bool) -> Result<Hello, String> {
         let caller = |cluster: &ClusterId| Caller {
             identity: self.me.clone(),

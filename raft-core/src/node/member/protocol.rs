@@ -43,8 +43,9 @@ pub(super) struct Caller {
 pub(super) enum Answer {
     Hello(BinaryHello),
     Done,
-    /// The request must not be repeated. After `AppendCommands`, the outcome is unknown: the commands
-    /// may be in the log. Any other request was not carried out, and would be refused again.
+    /// The sender must not retry automatically. After `AppendCommands`, the outcome is unknown: the
+    /// commands may be in the log. Any other request was not carried out, and will be refused again
+    /// until the cause is fixed.
     Refused(String),
     /// The request is safe to repeat later. If it carried commands, none of them was appended.
     TryLater(String),

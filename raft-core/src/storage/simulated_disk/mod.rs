@@ -101,9 +101,9 @@ impl SimulatedDisk {
     }
 
     /// Starts a simulated process and returns its handle to the disk. The handle works until the
-    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::close_files_and_unlock`] or [`SimulatedDisk::wipe`].
-    /// From then on every call fails, also on open files, and the locks of the process are free.
-    /// Several processes may run at once.
+    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::close_files_and_unlock`] or
+    /// [`SimulatedDisk::wipe`]. From then on every call fails, also on open files, and the locks of
+    /// the process are free. Several processes may run at once.
     pub fn start_process(&self) -> Arc<dyn Disk> {
         let mut state = self.state();
         state.newest_process += 1;
@@ -215,9 +215,10 @@ impl SimulatedDisk {
     }
 
     /// Lets some files be created and grow even when the disk is full (see
-    /// [`SimulatedDisk::set_free_bytes`]). There are only two groups of files:
-    /// `FileKind::Snapshot` exempts the snapshots, and `FileKind::Wal` or `FileKind::Meta` exempts
-    /// all the other files. `None` ends the exemption.
+    /// [`SimulatedDisk::set_free_bytes`]). `kind` selects these files:
+    /// - `FileKind::Snapshot` exempts the snapshots.
+    /// - `FileKind::Wal` and `FileKind::Meta` both exempt every file that is not a snapshot.
+    /// - `None` exempts no file.
     pub fn exempt_from_space_limit(&self, kind: Option<FileKind>) {
         self.state().exempt_kind = kind;
     }

@@ -44,14 +44,14 @@ impl DurableState {
     /// Checks that a starting process has recovered the synced term and vote (I7), and all synced
     /// entries (I14).
     ///
-    /// A write can reach the disk before it is synced, and a write can truncate the log. So an entry
-    /// is required only if it is also in `issued_log`, the log after all writes, synced or not. For
-    /// example, if entries 1 to 5 are synced and an unsynced write removes 4 and 5, the process
-    /// must recover only 1 to 3.
+    /// A write can reach the disk before it is synced, and a write can truncate the log. So an
+    /// entry is required only if it is also in `issued_log`, the log after all writes, synced or
+    /// not. For example, if entries 1 to 5 are synced and an unsynced write removes 4 and 5, the
+    /// process must recover only 1 to 3.
     ///
-    /// Damaged disks are no exception. The process can detect all damage that the simulation causes,
-    /// so it must refuse to start if data is lost. A process on a wiped disk gets a new node id,
-    /// and need not recover any earlier data.
+    /// Damaged disks are no exception. The process can detect all damage that the simulation
+    /// causes, so it must refuse to start if data is lost. A process on a wiped disk gets a new
+    /// node id, and need not recover any earlier data.
     pub fn check_recovered(
         &self,
         node: NodeId,

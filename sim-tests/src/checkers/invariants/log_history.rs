@@ -170,7 +170,8 @@ impl LogHistory {
     /// Records that the commit index of `node` has risen, and checks three rules:
     ///
     /// - I4: all nodes commit the same entries.
-    /// - I6: the entries are durable on a quorum in at least one of the `memberships`.
+    /// - I6: a quorum has stored the entries durably. `memberships` lists the memberships that the
+    ///   node may have used for the commit, and a quorum of any one of them is enough.
     /// - I11: a leader commits by counting replicas only if the entry is of its own term.
     ///
     /// `term_at` looks up terms in the node's log.

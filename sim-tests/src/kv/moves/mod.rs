@@ -13,9 +13,9 @@
 //!   destination. Both must give the same answer.
 //! - `speed.rs` checks that the destination obeys the speed limit for copying.
 //! - A slot is *writable* in a cluster if the cluster serves the slot and has not frozen it. A
-//!   cluster may carry out a write only if every key of the write is in a writable slot. Otherwise,
-//!   and only then, a move is a valid reason to refuse or delay the write (`check_write` and
-//!   `check_wait_reason` have exceptions for leases and ranges).
+//!   cluster may carry out a write only if every key of the write is in a writable slot. It may
+//!   refuse or delay a write because of a move only if some key is in a slot that is not writable.
+//!   `check_write` and `check_wait_reason` make exceptions for leases and ranges.
 //!
 //! `sharding::check_moves_ended` checks that all moves end once the faults are over.
 

@@ -122,8 +122,9 @@ impl<A: App> World<A> {
         // A fault can replace a file with a wrong one, for example with another node's file. That
         // is not lasting damage, because the simulator restores the original file later.
         host.is_disk_damaged |= matches!(exit, Exit::Damage(_)) && wrong_file_origin.is_none();
-        // `Damage` with a wrong file means that the file has valid checksums, but its parts
-        // contradict each other. `Foreign` means that the data belongs to another node or cluster.
+        // A wrong file has valid checksums. So if a node with such a file exits with `Damage`, the
+        // node has found data that contradicts other data. A node exits with `Foreign` if it finds
+        // data that belongs to another node or cluster.
         match (&exit, wrong_file_origin) {
             (Exit::Damage(_), None) => self.marks.hit(CoverageMark::DamageFound),
             (Exit::Damage(_), Some(_)) => self.marks.hit(CoverageMark::InconsistentFileRefused),

@@ -62,9 +62,9 @@ impl<A: App> World<A> {
     /// Finds the victim of a `Fault::DuringMove`. A move transfers slots (groups of keys) between
     /// clusters.
     ///
-    /// First searches the leaders among `machines` for one whose state shows a move at `step`. Then
-    /// returns the leader of the cluster that has `role` in that move. The two leaders can differ:
-    /// for example, the source's state shows the step, and the victim leads the destination.
+    /// This method looks in the state of each leader among `machines` for a move that is at `step`.
+    /// The victim is the leader of the cluster that has `role` in that move. For example, the
+    /// method may find the move at the source's leader, and return the destination's leader.
     fn victim_during_move(
         &self,
         machines: MachineSet,

@@ -1,6 +1,6 @@
 //! Records the *boundaries* of slots (groups of keys): the revisions at which a slot arrived at
-//! this cluster or left it. Between these revisions lies the only part of the slot's history (its
-//! past changes) that this cluster can serve.
+//! this cluster or left it. This cluster can serve a slot's history (its past changes) only from
+//! the slot's arrival to its departure.
 //!
 //! The history does not move with the slot. The source cluster keeps the changes up to the revision
 //! at which it released the slot, and the history at the destination cluster begins at a higher

@@ -59,7 +59,7 @@ pub struct ImportTotals {
 pub enum ImportError {
     /// The source has cancelled the move.
     Cancelled(CancelReason),
-    /// The destination has reached one of its limits: the storage quota, the number of leases, or
+    /// The destination has reached one of its limits: the storage quota, the memory for leases, or
     /// the room for the answers that it keeps for retried writes.
     NoRoom,
     /// A value is larger than the destination allows.

@@ -41,8 +41,9 @@ use super::{Store, codec};
 /// The first byte of a [`MoveCommand`].
 pub(crate) const MOVE_TAG: u8 = 11;
 
-/// The maximum number of keys that one [`MoveCommand::DropKeys`] scans, and the maximum that it drops.
-/// Scanning or dropping that many keys takes about half a millisecond, during which reads wait.
+/// The maximum number of keys that one [`MoveCommand::DropKeys`] scans, and the maximum that it
+/// drops. Scanning or dropping that many keys takes about half a millisecond, during which reads
+/// wait.
 const SCANNED_KEYS_MAX: usize = 10_000;
 const DROPPED_KEYS_MAX: usize = 500;
 
@@ -163,8 +164,9 @@ impl Store {
         Reply::ImportStep { changed }
     }
 
-    /// Whether [`MoveCommand::DropKeys`] has something to do. A cluster that was removed from the shard
-    /// map as lost (`kv carp forget`) keeps its keys, because no other cluster has a copy of them.
+    /// Whether [`MoveCommand::DropKeys`] has something to do. Always false if this cluster is no
+    /// longer in the shard map: an operator may have declared it lost (`kv carp forget`), and then
+    /// it must keep its keys, because no other cluster has a copy of them.
     pub(crate) fn has_keys_to_drop(&self) -> bool {
         let has_keys = |it: &Ownership| it.is_member() && 0 < it.slot_count_in(SlotState::Dropping);
         self.ownership.as_deref().is_some_and(has_keys)

@@ -205,7 +205,7 @@ impl DiskRecord {
             return Ok(());
         };
         *last_id = id;
-        // Only the first request of each process is checked. `first` holds the placeholder
+        // Only the first request of each process is checked. `first_id` holds the placeholder
         // `u64::MAX` until the process has sent a request.
         if *first_id != u64::MAX {
             return Ok(());

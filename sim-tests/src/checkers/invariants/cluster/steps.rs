@@ -67,8 +67,8 @@ impl<A: App> ClusterRules<A> {
         let disk = self.disks.get_mut(&node).expect("a process has started on this disk");
         disk.record_installed_snapshot(raft);
         // The compaction check below needs the time at which the leader last heard from a follower.
-        // A reply that has arrived since the previous step does not count, because the leader may
-        // not have read it yet. For example, a leader whose process was paused can compact its log
+        // Use the time that was recorded at the previous step, because the leader may not have read
+        // newer replies yet. For example, a leader whose process was paused can compact its log
         // first, and only then read the replies that have queued up.
         let last_reply_at = process.heartbeat_reply_at_last_step;
         process.heartbeat_reply_at_last_step = process.last_heartbeat_reply_at;
@@ -203,8 +203,8 @@ impl<A: App> ClusterRules<A> {
         if raft.role_name() == RoleName::Leader {
             // A leader may exceed `inflight_bytes_max` by one append, and an append may exceed
             // `append_bytes_max` by one entry. So the bound depends on the largest possible entry.
-            // Every second machine uses `alternate_limits`, and any machine may have created the entry
-            // as an earlier leader. So take the larger of the two values of `entry_bytes_max`.
+            // An earlier leader may have created the entry under a different `entry_bytes_max`,
+            // because machines `m2`, `m4` and so on use `alternate_limits`. So take the larger one.
             let Plan { settings: common_settings, alternate_limits, .. } = view.plan();
             let alternate_entry_bytes_max =
                 alternate_limits.as_ref().map_or(0, |limits| limits.entry_bytes_max);
