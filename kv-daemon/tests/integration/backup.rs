@@ -15,7 +15,7 @@ use crate::support::http::{Connection, Request};
 use crate::support::kv::{kv, kv_command, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
-use crate::support::{SetOnDrop, wait_for, wait_until};
+use crate::support::{SetOnDrop, poll, wait_until};
 
 /// Writes `number` to the keys `k{number}` and `last` in one transaction.
 fn write_number(port: u16, number: u64) {
@@ -126,14 +126,19 @@ fn periodic_backups_are_written_and_old_ones_removed() {
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.ends_with(".backup")).collect::<Vec<_>>()
     };
-    let early_backup = wait_for("a backup is written", || list_backup_names().pop());
-    wait_until("that backup is removed and two newer ones remain", || {
-        node.put("/kv/a", b"1");
-        let backup_names = list_backup_names();
-        backup_names.len() == 2 && !backup_names.contains(&early_backup)
+    let early_backup = poll(|| list_backup_names().pop());
+    let newer_backups = early_backup.as_ref().and_then(|early_backup| {
+        poll(|| {
+            node.put("/kv/a", b"1");
+            let names = list_backup_names();
+            (names.len() == 2 && !names.contains(early_backup)).then_some(names)
+        })
     });
+    // Stop the process before the assertions, so that it does not outlive a failed test.
     backup_process.kill().unwrap();
     backup_process.wait().unwrap();
+    assert!(early_backup.is_some(), "no backup was written");
+    assert!(newer_backups.is_some(), "{early_backup:?} was not replaced by two newer backups");
 }
 
 #[test]
