@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::support::http::{Connection, Request};
 use crate::support::one_node::OneNode;
-use crate::support::{TIMEOUT, wait_for, wait_until};
+use crate::support::{TIMEOUT, wait_until};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -95,32 +95,34 @@ fn large_bodies_share_a_memory_budget() {
         config.http.total_body_bytes_max = 1 << 20;
         config.http.body_timeout = TIMEOUT;
     });
-    let begin_upload = |sent_bytes: usize| {
+    // Sending fails if the node has refused the upload and closed the connection.
+    let begin_upload = |key: &str, total_bytes: usize, sent_bytes: usize| {
         let mut client = node.connect();
-        let head = "PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 1000000\r\n\r\n";
-        client.send(head.as_bytes()).and_then(|()| client.send(&vec![0; sent_bytes])).unwrap();
+        let head = format!(
+            "PUT /kv/{key} HTTP/1.1\r\nhost: test\r\ncontent-length: {total_bytes}\r\n\r\n"
+        );
+        let _ = client.send(head.as_bytes()).and_then(|()| client.send(&vec![0; sent_bytes]));
         client
     };
-    let small_upload_gets_status = |expected: u16| {
-        let mut client = node.connect();
-        let head = "PUT /kv/b HTTP/1.1\r\nhost: test\r\ncontent-length: 500000\r\n\r\n";
-        let _ = client.send(head.as_bytes()).and_then(|()| client.send(&[1; 500_000]));
-        client.receive("PUT").is_ok_and(|reply| {
-            let is_busy = reply.status == 429;
-            assert!(!is_busy || reply.header("retry-after") == "1");
-            reply.status == expected
-        })
+    let finish_upload = |mut client: Connection, remaining_bytes: usize| {
+        let _ = client.send(&vec![0; remaining_bytes]);
+        let reply = client.receive("PUT").ok()?;
+        assert!(reply.status != 429 || reply.header("retry-after") == "1");
+        Some(reply.status)
     };
-    let barely_started_uploads: Vec<_> = (0..5).map(|_| begin_upload(1000)).collect();
-    assert!(small_upload_gets_status(201), "bytes that were only announced must take no memory");
-    // The memory of the previous upload may still be in use, so retry.
-    let mut almost_done_upload = wait_for("there is no memory left for another upload", || {
-        let client = begin_upload(900_000);
-        small_upload_gets_status(429).then_some(client)
+    let small_upload = || finish_upload(begin_upload("small", 500_000, 0), 500_000);
+
+    let barely_started_uploads = [(); 5].map(|()| begin_upload("slow", 1_000_000, 1000));
+    assert_eq!(small_upload(), Some(201), "bytes that were only announced must take no memory");
+    // The node reads both uploads at the same time. When the budget runs out, it may refuse either
+    // of them, or both. So retry until it refuses only the small one.
+    wait_until("a large upload succeeds and leaves no memory for a small one", || {
+        let large_upload = begin_upload("large", 1_000_000, 900_000);
+        let small_status = small_upload();
+        let large_status = finish_upload(large_upload, 100_000);
+        matches!((small_status, large_status), (Some(429), Some(200 | 201)))
     });
-    almost_done_upload.send(&[0; 100_000]).unwrap();
-    assert_eq!(almost_done_upload.receive("PUT").unwrap().status, 201);
-    wait_until("the budget is free again", || small_upload_gets_status(200));
+    wait_until("the budget is free again", || small_upload() == Some(200));
     drop(barely_started_uploads);
 }
 
