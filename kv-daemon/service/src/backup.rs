@@ -141,7 +141,7 @@ impl BackupEncoder {
             NextPart::Info(info) => {
                 let json = serde_json::to_vec(info).expect("numbers and strings can be encoded");
                 out.put_slice(MAGIC);
-                self.put_block(&mut out, &json);
+                put_block(&mut out, self.offset, &json);
                 self.next_part = NextPart::Snapshot;
             }
             NextPart::Snapshot => {
@@ -150,7 +150,7 @@ impl BackupEncoder {
                 if piece.is_empty() {
                     self.next_part = NextPart::Digest;
                 }
-                self.put_block(&mut out, &piece);
+                put_block(&mut out, self.offset, &piece);
             }
             NextPart::Digest => {
                 let mut content = self.snapshot_hasher.finish().to_le_bytes().to_vec();
@@ -160,7 +160,7 @@ impl BackupEncoder {
                     content.len() + (32u64.wrapping_sub(unpadded_file_bytes) % 512) as usize,
                     0,
                 );
-                self.put_block(&mut out, &content);
+                put_block(&mut out, self.offset, &content);
                 self.next_part = NextPart::Done;
             }
             NextPart::Done => return None,
@@ -168,14 +168,15 @@ impl BackupEncoder {
         self.offset += out.len() as u64;
         Some(out.into())
     }
+}
 
-    fn put_block(&self, out: &mut Vec<u8>, content: &[u8]) {
-        let offset = self.offset + out.len() as u64;
-        let length = (content.len() as u32).to_le_bytes();
-        out.put_slice(&length);
-        out.put_u32_le(block_checksum(offset, length, content));
-        out.put_slice(content);
-    }
+/// Appends a block to `out`, which begins at byte `out_offset` of the file.
+pub(crate) fn put_block(out: &mut Vec<u8>, out_offset: u64, content: &[u8]) {
+    let offset = out_offset + out.len() as u64;
+    let length = (content.len() as u32).to_le_bytes();
+    out.put_slice(&length);
+    out.put_u32_le(block_checksum(offset, length, content));
+    out.put_slice(content);
 }
 
 fn block_checksum(offset: u64, length: [u8; 4], content: &[u8]) -> u32 {
@@ -202,16 +203,15 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
     let mut store = SharedStore::new();
     let mut restore_step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
     restore_step(RestoreStep::Begin).expect("an empty store can be restored");
-    let info = read_backup(file, |piece| restore_step(RestoreStep::Piece(piece)))?.info;
-    let end_result =
-        restore_step(RestoreStep::End).map_err(|reason| BackupError { offset: 0, reason });
-    end_result.map(|()| (info, store))
+    let info = read_backup(file, restore_step)?.info;
+    Ok((info, store))
 }
 
-/// Reads a backup, and passes each block of the snapshot to `on_block`.
+/// Reads a backup. Passes each piece of the snapshot to `on_step`, and then, if the whole file is
+/// valid, [`RestoreStep::End`].
 fn read_backup(
     file: impl Read,
-    mut on_block: impl FnMut(Bytes) -> Result<(), String>,
+    mut on_step: impl FnMut(RestoreStep) -> Result<(), String>,
 ) -> Result<VerifiedBackup, BackupError> {
     let mut reader = BlockReader { file, offset: 0 };
     if reader.read_bytes(MAGIC.len())? != MAGIC[..] {
@@ -227,14 +227,14 @@ fn read_backup(
         return Err(info_error(reason));
     }
     let mut snapshot_hasher = XxHash64::with_seed(0);
-    loop {
+    let snapshot_end = loop {
         let (offset, piece) = reader.read_block()?;
         if piece.is_empty() {
-            break;
+            break offset;
         }
         snapshot_hasher.write(&piece);
-        on_block(piece).map_err(|reason| BackupError { offset, reason })?;
-    }
+        on_step(RestoreStep::Piece(piece)).map_err(|reason| BackupError { offset, reason })?;
+    };
     let (offset, digest_block) = reader.read_block()?;
     if !digest_block.starts_with(&snapshot_hasher.finish().to_le_bytes()) {
         return Err(BackupError {
@@ -242,10 +242,11 @@ fn read_backup(
             reason: "the digest of the snapshot is wrong".to_owned(),
         });
     }
-    match reader.file.read(&mut [0]) {
-        Ok(0) => Ok(VerifiedBackup { info, digest: snapshot_hasher.finish() }),
-        _ => Err(reader.error_at_offset("there are extra bytes after the end")),
+    if !matches!(reader.file.read(&mut [0]), Ok(0)) {
+        return Err(reader.error_at_offset("there are extra bytes after the end"));
     }
+    on_step(RestoreStep::End).map_err(|reason| BackupError { offset: snapshot_end, reason })?;
+    Ok(VerifiedBackup { info, digest: snapshot_hasher.finish() })
 }
 
 struct BlockReader<R> {

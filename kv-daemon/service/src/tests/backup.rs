@@ -1,7 +1,7 @@
 //! Tests of backups: a restore returns all data, and any corruption is detected.
 
 use super::*;
-use crate::backup::{BackupEncoder, BackupInfo, VerifiedBackup, restore, verify};
+use crate::backup::{BackupEncoder, BackupInfo, VerifiedBackup, put_block, restore, verify};
 use crate::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
@@ -43,4 +43,18 @@ fn every_flipped_bit_and_every_truncation_is_detected() {
     }
     let error = verify(&[&file[..], b"x"].concat()[..]).unwrap_err();
     assert_eq!(error.offset, file.len() as u64);
+}
+
+#[test]
+fn an_incomplete_snapshot_is_reported_at_its_end() {
+    let store = Store::default();
+    let info = BackupInfo::new(&store, "c1".to_owned(), 0, LogPosition::default());
+    let mut file = BackupEncoder::new(&store, info).next_piece().unwrap().to_vec();
+    let snapshot_end = file.len() as u64;
+    // The end marker and the digest of an empty snapshot, both with correct checksums.
+    put_block(&mut file, 0, &[]);
+    put_block(&mut file, 0, &twox_hash::XxHash64::oneshot(0, &[]).to_le_bytes());
+    verify(&file[..]).expect("all checksums are correct");
+    let error = restore(&file[..]).map(drop).unwrap_err();
+    assert_eq!(error.offset, snapshot_end, "{error}");
 }
