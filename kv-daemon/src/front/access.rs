@@ -200,7 +200,8 @@ pub fn write_audit_log(caller: Caller, access: Option<&Access>, what: fmt::Argum
 }
 
 fn parse_sha256_hex(text: &str) -> Option<Vec<u8>> {
-    let parse_byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+    let parse_digit = |digit: u8| char::from(digit).to_digit(16);
+    let parse_byte = |pair: &[u8]| Some((parse_digit(pair[0])? * 16 + parse_digit(pair[1])?) as u8);
     let digits = text.as_bytes();
     (digits.len() == 64).then(|| digits.chunks(2).map(parse_byte).collect())?
 }
@@ -246,6 +247,10 @@ mod tests {
             (token_line("a", "read", "x", r#"[""]"#), "an empty prefix"),
             (token_line("a", "read", "x", r#"["a"]"#), "also covers `ax`"),
             (r#"{"name":"a","role":"read","sha256":"12"}"#.to_owned(), "64 hex digits"),
+            (
+                format!(r#"{{"name":"a","role":"read","sha256":"{}"}}"#, "+a".repeat(32)),
+                "64 hex digits",
+            ),
         ] {
             let error = Tokens::parse(&text).unwrap_err();
             assert!(error.contains(expected_error), "{error}");
