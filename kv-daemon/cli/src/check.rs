@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::args::{BenchArgs, CheckCommand, Format};
 use crate::bench;
-use crate::cluster::{Cluster, ask_until_success, discover_clusters, get_json, leader_status};
+use crate::cluster::{ask_until_success, discover_clusters, get_json, leader_status, member_url};
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table, count_with_noun, field_text};
 use crate::session::Session;
@@ -42,7 +42,8 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
     let (mut reports, mut problems, mut found_difference) = (Vec::new(), Vec::new(), false);
     for cluster in discover_clusters(session).await {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
-        let members = fetch_members(session, &cluster).await.map_err(CliError::no_server)?;
+        let status = leader_status(session, &cluster.servers).await.map_err(CliError::no_server)?;
+        let members = names_and_urls(&status).map_err(|why| CliError::new(UNHEALTHY, why))?;
         let index = request_digests(session, &members).await.map_err(CliError::no_server)?;
         let digest_path = format!("/cluster/digest?index={index}");
         let fetch_digest =
@@ -85,16 +86,10 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
     }
 }
 
-/// The names and URLs of all members.
-async fn fetch_members(
-    session: &Session,
-    cluster: &Cluster,
-) -> Result<Vec<(String, ServerUrl)>, String> {
-    let status = leader_status(session, &cluster.servers).await?;
-    let members = status["members"].as_array().cloned().unwrap_or_default();
-    let name_and_url =
-        |member: &Value| Some((field_text(&member["id"]), member["url"].as_str()?.parse().ok()?));
-    Ok(members.iter().filter_map(name_and_url).collect())
+/// The names and URLs of all members in a cluster's status. Fails if a URL is invalid.
+fn names_and_urls(status: &Value) -> Result<Vec<(String, ServerUrl)>, String> {
+    let members = status["members"].as_array().into_iter().flatten();
+    members.map(|member| Ok((field_text(&member["id"]), member_url(member)?))).collect()
 }
 
 /// Appends a log entry that makes every member compute its digest. Returns the entry's index.
@@ -172,7 +167,13 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
             }
         };
         findings.extend(find_cluster_problems(&name, &status));
-        let members = fetch_members(session, &cluster).await.unwrap_or_default();
+        let members = match names_and_urls(&status) {
+            Ok(members) => members,
+            Err(why) => {
+                findings.push(format!("{name}: {why}"));
+                continue;
+            }
+        };
         let fetch_config =
             async |server: &ServerUrl| get_json(&session.client, server, "/config").await;
         let configs = join_all(members.iter().map(|(_, server)| fetch_config(server))).await;

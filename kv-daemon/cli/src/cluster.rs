@@ -21,8 +21,9 @@ pub struct Cluster {
 /// A node, and its answer to `GET /health`.
 struct CheckedNode {
     cluster: Option<String>,
-    server: ServerUrl,
-    reply: Result<HttpResponse, Error>,
+    url: String,
+    /// The error says why there is no answer.
+    reply: Result<HttpResponse, String>,
 }
 
 impl CheckedNode {
@@ -42,14 +43,14 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     let mut nodes_json = Vec::new();
     let (mut answered_count, mut healthy_count) = (0, 0);
     for node in &nodes {
-        let (health, server) = (node.health_json(), node.server.to_string());
+        let (health, server) = (node.health_json(), &node.url);
         answered_count += usize::from(health.is_some());
         let is_healthy = health.as_ref().is_some_and(|health| health["status"] == "ok");
         healthy_count += usize::from(is_healthy);
         let status = match (&health, &node.reply) {
             (Some(health), _) => field_text(&health["status"]),
             (None, Ok(reply)) => format!("unexpected status {}", reply.status.as_u16()),
-            (None, Err(error)) => message_without_url(error),
+            (None, Err(why)) => why.clone(),
         };
         let health_fields = health.clone().unwrap_or_default();
         table.add_row([
@@ -85,7 +86,8 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
 async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
     let check_node = async |server: ServerUrl| {
         let reply = session.client.request_to_server(&server, HttpRequest::get("/health")).await;
-        CheckedNode { cluster: cluster.name.clone(), server, reply }
+        let reply = reply.map_err(|error| message_without_url(&error));
+        CheckedNode { cluster: cluster.name.clone(), url: server.to_string(), reply }
     };
     let (mut nodes, status) = tokio::join!(
         join_all(cluster.servers.iter().cloned().map(&check_node)),
@@ -96,10 +98,22 @@ async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
     let is_unchecked =
         |member: &&Value| health_bodies.iter().all(|it| it["node_id"] != member["node_id"]);
     let unchecked_members = status["members"].as_array().into_iter().flatten().filter(is_unchecked);
-    let member_urls = unchecked_members.filter_map(|member| member["url"].as_str()?.parse().ok());
-    let unchecked_urls = member_urls.filter(|url| !cluster.servers.contains(url));
-    nodes.extend(join_all(unchecked_urls.map(&check_node)).await);
+    let check_member = async |member: &Value| match member_url(member) {
+        Ok(url) if cluster.servers.contains(&url) => None,
+        Ok(url) => Some(check_node(url).await),
+        Err(why) => {
+            let url = field_text(&member["url"]);
+            Some(CheckedNode { cluster: cluster.name.clone(), url, reply: Err(why) })
+        }
+    };
+    nodes.extend(join_all(unchecked_members.map(&check_member)).await.into_iter().flatten());
     nodes
+}
+
+/// The URL of a member in a cluster's status.
+pub fn member_url(member: &Value) -> Result<ServerUrl, String> {
+    let url = field_text(&member["url"]).parse();
+    url.map_err(|why| format!("cannot contact {}: {why}", field_text(&member["id"])))
 }
 
 /// `kv cluster-status`: exit code 0 if every cluster has a leader that reaches all members.

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
+use crate::support::fake_server::{FakeServer, answer, error_answer};
 use crate::support::kv::{kv, kv_command, kv_output};
 use crate::support::one_node::OneNode;
 use crate::support::wait_until;
@@ -157,4 +158,28 @@ fn the_settings_of_a_file_and_of_flags_are_printed() {
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.json()["id"].as_str(), Some(config_file["id"].as_str().unwrap()));
     assert_eq!(output.json()["quota"], 2 << 20);
+}
+
+#[test]
+fn checks_do_not_skip_a_member_whose_url_is_invalid() {
+    let server = FakeServer::start(|request, _| {
+        let members = json!([
+            { "id": "a", "node_id": "1", "url": format!("http://{}", request.header("host")) },
+            { "id": "b", "node_id": "2", "url": "http://b:0" },
+        ]);
+        let body = match request.path() {
+            "/cluster/status" => json!({ "id": "a", "leader": "a", "members": members }),
+            "/cluster/digest" => json!({ "index": 5, "revision": 1, "digest": "d" }),
+            "/health" | "/version" => json!({ "node_id": "1", "status": "ok" }),
+            _ => return error_answer(404, "no-map", None),
+        };
+        answer(200, body.to_string())
+    });
+    let port = server.address.port().to_string();
+    for command in [&["health"][..], &["doctor"], &["check", "consistency"]] {
+        let output = kv(&[&["-p", &port], command].concat());
+        let is_reported = format!("{}{}", output.text(), output.stderr)
+            .contains("`http://b:0` is not a server URL");
+        assert!(output.code == Some(8) && is_reported, "{command:?}: {output:?}");
+    }
 }
