@@ -77,7 +77,7 @@ pub struct KvNode {
     /// Set as soon as the data directory belongs to a cluster, which is before the node serves
     /// requests.
     cluster: OnceLock<ClusterId>,
-    raft_parts: OnceLock<RaftParts>,
+    raft: OnceLock<RunningRaft>,
     bootstrap: OnceLock<SharedBootstrap>,
     /// Whether this process has formed a single-node cluster, or is about to. If so, a request that
     /// arrives before the Raft node has started waits for the start instead of failing.
@@ -118,8 +118,8 @@ pub struct RequestOrigin {
     pub map_epoch: Option<NonZeroU64>,
 }
 
-/// The parts of a node that exist once its Raft node has started.
-pub struct RaftParts {
+/// The Raft node once it has started, with its store and its connections to peers.
+pub struct RunningRaft {
     pub cluster: ClusterId,
     pub handle: Handle<SharedStore>,
     /// The store, to which the Raft node applies the log.
@@ -160,7 +160,7 @@ impl KvNode {
             tls,
             settings,
             cluster: OnceLock::new(),
-            raft_parts: OnceLock::new(),
+            raft: OnceLock::new(),
             bootstrap: OnceLock::new(),
             forms_single_node_cluster: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
@@ -168,16 +168,16 @@ impl KvNode {
         }
     }
 
-    /// The parts that exist once the Raft node has started.
-    pub fn raft_parts(&self) -> Option<&RaftParts> {
-        self.raft_parts.get()
+    /// The Raft node; `None` if it has not started yet.
+    pub fn raft(&self) -> Option<&RunningRaft> {
+        self.raft.get()
     }
 
-    /// Like [`raft_parts`](KvNode::raft_parts). The error says why the Raft node has not started
+    /// Like [`raft`](KvNode::raft). The error says why the Raft node has not started
     /// yet, or why its data must not be used.
-    pub fn require_serving(&self) -> Result<&RaftParts, Reason> {
-        let raft_parts = self.serving_unchecked()?;
-        self.refusal_reason(raft_parts, &raft_parts.handle.status()).map_or(Ok(raft_parts), Err)
+    pub fn require_serving(&self) -> Result<&RunningRaft, Reason> {
+        let raft = self.require_raft()?;
+        self.refusal_reason(raft, &raft.handle.status()).map_or(Ok(raft), Err)
     }
 
     /// Why this node's data must not be used; `None` if it can be used. There are two possible
@@ -185,7 +185,7 @@ impl KvNode {
     ///
     /// - The node was removed from its cluster.
     /// - The node lost its disk and formed a new cluster, but its former cluster still lists it.
-    fn refusal_reason(&self, raft_parts: &RaftParts, status: &NodeStatus) -> Option<Reason> {
+    fn refusal_reason(&self, raft: &RunningRaft, status: &NodeStatus) -> Option<Reason> {
         // Detect a lost disk. Messages from another cluster show that the other cluster has a
         // member at this address. There are two cases:
         // - This process began with an empty data directory and formed its own cluster. Then this
@@ -193,24 +193,24 @@ impl KvNode {
         // - The data directory already belonged to a cluster. Then this node may just have taken
         //   over that member's address, so it keeps serving.
         if self.forms_single_node_cluster.load(Ordering::Relaxed)
-            && let Some(cluster) = raft_parts.other_cluster_expecting_us(status)
+            && let Some(cluster) = raft.other_cluster_expecting_us(status)
         {
             return Some(Reason::ExpectedByOtherCluster { cluster: cluster.to_string() });
         }
-        raft_parts.removed_reason(status, self.me.node_id, &self.tls)
+        raft.removed_reason(status, self.me.node_id, &self.tls)
     }
 
     /// Like `require_serving`, but without checking whether it is safe to use this node's data.
-    fn serving_unchecked(&self) -> Result<&RaftParts, Reason> {
+    fn require_raft(&self) -> Result<&RunningRaft, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };
-        self.raft_parts().ok_or(reason)
+        self.raft().ok_or(reason)
     }
 
-    /// Returns the parts that exist once the Raft node has started. If this node is forming a
-    /// single-node cluster, waits for the start until `deadline`; otherwise does not wait.
-    pub async fn wait_for_raft(&self, deadline: Instant) -> Result<&RaftParts, Reason> {
+    /// Returns the Raft node if it has started. If this node is forming a single-node cluster,
+    /// waits for the start until `deadline`; otherwise does not wait.
+    pub async fn wait_for_raft(&self, deadline: Instant) -> Result<&RunningRaft, Reason> {
         loop {
-            let result = self.serving_unchecked();
+            let result = self.require_raft();
             let is_worth_waiting =
                 self.forms_single_node_cluster.load(Ordering::Relaxed) && Instant::now() < deadline;
             if result.is_ok() || !is_worth_waiting {
@@ -228,15 +228,15 @@ impl KvNode {
 
     /// Called once, when the Raft node has started. Also starts the tasks that monitor the Raft
     /// node, so this function must be called inside the async runtime.
-    pub fn set_serving(self: &Arc<KvNode>, serving: RaftParts) {
-        let events = serving.handle.events();
+    pub fn set_raft(self: &Arc<KvNode>, raft: RunningRaft) {
+        let events = raft.handle.events();
         let weak_node = Arc::downgrade(self);
-        serving.store.set_listener(move |notice| {
+        raft.store.set_listener(move |notice| {
             if let Some(node) = weak_node.upgrade() {
                 node.watches.on_store_notice(notice);
             }
         });
-        assert!(self.raft_parts.set(serving).is_ok(), "the Raft node is started only once");
+        assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
         tokio::spawn(handle_raft_events(Arc::clone(self), events));
         tokio::spawn(sample_commit_index(Arc::clone(self)));
         tokio::spawn(watches::run(Arc::clone(self)));
@@ -292,7 +292,7 @@ impl KvNode {
             let fresh = NodeState::Fresh { proposed_cluster: None };
             return self.build_hello(me.clone(), fresh, vec![me], configured_peers);
         };
-        let status = self.raft_parts().map(|raft_parts| raft_parts.handle.status());
+        let status = self.raft().map(|raft| raft.handle.status());
         // Report only the committed membership. A new node that finds itself in the list joins the
         // cluster permanently, and an uncommitted membership could still be rolled back.
         let known_nodes =
@@ -329,12 +329,12 @@ impl KvNode {
 
     /// The revision of this node's store; 0 before the Raft node has started.
     pub fn revision(&self) -> u64 {
-        self.raft_parts().map_or(0, |raft_parts| raft_parts.store.revision())
+        self.raft().map_or(0, |raft| raft.store.revision())
     }
 
     /// The name of this cluster in the shard map: from the log, or else from `--cluster-name`.
     pub fn cluster_name(&self) -> Option<ClusterName> {
-        let ownership = self.raft_parts().and_then(|raft_parts| raft_parts.store.ownership());
+        let ownership = self.raft().and_then(|raft| raft.store.ownership());
         ownership.map(|it| it.cluster().clone()).or_else(|| self.sharding.cluster_name.clone())
     }
 
@@ -346,23 +346,22 @@ impl KvNode {
         deadline: Instant,
         origin: RequestOrigin,
     ) -> Result<Answer, Failure> {
-        let Some(raft_parts) = self.raft_parts() else {
+        let Some(raft) = self.raft() else {
             return self.serve_when_started(request, deadline, origin).await;
         };
-        if let Some(reason) = self.refusal_reason(raft_parts, &raft_parts.handle.status()) {
+        if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
             return Err(not_applied_failure(&request, reason));
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
-        let mut call = Call::new(request, raft_parts.handle.time_of(deadline), origin.hops, limits)
+        let mut call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.map_epoch.map(NonZeroU64::get));
         let mut input = Input::Begin;
         // Read the clock only once per step, because reading it takes longer than a typical step.
-        let mut now = raft_parts.handle.now();
+        let mut now = raft.handle.now();
         loop {
             let (step, leader) = {
-                let ownership = raft_parts.store.ownership();
-                let view =
-                    self.local_view(raft_parts, &raft_parts.handle.status(), ownership.as_deref());
+                let ownership = raft.store.ownership();
+                let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
                 (call.step(now, &view, input), view.leader)
             };
             input = match step {
@@ -373,24 +372,24 @@ impl KvNode {
                     self.count_if_delayed_by_move(&call);
                     return result;
                 }
-                Step::Read => match call.read(now, &raft_parts.store) {
+                Step::Read => match call.read(now, &raft.store) {
                     Some(result) => {
                         self.count_if_delayed_by_move(&call);
                         return result;
                     }
                     None => Input::WrongCluster,
                 },
-                Step::Propose(_) if !self.try_reserve_quota(raft_parts, call.request()) => {
+                Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
                     Input::QuotaReached
                 }
                 Step::Propose(command) => Input::Proposed(
-                    with_batched_wake(raft_parts.handle.propose(command, Some(deadline))).await,
+                    with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
                 ),
                 Step::ReadBarrier => Input::ReadBarrier(
-                    with_batched_wake(raft_parts.handle.read_barrier(Some(deadline))).await,
+                    with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
                 ),
                 Step::Forward { to, hops } => {
-                    let forwarding = self.forward(raft_parts, to, call.request(), deadline, hops);
+                    let forwarding = self.forward(raft, to, call.request(), deadline, hops);
                     // The futures of rare steps are boxed, here and below, to keep the future of
                     // each request small.
                     Input::Forwarded(Box::pin(forwarding).await)
@@ -406,17 +405,15 @@ impl KvNode {
                 Step::WaitToRetry { until } => {
                     // A removed node will never learn of a leader, so fail now. No proposal or
                     // forwarded request is pending, so the request was not applied.
-                    if let Some(reason) =
-                        self.refusal_reason(raft_parts, &raft_parts.handle.status())
-                    {
+                    if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
                         return Err(not_applied_failure(call.request(), reason));
                     }
-                    let time_left = until.since(raft_parts.handle.now());
-                    Box::pin(self.wait_for_leader_change(raft_parts, leader, time_left)).await;
+                    let time_left = until.since(raft.handle.now());
+                    Box::pin(self.wait_for_leader_change(raft, leader, time_left)).await;
                     Input::Waited
                 }
             };
-            let step_started_at = std::mem::replace(&mut now, raft_parts.handle.now());
+            let step_started_at = std::mem::replace(&mut now, raft.handle.now());
             if matches!(input, Input::Proposed(_)) {
                 self.commit_durations.observe(now.since(step_started_at));
             }
@@ -434,12 +431,12 @@ impl KvNode {
 
     /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
     /// has reached its quota and the write needs more memory.
-    fn try_reserve_quota(&self, raft_parts: &RaftParts, request: &Request) -> bool {
+    fn try_reserve_quota(&self, raft: &RunningRaft, request: &Request) -> bool {
         let bytes = written_bytes_max(request);
         let exceeds_quota = self.quota.would_be_reached_by(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
-            self.quota.update(raft_parts.store.used_bytes());
-            self.quota.would_be_reached_by(bytes) && needs_more_memory(request, &raft_parts.store)
+            self.quota.update(raft.store.used_bytes());
+            self.quota.would_be_reached_by(bytes) && needs_more_memory(request, &raft.store)
         };
         if !exceeds_quota && bytes != 0 {
             self.quota.add(bytes);
@@ -467,8 +464,8 @@ impl KvNode {
     /// after a start no sample is that old, so the first commit index that the node learned is
     /// used.
     pub fn is_applying_in_time(&self, status: &NodeStatus) -> bool {
-        let Some(raft_parts) = self.raft_parts() else { return false };
-        let samples = raft_parts.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(raft) = self.raft() else { return false };
+        let samples = raft.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         let old_sample = samples.iter().rev().find(|(at, _)| APPLY_DELAY_MAX <= at.elapsed());
         let sampled_commit_index = old_sample.or(samples.front()).map(|(_, committed)| *committed);
         let is_in_time = match sampled_commit_index.or_else(|| known_commit_index(&status.core)) {
@@ -484,7 +481,7 @@ impl KvNode {
     /// early if this node has stopped or was removed from the cluster.
     pub async fn wait_for_leader_change(
         &self,
-        raft_parts: &RaftParts,
+        raft: &RunningRaft,
         known_leader: Option<NodeId>,
         timeout: Duration,
     ) {
@@ -492,10 +489,10 @@ impl KvNode {
         let mut changes = self.leadership_changes.subscribe();
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
-            let status = raft_parts.handle.status();
+            let status = raft.handle.status();
             if status.leader() != known_leader
                 || status.is_stop_requested
-                || raft_parts.is_removed(&status)
+                || raft.is_removed(&status)
             {
                 return;
             }
@@ -511,7 +508,7 @@ impl KvNode {
     /// another node leads.
     async fn forward(
         &self,
-        raft_parts: &RaftParts,
+        raft: &RunningRaft,
         leader: NodeId,
         request: &Request,
         deadline: Instant,
@@ -520,16 +517,16 @@ impl KvNode {
         let give_up = async {
             tokio::select! {
                 () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
-                () = self.wait_for_leader_replacement(raft_parts, leader) => {}
+                () = self.wait_for_leader_replacement(raft, leader) => {}
             }
         };
-        raft_parts.peers.forward(leader, request, deadline, give_up, hops).await
+        raft.peers.forward(leader, request, deadline, give_up, hops).await
     }
 
     /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
-    async fn wait_for_leader_replacement(&self, raft_parts: &RaftParts, leader: NodeId) {
+    async fn wait_for_leader_replacement(&self, raft: &RunningRaft, leader: NodeId) {
         let mut changes = self.leadership_changes.subscribe();
-        while raft_parts.handle.status().leader().is_none_or(|current| current == leader) {
+        while raft.handle.status().leader().is_none_or(|current| current == leader) {
             if changes.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -540,7 +537,7 @@ impl KvNode {
     /// Collects the state of this node that `Call::step` needs to choose the next step.
     fn local_view<'a>(
         &self,
-        raft_parts: &RaftParts,
+        raft: &RunningRaft,
         status: &NodeStatus,
         ownership: Option<&'a Ownership>,
     ) -> LocalView<'a> {
@@ -554,21 +551,21 @@ impl KvNode {
         } else {
             Phase::Serving
         };
-        let last_leader_contact = raft_parts.last_leader_contact(status);
+        let last_leader_contact = raft.last_leader_contact(status);
         let leader_term = status.core.is_ready_leader.then_some(status.core.term);
         let (me, leader) = (self.me.node_id, status.leader());
         LocalView { me, leader, leader_term, last_leader_contact, phase, ownership }
     }
 }
 
-impl RaftParts {
+impl RunningRaft {
     pub fn new(
         cluster: ClusterId,
         handle: Handle<SharedStore>,
         store: SharedStore,
         peers: Peers,
-    ) -> RaftParts {
-        RaftParts {
+    ) -> RunningRaft {
+        RunningRaft {
             cluster,
             handle,
             store,
@@ -636,7 +633,7 @@ async fn handle_raft_events(
     node: Arc<KvNode>,
     mut events: raft_core::node::EventReceiver<NodeEvent>,
 ) {
-    let Some(handle) = node.raft_parts().map(|raft_parts| &raft_parts.handle) else { return };
+    let Some(handle) = node.raft().map(|raft| &raft.handle) else { return };
     let record_role = |term: Term, role, leader: Option<NodeId>| {
         node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
     };
@@ -700,10 +697,10 @@ async fn sample_commit_index(node: Arc<KvNode>) {
     let mut tick = tokio::time::interval(COMMIT_SAMPLE_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
-        let Some(raft_parts) = node.raft_parts() else { return };
-        let status = raft_parts.handle.status();
-        raft_parts.last_leader_contact(&status);
-        let mut samples = raft_parts.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(raft) = node.raft() else { return };
+        let status = raft.handle.status();
+        raft.last_leader_contact(&status);
+        let mut samples = raft.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         let committed = match (samples.back(), known_commit_index(&status.core)) {
             // An election makes this node forget how far the last leader had committed, so do not
             // go below the previous sample.

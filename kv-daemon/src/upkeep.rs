@@ -22,9 +22,9 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
-    let Some(raft_parts) = node.raft_parts() else { return };
+    let Some(raft) = node.raft() else { return };
     let current_clusters = || {
-        let ownership = raft_parts.store.ownership();
+        let ownership = raft.store.ownership();
         let members = ownership.iter().flat_map(|ownership| ownership.shard_map().members());
         Vec::from_iter(members.map(|member| member.id.clone()))
     };
@@ -43,22 +43,22 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             known_clusters = current_clusters();
             node.watches.end_all();
         }
-        let status = raft_parts.handle.status();
+        let status = raft.handle.status();
         if status.is_stop_requested {
             return;
         }
         // `kv check consistency` makes every node keep a checkpoint, but that tool might exit
         // before it fetches the digests. So drop a checkpoint that has been waiting too long.
-        match (raft_parts.store.checkpoint_index(), seen_checkpoint) {
+        match (raft.store.checkpoint_index(), seen_checkpoint) {
             (None, _) => seen_checkpoint = None,
             (Some(index), Some((seen_index, first_seen_at))) if index == seen_index => {
                 if CHECKPOINT_TIMEOUT < Instant::now() - first_seen_at {
-                    drop(raft_parts.store.remove_checkpoint(index));
+                    drop(raft.store.remove_checkpoint(index));
                 }
             }
             (Some(index), _) => seen_checkpoint = Some((index, Instant::now())),
         }
-        node.quota.update(raft_parts.store.used_bytes());
+        node.quota.update(raft.store.used_bytes());
         // The rest of the loop runs only on a leader that has committed an entry of its own term.
         if !status.core.is_ready_leader || status.is_restoring {
             continue;
@@ -73,10 +73,10 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
         if core.applied < commit_index_at_takeover {
             continue;
         }
-        let clock = || raft_parts.handle.now();
-        for command in upkeep.due_commands(&raft_parts.store, clock, core.term, core.applied) {
+        let clock = || raft.handle.now();
+        for command in upkeep.due_commands(&raft.store, clock, core.term, core.applied) {
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            let outcome = raft_parts.handle.propose(command, Some(deadline)).await;
+            let outcome = raft.handle.propose(command, Some(deadline)).await;
             more_may_be_due = matches!(outcome, Outcome::Applied { .. });
             log::debug!("upkeep: {outcome:?}");
         }

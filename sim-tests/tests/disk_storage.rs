@@ -74,7 +74,7 @@ impl Node {
         Storage::create(disk, &meta, &node.options(), initial_log).unwrap();
         dir.set_cluster(CLUSTER).unwrap();
         (node.acknowledged_count, node.acknowledged_hard_state) = (1, node.written_hard_state);
-        node.disk.close_files_and_unlock();
+        node.disk.kill_processes();
         node
     }
 
@@ -309,10 +309,15 @@ fn acknowledged_data_survives_crashes_and_disk_errors() {
 
 #[test]
 fn damage_is_reported_or_does_no_harm() {
-    let rots =
-        [BitRot::Flip, BitRot::Zero, BitRot::Stale, BitRot::Misdirected, BitRot::Cut, BitRot::Gone];
+    let rots = [
+        BitRot::Flip,
+        BitRot::Zero,
+        BitRot::Stale,
+        BitRot::Misdirected,
+        BitRot::Truncated,
+        BitRot::Deleted,
+    ];
     let kinds = [FileKind::Wal, FileKind::Snapshot, FileKind::Meta];
-    // `BitRot::Cut` truncates a file, and `BitRot::Gone` deletes it. The others damage one sector.
     // Both tables are indexed by the kind of damage (`BitRot`), and then by the kind of file.
     let mut report_counts = [[0; 3]; 6];
     let mut damage_counts = [[0; 3]; 6];
@@ -336,7 +341,7 @@ fn damage_is_reported_or_does_no_harm() {
             // remove a file that is gone.
             if let Err(error) = node.random_operation() {
                 assert!(
-                    rots[rot_index] == BitRot::Gone || error.is_damage(),
+                    rots[rot_index] == BitRot::Deleted || error.is_damage(),
                     "{damaged_file:?}: {error}"
                 );
                 break;
@@ -439,7 +444,7 @@ fn wrong_files_are_refused_and_not_changed() {
                     refused_count += 1;
                 }
             }
-            node.disk.close_files_and_unlock();
+            node.disk.kill_processes();
             assert!(node.disk.restore_file(), "{path} of {origin:?} was changed");
         }
         node.start().unwrap();
@@ -452,9 +457,14 @@ fn wrong_files_are_refused_and_not_changed() {
 
 #[test]
 fn simulated_rot_changes_only_bytes_that_recovery_can_check() {
-    let rots =
-        [BitRot::Flip, BitRot::Zero, BitRot::Stale, BitRot::Misdirected, BitRot::Cut, BitRot::Gone];
-    // `BitRot::Cut` truncates a file, and `BitRot::Gone` deletes it. The others damage one sector.
+    let rots = [
+        BitRot::Flip,
+        BitRot::Zero,
+        BitRot::Stale,
+        BitRot::Misdirected,
+        BitRot::Truncated,
+        BitRot::Deleted,
+    ];
     let mut damage_counts = [0; 6];
     for seed in 0..600 {
         let rot = rots[seed as usize % 6];
@@ -478,7 +488,7 @@ fn simulated_rot_changes_only_bytes_that_recovery_can_check() {
             "{damaged_file:?}"
         );
         let Some(contents_after) = node.disk.contents(&damaged_file.path) else {
-            assert_eq!(rot, BitRot::Gone);
+            assert_eq!(rot, BitRot::Deleted);
             assert!(!node.disk.durable_image().paths().contains(&damaged_file.path));
             continue;
         };
@@ -487,7 +497,7 @@ fn simulated_rot_changes_only_bytes_that_recovery_can_check() {
             contents_after,
             "the damage is not durable"
         );
-        if rot == BitRot::Cut {
+        if rot == BitRot::Truncated {
             assert_eq!(contents_after.len() as u64, damaged_file.offset);
             assert!(
                 contents_after.len() < contents_before[file_index].len()

@@ -124,7 +124,7 @@ fn message_seeds() -> Vec<Seed> {
     let condition = Condition {
         if_match: Some(RevisionMatch::Revisions(vec![7])),
         if_none_match: Some(RevisionMatch::Any),
-        retry_key: Some(Bytes::from_static(b"retry")),
+        idempotency_key: Some(Bytes::from_static(b"retry")),
     };
     let put = Request::Put { key: key.clone(), value: key.clone(), condition };
     let level = ReadLevel::Linearizable;
@@ -134,7 +134,7 @@ fn message_seeds() -> Vec<Seed> {
         level,
     };
     let action = LeaseAction::Grant { id: 7, ttl_ms: 60_000 };
-    let lease = Request::Lease { action, key: Some(key.clone()), retry_key: None };
+    let lease = Request::Lease { action, key: Some(key.clone()), idempotency_key: None };
 
     let store = sample_store().view();
     let record = store.get(b"a").unwrap();
@@ -190,15 +190,15 @@ fn transaction() -> Command {
 
 fn command_seeds() -> Vec<Seed> {
     let condition =
-        Condition { retry_key: Some(Bytes::from_static(b"retry")), ..Condition::default() };
+        Condition { idempotency_key: Some(Bytes::from_static(b"retry")), ..Condition::default() };
     let delete = Request::Delete { key: Bytes::from_static(b"a"), condition };
-    let with_retry_key = Command::encode_request(&delete).unwrap();
+    let with_idempotency_key = Command::encode_request(&delete).unwrap();
     let end_leases = LeaseCommand::End { term: Term(0), lease_numbers: vec![1] };
     let map_json = Bytes::from(shard_map().to_json());
     let set_map = SetMap { cluster: cluster_name("one"), map_json };
     vec![
         ("commands", "transaction", transaction().encode().to_vec()),
-        ("commands", "once", with_retry_key.to_vec()),
+        ("commands", "once", with_idempotency_key.to_vec()),
         ("commands", "end-leases", end_leases.encode().to_vec()),
         ("commands", "set-map", set_map.encode().to_vec()),
         // A compaction (`COMPACT_TAG` is 4) at revision 3.

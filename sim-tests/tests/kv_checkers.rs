@@ -807,7 +807,7 @@ fn an_inconsistency_lists_the_operations_involved() {
 
 #[test]
 fn a_retried_write_that_takes_effect_twice_is_caught() {
-    let request = put("a").with_retry_key(Some(Bytes::from_static(b"r")));
+    let request = put("a").with_idempotency_key(Some(Bytes::from_static(b"r")));
     let history_with_answer_revision = |revision| {
         let mut writer = HistoryWriter::default();
         let id = writer.begin(request.clone());
@@ -828,7 +828,7 @@ fn a_retried_write_that_takes_effect_twice_is_caught() {
 fn a_lease_that_ends_too_early_is_caught() {
     let history_with_lease_end = |end_ms: u64, end_term: u64| {
         let ms = |millis: u64| Time(millis * 1_000_000);
-        let lease = |action| Request::Lease { action, key: None, retry_key: None };
+        let lease = |action| Request::Lease { action, key: None, idempotency_key: None };
         let mut writer = HistoryWriter::default();
         let record_lease_command =
             |history: &mut History, log_index: u64, time, command: LeaseCommand| {

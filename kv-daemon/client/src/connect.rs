@@ -27,7 +27,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 pub struct ConnectError {
     /// Whether every address of the host refused the connection. If so, nothing listens on the
     /// port.
-    pub is_refused_everywhere: bool,
+    pub is_port_closed: bool,
     /// A human-readable reason.
     pub message: String,
 }
@@ -39,7 +39,7 @@ pub async fn connect(address: &str, tls: Option<&ClientTls>) -> Result<Stream, C
     let Some(tls) = tls else { return Ok(Stream::Plain(stream)) };
     let encrypted = timeout(HANDSHAKE_TIMEOUT, tls.encrypt(address, stream)).await;
     let encrypted = encrypted.unwrap_or_else(|_| Err("the TLS handshake timed out".to_owned()));
-    encrypted.map_err(|message| ConnectError { is_refused_everywhere: false, message })
+    encrypted.map_err(|message| ConnectError { is_port_closed: false, message })
 }
 
 async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
@@ -49,14 +49,14 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
         Ok(Err(error)) => return Err(lookup_error(address, &error.to_string())),
         Err(_) => return Err(lookup_error(address, "no answer in time")),
     };
-    let mut is_refused_everywhere = true;
+    let mut is_port_closed = true;
     let mut last_error = None;
     for candidate in candidates {
         let error = match timeout(CONNECT_TIMEOUT, race_connection_attempts(candidate)).await {
             Ok(Ok(stream)) => {
                 let configure_result = configure_socket(&stream);
                 configure_result.map_err(|error| ConnectError {
-                    is_refused_everywhere: false,
+                    is_port_closed: false,
                     message: error_text(&error),
                 })?;
                 return Ok(stream);
@@ -66,11 +66,11 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
                 io::Error::new(io::ErrorKind::TimedOut, "no answer to the connection attempt")
             }
         };
-        is_refused_everywhere &= error.kind() == io::ErrorKind::ConnectionRefused;
+        is_port_closed &= error.kind() == io::ErrorKind::ConnectionRefused;
         last_error = Some(error);
     }
     match last_error {
-        Some(error) => Err(ConnectError { is_refused_everywhere, message: error_text(&error) }),
+        Some(error) => Err(ConnectError { is_port_closed, message: error_text(&error) }),
         None => Err(lookup_error(address, "the host name has no address")),
     }
 }
@@ -110,10 +110,7 @@ pub fn enable_keep_alive(stream: &TcpStream) -> io::Result<()> {
 }
 
 fn lookup_error(address: &str, why: &str) -> ConnectError {
-    ConnectError {
-        is_refused_everywhere: false,
-        message: format!("cannot look up {address}: {why}"),
-    }
+    ConnectError { is_port_closed: false, message: format!("cannot look up {address}: {why}") }
 }
 
 /// A short text for an error: `connection refused` rather than `Connection refused (os error 111)`.

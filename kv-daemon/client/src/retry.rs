@@ -12,7 +12,7 @@ use crate::classify::{NextStep, RequestKind, classify, problem_from_response};
 use crate::error::Error;
 use crate::headers::{EPOCH, IDEMPOTENCY_KEY};
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
-use crate::route_cache::{Freshness, Route};
+use crate::route_cache::{MapFetch, Route};
 use crate::url::{ServerUrl, push_param};
 use crate::{Client, Exchange};
 
@@ -42,9 +42,9 @@ impl Client {
         let deadline = Instant::now() + self.settings().timeout;
         self.refresh_map(deadline).await;
         let (mut attempt, mut backoff_count) = (0, 0);
-        // A write with a retry key (`Idempotency-Key`) is safe to resend. `may_be_applied` is set
+        // A write with an idempotency key is safe to resend. `may_be_applied` is set
         // once the outcome of an attempt is unknown.
-        let (mut has_retry_key, mut may_be_applied) =
+        let (mut has_idempotency_key, mut may_be_applied) =
             (request.headers.contains_key(&IDEMPOTENCY_KEY), false);
         loop {
             let route = match key {
@@ -55,7 +55,7 @@ impl Client {
             let server_index = route.servers.index_for_attempt(attempt);
             let server = &route.servers.list()[server_index];
             let time_left = deadline.saturating_duration_since(Instant::now());
-            let is_unsafe_to_resend = request_kind == RequestKind::Write && !has_retry_key;
+            let is_unsafe_to_resend = request_kind == RequestKind::Write && !has_idempotency_key;
             let timeout = attempt_timeout(is_unsafe_to_resend, time_left, server_count);
             let attempt_request = with_timeout_and_epoch(&request, timeout, route.epoch);
             let attempt_deadline = Instant::now() + timeout + ANSWER_GRACE_PERIOD;
@@ -70,15 +70,15 @@ impl Client {
                     route.servers.prefer(server_index);
                     return Ok(reply);
                 }
-                NextStep::Fail(error) if is_outcome_unknown && has_retry_key => (None, error),
+                NextStep::Fail(error) if is_outcome_unknown && has_idempotency_key => (None, error),
                 NextStep::Fail(error) => return Err(to_final_error(error)),
                 // The key's slot (group of keys) has moved to another cluster. The client follows
                 // the redirect only if it names a later owner than the client knows, so redirects
                 // cannot loop.
                 //
                 // The new owner will not apply a write a second time. A cluster recognizes a
-                // repeated write by the answer that it has stored under the write's retry key, and
-                // stored answers move with their slot.
+                // repeated write by the answer that it has stored under the write's idempotency
+                // key, and stored answers move with their slot.
                 NextStep::Redirect { moved: Some(moved), .. }
                     if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
@@ -97,14 +97,14 @@ impl Client {
                 // The redirect gives no new route. For example, a slot has just moved from cluster
                 // A to B, and a lagging server of B still redirects to A. Try the next server.
                 NextStep::Redirect { error, .. } => (None, error),
-                // To detect duplicates, the cluster stores the answer to each write that has a
-                // retry key. The cluster has no room for more answers, so send the write without a
-                // retry key.
+                // To detect duplicates, the cluster stores the answer to each write that has an
+                // idempotency key. The cluster has no room for more answers, so send the write
+                // without an idempotency key.
                 NextStep::Retry { error: Error::NotApplied(problem), .. }
-                    if problem.kind == "retry-keys-full" && !may_be_applied =>
+                    if problem.kind == "idempotency-keys-full" && !may_be_applied =>
                 {
                     request.headers.remove(&IDEMPOTENCY_KEY);
-                    has_retry_key = false;
+                    has_idempotency_key = false;
                     continue;
                 }
                 NextStep::Retry { delay, error } => (delay, error),
@@ -193,11 +193,11 @@ impl Client {
         if !self.settings().use_shard_map {
             return;
         }
-        match self.inner.routes.freshness() {
-            Freshness::Fresh => {}
+        match self.inner.routes.map_fetch() {
+            MapFetch::NotNow => {}
             // If no server answers, the request itself will report why.
-            Freshness::Unknown => drop(self.fetch_map(deadline).await),
-            Freshness::Stale => {
+            MapFetch::BeforeRequest => drop(self.fetch_map(deadline).await),
+            MapFetch::InBackground => {
                 if !self.inner.is_fetching_map.swap(true, Ordering::Relaxed) {
                     let client = self.clone();
                     tokio::spawn(async move {
@@ -314,9 +314,9 @@ fn with_timeout_and_epoch(
     request
 }
 
-/// How long to wait for one server. A write without a retry key (`is_unsafe_to_resend`) gets all
-/// the time that is left, because sending it to another server could apply it twice. Other requests
-/// leave time to ask another server, if there is one.
+/// How long to wait for one server. A write without an idempotency key (`is_unsafe_to_resend`) gets
+/// all the time that is left, because sending it to another server could apply it twice. Other
+/// requests leave time to ask another server, if there is one.
 fn attempt_timeout(
     is_unsafe_to_resend: bool,
     time_left: Duration,

@@ -71,15 +71,15 @@ pub(super) struct Route {
     pub(super) epoch: Option<Epoch>,
 }
 
-/// How fresh the client's knowledge of the shard map is.
+/// Whether and when the client should fetch the shard map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Freshness {
-    /// No server has answered yet whether there is a map.
-    Unknown,
-    /// There may be a newer map. It can be fetched in the background.
-    Stale,
-    /// Do not fetch the map now: no newer map is expected, or a fetch has just failed.
-    Fresh,
+pub(super) enum MapFetch {
+    /// The client does not know yet whether there is a map, so the request must wait for the fetch.
+    BeforeRequest,
+    /// There may be a newer map. Requests use the old one meanwhile.
+    InBackground,
+    /// No newer map is expected, or a fetch has just failed.
+    NotNow,
 }
 
 /// The routes of one client.
@@ -119,22 +119,22 @@ impl RouteCache {
         Arc::clone(cached.all_servers.as_ref().unwrap_or(&self.given_servers))
     }
 
-    pub(super) fn freshness(&self) -> Freshness {
+    pub(super) fn map_fetch(&self) -> MapFetch {
         let cached = self.read();
         let has_failed_recently =
             cached.failed_at.is_some_and(|failed_at| failed_at.elapsed() < FETCH_RETRY_DELAY);
         match (&cached.fetched_at, &cached.router) {
-            (None, _) => Freshness::Unknown,
-            (Some(_), _) if has_failed_recently => Freshness::Fresh,
-            (Some(_), None) if cached.has_seen_map_epoch => Freshness::Stale,
-            (Some(_), None) => Freshness::Fresh,
+            (None, _) => MapFetch::BeforeRequest,
+            (Some(_), _) if has_failed_recently => MapFetch::NotNow,
+            (Some(_), None) if cached.has_seen_map_epoch => MapFetch::InBackground,
+            (Some(_), None) => MapFetch::NotNow,
             (Some(fetched_at), Some(router)) => {
                 let ttl = Duration::from_secs(u64::from(router.ttl_s()));
                 let age_max =
                     if router.needs_refresh() { REFRESH_INTERVAL_MIN.min(ttl) } else { ttl };
                 match age_max <= fetched_at.elapsed() {
-                    true => Freshness::Stale,
-                    false => Freshness::Fresh,
+                    true => MapFetch::InBackground,
+                    false => MapFetch::NotNow,
                 }
             }
         }
@@ -313,9 +313,9 @@ mod tests {
         route.servers.list()[route.servers.index_for_attempt(0)].authority()
     }
 
-    fn freshness_after_refresh_interval(routes: &RouteCache) -> Freshness {
+    fn map_fetch_after_refresh_interval(routes: &RouteCache) -> MapFetch {
         routes.write().fetched_at = Some(Instant::now() - REFRESH_INTERVAL_MIN);
-        routes.freshness()
+        routes.map_fetch()
     }
 
     #[test]
@@ -333,15 +333,15 @@ mod tests {
     #[test]
     fn without_a_map_the_given_servers_are_asked_and_no_epoch_is_sent() {
         let routes = new_cache();
-        assert_eq!(routes.freshness(), Freshness::Unknown);
+        assert_eq!(routes.map_fetch(), MapFetch::BeforeRequest);
         assert_eq!(
             (preferred_address(&routes.route(b"k")), routes.route(b"k").epoch),
             ("127.0.0.1:9", None)
         );
         routes.on_no_map();
-        assert_eq!(routes.freshness(), Freshness::Fresh);
+        assert_eq!(routes.map_fetch(), MapFetch::NotNow);
         routes.note_server_epoch(Epoch(1));
-        assert_eq!(routes.freshness(), Freshness::Stale);
+        assert_eq!(routes.map_fetch(), MapFetch::InBackground);
     }
 
     #[test]
@@ -375,7 +375,7 @@ mod tests {
         assert!(routes.on_redirect(&moved));
         assert!(!routes.on_redirect(&moved), "a repeated redirect is not new");
         assert_eq!(preferred_address(&routes.route(key.as_bytes())), "127.0.0.1:3");
-        assert_eq!(freshness_after_refresh_interval(&routes), Freshness::Stale);
+        assert_eq!(map_fetch_after_refresh_interval(&routes), MapFetch::InBackground);
     }
 
     #[test]
@@ -388,8 +388,8 @@ mod tests {
         routes.note_server_epoch(Epoch(2));
         routes.on_fetch_failed();
         assert_eq!(
-            freshness_after_refresh_interval(&routes),
-            Freshness::Fresh,
+            map_fetch_after_refresh_interval(&routes),
+            MapFetch::NotNow,
             "the next fetch must wait"
         );
     }
@@ -401,9 +401,9 @@ mod tests {
         let mut newer = map();
         newer.apply_plan_at_once(&newer.plan(Change::Add(member("c", 3))).unwrap()).unwrap();
         routes.note_server_epoch(Epoch(2));
-        assert_eq!(freshness_after_refresh_interval(&routes), Freshness::Stale);
+        assert_eq!(map_fetch_after_refresh_interval(&routes), MapFetch::InBackground);
         routes.update_map(newer).unwrap();
-        assert_eq!(freshness_after_refresh_interval(&routes), Freshness::Fresh);
+        assert_eq!(map_fetch_after_refresh_interval(&routes), MapFetch::NotNow);
         assert!(routes.update_map(map()).is_err());
         assert_eq!(routes.shard_map().unwrap().epoch(), Epoch(2));
     }

@@ -56,8 +56,8 @@ pub(crate) fn destination(
 ) -> Destination {
     let transaction_key;
     let key = match request {
-        Request::Transaction { command, retry_key, .. } => {
-            match transaction_routing_key(ownership, command, retry_key.is_some()) {
+        Request::Transaction { command, idempotency_key, .. } => {
+            match transaction_routing_key(ownership, command, idempotency_key.is_some()) {
                 Ok(Some(key)) => transaction_key = key,
                 Ok(None) => return Destination::ThisCluster,
                 Err(reason) => return Destination::Refuse(reason),
@@ -102,7 +102,7 @@ pub(crate) fn destination(
 fn transaction_routing_key(
     ownership: &Ownership,
     command: &Bytes,
-    has_retry_key: bool,
+    has_idempotency_key: bool,
 ) -> Result<Option<Bytes>, Reason> {
     let command = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
     if command.may_span_clusters(ownership) {
@@ -120,10 +120,10 @@ fn transaction_routing_key(
         Ok(()) => Ok(None),
         Err(WrongCluster::Frozen) => Ok(first_key_where(|state| state == SlotState::Frozen)),
         Err(WrongCluster::Elsewhere) => Ok(first_key_where(|state| !state.serves_reads())),
-        // The keys belong to several clusters, so the transaction cannot run now. But it has a
-        // retry key (an idempotency key), so it may be a retry of a transaction that ran while one
+        // The keys belong to several clusters, so the transaction cannot run now. But it has an
+        // idempotency key, so it may be a retry of a transaction that ran while one
         // cluster still had all the keys. The owner of the first key would have the stored answer.
-        Err(WrongCluster::SeveralClusters(_)) if has_retry_key && access == Access::Write => {
+        Err(WrongCluster::SeveralClusters(_)) if has_idempotency_key && access == Access::Write => {
             Ok(first_key_where(|_| true))
         }
         Err(WrongCluster::SeveralClusters(owners)) => Err(Reason::SeveralClusters { owners }),

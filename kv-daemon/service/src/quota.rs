@@ -73,9 +73,9 @@ pub fn written_bytes_max(request: &Request) -> u64 {
 /// reached its quota.
 pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
     // A retry of a write that was already applied needs no memory: the store only repeats the
-    // answer that it has saved under the request's retry key (idempotency key).
+    // answer that it has saved under the request's idempotency key.
     if request
-        .retry_key()
+        .idempotency_key()
         .is_some_and(|key| store.with_store(|store| store.saved_answers.contains(key)))
     {
         return false;

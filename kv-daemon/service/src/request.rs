@@ -26,8 +26,8 @@ pub const KEY_BYTES_MAX: usize = 4096;
 /// The largest value that any node can accept: 1 GiB. A node's own limit may be lower.
 pub const VALUE_BYTES_MAX: u64 = 1 << 30;
 
-/// The longest retry key (idempotency key), in bytes. The shortest is 1.
-pub const RETRY_KEY_BYTES_MAX: usize = 128;
+/// The longest idempotency key, in bytes. The shortest is 1.
+pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 
 /// The shortest and the longest time to live, in milliseconds: a second, and ten years of 365 days.
 pub const TTL_MS_RANGE: std::ops::RangeInclusive<u64> = 1000..=315_360_000_000;
@@ -70,8 +70,8 @@ pub enum Request {
         command: Bytes,
         /// Whether the transaction only reads. A read-only transaction needs no log entry.
         only_reads: bool,
-        /// See [`Condition::retry_key`].
-        retry_key: Option<Bytes>,
+        /// See [`Condition::idempotency_key`].
+        idempotency_key: Option<Bytes>,
     },
     /// Grants, renews or ends a lease, or shows leases.
     Lease {
@@ -80,8 +80,8 @@ pub enum Request {
         /// Used only for routing, if several clusters share a shard map: the request goes to the
         /// cluster that owns this key. Pass any key of the cluster that holds the lease.
         key: Option<Bytes>,
-        /// See [`Condition::retry_key`].
-        retry_key: Option<Bytes>,
+        /// See [`Condition::idempotency_key`].
+        idempotency_key: Option<Bytes>,
     },
     /// Lists keys in order.
     List {
@@ -199,9 +199,9 @@ pub struct Condition {
     /// Requires that the key is absent or that its `mod_revision` does not match. In HTTP, this is
     /// `If-None-Match` or `?cas=0`.
     pub if_none_match: Option<RevisionMatch>,
-    /// 1 to [`RETRY_KEY_BYTES_MAX`] bytes. A write that is repeated with the same retry key is not
-    /// carried out again, and gets the same answer. In HTTP, this is `Idempotency-Key`.
-    pub retry_key: Option<Bytes>,
+    /// 1 to [`IDEMPOTENCY_KEY_BYTES_MAX`] bytes. A write that is repeated with the same idempotency
+    /// key is not carried out again, and gets the same answer. In HTTP, this is `Idempotency-Key`.
+    pub idempotency_key: Option<Bytes>,
 }
 
 /// The revisions that a condition compares with.
@@ -510,11 +510,11 @@ pub enum Reason {
         /// The id of the lease.
         id: u64,
     },
-    /// The retry key was already used for a different write.
-    RetryKeyReused,
-    /// The write has a retry key, so its answer must be saved for retries, but the store has no
-    /// room for more saved answers.
-    TooManyRetryKeys,
+    /// The idempotency key was already used for a different write.
+    IdempotencyKeyReused,
+    /// The write has an idempotency key, so its answer must be saved for retries, but the store has
+    /// no room for more saved answers.
+    TooManyIdempotencyKeys,
     /// The request was forwarded too many times, because nodes disagreed about the leader, or
     /// clusters disagreed about the owner of the key.
     TooManyHops,
@@ -633,15 +633,16 @@ impl Request {
         )
     }
 
-    /// Sets the retry key of a write. Other requests stay as they are.
+    /// Sets the idempotency key of a write. Other requests stay as they are.
     #[must_use]
-    pub fn with_retry_key(mut self, key: Option<Bytes>) -> Request {
+    pub fn with_idempotency_key(mut self, key: Option<Bytes>) -> Request {
         match &mut self {
             Request::Put { condition, .. } | Request::Delete { condition, .. } => {
-                condition.retry_key = key;
+                condition.idempotency_key = key;
             }
-            Request::Transaction { retry_key, .. } | Request::Lease { retry_key, .. } => {
-                *retry_key = key;
+            Request::Transaction { idempotency_key, .. }
+            | Request::Lease { idempotency_key, .. } => {
+                *idempotency_key = key;
             }
             Request::Get { .. }
             | Request::List { .. }
@@ -652,15 +653,14 @@ impl Request {
         self
     }
 
-    /// The retry key of a write, if it has one.
-    pub fn retry_key(&self) -> Option<&Bytes> {
+    /// The idempotency key of a write, if it has one.
+    pub fn idempotency_key(&self) -> Option<&Bytes> {
         match self {
             Request::Put { condition, .. } | Request::Delete { condition, .. } => {
-                condition.retry_key.as_ref()
+                condition.idempotency_key.as_ref()
             }
-            Request::Transaction { retry_key, .. } | Request::Lease { retry_key, .. } => {
-                retry_key.as_ref()
-            }
+            Request::Transaction { idempotency_key, .. }
+            | Request::Lease { idempotency_key, .. } => idempotency_key.as_ref(),
             Request::Get { .. }
             | Request::List { .. }
             | Request::SetMap { .. }
@@ -689,11 +689,11 @@ impl Request {
     /// command, and the size of values (a per-node limit).
     pub fn validate(&self) -> Result<(), &'static str> {
         let require = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
-        if let Some(retry_key) = self.retry_key() {
-            let valid_lengths = 1..=RETRY_KEY_BYTES_MAX;
+        if let Some(idempotency_key) = self.idempotency_key() {
+            let valid_lengths = 1..=IDEMPOTENCY_KEY_BYTES_MAX;
             require(
-                valid_lengths.contains(&retry_key.len()),
-                "a retry key must be 1 to 128 bytes long",
+                valid_lengths.contains(&idempotency_key.len()),
+                "an idempotency key must be 1 to 128 bytes long",
             )?;
         }
         if let Some(key) = self.key() {

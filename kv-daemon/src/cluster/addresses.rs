@@ -20,7 +20,7 @@ use raft_core::membership::Member;
 use tokio::time::{Instant, sleep};
 
 use super::discovery;
-use crate::node::{KvNode, RaftParts};
+use crate::node::{KvNode, RunningRaft};
 
 /// How often this node announces its new address, or searches for members.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,19 +38,16 @@ pub async fn run(
     let mut leader_seen_at = Instant::now();
     while !node.is_stopping() {
         sleep(RETRY_INTERVAL).await;
-        let Some(raft_parts) = node.raft_parts() else { return };
-        let status = raft_parts.handle.status();
+        let Some(raft) = node.raft() else { return };
+        let status = raft.handle.status();
         let has_leader = status.leader().is_some();
         if has_leader {
             leader_seen_at = Instant::now();
-            raft_parts.set_listed_as_member(true);
+            raft.set_listed_as_member(true);
         } else if SEARCH_DELAY <= leader_seen_at.elapsed() {
-            let listed_address = search_for_members(
-                raft_parts,
-                &configured_peers,
-                node.tls.between_nodes.as_deref(),
-            )
-            .await;
+            let listed_address =
+                search_for_members(raft, &configured_peers, node.tls.between_nodes.as_deref())
+                    .await;
             if listed_address
                 .is_some_and(|it| canonical_address(&it) != canonical_address(&node.me.address))
             {
@@ -66,7 +63,7 @@ pub async fn run(
                 log::info!("the cluster has recorded this node's new address, {address}");
                 new_address = None;
             } else {
-                announce_address(&node, raft_parts, &configured_peers, address).await;
+                announce_address(&node, raft, &configured_peers, address).await;
             }
         }
     }
@@ -76,17 +73,17 @@ pub async fn run(
 /// `configured_peers`, in case the leader has a new address too.
 async fn announce_address(
     node: &KvNode,
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     configured_peers: &[PeerSpec],
     address: &str,
 ) {
-    let (status, id) = (raft_parts.handle.status(), node.me.node_id);
+    let (status, id) = (raft.handle.status(), node.me.node_id);
     if status.is_leader() {
         let member = Member { name: node.me.name.clone(), address: address.to_owned() };
         let deadline = Some(std::time::Instant::now() + ANSWER_TIMEOUT);
         // If the change fails, `run` tries again.
         let change = MembershipChange::Update { id, member };
-        let _ = raft_parts.handle.change_membership(change, deadline).await;
+        let _ = raft.handle.change_membership(change, deadline).await;
         return;
     }
     let path = format!("/cluster/nodes/{:016x}", id.0);
@@ -117,11 +114,11 @@ async fn announce_address(
 /// is found at a new address, messages to it go there without waiting for a leader to record the
 /// change. Returns the address at which the cluster lists this node.
 async fn search_for_members(
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     configured_peers: &[PeerSpec],
     tls: Option<&ClientTls>,
 ) -> Option<String> {
-    let status = raft_parts.handle.status();
+    let status = raft.handle.status();
     let (own_id, membership) = (status.core.id, &status.core.membership);
     let member_addresses = membership.members().map(|(_, member)| member.address.clone());
     let configured_addresses = configured_peers.iter().map(|spec| spec.address.clone());
@@ -129,16 +126,16 @@ async fn search_for_members(
     for address in member_addresses.chain(configured_addresses).collect::<BTreeSet<String>>() {
         let Ok(hello) = discovery::fetch_hello(&address, tls).await else { continue };
         let id = hello.identity.node_id;
-        if id == own_id || hello.state != (NodeState::Formed { cluster: raft_parts.cluster }) {
+        if id == own_id || hello.state != (NodeState::Formed { cluster: raft.cluster }) {
             continue;
         }
         if let Some(own_identity) = hello.known_nodes.iter().find(|it| it.node_id == own_id) {
             listed_address = Some(own_identity.address.clone());
         }
         // An empty list proves nothing: the peer has not read its log yet.
-        raft_parts.set_listed_as_member(hello.known_nodes.is_empty() || listed_address.is_some());
+        raft.set_listed_as_member(hello.known_nodes.is_empty() || listed_address.is_some());
         if membership.member(id).is_some_and(|member| member.address != address) {
-            raft_parts.peers.set_address(id, address);
+            raft.peers.set_address(id, address);
         }
     }
     listed_address

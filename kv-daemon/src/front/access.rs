@@ -116,9 +116,10 @@ impl Tokens {
 }
 
 impl Access {
-    /// Combines a retry key (the header `Idempotency-Key`) with the name of the client, so that no
-    /// other client can occupy the same retry key or read the answer that is stored for it.
-    pub fn scoped_retry_key(&self, key: &[u8]) -> Bytes {
+    /// Combines an idempotency key (the header `Idempotency-Key`) with the name of the client, so
+    /// that no other client can occupy the same idempotency key or read the answer that is stored
+    /// for it.
+    pub fn scoped_idempotency_key(&self, key: &[u8]) -> Bytes {
         let digest = Sha256::new().chain_update(Sha256::digest(&self.name)).chain_update(key);
         Bytes::copy_from_slice(&digest.finalize())
     }

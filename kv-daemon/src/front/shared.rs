@@ -107,13 +107,12 @@ impl Shared {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
-        let raft_parts = self.node.require_serving().map_err(Failure::from_reason)?;
-        let status = raft_parts.handle.status();
+        let raft = self.node.require_serving().map_err(Failure::from_reason)?;
+        let status = raft.handle.status();
         let last_entry = LogPosition::new(status.core.applied, status.core.term);
         let created_unix_secs =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        let info =
-            BackupInfo::new(&store, raft_parts.cluster.to_string(), created_unix_secs, last_entry);
+        let info = BackupInfo::new(&store, raft.cluster.to_string(), created_unix_secs, last_entry);
         let encoder = BackupEncoder::new(&store, info);
         let chunks = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
             tokio::task::yield_now().await;

@@ -14,11 +14,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs until this node is a voter, or until it has logged why it is not.
 pub async fn log_why_not_voter(node: Arc<KvNode>) {
     while !node.is_stopping() {
-        let Some(raft_parts) = node.raft_parts() else { return };
-        if raft_parts.handle.status().core.membership.is_voter(node.me.node_id) {
+        let Some(raft) = node.raft() else { return };
+        if raft.handle.status().core.membership.is_voter(node.me.node_id) {
             return;
         }
-        let members = member_statuses(&node, raft_parts);
+        let members = member_statuses(&node, raft);
         let me = members.into_iter().find(|member| member.node_id == node_id_hex(node.me.node_id));
         if let Some(why) = me.and_then(|me| me.waiting_reason) {
             return log::info!("{why}");

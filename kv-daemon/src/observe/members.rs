@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::status::{node_id_hex, role_name};
 use crate::cluster::transport::PeerStats;
-use crate::node::{KvNode, RaftParts, name_of};
+use crate::node::{KvNode, RunningRaft, name_of};
 
 /// The leader reports a member as reachable if its last answer is at most this old.
 const REACHABLE_WITHIN: Duration = Duration::from_secs(1);
@@ -51,10 +51,10 @@ pub struct MemberStatus {
 }
 
 /// All members, in the order of their names.
-pub fn member_statuses(node: &KvNode, raft_parts: &RaftParts) -> Vec<MemberStatus> {
-    let status = raft_parts.handle.status();
-    let (core, now) = (&status.core, raft_parts.handle.now());
-    let connections = raft_parts.peers.stats();
+pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
+    let status = raft.handle.status();
+    let (core, now) = (&status.core, raft.handle.now());
+    let connections = raft.peers.stats();
     let members = core.membership.members().map(|(id, member)| {
         let progress = core.peers.iter().find(|peer| peer.id == id);
         let connection = connections.iter().find(|peer| peer.id == id);

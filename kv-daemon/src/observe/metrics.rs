@@ -13,7 +13,7 @@ use super::log_lines;
 use super::prometheus::{BUCKET_BOUNDS_MICROS, MetricsWriter};
 use super::status::node_id_hex;
 use crate::cluster::transport::PeerStats;
-use crate::node::{KvNode, RaftParts, name_of};
+use crate::node::{KvNode, RunningRaft, name_of};
 use kv_service::store::Store;
 
 /// Adds all metrics of the node to `text`.
@@ -24,10 +24,10 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         "Always 1. The label is the version of the program.",
     );
     text.sample("kv_build_info", &[("version", env!("CARGO_PKG_VERSION"))], 1);
-    if let Some(raft_parts) = node.raft_parts() {
-        add_raft_families(text, node, raft_parts);
-        add_peer_families(text, raft_parts);
-        let store = raft_parts.store.view();
+    if let Some(raft) = node.raft() {
+        add_raft_families(text, node, raft);
+        add_peer_families(text, raft);
+        let store = raft.store.view();
         text.gauge("kv_store_keys", "Keys in the store.", store.key_count());
         text.gauge("kv_store_bytes", "Total size of all keys and values.", store.bytes());
         text.gauge("kv_store_revision", "The store's revision.", store.revision());
@@ -53,9 +53,9 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
     add_process_families(text, node);
 }
 
-fn add_raft_families(text: &mut MetricsWriter, node: &KvNode, raft_parts: &RaftParts) {
-    let status = raft_parts.handle.status();
-    let (core, metrics) = (&status.core, raft_parts.handle.metrics());
+fn add_raft_families(text: &mut MetricsWriter, node: &KvNode, raft: &RunningRaft) {
+    let status = raft.handle.status();
+    let (core, metrics) = (&status.core, raft.handle.metrics());
     text.gauge("kv_raft_term", "The current term.", core.term);
     text.gauge("kv_raft_is_leader", "1 if this node is the leader.", u8::from(status.is_leader()));
     let has_leader = u8::from(status.leader().is_some());
@@ -80,7 +80,7 @@ fn add_raft_families(text: &mut MetricsWriter, node: &KvNode, raft_parts: &RaftP
     text.gauge(
         "kv_raft_is_removed",
         "1 if this node was removed from its cluster.",
-        u8::from(raft_parts.is_removed(&status)),
+        u8::from(raft.is_removed(&status)),
     );
     text.counter(
         "kv_raft_leader_changes_total",
@@ -193,11 +193,11 @@ fn add_carp_families(text: &mut MetricsWriter, node: &KvNode, store: &Store) {
     );
 }
 
-fn add_peer_families(text: &mut MetricsWriter, raft_parts: &RaftParts) {
+fn add_peer_families(text: &mut MetricsWriter, raft: &RunningRaft) {
     type ReadGauge = fn(&PeerStatus, &Status, Time) -> Option<f64>;
     type ReadCounter = fn(&PeerStats) -> u64;
-    let status = raft_parts.handle.status();
-    let now = raft_parts.handle.now();
+    let status = raft.handle.status();
+    let now = raft.handle.now();
     let label = |id| peer_label(&status, id);
     let gauges: [(&str, &str, ReadGauge); 4] = [
         (
@@ -229,7 +229,7 @@ fn add_peer_families(text: &mut MetricsWriter, raft_parts: &RaftParts) {
             }
         }
     }
-    let peers = raft_parts.peers.stats();
+    let peers = raft.peers.stats();
     text.start_family("kv_peer_rtt_seconds", "gauge", "Round-trip time of heartbeats, smoothed.");
     for peer in &peers {
         if let Some(rtt) = peer.rtt {

@@ -9,7 +9,7 @@ use raft_core::types::NodeId;
 use serde::Serialize;
 use twox_hash::XxHash64;
 
-use crate::node::{KvNode, RaftParts};
+use crate::node::{KvNode, RunningRaft};
 use crate::observe::members::{MemberStatus, member_statuses, will_become_voter};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -80,8 +80,8 @@ pub fn health(node: &KvNode) -> Health {
         version: VERSION,
         uptime_s: node.started_at.elapsed().as_secs(),
     };
-    if let Some(raft_parts) = node.raft_parts() {
-        let status = raft_parts.handle.status();
+    if let Some(raft) = node.raft() {
+        let status = raft.handle.status();
         health.role = role_name(&status, node.me.node_id);
         health.leader = leader(&status).map(|(_, member)| member.name.clone());
         health.leader_url = node.tls.leader_url(&status);
@@ -96,7 +96,7 @@ pub fn health(node: &KvNode) -> Health {
 /// Runs the checks of `/readyz`: `node`, `storage`, `leader` and `applied`, in this order.
 pub fn checks(node: &KvNode) -> Vec<Check> {
     let new_check = |name, problem| Check { name, problem };
-    let Some(raft_parts) = node.raft_parts() else {
+    let Some(raft) = node.raft() else {
         let (why, duration) = node.startup_state();
         let why = format!("{} for {} s: {why}", startup_role(node), duration.as_secs());
         return vec![
@@ -106,31 +106,30 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             new_check("applied", Some("not started yet".to_owned())),
         ];
     };
-    let status = raft_parts.handle.status();
+    let status = raft.handle.status();
     let is_stopping = node.is_stopping() || status.is_stop_requested;
-    let node_problem = match (is_stopping, raft_parts.is_removed(&status)) {
+    let node_problem = match (is_stopping, raft.is_removed(&status)) {
         (true, _) => Some("stopping".to_owned()),
         (_, true) => Some(format!(
             "this node was removed from its cluster: stop it, or ask another node to add it again, with \
              kv member add {} {}",
             node.me.name, node.me.address
         )),
-        (false, false) => wrong_cluster_problem(raft_parts, &status),
+        (false, false) => wrong_cluster_problem(raft, &status),
     };
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
         (None, false) => Some("the disk is full: refusing writes, still serving reads".to_owned()),
         (None, true) => None,
     };
-    let leader_problem =
-        status.leader().is_none().then(|| explain_no_leader(node, raft_parts, &status));
+    let leader_problem = status.leader().is_none().then(|| explain_no_leader(node, raft, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);
     // A learner (a member without a vote) that is going to become a voter is still joining, and is
     // not ready. The exception is a learner that has caught up, and only waits for a second learner
     // so that both can become voters together. The waiting learner counts as ready, because it has
     // all data and serves reads.
     let waits_for_second_learner = || {
-        member_statuses(node, raft_parts)
+        member_statuses(node, raft)
             .iter()
             .any(|it| it.node_id == node_id_hex(me) && it.waiting_reason.is_some())
     };
@@ -162,8 +161,8 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
 /// Returns an error text if this node is a single-node cluster, but another cluster expects one of
 /// its members at this node's address. For example, that member may have lost its disk, and formed
 /// a cluster of its own after the restart.
-fn wrong_cluster_problem(raft_parts: &RaftParts, status: &NodeStatus) -> Option<String> {
-    let other_cluster = raft_parts.other_cluster_expecting_us(status)?;
+fn wrong_cluster_problem(raft: &RunningRaft, status: &NodeStatus) -> Option<String> {
+    let other_cluster = raft.other_cluster_expecting_us(status)?;
     Some(format!(
         "cluster {other_cluster} expects a member at this address, but this node is a cluster of its own. If it has \
          lost its disk: stop it, delete its data directory, and start it again with --join and the address of \
@@ -173,8 +172,8 @@ fn wrong_cluster_problem(raft_parts: &RaftParts, status: &NodeStatus) -> Option<
 }
 
 /// Says how long this node has had no leader, and lists the causes that the node knows of.
-fn explain_no_leader(node: &KvNode, raft_parts: &RaftParts, status: &NodeStatus) -> String {
-    let peer_problems: Vec<String> = raft_parts
+fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> String {
+    let peer_problems: Vec<String> = raft
         .peers
         .stats()
         .into_iter()
@@ -185,9 +184,9 @@ fn explain_no_leader(node: &KvNode, raft_parts: &RaftParts, status: &NodeStatus)
             Some(format!("{} ({}): {why}", member.name, member.address))
         })
         .collect();
-    let no_leader_text = match raft_parts.last_leader_contact(status) {
+    let no_leader_text = match raft.last_leader_contact(status) {
         Some(last_contact) => {
-            format!("no leader for {} s", raft_parts.handle.now().since(last_contact).as_secs())
+            format!("no leader for {} s", raft.handle.now().since(last_contact).as_secs())
         }
         None => "no leader yet".to_owned(),
     };
@@ -195,7 +194,7 @@ fn explain_no_leader(node: &KvNode, raft_parts: &RaftParts, status: &NodeStatus)
         return no_leader_text;
     }
     let has_majority =
-        failure_tolerance(&status.core.membership, &member_statuses(node, raft_parts)).is_some();
+        failure_tolerance(&status.core.membership, &member_statuses(node, raft)).is_some();
     let advice = match has_majority {
         true => "",
         false => {
@@ -208,7 +207,7 @@ fn explain_no_leader(node: &KvNode, raft_parts: &RaftParts, status: &NodeStatus)
 
 /// The failure that makes this node exit, if its storage or one of its threads has failed.
 pub fn fatal_failure(node: &KvNode) -> Option<String> {
-    let status = node.raft_parts()?.handle.status();
+    let status = node.raft()?.handle.status();
     status.failure.as_ref().map(ToString::to_string)
 }
 
@@ -243,19 +242,19 @@ pub struct ClusterStatus {
     members: Vec<MemberStatus>,
 }
 
-pub fn cluster_status(node: &KvNode, raft_parts: &RaftParts) -> ClusterStatus {
-    let status = raft_parts.handle.status();
+pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
+    let status = raft.handle.status();
     let core = &status.core;
-    let members = member_statuses(node, raft_parts);
+    let members = member_statuses(node, raft);
     // During a membership change, the old and the new voters each need a majority. Report the
     // larger of the two majorities.
     let (new_voter_count, old_voter_count) =
         (core.membership.voters().len(), core.membership.outgoing().len());
     let quorum = new_voter_count.max(old_voter_count) / 2 + 1;
     ClusterStatus {
-        cluster: raft_parts.cluster.to_string(),
+        cluster: raft.cluster.to_string(),
         cluster_name: node.cluster_name(),
-        carp_epoch: raft_parts.store.map_epoch(),
+        carp_epoch: raft.store.map_epoch(),
         id: node.me.name.clone(),
         term: core.term.0,
         leader: leader(&status).map(|(_, member)| member.name.clone()),
@@ -264,7 +263,7 @@ pub fn cluster_status(node: &KvNode, raft_parts: &RaftParts) -> ClusterStatus {
         applied_index: core.applied.0,
         last_log_index: core.last_entry.index.0,
         snapshot_index: core.snapshot.index.0,
-        revision: raft_parts.store.revision(),
+        revision: raft.store.revision(),
         version: VERSION,
         quorum,
         failure_tolerance: failure_tolerance(&core.membership, &members)
@@ -290,7 +289,7 @@ fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Optio
 
 /// The body of `/config`.
 pub fn config(node: &KvNode) -> serde_json::Value {
-    let epoch = node.raft_parts().and_then(|raft_parts| raft_parts.store.map_epoch());
+    let epoch = node.raft().and_then(|raft| raft.store.map_epoch());
     serde_json::json!({
         "name": node.me.name, "address": node.me.address, "cluster_name": node.cluster_name(),
         "carp_epoch": epoch, "settings": node.settings,
@@ -299,10 +298,10 @@ pub fn config(node: &KvNode) -> serde_json::Value {
 
 /// The body of `/`: name, version, role, and examples of requests.
 pub fn root_page(node: &KvNode) -> String {
-    let role = match node.raft_parts() {
+    let role = match node.raft() {
         None => format!("{}: {}", startup_role(node), node.startup_state().0),
-        Some(raft_parts) => {
-            let status = raft_parts.handle.status();
+        Some(raft) => {
+            let status = raft.handle.status();
             let leader = leader(&status).map(|(_, member)| member.name.as_str());
             format!("{}, leader: {}", role_name(&status, node.me.node_id), leader.unwrap_or("none"))
         }

@@ -20,7 +20,7 @@ pub async fn announce_startup(node: Arc<KvNode>, data_dir: String) {
     // A node that already has data notifies the service manager once it has read its log. A new
     // node notifies the service manager at once: the node needs its peers to form a cluster, and
     // the service manager might start those peers only after this node has reported ready.
-    while node.cluster().is_some() && node.raft_parts().is_none() {
+    while node.cluster().is_some() && node.raft().is_none() {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }
     notify_service_manager(NotifyState::Ready);

@@ -13,7 +13,7 @@ use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap};
 use futures_util::future::join_all;
 
 use super::clusters;
-use crate::node::{KvNode, RaftParts};
+use crate::node::{KvNode, RunningRaft};
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::sharding::Report;
@@ -86,9 +86,9 @@ impl MapChange {
 
 /// The initial shard map, in which this cluster owns every slot. A cluster that has no map gets
 /// this one just before a second cluster is added.
-pub fn first_map(node: &KvNode, raft_parts: &RaftParts) -> Result<ShardMap, Failure> {
+pub fn first_map(node: &KvNode, raft: &RunningRaft) -> Result<ShardMap, Failure> {
     let name = node.cluster_name().or_else(|| ClusterName::new(DEFAULT_CLUSTER_NAME));
-    let status = raft_parts.handle.status();
+    let status = raft.handle.status();
     let urls = status.core.membership.members().map(|(_, member)| node.tls.url(&member.address));
     let urls = urls.take(carp::shard_map::URLS_MAX).collect();
     let own_member = Member::new(name.expect("the default name is valid"), urls);
@@ -98,11 +98,11 @@ pub fn first_map(node: &KvNode, raft_parts: &RaftParts) -> Result<ShardMap, Fail
 /// Makes a change, and tells all clusters. Returns once the coordinator has the new map.
 pub async fn change_map(
     node: &KvNode,
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     change: MapChange,
     deadline: Instant,
 ) -> Result<ChangedMap, Failure> {
-    let mut current = match raft_parts.store.ownership() {
+    let mut current = match raft.store.ownership() {
         Some(ownership) => {
             // Refuse the change if this cluster is only a copy of a member, for example one
             // restored from a backup. Otherwise the copy and the original could each create a
@@ -111,14 +111,14 @@ pub async fn change_map(
             if let Some(own_member) = ownership.shard_map().member(ownership.cluster())
                 && clusters::fetch_raft_cluster_id(node, own_member)
                     .await
-                    .is_some_and(|it| it != raft_parts.cluster)
+                    .is_some_and(|it| it != raft.cluster)
             {
                 clusters::check_own_urls(node, own_member).await.map_err(map_refused_failure)?;
             }
             fetch_newest_map(node, ownership.shard_map().clone()).await
         }
         None => {
-            let first = first_map(node, raft_parts)?;
+            let first = first_map(node, raft)?;
             // Check the change before installing the first map, so that a refused change has no
             // effect.
             let next = change.clone().apply(first.clone()).map_err(map_refused_failure)?;

@@ -11,7 +11,7 @@ use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
 
 use super::clusters;
-use crate::node::{KvNode, RaftParts};
+use crate::node::{KvNode, RunningRaft};
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
@@ -35,17 +35,14 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub async fn run(node: Arc<KvNode>) {
-    let Some(raft_parts) = node.raft_parts() else { return };
+    let Some(raft) = node.raft() else { return };
     while !node.is_stopping() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (mut importer, mut input) = (Importer::new(BatchSizes::default()), Input::Done);
         let mut last_error = None;
-        while !node.is_stopping()
-            && raft_parts.store.map_epoch().is_some()
-            && is_ready_leader(raft_parts)
-        {
-            let store = raft_parts.store.view();
-            let step = importer.step(raft_parts.handle.now(), &store, input);
+        while !node.is_stopping() && raft.store.map_epoch().is_some() && is_ready_leader(raft) {
+            let store = raft.store.view();
+            let step = importer.step(raft.handle.now(), &store, input);
             log_new_import_error(&store, &mut last_error);
             // Drop this read-only copy of the store now. While the copy exists, each write has to
             // copy a part of the store.
@@ -55,7 +52,7 @@ pub async fn run(node: Arc<KvNode>) {
                 node.sharding.write_pause_durations.observe(pause);
             }
             input = match step {
-                Step::Propose(command) => propose(&node, raft_parts, command).await,
+                Step::Propose(command) => propose(&node, raft, command).await,
                 Step::Ask(source, request) => ask_source(&node, &source, request).await,
                 Step::Wait(duration) => {
                     tokio::time::sleep(duration).await;
@@ -66,16 +63,16 @@ pub async fn run(node: Arc<KvNode>) {
     }
 }
 
-fn is_ready_leader(raft_parts: &RaftParts) -> bool {
-    let status = raft_parts.handle.status();
+fn is_ready_leader(raft: &RunningRaft) -> bool {
+    let status = raft.handle.status();
     status.core.is_ready_leader && !status.is_restoring
 }
 
-async fn propose(node: &KvNode, raft_parts: &RaftParts, command: Bytes) -> Input {
+async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     let mut timeout = STEP_TIMEOUT;
     match MoveCommand::decode(&command) {
         Ok(MoveCommand::BeginImport(id, _)) => {
-            if let Some(ownership) = raft_parts.store.ownership()
+            if let Some(ownership) = raft.store.ownership()
                 && let Some(own_member) = ownership.shard_map().member(&id.to)
                 && let Err(why) = clusters::check_own_urls(node, own_member).await
             {
@@ -88,14 +85,14 @@ async fn propose(node: &KvNode, raft_parts: &RaftParts, command: Bytes) -> Input
         Ok(MoveCommand::ActivateImport(id, _)) => log::debug!("{id}: activate"),
         Ok(MoveCommand::ImportPiece(id, piece)) => {
             log::debug!("{id}: stage");
-            if node.quota.bytes_max < raft_parts.store.used_bytes() + piece.len() as u64 {
+            if node.quota.bytes_max < raft.store.used_bytes() + piece.len() as u64 {
                 return Input::Refused(ImportError::NoRoom);
             }
             timeout = PIECE_TIMEOUT;
         }
         _ => {}
     }
-    match raft_parts.handle.propose(command, Some(Instant::now() + timeout)).await {
+    match raft.handle.propose(command, Some(Instant::now() + timeout)).await {
         Outcome::Applied { .. } => Input::Done,
         Outcome::Refused(ProposalRefusal::TooLarge { .. }) => Input::Refused(ImportError::TooLarge),
         _ => Input::Failed,

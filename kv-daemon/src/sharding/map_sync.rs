@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use carp::{ClusterName, MapRefused, Member, Ownership, ShardMap, ShardMapError};
 
 use super::clusters;
-use crate::node::{KvNode, RaftParts, RequestOrigin};
+use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_service::request::Request;
 use kv_service::sharding::Report;
 
@@ -36,22 +36,22 @@ const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>) {
-    let Some(raft_parts) = node.raft_parts() else { return };
+    let Some(raft) = node.raft() else { return };
     let (mut polled_at, mut polled_all_at) = (None, None);
     let restart_timer_if_due = |started_at: &mut Option<Instant>, interval| {
         let is_due = started_at.is_none_or(|last| interval <= last.elapsed());
         *started_at = if is_due { Some(Instant::now()) } else { *started_at };
         is_due
     };
-    let mut proposer = MapProposer { node: &node, raft_parts, last_refusal: None };
+    let mut proposer = MapProposer { node: &node, raft, last_refusal: None };
     let mut is_initial_map_done = false;
     while !node.is_stopping() {
-        let has_map = raft_parts.store.map_epoch().is_some();
+        let has_map = raft.store.map_epoch().is_some();
         tokio::time::sleep(if has_map { MAP_CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
-        if let Some(ownership) = raft_parts.store.ownership() {
+        if let Some(ownership) = raft.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
-        if !raft_parts.handle.status().is_leader()
+        if !raft.handle.status().is_leader()
             || !restart_timer_if_due(&mut polled_at, MOVING_POLL_INTERVAL)
         {
             continue;
@@ -60,7 +60,7 @@ pub async fn run(node: Arc<KvNode>) {
         if should_poll_all && !is_initial_map_done {
             is_initial_map_done = proposer.propose_initial_map().await;
         }
-        let Some(ownership) = raft_parts.store.ownership() else { continue };
+        let Some(ownership) = raft.store.ownership() else { continue };
         let clusters_to_poll = if should_poll_all {
             ownership.other_clusters().collect()
         } else {
@@ -71,7 +71,7 @@ pub async fn run(node: Arc<KvNode>) {
         let reports: Vec<Report> = reports.into_iter().flatten().collect();
         // Read this cluster's map and slots again, because they might have changed while the
         // clusters were asked.
-        let ownership = raft_parts.store.ownership().unwrap_or(ownership);
+        let ownership = raft.store.ownership().unwrap_or(ownership);
         let Some(map) = Report::next_map(&ownership, &reports) else { continue };
         // If the new map adds a member with our name, check that this member really is our cluster.
         // Otherwise we would take over keys that are meant for another cluster.
@@ -99,7 +99,7 @@ fn clusters_to_poll_often(ownership: &Ownership) -> Vec<&Member> {
 /// Proposes maps to the log of this cluster.
 struct MapProposer<'a> {
     node: &'a KvNode,
-    raft_parts: &'a RaftParts,
+    raft: &'a RunningRaft,
     /// Why the last map was refused, and the revision of the store at that time.
     last_refusal: Option<(MapRefused, u64)>,
 }
@@ -112,20 +112,14 @@ impl MapProposer<'_> {
     ///
     /// Returns `false` if the caller has to try again later.
     async fn propose_initial_map(&mut self) -> bool {
-        let (sharding, store) = (&self.node.sharding, &self.raft_parts.store);
+        let (sharding, store) = (&self.node.sharding, &self.raft.store);
         let Some((initial_map, cluster_name)) =
             sharding.initial_map.as_ref().zip(sharding.cluster_name.as_ref())
         else {
             return true;
         };
         // The local map may be outdated until everything committed so far has been applied here.
-        if self
-            .raft_parts
-            .handle
-            .read_barrier(Some(Instant::now() + REQUEST_TIMEOUT))
-            .await
-            .is_err()
-        {
+        if self.raft.handle.read_barrier(Some(Instant::now() + REQUEST_TIMEOUT)).await.is_err() {
             return false;
         }
         // If the map was refused because it assigns keys in our store to other clusters, do not try
@@ -159,8 +153,7 @@ impl MapProposer<'_> {
     async fn propose(&mut self, cluster_name: &ClusterName, map: ShardMap, source: &str) -> bool {
         // First check the map against a read-only copy of the store. Otherwise a map that is
         // refused would be written to the log every second.
-        let (view, name, candidate) =
-            (self.raft_parts.store.view(), cluster_name.clone(), map.clone());
+        let (view, name, candidate) = (self.raft.store.view(), cluster_name.clone(), map.clone());
         match tokio::task::spawn_blocking(move || view.check_map(&name, candidate)).await {
             Ok(Ok(Some(_))) => {}
             // This cluster has this map already, or has just got a newer one.
@@ -201,7 +194,7 @@ impl MapProposer<'_> {
             log::warn!("the shard map from {source} is refused, the old one stays: {reason}");
         }
         let is_final = !is_due_to_keys(&reason);
-        self.last_refusal = Some((reason, self.raft_parts.store.revision()));
+        self.last_refusal = Some((reason, self.raft.store.revision()));
         is_final
     }
 }

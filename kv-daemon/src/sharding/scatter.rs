@@ -19,7 +19,7 @@ use bytes::Bytes;
 use carp::{Member, Ownership};
 use futures_util::future::try_join_all;
 
-use crate::node::{KvNode, RaftParts, RequestOrigin};
+use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::sharding::remote::RemoteAnswer;
 use kv_service::call::{ForwardResult, LEADER_WAIT_MAX};
 use kv_service::key_range::KeyRange;
@@ -44,18 +44,18 @@ pub async fn list(
     deadline: Instant,
     origin: RequestOrigin,
 ) -> Result<ListResult, Failure> {
-    let raft_parts = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
+    let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
     let Ok(_permit) = node.sharding.scatter_permits.try_acquire() else {
         return Err(Failure::from_reason(Reason::Busy));
     };
-    Ok(list_with_slot_digests(node, raft_parts, &query, level, deadline, origin).await?.0)
+    Ok(list_with_slot_digests(node, raft, &query, level, deadline, origin).await?.0)
 }
 
 /// Like [`list`]. Also returns, for each cluster, a digest (hash) of the set of slots that the
 /// cluster served.
 async fn list_with_slot_digests(
     node: &KvNode,
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     query: &ListQuery,
     level: ReadLevel,
     deadline: Instant,
@@ -63,14 +63,14 @@ async fn list_with_slot_digests(
 ) -> Result<(ListResult, Vec<u64>), Failure> {
     let (newest_epoch, mut timeout_reason) = (&AtomicU64::new(0), Reason::Deadline);
     loop {
-        let ownership = raft_parts.store.ownership();
+        let ownership = raft.store.ownership();
         let attempt = ListAttempt { node, ownership, query, level, origin, deadline, newest_epoch };
         let listed = tokio::time::timeout_at(deadline.into(), attempt.list()).await;
         if let Some(listed) = listed.unwrap_or(Err(Failure::from_reason(timeout_reason)))? {
             return Ok(listed);
         }
         let epoch = newest_epoch.load(Ordering::Relaxed);
-        let is_behind = raft_parts.store.map_epoch() < Some(epoch);
+        let is_behind = raft.store.map_epoch() < Some(epoch);
         timeout_reason = if is_behind { Reason::MapBehind { epoch } } else { Reason::Moving };
         let pause = if is_behind { RETRY_PAUSE } else { RESTART_PAUSE };
         if deadline <= Instant::now() + 2 * pause {
@@ -90,13 +90,12 @@ pub async fn delete(
     origin: RequestOrigin,
 ) -> Result<(u64, u64), Failure> {
     let with_outcome = |outcome| move |failure| Failure { outcome: Some(outcome), ..failure };
-    let raft_parts = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
+    let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
     // To notice slots that move during the delete, compare which slots each cluster serves before
     // and after it. A minimal list request reveals these slots; the listed keys are ignored.
     let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
     let level = ReadLevel::Linearizable;
-    let fetch_slot_digests =
-        || list_with_slot_digests(node, raft_parts, &query, level, deadline, origin);
+    let fetch_slot_digests = || list_with_slot_digests(node, raft, &query, level, deadline, origin);
     let (_, mut digests_before) =
         fetch_slot_digests().await.map_err(with_outcome(Outcome::NotApplied))?;
     let mut deleted_total = 0;
@@ -114,9 +113,9 @@ pub async fn delete(
             return Ok((deleted_total, revision));
         }
         // Slots have moved, so some keys may have escaped: they left one cluster before its delete
-        // and reached another cluster after its delete. So delete again. Drop the retry key
+        // and reached another cluster after its delete. So delete again. Drop the idempotency key
         // (`Idempotency-Key`), or the clusters would only repeat their earlier answers.
-        (digests_before, request) = (digests_after, request.with_retry_key(None));
+        (digests_before, request) = (digests_after, request.with_idempotency_key(None));
     }
 }
 
@@ -135,7 +134,7 @@ async fn delete_in_each_cluster(
     let local_answer = node.serve_request(request.clone(), deadline, origin).await?;
     let (mut deleted_total, revision) =
         deleted_count_and_revision(&local_answer).ok_or_else(invalid_answer)?;
-    let ownership = node.raft_parts().and_then(|raft_parts| raft_parts.store.ownership());
+    let ownership = node.raft().and_then(|raft| raft.store.ownership());
     let other_clusters: Vec<&Member> =
         ownership.iter().flat_map(|ownership| ownership.other_clusters()).collect();
     for Member { id, urls, .. } in other_clusters {

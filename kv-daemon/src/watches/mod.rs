@@ -162,23 +162,23 @@ impl Drop for WatchRegistration {
 
 /// Wakes the watches whose keys have changed.
 pub async fn run(node: Arc<KvNode>) {
-    let Some(raft_parts) = node.raft_parts() else { return };
-    let mut next_change = EventId { revision: raft_parts.store.revision() + 1, number: 0 };
+    let Some(raft) = node.raft() else { return };
+    let mut next_change = EventId { revision: raft.store.revision() + 1, number: 0 };
     // This task skips the changes before `next_change`. A watch that is already open may be waiting
     // for one of those changes, so wake all watches once.
     node.watches.lock_index().wake_all();
     let mut leaderless_since = None;
-    while !raft_parts.handle.status().is_stop_requested {
+    while !raft.handle.status().is_stop_requested {
         node.watches.pre_compaction_copies.drop_expired();
         let changed = node.watches.store_changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            next_change = wake_for_changes(&node, &raft_parts.store, next_change);
+            next_change = wake_for_changes(&node, &raft.store, next_change);
             node.watches.woken_up_to_revision.store(next_change.revision - 1, Ordering::Release);
             leaderless_since = None;
             continue;
         }
         // Nothing has changed for a second. Check whether this node is cut off from the leader.
-        let since = match raft_parts.handle.status().leader() {
+        let since = match raft.handle.status().leader() {
             Some(_) => None,
             None => leaderless_since.or_else(|| Some(Instant::now())),
         };

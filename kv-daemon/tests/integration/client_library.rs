@@ -110,7 +110,7 @@ async fn a_write_with_an_idempotency_key_is_repeated() {
 #[tokio::test]
 async fn a_write_is_resent_without_an_idempotency_key_if_the_server_cannot_store_more() {
     let server = FakeServer::start(|_, earlier_requests| match earlier_requests {
-        0 => error_answer(429, "retry-keys-full", Some("not_applied")),
+        0 => error_answer(429, "idempotency-keys-full", Some("not_applied")),
         _ => put_succeeded(),
     });
     let mut settings = client_without_map(&[server.url()]).settings().clone();

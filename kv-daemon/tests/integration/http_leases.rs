@@ -92,7 +92,7 @@ fn a_write_with_the_same_idempotency_key_is_carried_out_once() {
     let different_write = put(&node, b"3");
     assert_eq!(
         (different_write.status, &different_write.json()["type"]),
-        (422, &json!("urn:kv:retry-key"))
+        (422, &json!("urn:kv:idempotency-key"))
     );
 
     let too_long_header = format!("Idempotency-Key: {}", "x".repeat(129));

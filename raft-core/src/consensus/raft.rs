@@ -510,7 +510,7 @@ impl Raft {
         let common = &mut self.common;
         match old_role {
             Role::Leader(leader) => {
-                if let Some(transfer) = leader.transfer.filter(|transfer| transfer.is_requested) {
+                if let Some(transfer) = leader.transfer.filter(|transfer| transfer.has_caller) {
                     common.transfer_deadline = Some(transfer.deadline);
                 }
                 leader.reads.refuse_all(common, refusal);

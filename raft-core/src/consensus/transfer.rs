@@ -17,7 +17,7 @@ pub(crate) struct Transfer {
     pub(crate) deadline: Time,
     /// Whether a caller requested the transfer and waits for the result. `false` if this node
     /// started the transfer by itself.
-    pub(crate) is_requested: bool,
+    pub(crate) has_caller: bool,
 }
 
 impl Raft {
@@ -29,11 +29,11 @@ impl Raft {
     }
 
     /// Starts to transfer leadership to the voter `to`, or to the most up-to-date voter if `to` is
-    /// `None`. For `is_requested`, see [`Transfer::is_requested`].
+    /// `None`. For `has_caller`, see [`Transfer::has_caller`].
     pub(crate) fn start_transfer(
         &mut self,
         to: Option<NodeId>,
-        is_requested: bool,
+        has_caller: bool,
     ) -> Result<(), TransferFailure> {
         let Raft { common, role: Role::Leader(leader) } = self else {
             return Err(TransferFailure::NotLeader);
@@ -59,7 +59,7 @@ impl Raft {
         };
         common.note_important_decision(|_| format!("transfers leadership to {to}"));
         let deadline = common.now + common.config.election_timeout_min;
-        leader.transfer = Some(Transfer { to, deadline, is_requested });
+        leader.transfer = Some(Transfer { to, deadline, has_caller });
         self.continue_transfer();
         Ok(())
     }
@@ -83,7 +83,7 @@ impl Raft {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let is_expired = |transfer: &mut Transfer| transfer.deadline <= common.now;
         let Some(transfer) = leader.transfer.take_if(is_expired) else { return };
-        if transfer.is_requested {
+        if transfer.has_caller {
             common.outbox.effects.transfers.push(Err(TransferFailure::TimedOut));
         }
         if !common.membership().is_voter(common.config.id) {

@@ -265,7 +265,7 @@ fn a_node_starts_after_crashes_during_directory_creation() {
     {
         let disk = SimulatedDisk::default();
         for operations in [ops_before_kill, ops_before_power_loss] {
-            disk.close_files_and_unlock();
+            disk.kill_processes();
             disk.stop_after_ops(Some(operations));
             let _ = start(&disk);
         }

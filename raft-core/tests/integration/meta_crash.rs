@@ -165,7 +165,7 @@ fn a_meta_file_that_was_read_survives_the_next_crash() {
         let disk = SimulatedDisk::default();
         disk.stop_after_ops(Some(ops_before_kill));
         let _ = form(&disk);
-        disk.close_files_and_unlock();
+        disk.kill_processes();
         let has_unsynced_writes = !disk.unsynced().is_empty();
         let opened_meta = open(&disk, Some("node1")).unwrap().meta().clone();
         assert_eq!(Meta::load(&disk.durable_image()).unwrap(), Some(opened_meta.clone()));

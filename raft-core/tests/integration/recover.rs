@@ -57,7 +57,7 @@ fn disk_of_stopped_node(steps: &[Step]) -> SimulatedDisk {
     meta().store(&disk).unwrap();
     let run = Run::execute(&disk, steps);
     assert!(run.error.is_none(), "{:?}", run.error);
-    disk.close_files_and_unlock();
+    disk.kill_processes();
     disk
 }
 

@@ -154,7 +154,7 @@ fn a_lock_excludes_other_processes_until_its_process_ends() {
 #[test]
 fn a_dead_process_can_no_longer_use_the_disk() {
     for end_process in [
-        |sim: &SimulatedDisk| sim.close_files_and_unlock(),
+        |sim: &SimulatedDisk| sim.kill_processes(),
         |sim: &SimulatedDisk| {
             sim.crash(Crash::Power);
         },
@@ -362,7 +362,7 @@ fn calls_without_a_handle_count_as_calls_of_the_newest_process() {
     let sim = SimulatedDisk::default();
     let mut file = sim.create("a").unwrap();
     let _lock = sim.lock("LOCK", "process 1").unwrap();
-    sim.close_files_and_unlock();
+    sim.kill_processes();
     assert!(file.write_at(0, b"x").is_err(), "the process that opened the file has ended");
     let _lock = sim.lock("LOCK", "process 2").unwrap();
     sim.open("a").unwrap().write_at(0, b"x").unwrap();

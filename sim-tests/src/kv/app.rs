@@ -110,10 +110,11 @@ impl App for Kv {
             }
             OpKind::Lease => lease_request(op, value()),
         };
-        // A quarter of the requests get a retry key, which makes it safe to repeat them. Divide by
-        // 8 first, because the lowest bits of the size already select the variant of the request.
-        let has_retry_key = (op.size / 8).is_multiple_of(4);
-        request.with_retry_key(has_retry_key.then(|| Bytes::from(id.to_string())))
+        // A quarter of the requests get an idempotency key, which makes it safe to repeat them.
+        // Divide by 8 first, because the lowest bits of the size already select the variant of the
+        // request.
+        let has_idempotency_key = (op.size / 8).is_multiple_of(4);
+        request.with_idempotency_key(has_idempotency_key.then(|| Bytes::from(id.to_string())))
     }
 
     fn is_write(request: &Request) -> bool {
@@ -139,8 +140,8 @@ impl App for Kv {
             Reply::LeasesEnded { deleted, revision } => mix(mix(10, *deleted), *revision),
             Reply::NoLease { id } => mix(11, *id),
             Reply::LeaseExists { id } => mix(12, *id),
-            Reply::RetryKeyReused => 13,
-            Reply::TooManyRetryKeys => 14,
+            Reply::IdempotencyKeyReused => 13,
+            Reply::TooManyIdempotencyKeys => 14,
             Reply::AnswersForgotten => 15,
             Reply::Checkpoint => 16,
             Reply::NoRoomForLeases => 17,
@@ -185,7 +186,7 @@ impl App for Kv {
     }
 
     fn is_safe_to_retry(request: &Request) -> bool {
-        request.retry_key().is_some()
+        request.idempotency_key().is_some()
     }
 
     fn is_failed_condition(answer: &KvResult) -> bool {
@@ -373,7 +374,7 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
             return Command { then, ..Command::default() }.into_request();
         }
     };
-    Request::Lease { action, key: Some(key), retry_key: None }
+    Request::Lease { action, key: Some(key), idempotency_key: None }
 }
 
 fn key_name(number: u16) -> Bytes {
@@ -513,10 +514,10 @@ mod tests {
 
     #[test]
     fn the_partial_digest_covers_keys_and_the_number_of_answers() {
-        let digests_after_put = |value: &'static str, retry_key: Option<&'static str>| {
+        let digests_after_put = |value: &'static str, idempotency_key: Option<&'static str>| {
             let (key, condition) = (key_name(1), Condition::default());
             let put = Request::Put { key, value: value.into(), condition };
-            let request = put.with_retry_key(retry_key.map(Bytes::from));
+            let request = put.with_idempotency_key(idempotency_key.map(Bytes::from));
             let (mut store, me) = (SharedStore::new(), NodeId(1));
             let (leader, leader_term) = (Some(me), Some(Term(1)));
             let view =

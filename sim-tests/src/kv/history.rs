@@ -25,9 +25,9 @@ pub struct History {
     highest_answered: HighestAnswered,
     /// For each cluster: the Raft log index of its last recorded command.
     last_logged_index: [Index; CLUSTERS_MAX as usize],
-    /// For each retry key (the id that a client gives to all attempts of one write): the cluster
-    /// that carried out the write. Only used if there are several clusters.
-    cluster_by_retry_key: BTreeMap<Bytes, Cluster>,
+    /// For each idempotency key (the id that a client gives to all attempts of one write): the
+    /// cluster that carried out the write. Only used if there are several clusters.
+    cluster_by_idempotency_key: BTreeMap<Bytes, Cluster>,
 }
 
 /// A request of a client, and how it ended.
@@ -43,9 +43,10 @@ pub struct Operation {
     /// The highest log index and revision in all answers given before this operation began. A
     /// linearizable operation must not be answered from an older state.
     pub highest_answered_before: HighestAnswered,
-    /// The cluster that carried out the write. Set only for a write with a retry key, in a run with
-    /// several clusters. This can differ from the cluster that answered: if the key moves from A to
-    /// B after the write, B answers a retry with A's stored answer, which contains a revision of A.
+    /// The cluster that carried out the write. Set only for a write with an idempotency key, in a
+    /// run with several clusters. This can differ from the cluster that answered: if the key moves
+    /// from A to B after the write, B answers a retry with A's stored answer, which contains a
+    /// revision of A.
     pub carried_out_in: Option<Cluster>,
 }
 
@@ -140,9 +141,9 @@ impl History {
         assert!(ending != Ending::Open, "{id} must end with a result");
         operation.end = Some(end);
         operation.ending = ending;
-        let retry_key = operation.request.retry_key();
+        let idempotency_key = operation.request.idempotency_key();
         operation.carried_out_in =
-            retry_key.and_then(|key| self.cluster_by_retry_key.get(key).copied());
+            idempotency_key.and_then(|key| self.cluster_by_idempotency_key.get(key).copied());
         if let Some((answer, at)) = operation.answer_and_index()
             && operation.is_linearizable()
         {
@@ -194,9 +195,9 @@ impl History {
         self.log.last_mut().expect("a logged command caused the steps").moves = moves;
     }
 
-    /// Records which of several clusters has carried out the write with this retry key.
-    pub fn record_carried_out(&mut self, retry_key: &Bytes, cluster: Cluster) {
-        self.cluster_by_retry_key.insert(retry_key.clone(), cluster);
+    /// Records which of several clusters has carried out the write with this idempotency key.
+    pub fn record_carried_out(&mut self, idempotency_key: &Bytes, cluster: Cluster) {
+        self.cluster_by_idempotency_key.insert(idempotency_key.clone(), cluster);
     }
 
     /// Whether more than one cluster has applied commands.

@@ -40,7 +40,7 @@ pub(super) fn cluster_of(id: &ClusterName) -> Cluster {
 /// slot. `None` stands for a key range that may span several slots.
 pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
     match command {
-        LogCommand::WithRetryKey { command, .. } => routing_keys(command),
+        LogCommand::WithIdempotencyKey { command, .. } => routing_keys(command),
         LogCommand::Transaction(command, _) => {
             let ranges = command.key_ranges();
             ranges.iter().map(|range| routing_key(range).map(Bytes::copy_from_slice)).collect()

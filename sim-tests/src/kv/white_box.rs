@@ -11,8 +11,8 @@
 //!    index. For a read that is allowed to be stale, this is the only check.
 //! 3. Origin: every command in the log belongs to one operation. That operation either was answered
 //!    with the command's index, or has an unknown outcome. No command is applied twice, or before
-//!    it was requested. No refused command is applied. An operation with a retry key (an
-//!    idempotency key) may have several entries, but only one takes effect.
+//!    it was requested. No refused command is applied. An operation with an idempotency key may
+//!    have several entries, but only one takes effect.
 //!
 //! It also checks rule I15: no lease expires before its TTL has passed.
 //!
@@ -240,9 +240,9 @@ struct EntryOrigins<'a> {
     /// The writes of unknown outcome, grouped by content, in the order in which they began. If
     /// several writes have the content of a log entry, the earliest counts as the entry's origin.
     unknown_outcome_writes: BTreeMap<WriteContent, VecDeque<&'a Operation>>,
-    /// The writes with a retry key that might have taken effect. Such a write can have any number
-    /// of log entries, because the client may have sent it several times.
-    writes_with_retry_key: BTreeMap<WriteContent, &'a Operation>,
+    /// The writes with an idempotency key that might have taken effect. Such a write can have any
+    /// number of log entries, because the client may have sent it several times.
+    writes_with_idempotency_key: BTreeMap<WriteContent, &'a Operation>,
 }
 
 /// The content of a write.
@@ -254,8 +254,8 @@ enum WriteContent {
     Transaction(Bytes),
     /// The encoded command that grants or revokes a lease.
     Lease(Bytes),
-    /// The retry key of a write, and its content.
-    WithRetryKey(Bytes, Box<WriteContent>),
+    /// The idempotency key of a write, and its content.
+    WithIdempotencyKey(Bytes, Box<WriteContent>),
 }
 
 /// A condition. Requests and log commands have different condition types; both are converted to
@@ -271,7 +271,7 @@ enum KeyCondition {
 impl<'a> EntryOrigins<'a> {
     fn of(history: &'a History) -> Result<EntryOrigins<'a>, Inconsistency> {
         let (mut answered_writes, mut unknown_outcome_writes) = (BTreeMap::new(), BTreeMap::new());
-        let mut writes_with_retry_key = BTreeMap::new();
+        let mut writes_with_idempotency_key = BTreeMap::new();
         for operation in history.operations().iter().filter(|it| it.request.is_write()) {
             if let Some((_, at)) = operation.answer_and_index()
                 && let Some(other) = answered_writes.insert(at, operation)
@@ -282,12 +282,12 @@ impl<'a> EntryOrigins<'a> {
             }
             let is_answered_or_unknown =
                 operation.answer_and_index().is_some() || operation.may_take_effect();
-            if !operation.may_take_effect() && operation.request.retry_key().is_none() {
+            if !operation.may_take_effect() && operation.request.idempotency_key().is_none() {
                 continue;
             }
             match content_of_request(&operation.request) {
-                Some(content @ WriteContent::WithRetryKey(..)) if is_answered_or_unknown => {
-                    writes_with_retry_key.insert(content, operation);
+                Some(content @ WriteContent::WithIdempotencyKey(..)) if is_answered_or_unknown => {
+                    writes_with_idempotency_key.insert(content, operation);
                 }
                 Some(content) if operation.may_take_effect() => {
                     unknown_outcome_writes
@@ -298,11 +298,16 @@ impl<'a> EntryOrigins<'a> {
                 _ => {}
             }
         }
-        Ok(EntryOrigins { history, answered_writes, unknown_outcome_writes, writes_with_retry_key })
+        Ok(EntryOrigins {
+            history,
+            answered_writes,
+            unknown_outcome_writes,
+            writes_with_idempotency_key,
+        })
     }
 
-    /// Returns the operation from which `entry` comes. An operation without a retry key may have
-    /// only one entry, so such an operation is removed and cannot be matched again.
+    /// Returns the operation from which `entry` comes. An operation without an idempotency key may
+    /// have only one entry, so such an operation is removed and cannot be matched again.
     fn take_origin(
         &mut self,
         entry: &LoggedCommand,
@@ -345,9 +350,9 @@ impl<'a> EntryOrigins<'a> {
     }
 
     /// Finds the origin of an entry whose index appears in no answer. The origin is a write with
-    /// this content that has a retry key or an unknown outcome.
+    /// this content that has an idempotency key or an unknown outcome.
     fn take_write_by_content(&mut self, content: &WriteContent) -> Option<&'a Operation> {
-        match self.writes_with_retry_key.get(content) {
+        match self.writes_with_idempotency_key.get(content) {
             Some(operation) => Some(operation),
             None => self.unknown_outcome_writes.get_mut(content)?.pop_front(),
         }
@@ -393,8 +398,10 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
         | Request::Shard(_)
         | Request::Compact { .. } => None,
     }?;
-    Some(match request.retry_key() {
-        Some(retry_key) => WriteContent::WithRetryKey(retry_key.clone(), Box::new(content)),
+    Some(match request.idempotency_key() {
+        Some(idempotency_key) => {
+            WriteContent::WithIdempotencyKey(idempotency_key.clone(), Box::new(content))
+        }
         None => content,
     })
 }
@@ -404,8 +411,11 @@ fn content_of_entry(command: &LogCommand) -> WriteContent {
     match command {
         LogCommand::Transaction(command, _) => content_of_transaction(command),
         LogCommand::Lease(command) => WriteContent::Lease(command.encode()),
-        LogCommand::WithRetryKey { retry_key, command, .. } => {
-            WriteContent::WithRetryKey(retry_key.clone(), Box::new(content_of_entry(command)))
+        LogCommand::WithIdempotencyKey { idempotency_key, command, .. } => {
+            WriteContent::WithIdempotencyKey(
+                idempotency_key.clone(),
+                Box::new(content_of_entry(command)),
+            )
         }
         LogCommand::SetMap(_)
         | LogCommand::Move(_)

@@ -565,7 +565,7 @@ impl FaultMaker<'_> {
     /// Makes a fault that damages a snapshot file which a leader has verified and is now sending.
     fn damage_while_sending(&self, rng: &mut Rng) -> Fault {
         let Some(victim) = self.damageable.pick(rng) else { return self.triggered_fault(rng) };
-        let rot = *rng.pick(&[BitRot::Flip, BitRot::Zero, BitRot::Cut]);
+        let rot = *rng.pick(&[BitRot::Flip, BitRot::Zero, BitRot::Truncated]);
         let (target, moment) = (Target::Machine(victim), Moment::Sending);
         Fault::Triggered {
             target,
@@ -635,8 +635,8 @@ impl FaultMaker<'_> {
                     BitRot::Zero,
                     BitRot::Stale,
                     BitRot::Misdirected,
-                    BitRot::Cut,
-                    BitRot::Gone,
+                    BitRot::Truncated,
+                    BitRot::Deleted,
                 ];
                 let file = match rng.below(8) {
                     0 => FileKind::Meta,

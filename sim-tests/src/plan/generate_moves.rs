@@ -46,7 +46,7 @@ fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
     let has_two_lease_slots = rng.coin();
     for Timed { what: op, .. } in &mut plan.ops {
         op.size %= size_limit;
-        // Give more writes a retry key (idempotency key). `kv/app.rs` adds a retry key to a write
+        // Give more writes an idempotency key. `kv/app.rs` adds an idempotency key to a write
         // if bits 3 and 4 of `op.size` are both 0, so clear those bits.
         if rng.below(3) == 0 {
             op.size &= !0b11000;

@@ -303,7 +303,7 @@ impl<A: App> World<A> {
                 form(&mut dir, &membership, &storage_options(&self.plan.settings, seed))
                     .expect("a new disk does not fail");
             drop(dir);
-            self.hosts[machine].disk.close_files_and_unlock();
+            self.hosts[machine].disk.kill_processes();
             self.emit_on_machine(machine, MachineEvent::ClusterFormed(cluster_id));
         }
     }

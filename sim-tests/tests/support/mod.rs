@@ -228,7 +228,7 @@ impl HistoryGenerator {
             4 => Condition {
                 if_match: Some(RevisionMatch::Revisions(vec![self.store.revision()])),
                 if_none_match: Some(RevisionMatch::Revisions(vec![seen_revision])),
-                retry_key: None,
+                idempotency_key: None,
             },
             _ => Condition::default(),
         }

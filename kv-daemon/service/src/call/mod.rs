@@ -52,7 +52,7 @@ use crate::request::{
     Request, TransactionResult, VALUE_BYTES_MAX,
 };
 use crate::sharding::{ShardAnswer, ShardRequest};
-use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply, encode_compact};
 use crate::store::moves::MoveCommand;
 use crate::store::ownership::{SetMap, WrongCluster};
@@ -374,8 +374,10 @@ impl Call {
                 return Command::encode_request(request).expect("only writes are proposed");
             }
         };
-        match self.request.retry_key() {
-            Some(retry_key) => encode_with_retry_key(retry_key, &command, ValuesInAnswer::Keep),
+        match self.request.idempotency_key() {
+            Some(idempotency_key) => {
+                encode_with_idempotency_key(idempotency_key, &command, ValuesInAnswer::Keep)
+            }
             None => command,
         }
     }
@@ -631,15 +633,15 @@ fn another_node_may_accept(reason: &Reason) -> bool {
 pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
     match reply {
         Reply::Transaction(result) => {
-            answer_of_transaction(request, result).ok_or(Reason::RetryKeyReused)
+            answer_of_transaction(request, result).ok_or(Reason::IdempotencyKeyReused)
         }
         Reply::Refused(refusal) => Err(refusal.into()),
         Reply::NoLease { id } => Err(Reason::NoLease { id }),
         Reply::Granted { id, ttl_ms } => Ok(Answer::LeaseGranted { id, ttl_ms }),
         Reply::LeasesEnded { deleted, revision } => Ok(Answer::LeaseRevoked { deleted, revision }),
         Reply::LeaseExists { id } => Err(Reason::LeaseExists { id }),
-        Reply::RetryKeyReused => Err(Reason::RetryKeyReused),
-        Reply::TooManyRetryKeys => Err(Reason::TooManyRetryKeys),
+        Reply::IdempotencyKeyReused => Err(Reason::IdempotencyKeyReused),
+        Reply::TooManyIdempotencyKeys => Err(Reason::TooManyIdempotencyKeys),
         Reply::NoRoomForLeases => Err(Reason::Quota),
         Reply::Malformed(why) => Err(Reason::Invalid { why: why.0 }),
         Reply::WrongCluster(WrongCluster::SeveralClusters(owners)) => {
@@ -661,8 +663,8 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
 /// Converts the result of a transaction to the answer for `request`. Returns `None` if the result
 /// does not fit the request, for example the result of a delete for a put.
 ///
-/// Such a mismatch needs a hash collision. The store saves the result of each write that has a
-/// retry key (idempotency key). If a later write has the same retry key and the same command hash,
+/// Such a mismatch needs a hash collision. The store saves the result of each write that has an
+/// idempotency key. If a later write has the same idempotency key and the same command hash,
 /// the store takes that write for a retry, and replies with the saved result.
 fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option<Answer> {
     let TransactionResult { succeeded, revision, operations } = &result;

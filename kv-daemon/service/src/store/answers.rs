@@ -1,11 +1,11 @@
-//! Answers that are saved for retries. A client can attach a retry key (an idempotency key) to a
+//! Answers that are saved for retries. A client can attach an idempotency key to a
 //! write. If the write comes again with the same key, it is not carried out again, and gets the
 //! same answer. So a client can repeat a write whose outcome is unknown.
 //!
 //! The answers are part of the replicated state, and the store looks for a saved answer before it
 //! checks anything else about a write. The leader proposes to forget answers that are older than
 //! [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR). The store never forgets an answer early
-//! to make room: when full, it refuses new writes that have a retry key.
+//! to make room: when full, it refuses new writes that have an idempotency key.
 //!
 //! When a slot (group of keys) moves to another cluster, that cluster gets a copy of the answer to
 //! each write whose first key is in that slot. A repeated write is sent to the cluster that owns
@@ -24,18 +24,18 @@ use super::ordered_map::OrderedMap;
 use super::record::Key;
 use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
-use crate::request::{OperationResult, RETRY_KEY_BYTES_MAX, TransactionResult};
+use crate::request::{IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, TransactionResult};
 use crate::store::command::Reply;
 
-/// The first byte of a command with a retry key.
+/// The first byte of a command with an idempotency key.
 ///
 /// | bytes | field |
 /// |---|---|
 /// | 1 | the kind of command: 6, or 9 if the saved answer omits the values that the command reads |
-/// | varint, n | length of the retry key (1 to 128), the retry key |
+/// | varint, n | length of the idempotency key (1 to 128), the idempotency key |
 /// | n | the command |
-pub(crate) const WITH_RETRY_KEY_TAG: u8 = 6;
-pub(crate) const WITH_RETRY_KEY_NO_VALUES_TAG: u8 = 9;
+pub(crate) const WITH_IDEMPOTENCY_KEY_TAG: u8 = 6;
+pub(crate) const WITH_IDEMPOTENCY_KEY_NO_VALUES_TAG: u8 = 9;
 
 /// The first byte of the command that forgets answers.
 ///
@@ -48,7 +48,7 @@ pub(crate) const FORGET_ANSWERS_TAG: u8 = 7;
 /// The memory limit for the answers: enough for about 200,000 typical answers.
 const TOTAL_BYTES_MAX: u64 = 64 << 20;
 
-/// The memory overhead of an answer, in addition to its retry key and its results.
+/// The memory overhead of an answer, in addition to its idempotency key and its results.
 const ANSWER_OVERHEAD_BYTES: u64 = 200;
 
 /// Answers that take at most this much memory are kept in encoded form; see [`AnswerForm`].
@@ -59,8 +59,8 @@ const ENCODED_BYTES_MAX: u64 = 4 << 10;
 pub(crate) struct SavedAnswers {
     /// The answers, the oldest first.
     by_position: OrderedMap<AnswerPosition, PackedAnswer>,
-    /// For each retry key: the log index of its answer.
-    index_by_key: OrderedMap<RetryKey, u64>,
+    /// For each idempotency key: the log index of its answer.
+    index_by_key: OrderedMap<IdempotencyKey, u64>,
     total_bytes: u64,
 }
 
@@ -76,9 +76,9 @@ struct PackedAnswer {
 /// `by_position` or taking a snapshot does not copy the answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum AnswerForm {
-    /// The retry key and the answer, encoded as in a snapshot. Most answers are never needed for a
-    /// retry, but are written to several snapshots. In this form, an answer can be copied to a
-    /// snapshot as it is.
+    /// The idempotency key and the answer, encoded as in a snapshot. Most answers are never needed
+    /// for a retry, but are written to several snapshots. In this form, an answer can be copied to
+    /// a snapshot as it is.
     Encoded(Arc<[u8]>),
     /// A large answer. The values in it share their memory with the store, so neither the write nor
     /// a retry copies those values.
@@ -86,10 +86,10 @@ enum AnswerForm {
 }
 
 /// Up to 128 bytes that a client has chosen.
-pub(crate) type RetryKey = Key;
+pub(crate) type IdempotencyKey = Key;
 
-/// Sorts answers from oldest to newest: the log index, then the retry key.
-pub(crate) type AnswerPosition = (u64, RetryKey);
+/// Sorts answers from oldest to newest: the log index, then the idempotency key.
+pub(crate) type AnswerPosition = (u64, IdempotencyKey);
 
 /// The saved answer to one write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub(crate) struct SavedAnswer {
     /// The log index of the write. For an answer copied from another cluster, this is the index of
     /// the entry that imported the answer.
     index: u64,
-    /// The XXH64 of the command, to detect a different command with the same retry key.
+    /// The XXH64 of the command, to detect a different command with the same idempotency key.
     command_fingerprint: u64,
     /// The part of the write's first key that decides its slot; `None` if the write has no key.
     pub routing_key: Option<Key>,
@@ -113,7 +113,7 @@ enum SavedReply {
 }
 
 /// Saved answers as a plain list, which is written to a snapshot or sent to another cluster.
-pub(crate) type AnswerList = Vec<(RetryKey, SavedAnswer)>;
+pub(crate) type AnswerList = Vec<(IdempotencyKey, SavedAnswer)>;
 
 /// Whether the saved answer includes the values that the write has read. A conditional put or
 /// delete does not need them: if its condition fails, the client gets only the key's revision.
@@ -123,35 +123,35 @@ pub(crate) enum ValuesInAnswer {
     Omit,
 }
 
-/// Adds a retry key to a command.
-pub(crate) fn encode_with_retry_key(
-    retry_key: &Bytes,
+/// Adds an idempotency key to a command.
+pub(crate) fn encode_with_idempotency_key(
+    idempotency_key: &Bytes,
     command: &Bytes,
     keep_values: ValuesInAnswer,
 ) -> Bytes {
-    let mut out = Vec::with_capacity(3 + retry_key.len() + command.len());
+    let mut out = Vec::with_capacity(3 + idempotency_key.len() + command.len());
     out.put_u8(if keep_values == ValuesInAnswer::Keep {
-        WITH_RETRY_KEY_TAG
+        WITH_IDEMPOTENCY_KEY_TAG
     } else {
-        WITH_RETRY_KEY_NO_VALUES_TAG
+        WITH_IDEMPOTENCY_KEY_NO_VALUES_TAG
     });
-    put_varint(&mut out, retry_key.len() as u64);
-    out.put_slice(retry_key);
+    put_varint(&mut out, idempotency_key.len() as u64);
+    out.put_slice(idempotency_key);
     out.put_slice(command);
     raft_core::buffer::from_vec(out)
 }
 
-/// Returns the retry key and the command.
-pub(crate) fn decode_with_retry_key(bytes: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
-    let mut reader = Reader::new("command with a retry key", bytes);
+/// Returns the idempotency key and the command.
+pub(crate) fn decode_with_idempotency_key(bytes: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
+    let mut reader = Reader::new("command with an idempotency key", bytes);
     reader.u8("kind")?;
-    let length = reader.varint("length of the retry key")?;
+    let length = reader.varint("length of the idempotency key")?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
-    if !(1..=RETRY_KEY_BYTES_MAX).contains(&length) {
-        return Err(reader.malformed(format_args!("a retry key of {length} bytes")));
+    if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&length) {
+        return Err(reader.malformed(format_args!("an idempotency key of {length} bytes")));
     }
-    let retry_key = reader.bytes(length, "retry key")?;
-    Ok((retry_key, reader.rest()))
+    let idempotency_key = reader.bytes(length, "idempotency key")?;
+    Ok((idempotency_key, reader.rest()))
 }
 
 /// Encodes the command that forgets the answers to entries below an index.
@@ -169,26 +169,32 @@ pub(crate) fn decode_forget_answers(bytes: &Bytes) -> Result<Index, Malformed> {
     Ok(Index(index))
 }
 
-/// A hash of the encoded command, to detect that a retry key is reused for another command.
+/// A hash of the encoded command, to detect that an idempotency key is reused for another command.
 pub(crate) fn fingerprint(command: &[u8]) -> u64 {
     XxHash64::oneshot(0, command)
 }
 
 impl SavedAnswers {
-    /// Decides whether a command with a retry key has to be executed. Returns:
+    /// Decides whether a command with an idempotency key has to be executed. Returns:
     ///
     /// - the saved reply, if the command was already carried out;
     /// - a refusal, if a different command used the key, or there is no room for another answer;
     /// - `None`, if the caller should execute the command.
-    pub fn reply_or_refusal(&self, retry_key: &[u8], command_fingerprint: u64) -> Option<Reply> {
-        let position =
-            self.index_by_key.get(retry_key).map(|index| (*index, RetryKey::new(retry_key)));
+    pub fn reply_or_refusal(
+        &self,
+        idempotency_key: &[u8],
+        command_fingerprint: u64,
+    ) -> Option<Reply> {
+        let position = self
+            .index_by_key
+            .get(idempotency_key)
+            .map(|index| (*index, IdempotencyKey::new(idempotency_key)));
         match position.and_then(|it| self.by_position.get(&it)).map(PackedAnswer::to_answer) {
             Some(answer) if answer.command_fingerprint == command_fingerprint => {
                 Some(answer.reply.into())
             }
-            Some(_) => Some(Reply::RetryKeyReused),
-            None if TOTAL_BYTES_MAX < self.total_bytes => Some(Reply::TooManyRetryKeys),
+            Some(_) => Some(Reply::IdempotencyKeyReused),
+            None if TOTAL_BYTES_MAX < self.total_bytes => Some(Reply::TooManyIdempotencyKeys),
             None => None,
         }
     }
@@ -197,7 +203,7 @@ impl SavedAnswers {
     /// operations have read are kept only if `keeps_values` is set.
     pub fn save(
         &mut self,
-        retry_key: &[u8],
+        idempotency_key: &[u8],
         command_fingerprint: u64,
         routing_key: Option<Key>,
         index: Index,
@@ -215,15 +221,20 @@ impl SavedAnswers {
             }
         }
         let answer = SavedAnswer { index: index.0, command_fingerprint, routing_key, reply };
-        self.insert(RetryKey::new(retry_key), answer);
+        self.insert(IdempotencyKey::new(idempotency_key), answer);
     }
 
     /// Saves an answer that the log entry at `index` has copied from another cluster.
     ///
-    /// If this cluster already has an answer for the retry key, the existing answer wins. That is
-    /// safe: a retry gets the existing answer if it is the same command, and a refusal otherwise.
-    /// So the write is never carried out twice.
-    pub fn save_imported(&mut self, key: RetryKey, imported_answer: SavedAnswer, index: Index) {
+    /// If this cluster already has an answer for the idempotency key, the existing answer wins.
+    /// That is safe: a retry gets the existing answer if it is the same command, and a refusal
+    /// otherwise. So the write is never carried out twice.
+    pub fn save_imported(
+        &mut self,
+        key: IdempotencyKey,
+        imported_answer: SavedAnswer,
+        index: Index,
+    ) {
         let position = self.index_by_key.get(&key).map(|index| (*index, key.clone()));
         let answer = match position.and_then(|it| self.by_position.remove(&it)) {
             Some(own_answer) => {
@@ -251,7 +262,7 @@ impl SavedAnswers {
         packed_answers.map(|(position, packed)| (position, packed.to_answer()))
     }
 
-    fn insert(&mut self, key: RetryKey, answer: SavedAnswer) {
+    fn insert(&mut self, key: IdempotencyKey, answer: SavedAnswer) {
         let (index, packed) = (answer.index, PackedAnswer::new(&key, answer));
         self.total_bytes += packed.memory_bytes;
         self.by_position.append((index, key.clone()), packed);
@@ -269,9 +280,9 @@ impl SavedAnswers {
         });
     }
 
-    /// Whether there is an answer for this retry key.
-    pub fn contains(&self, retry_key: &[u8]) -> bool {
-        self.index_by_key.get(retry_key).is_some()
+    /// Whether there is an answer for this idempotency key.
+    pub fn contains(&self, idempotency_key: &[u8]) -> bool {
+        self.index_by_key.get(idempotency_key).is_some()
     }
 
     /// The log index of the oldest answer.
@@ -298,8 +309,8 @@ impl SavedAnswers {
         for (key, answer) in answer_list {
             // Refuse duplicates: the total size would count both answers, but forgetting them might
             // subtract only one.
-            if !is_valid_retry_key(&key) || answers.contains(key.as_bytes()) {
-                return Err("a retry key is empty, too long or duplicated");
+            if !is_valid_idempotency_key(&key) || answers.contains(key.as_bytes()) {
+                return Err("an idempotency key is empty, too long or duplicated");
             }
             answers.insert(key, answer);
         }
@@ -314,13 +325,13 @@ impl Store {
     }
 }
 
-/// Whether a key has the length of a retry key.
-pub(crate) fn is_valid_retry_key(key: &Key) -> bool {
-    (1..=RETRY_KEY_BYTES_MAX).contains(&key.as_bytes().len())
+/// Whether a key has the length of an idempotency key.
+pub(crate) fn is_valid_idempotency_key(key: &Key) -> bool {
+    (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.as_bytes().len())
 }
 
 impl PackedAnswer {
-    fn new(key: &RetryKey, answer: SavedAnswer) -> PackedAnswer {
+    fn new(key: &IdempotencyKey, answer: SavedAnswer) -> PackedAnswer {
         let memory_bytes = answer.memory_bytes(key);
         if ENCODED_BYTES_MAX < memory_bytes {
             return PackedAnswer { memory_bytes, form: AnswerForm::Decoded(Arc::new(answer)) };
@@ -333,7 +344,7 @@ impl PackedAnswer {
     fn to_answer(&self) -> SavedAnswer {
         match &self.form {
             AnswerForm::Encoded(bytes) => {
-                let decoded = codec::decode::<(RetryKey, SavedAnswer)>(bytes);
+                let decoded = codec::decode::<(IdempotencyKey, SavedAnswer)>(bytes);
                 decoded.expect("`PackedAnswer::new` has encoded these bytes").1
             }
             AnswerForm::Decoded(answer) => SavedAnswer::clone(answer),
@@ -343,7 +354,7 @@ impl PackedAnswer {
 
 impl SavedAnswer {
     /// About how much memory the answer takes.
-    pub fn memory_bytes(&self, key: &RetryKey) -> u64 {
+    pub fn memory_bytes(&self, key: &IdempotencyKey) -> u64 {
         let results = match &self.reply {
             SavedReply::Transaction(result) => &result.operations[..],
             SavedReply::Granted { .. } | SavedReply::LeasesEnded { .. } => &[],
@@ -358,7 +369,7 @@ impl SavedAnswer {
         // 64 is the estimated overhead of a result, and 100 (above) that of a listed item.
         let results_bytes: u64 = results.iter().map(|result| 64 + payload_bytes(result)).sum();
         let routing_key_bytes = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
-        // The retry key counts twice, because both maps of `SavedAnswers` hold it.
+        // The idempotency key counts twice, because both maps of `SavedAnswers` hold it.
         ANSWER_OVERHEAD_BYTES
             + (2 * key.as_bytes().len() + routing_key_bytes) as u64
             + results_bytes

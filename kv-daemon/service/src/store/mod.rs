@@ -50,8 +50,8 @@ use raft_core::types::{Index, LogPosition};
 use crate::key_range::KeyRange;
 use crate::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, Record};
 use crate::store::answers::{
-    FORGET_ANSWERS_TAG, SavedAnswers, WITH_RETRY_KEY_NO_VALUES_TAG, WITH_RETRY_KEY_TAG,
-    decode_forget_answers, decode_with_retry_key, fingerprint,
+    FORGET_ANSWERS_TAG, SavedAnswers, WITH_IDEMPOTENCY_KEY_NO_VALUES_TAG, WITH_IDEMPOTENCY_KEY_TAG,
+    decode_forget_answers, decode_with_idempotency_key, fingerprint,
 };
 use crate::store::command::{COMPACT_TAG, Command, Reply, TRANSACTION_TAG, decode_compact};
 pub use crate::store::history::Compacted;
@@ -81,7 +81,7 @@ pub struct Store {
     /// The recent changes.
     pub(crate) history: History,
     pub(crate) leases: Leases,
-    /// The saved answers to writes with a retry key (an idempotency key chosen by the client).
+    /// The saved answers to writes with an idempotency key.
     pub(crate) saved_answers: SavedAnswers,
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
@@ -115,11 +115,12 @@ pub enum LogCommand {
     Move(Box<MoveCommand>),
     /// A command about leases.
     Lease(LeaseCommand),
-    /// A transaction or lease command that has a retry key, and so is executed only once.
-    WithRetryKey {
+    /// A transaction or lease command that has an idempotency key, and so is executed only once.
+    WithIdempotencyKey {
         /// The idempotency key that the client sends with every retry of this command.
-        retry_key: Bytes,
-        /// A hash of the command, to detect that a retry key is reused for a different command.
+        idempotency_key: Bytes,
+        /// A hash of the command, to detect that an idempotency key is reused for a different
+        /// command.
         fingerprint: u64,
         /// Whether the saved answer includes the values that the command read.
         keeps_values: bool,
@@ -149,26 +150,31 @@ impl LogCommand {
                 decode_forget_answers(bytes).map(LogCommand::ForgetAnswers)
             }
             Some(&CHECKPOINT_TAG) if bytes.len() == 1 => Ok(LogCommand::Checkpoint),
-            Some(&tag @ (WITH_RETRY_KEY_TAG | WITH_RETRY_KEY_NO_VALUES_TAG)) => {
-                let (retry_key, command) = decode_with_retry_key(bytes)?;
+            Some(&tag @ (WITH_IDEMPOTENCY_KEY_TAG | WITH_IDEMPOTENCY_KEY_NO_VALUES_TAG)) => {
+                let (idempotency_key, command) = decode_with_idempotency_key(bytes)?;
                 let fingerprint = fingerprint(&command);
                 let command = match command.first() {
                     Some(&LEASE_TAG) => LogCommand::Lease(LeaseCommand::decode(&command)?),
                     _ => LogCommand::Transaction(Command::decode(&command)?, bytes.len()),
                 };
-                let (keeps_values, command) = (tag == WITH_RETRY_KEY_TAG, Box::new(command));
-                Ok(LogCommand::WithRetryKey { retry_key, fingerprint, keeps_values, command })
+                let (keeps_values, command) = (tag == WITH_IDEMPOTENCY_KEY_TAG, Box::new(command));
+                Ok(LogCommand::WithIdempotencyKey {
+                    idempotency_key,
+                    fingerprint,
+                    keeps_values,
+                    command,
+                })
             }
             _ => Ok(LogCommand::Transaction(Command::decode(bytes)?, bytes.len())),
         }
     }
 
     /// Whether this version of the program knows the command's kind (its first byte). For a command
-    /// with a retry key, the kind of the wrapped command is checked.
+    /// with an idempotency key, the kind of the wrapped command is checked.
     pub fn is_known(command: &Bytes) -> bool {
         let inner = match command.first() {
-            Some(&(WITH_RETRY_KEY_TAG | WITH_RETRY_KEY_NO_VALUES_TAG)) => {
-                decode_with_retry_key(command).ok()
+            Some(&(WITH_IDEMPOTENCY_KEY_TAG | WITH_IDEMPOTENCY_KEY_NO_VALUES_TAG)) => {
+                decode_with_idempotency_key(command).ok()
             }
             _ => None,
         };
@@ -189,7 +195,7 @@ impl LogCommand {
     pub fn is_quick(&self) -> bool {
         match self {
             LogCommand::Transaction(command, _) => command.is_quick(),
-            LogCommand::WithRetryKey { command, .. } => command.is_quick(),
+            LogCommand::WithIdempotencyKey { command, .. } => command.is_quick(),
             LogCommand::Move(command) => command.is_quick(),
             LogCommand::SetMap(_)
             | LogCommand::Lease(_)
@@ -227,8 +233,15 @@ impl Store {
             LogCommand::SetMap(command) => return self.set_map(command),
             LogCommand::Move(command) => return self.apply_move(*command, position.index),
             LogCommand::Lease(command) => return self.apply_lease(command, position.term),
-            LogCommand::WithRetryKey { retry_key, fingerprint, keeps_values, command } => {
-                if let Some(reply) = self.saved_answers.reply_or_refusal(&retry_key, fingerprint) {
+            LogCommand::WithIdempotencyKey {
+                idempotency_key,
+                fingerprint,
+                keeps_values,
+                command,
+            } => {
+                if let Some(reply) =
+                    self.saved_answers.reply_or_refusal(&idempotency_key, fingerprint)
+                {
                     return reply;
                 }
                 // No saved answer was found. That proves that the command is new only if this
@@ -241,7 +254,7 @@ impl Store {
                 let reply = self.apply_at(position, *command);
                 let answers = &mut self.saved_answers;
                 answers.save(
-                    &retry_key,
+                    &idempotency_key,
                     fingerprint,
                     routing_key,
                     position.index,

@@ -299,7 +299,7 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use super::*;
-    use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
+    use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
@@ -308,15 +308,16 @@ mod tests {
         SharedStore::new().apply(at, &Bytes::from_static(b"\x63"));
     }
 
-    /// Regression: a write with a retry key (an id for deduplication) is wrapped in an outer
+    /// Regression: a write with an idempotency key is wrapped in an outer
     /// command. `apply` used to check only the kind of the outer command, so it silently skipped an
     /// inner write in an old format.
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
-    fn an_entry_of_an_earlier_version_with_a_retry_key_is_not_skipped() {
+    fn an_entry_of_an_earlier_version_with_an_idempotency_key_is_not_skipped() {
         let put = Bytes::from_static(b"\x01\0\x01\0\x01\x01\x01kv");
-        let with_retry_key = encode_with_retry_key(&"x".into(), &put, ValuesInAnswer::Omit);
-        SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &with_retry_key);
+        let with_idempotency_key =
+            encode_with_idempotency_key(&"x".into(), &put, ValuesInAnswer::Omit);
+        SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &with_idempotency_key);
     }
 
     /// A bug in `apply` must not make all later reads panic too.

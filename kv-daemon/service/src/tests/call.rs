@@ -139,10 +139,11 @@ fn a_leader_proposes_and_answers_with_what_was_applied() {
     assert_answer(&request, malformed, Err(failure));
 
     let reply = success_reply(4, vec![OperationResult::Deleted { deleted: 1 }]);
-    // The store saves the reply of a write under the write's retry key (idempotency key), and gives
+    // The store saves the reply of a write under the write's idempotency key, and gives
     // the saved reply to any later write with that key. Here a put gets the reply of a delete. The
-    // call concludes that the client has used one retry key for two different writes.
-    let failure = Failure { reason: Reason::RetryKeyReused, outcome: Some(Outcome::NotApplied) };
+    // call concludes that the client has used one idempotency key for two different writes.
+    let failure =
+        Failure { reason: Reason::IdempotencyKeyReused, outcome: Some(Outcome::NotApplied) };
     assert_answer(&request, reply.clone(), Err(failure));
     let answer = Ok(Answer::Deleted { deleted: 1, revision: 4 });
     assert_answer(&delete("k"), reply, answer);
@@ -637,8 +638,9 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let valid = Command { then: vec![put("a", "12345")], ..Command::default() };
     let duplicate_key = Command { then: vec![put("a", "1"), put("a", "2")], ..Command::default() };
     let mislabeled =
-        Request::Transaction { command: valid.encode(), only_reads: true, retry_key: None };
-    let garbage = Request::Transaction { command: bytes("?"), only_reads: false, retry_key: None };
+        Request::Transaction { command: valid.encode(), only_reads: true, idempotency_key: None };
+    let garbage =
+        Request::Transaction { command: bytes("?"), only_reads: false, idempotency_key: None };
     let step = new_call(duplicate_key.into_request()).step(
         ms(0),
         &view_with_leader(Some(OTHER)),
@@ -665,8 +667,11 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
 /// barrier.
 #[test]
 fn a_lease_is_renewed_only_if_the_leader_keeps_its_term_during_the_barrier() {
-    let renew =
-        || Request::Lease { action: LeaseAction::Renew { id: 7 }, key: None, retry_key: None };
+    let renew = || Request::Lease {
+        action: LeaseAction::Renew { id: 7 },
+        key: None,
+        idempotency_key: None,
+    };
     let view_in_term =
         |term: Option<u64>| LocalView { leader_term: term.map(Term), ..view_with_leader(Some(ME)) };
     let barrier_passed = || Input::ReadBarrier(Ok(Index(7)));

@@ -26,8 +26,8 @@ fn the_encoding_of_requests_does_not_change() {
         b"\x03\0\0\0\0\0\0\0key",                              // the key
         b"\0\0\0\0\0\0\0\0",                                   // empty value; its bytes come last
         b"\x01\x01\0\0\0\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0", // if_match: revision 7
-        b"\0\0",                                               // no if_none_match, no retry key
-        b"\x01\0\0\0\0\0\0\0\x05\0\0\0",                       // one value of 5 bytes
+        b"\0\0",                         // no if_none_match, no idempotency key
+        b"\x01\0\0\0\0\0\0\0\x05\0\0\0", // one value of 5 bytes
     ];
     assert_eq!((&encoded.head[..], &encoded.values[..]), (&expected.concat()[..], &b"value"[..]));
     let expected = b"\x05\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
@@ -85,7 +85,7 @@ fn invalid_requests_are_refused() {
         (with_byte(1, 9), "invalid request: "),
         // The `Option` tag of `if_match` is neither 0 nor 1.
         (with_byte(14, 2), "invalid request: "),
-        // The `Option` tag says that a retry key (idempotency key) follows, but none does.
+        // The `Option` tag says that an idempotency key follows, but none does.
         (with_byte(16, 1), "invalid request: "),
         // A huge key length.
         (with_byte(12, 0xff), "invalid request: "),
@@ -132,7 +132,7 @@ fn any_read_level() -> impl Strategy<Value = ReadLevel> {
     ]
 }
 
-fn any_retry_key() -> impl Strategy<Value = Option<Bytes>> {
+fn any_idempotency_key() -> impl Strategy<Value = Option<Bytes>> {
     prop::option::of(any_bytes(1..129))
 }
 
@@ -153,8 +153,12 @@ fn any_condition() -> impl Strategy<Value = Condition> {
             prop::collection::vec(any::<u64>(), 0..4).prop_map(RevisionMatch::Revisions);
         prop::option::of(prop_oneof![Just(RevisionMatch::Any), revisions])
     };
-    (revision_match(), revision_match(), any_retry_key()).prop_map(
-        |(if_match, if_none_match, retry_key)| Condition { if_match, if_none_match, retry_key },
+    (revision_match(), revision_match(), any_idempotency_key()).prop_map(
+        |(if_match, if_none_match, idempotency_key)| Condition {
+            if_match,
+            if_none_match,
+            idempotency_key,
+        },
     )
 }
 
@@ -176,8 +180,9 @@ fn any_request() -> impl Strategy<Value = Request> {
         (key(), any_condition()).prop_map(|(key, condition)| Request::Delete { key, condition }),
         command::any_command().prop_map(Command::into_request),
         any::<u64>().prop_map(|epoch| ShardRequest::Report { known_epoch: Epoch(epoch) }.into()),
-        (any_lease_action(), prop::option::of(key()), any_retry_key())
-            .prop_map(|(action, key, retry_key)| Request::Lease { action, key, retry_key }),
+        (any_lease_action(), prop::option::of(key()), any_idempotency_key()).prop_map(
+            |(action, key, idempotency_key)| Request::Lease { action, key, idempotency_key }
+        ),
         (query, any_read_level()).prop_map(|(query, level)| Request::List {
             query,
             revision: None,

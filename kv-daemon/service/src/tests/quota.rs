@@ -28,7 +28,7 @@ fn writes_that_free_memory_need_no_room() {
         (transaction(vec![put_operation("b", "1"), delete_a.clone()]), false),
         (transaction(vec![put_operation("bc", "123"), delete_a]), true),
         (transaction(vec![Operation::Transaction(Box::new(nested_transaction))]), true),
-        (Request::Lease { action: grant, key: None, retry_key: None }, true),
+        (Request::Lease { action: grant, key: None, idempotency_key: None }, true),
     ] {
         assert_eq!(needs_more_memory(&request, &store), should_need_memory, "{request:?}");
     }

@@ -93,7 +93,7 @@ pub(super) async fn open_to_peer(
     shared: &Shared,
     peer: &Peer,
 ) -> Result<OpenConnection, PeerError> {
-    let address = shared.refresh_address(peer).ok_or(PeerError::NoAddress)?;
+    let address = shared.look_up_address(peer).ok_or(PeerError::NoAddress)?;
     open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)
 }
 

@@ -153,7 +153,7 @@ impl Shared {
     /// Returns the peer's address, and updates the name that log lines use for the peer. `None` if
     /// the peer is not in this node's membership list. If the peer was found at a new address that
     /// the membership does not have yet, returns the new address.
-    pub(super) fn refresh_address(&self, peer: &Peer) -> Option<String> {
+    pub(super) fn look_up_address(&self, peer: &Peer) -> Option<String> {
         let membership = self.local_node.get()?.membership();
         let member = membership.member(peer.id)?;
         let address_change = lock(&peer.address_change).clone();
@@ -201,12 +201,12 @@ async fn probe_peer(shared: Arc<Shared>, peer: Arc<Peer>) {
         Duration::from_millis(60),
     ];
     let mut is_gone = false;
-    if let Some(address) = shared.refresh_address(&peer) {
+    if let Some(address) = shared.look_up_address(&peer) {
         for pause in PAUSES {
             sleep(pause).await;
             let Err(error) = kv_client::connect::connect(&address, None).await else { continue };
             peer.record_unreachable(&error.message);
-            is_gone = error.is_refused_everywhere;
+            is_gone = error.is_port_closed;
             break;
         }
     }

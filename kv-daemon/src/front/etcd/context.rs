@@ -13,7 +13,7 @@ use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::access::{Access, Role, write_audit_log};
 use crate::front::shared::Shared;
-use crate::node::{RaftParts, RequestOrigin};
+use crate::node::{RequestOrigin, RunningRaft};
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
@@ -145,16 +145,16 @@ impl Context {
     /// Whether this node has had no leader for `NO_LEADER_TIMEOUT`, which is longer than an
     /// election takes.
     fn is_leaderless_too_long(&self) -> bool {
-        let Some(raft_parts) = self.shared.node.raft_parts() else { return true };
-        let (status, now) = (raft_parts.handle.status(), raft_parts.handle.now());
+        let Some(raft) = self.shared.node.raft() else { return true };
+        let (status, now) = (raft.handle.status(), raft.handle.now());
         status.leader().is_none()
             && NO_LEADER_TIMEOUT
-                < now.since(raft_parts.last_leader_contact(&status).unwrap_or_default().min(now))
+                < now.since(raft.last_leader_contact(&status).unwrap_or_default().min(now))
     }
 
     /// The parts of the node that exist once the Raft node has started. Fails if the node is not
     /// serving.
-    pub fn require_serving(&self) -> Result<&RaftParts, Status> {
+    pub fn require_serving(&self) -> Result<&RunningRaft, Status> {
         self.shared.node.require_serving().map_err(status_from_reason)
     }
 
@@ -183,7 +183,7 @@ impl Context {
         if let Some(access) = &self.access {
             access.check_range(range)?;
         }
-        let ownership = self.shared.node.raft_parts().and_then(|it| it.store.ownership());
+        let ownership = self.shared.node.raft().and_then(|it| it.store.ownership());
         let clusters = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
         if ownership.as_ref().is_some_and(|it| it.has_other_clusters())
             && routing_key(range).is_none()
@@ -233,7 +233,7 @@ impl Context {
             cluster_id: node.cluster().map_or(0, |id| id.0),
             member_id: node.me.node_id.0,
             revision: revision as i64,
-            raft_term: node.raft_parts().map_or(0, |it| it.handle.status().core.term.0),
+            raft_term: node.raft().map_or(0, |it| it.handle.status().core.term.0),
         })
     }
 }

@@ -56,11 +56,11 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::Moving | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
         }
-        // These cannot happen: etcd requests contain no retry keys (idempotency keys), and never
+        // These cannot happen: etcd requests contain no idempotency keys, and never
         // set the shard map.
-        Reason::RetryKeyReused | Reason::TooManyRetryKeys | Reason::MapRefused { .. } => {
-            unexpected_answer()
-        }
+        Reason::IdempotencyKeyReused
+        | Reason::TooManyIdempotencyKeys
+        | Reason::MapRefused { .. } => unexpected_answer(),
     }
 }
 

@@ -145,7 +145,7 @@ async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, St
     if matches!(action, Revoke { id: 0 } | Renew { id: 0 } | Show { id: 0 }) {
         return Err(Status::LEASE_NOT_FOUND);
     }
-    context.serve_request(Request::Lease { action, key: None, retry_key: None }).await
+    context.serve_request(Request::Lease { action, key: None, idempotency_key: None }).await
 }
 
 fn ms_to_seconds(ms: u64) -> i64 {

@@ -108,7 +108,7 @@ pub async fn move_leader(
 
 fn current_members(context: &Context) -> Vec<Member> {
     let node = &context.shared.node;
-    let Some(status) = node.raft_parts().map(|it| it.handle.status()) else { return Vec::new() };
+    let Some(status) = node.raft().map(|it| it.handle.status()) else { return Vec::new() };
     let membership = &status.core.membership;
     let members = membership.members().map(|(id, member)| Member {
         id: id.0,

@@ -50,10 +50,10 @@ pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     skipped_checks.extend(skips_leader_check.then_some("leader"));
     checks.retain(|check| !skipped_checks.contains(&check.name));
     if adds_read_check {
-        let problem = match context.node.raft_parts() {
+        let problem = match context.node.raft() {
             None => Some("not started yet".to_owned()),
-            Some(raft_parts) => {
-                let barrier = raft_parts.handle.read_barrier(Some(context.deadline)).await;
+            Some(raft) => {
+                let barrier = raft.handle.read_barrier(Some(context.deadline)).await;
                 barrier.err().map(|why| format!("not confirmed by a leader: {why:?}"))
             }
         };
@@ -74,12 +74,8 @@ pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 
 pub async fn cluster_status(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let raft_parts = context.require_serving()?;
-    Ok(reply::json(
-        StatusCode::OK,
-        &status::cluster_status(context.node, raft_parts),
-        context.pretty,
-    ))
+    let raft = context.require_serving()?;
+    Ok(reply::json(StatusCode::OK, &status::cluster_status(context.node, raft), context.pretty))
 }
 
 pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
@@ -116,10 +112,10 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpE
         took_ms: u128,
     }
     context.refuse_unknown_params_and_conditions()?;
-    let raft_parts = context.require_serving()?;
+    let raft = context.require_serving()?;
     let started = Instant::now();
     let deadline = tokio::time::Instant::from_std(context.deadline);
-    let result = tokio::time::timeout_at(deadline, raft_parts.handle.snapshot_now()).await;
+    let result = tokio::time::timeout_at(deadline, raft.handle.snapshot_now()).await;
     let failure = match result {
         Ok(Ok(meta)) => {
             let body = SnapshotResponse {
@@ -131,7 +127,7 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpE
         }
         Ok(Err(SnapshotFailure::NothingNew)) => {
             // The newest snapshot is up to date, so the request has succeeded.
-            let index = raft_parts.handle.status().core.snapshot.index.0;
+            let index = raft.handle.status().core.snapshot.index.0;
             let body = SnapshotResponse { index, bytes: 0, took_ms: 0 };
             return Ok(reply::json(StatusCode::OK, &body, context.pretty));
         }

@@ -54,7 +54,7 @@ pub fn from_headers(headers: &HeaderMap) -> Result<Condition, BadParam> {
     Ok(Condition {
         if_match: parse_etag_header(headers, IF_MATCH, false)?,
         if_none_match: parse_etag_header(headers, IF_NONE_MATCH, true)?,
-        retry_key: None,
+        idempotency_key: None,
     })
 }
 

@@ -26,14 +26,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// `POST /cluster/digest`
 pub async fn create_checkpoint(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let (serving, deadline) = (context.require_serving()?, context.deadline);
+    let (raft, deadline) = (context.require_serving()?, context.deadline);
     let hops = context.origin()?.hops;
     let (path, query_flag, body) = ("/cluster/digest", None, Bytes::new());
     let request = LeaderRequest { method: Method::POST, path, query_flag, body, hops, deadline };
-    if let Some(response) = request.forward(context.node, serving, context.headers).await? {
+    if let Some(response) = request.forward(context.node, raft, context.headers).await? {
         return Ok(response);
     }
-    match serving.handle.propose(LogCommand::encode_checkpoint(), Some(deadline)).await {
+    match raft.handle.propose(LogCommand::encode_checkpoint(), Some(deadline)).await {
         Outcome::Applied { at, .. } => {
             Ok(reply::json(StatusCode::OK, &json!({ "index": at.index.0 }), context.pretty))
         }
@@ -52,10 +52,10 @@ pub async fn get_digest(mut context: RequestContext<'_>) -> Result<Response, Htt
     let index = context.params.take_number("index")?;
     context.refuse_unknown_params_and_conditions()?;
     let index = index.ok_or_else(|| bad_param("pass the `index` that POST returned".to_owned()))?;
-    let (serving, index) = (context.require_serving()?, Index(index));
+    let (raft, index) = (context.require_serving()?, Index(index));
     let store = loop {
-        let applied_index = serving.handle.status().core.applied;
-        match serving.store.remove_checkpoint(index) {
+        let applied_index = raft.handle.status().core.applied;
+        match raft.store.remove_checkpoint(index) {
             Some(store) => break store,
             None if index <= applied_index => {
                 return Err(Problem::no_digest(index.0));

@@ -250,9 +250,7 @@ fn add_common_headers(api: &HttpApi, headers: &mut HeaderMap) {
     if headers.keys().all(|name| name != REVISION) {
         headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));
     }
-    if let Some(epoch) =
-        api.shared.node.raft_parts().and_then(|raft_parts| raft_parts.store.map_epoch())
-    {
+    if let Some(epoch) = api.shared.node.raft().and_then(|raft| raft.store.map_epoch()) {
         headers.insert(&EPOCH, HeaderValue::from(epoch));
     }
     headers.insert(&SERVED_BY, api.served_by.clone());

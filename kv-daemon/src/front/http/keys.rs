@@ -224,7 +224,8 @@ async fn write_by_transaction(
     with_previous: bool,
     expiry: Expiry,
 ) -> Result<Response, HttpError> {
-    let (key, origin, retry_key) = (context.key()?, context.origin()?, context.retry_key()?);
+    let (key, origin, idempotency_key) =
+        (context.key()?, context.origin()?, context.idempotency_key()?);
     let mut command = Command::from_request(&request).ok_or_else(internal_error)?;
     if with_previous {
         command.then.insert(0, Operation::Get(key.clone()));
@@ -232,7 +233,7 @@ async fn write_by_transaction(
     if expiry != Expiry::Never {
         command.then.push(Operation::Expire { key: key.clone(), expiry });
     }
-    let transaction = command.into_request().with_retry_key(retry_key);
+    let transaction = command.into_request().with_idempotency_key(idempotency_key);
     let answer = match &request {
         Request::Put { value, .. } if SMALL_VALUE_BYTES_MAX < value.len() => {
             serve_in_background(&context, transaction, origin).await?
@@ -325,7 +326,7 @@ fn take_write_condition(context: &mut RequestContext<'_>) -> Result<Condition, H
     let cas = context.params.take_number("cas")?;
     context.refuse_unknown_params()?;
     Ok(Condition {
-        retry_key: context.retry_key()?,
+        idempotency_key: context.idempotency_key()?,
         ..condition::from_write_request(context.headers, cas)?
     })
 }
@@ -343,10 +344,10 @@ pub fn add_freshness_headers(
         ReadLevel::Stale { .. } => "stale",
     };
     headers.insert(&CONSISTENCY, HeaderValue::from_static(name));
-    if let (ReadLevel::Stale { .. }, Some(raft_parts)) = (level, node.raft_parts())
-        && let Some(last_contact) = raft_parts.last_leader_contact(&raft_parts.handle.status())
+    if let (ReadLevel::Stale { .. }, Some(raft)) = (level, node.raft())
+        && let Some(last_contact) = raft.last_leader_contact(&raft.handle.status())
     {
-        let since_contact = raft_parts.handle.now().since(last_contact);
+        let since_contact = raft.handle.now().since(last_contact);
         let millis = u64::try_from(since_contact.as_millis()).unwrap_or(u64::MAX);
         headers.insert(&LAST_CONTACT, HeaderValue::from(millis));
     }

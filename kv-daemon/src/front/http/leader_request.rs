@@ -10,7 +10,7 @@ use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use super::reply::{self, Problem, Response};
 use super::request::HttpError;
 use crate::cluster::discovery::{self, NodeAnswer, SendError};
-use crate::node::{FORWARD_GRACE, KvNode, RaftParts};
+use crate::node::{FORWARD_GRACE, KvNode, RunningRaft};
 use kv_client::headers::FORWARDED;
 use kv_client::tls::ClientTls;
 use kv_service::call::LEADER_WAIT_MAX;
@@ -36,12 +36,12 @@ impl LeaderRequest<'_> {
     pub async fn forward(
         self,
         node: &KvNode,
-        raft_parts: &RaftParts,
+        raft: &RunningRaft,
         headers: &HeaderMap,
     ) -> Result<Option<Response>, HttpError> {
         let give_up_at = self.deadline.min(Instant::now() + LEADER_WAIT_MAX);
         loop {
-            let status = raft_parts.handle.status();
+            let status = raft.handle.status();
             if status.is_leader() {
                 return Ok(None);
             }
@@ -60,7 +60,7 @@ impl LeaderRequest<'_> {
             if time_left.is_zero() || self.hops != 0 {
                 return Err(not_applied(Reason::NoLeader));
             }
-            node.wait_for_leader_change(raft_parts, status.leader(), time_left).await;
+            node.wait_for_leader_change(raft, status.leader(), time_left).await;
         }
     }
 

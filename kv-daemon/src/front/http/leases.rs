@@ -89,8 +89,8 @@ async fn run_action(
     // key in `?key=`.
     let key = context.params.take("key").map(|key| Bytes::from(key.into_owned()));
     context.refuse_unknown_params_and_conditions()?;
-    let (origin, retry_key) = (context.origin()?, context.retry_key()?);
-    let request = Request::Lease { action, key, retry_key };
+    let (origin, idempotency_key) = (context.origin()?, context.idempotency_key()?);
+    let request = Request::Lease { action, key, idempotency_key };
     context.check_access(&request)?;
     Ok(context.node.serve_request(request, context.deadline, origin).await?)
 }

@@ -183,7 +183,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
     }
     let then = vec![Operation::Delete(KeyOrRange::Range(range))];
     let request = Command { then, ..Command::default() }.into_request();
-    let request = request.with_retry_key(context.retry_key()?);
+    let request = request.with_idempotency_key(context.idempotency_key()?);
     context.check_access(&request)?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
     let (deleted, revision) = if wants_all_clusters {
@@ -204,7 +204,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
 /// Which keys this cluster owns according to the shard map; `None` if the map has no other cluster,
 /// or there is no map.
 fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
-    let ownership = node.raft_parts()?.store.ownership()?;
+    let ownership = node.raft()?.store.ownership()?;
     ownership.has_other_clusters().then_some(ownership)
 }
 

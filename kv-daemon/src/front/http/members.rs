@@ -19,7 +19,7 @@ use super::leader_request::{LeaderRequest, leader_lost, not_applied};
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, parse_json};
 use crate::cluster::discovery;
-use crate::node::{KvNode, RaftParts, name_of};
+use crate::node::{KvNode, RunningRaft, name_of};
 use crate::observe::log_lines::node_names;
 use crate::observe::{members, status};
 use kv_client::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
@@ -43,9 +43,9 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
 /// `GET /cluster/nodes/{id}`: one member, by its name or its node id.
 pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let raft_parts = context.require_serving()?;
-    let id = require_member(&raft_parts.handle.status(), context.path_param)?;
-    Ok(member_response(context.node, raft_parts, id, StatusCode::OK, context.pretty))
+    let raft = context.require_serving()?;
+    let id = require_member(&raft.handle.status(), context.path_param)?;
+    Ok(member_response(context.node, raft, id, StatusCode::OK, context.pretty))
 }
 
 /// `POST /cluster/nodes`: adds the node at an address. Answers 200 if the node already has its
@@ -58,7 +58,7 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         r#"{"address":"localhost:8004"}, and optionally "id" and "voter":false"#,
     )
     .await?;
-    let (node, serving, pretty) =
+    let (node, raft, pretty) =
         (context.node, context.require_serving_for_change()?, context.pretty);
     let deadline = context.deadline;
     let query_flag = should_wait.then_some("wait");
@@ -70,7 +70,7 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         hops,
         deadline,
     };
-    if let Some(response) = request_to_leader.forward(node, serving, context.headers).await? {
+    if let Some(response) = request_to_leader.forward(node, raft, context.headers).await? {
         return Ok(response);
     }
     let address = &request.address;
@@ -83,11 +83,11 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, HttpError>
             format!("The node at {address} is {name} ({}), not {wanted}.", status::node_id_hex(id));
         return Err(conflict_error("another-node", detail));
     }
-    let node_status = serving.handle.status();
-    let now = serving.handle.now();
+    let node_status = raft.handle.status();
+    let now = raft.handle.now();
     let silent_for = |id| node_status.core.silent_for(id, now);
     let membership = &node_status.core.membership;
-    let admission = admit(&hello, serving.cluster, membership, request.voter, silent_for);
+    let admission = admit(&hello, raft.cluster, membership, request.voter, silent_for);
     let (member, goal) =
         admission.map_err(|why| conflict_error("not-admitted", reply::to_sentence(&why)))?;
     if !request.voter && membership.is_voter(id) {
@@ -102,8 +102,8 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         );
     }
     node_names::register([(id, &*member.name)]);
-    commit_change(serving, MembershipChange::Add { id, member, goal }, deadline).await?;
-    wait_for_role_and_respond(node, serving, id, should_wait.then_some(deadline), pretty).await
+    commit_change(raft, MembershipChange::Add { id, member, goal }, deadline).await?;
+    wait_for_role_and_respond(node, raft, id, should_wait.then_some(deadline), pretty).await
 }
 
 /// `PATCH /cluster/nodes/{id}`: changes the address of a member, or makes a read replica a voter.
@@ -136,17 +136,17 @@ async fn update_member(
     should_wait: bool,
     hops: u8,
 ) -> Result<Response, HttpError> {
-    let (node, serving, pretty) =
+    let (node, raft, pretty) =
         (context.node, context.require_serving_for_change()?, context.pretty);
     let deadline = context.deadline;
     let (path, query_flag) =
         (format!("/cluster/nodes/{name_or_id}"), should_wait.then_some("wait"));
     let request_to_leader =
         LeaderRequest { method: Method::PATCH, path: &path, query_flag, body, hops, deadline };
-    if let Some(response) = request_to_leader.forward(node, serving, context.headers).await? {
+    if let Some(response) = request_to_leader.forward(node, raft, context.headers).await? {
         return Ok(response);
     }
-    let node_status = serving.handle.status();
+    let node_status = raft.handle.status();
     let id = require_member(&node_status, name_or_id)?;
     if request.voter == Some(false) && node_status.core.membership.is_voter(id) {
         return Err(demotion_error());
@@ -158,12 +158,12 @@ async fn update_member(
             return Err(conflict_error("another-node", detail));
         }
         let member = Member { name: identity.name, address: identity.address };
-        commit_change(serving, MembershipChange::Update { id, member }, deadline).await?;
+        commit_change(raft, MembershipChange::Update { id, member }, deadline).await?;
     }
     if request.voter == Some(true) {
-        commit_change(serving, MembershipChange::Promote(id), deadline).await?;
+        commit_change(raft, MembershipChange::Promote(id), deadline).await?;
     }
-    wait_for_role_and_respond(node, serving, id, should_wait.then_some(deadline), pretty).await
+    wait_for_role_and_respond(node, raft, id, should_wait.then_some(deadline), pretty).await
 }
 
 /// `DELETE /cluster/nodes/{id}`: removes a member. Answers 204 once it is removed, or 202 if the
@@ -171,35 +171,33 @@ async fn update_member(
 /// 204; if the request has the parameter `?existing`, answers 404 instead.
 pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let (must_exist, hops) = take_flag_and_hops(&mut context, "existing")?;
-    let raft_parts = context.require_serving_for_change()?;
+    let raft = context.require_serving_for_change()?;
     let (name_or_id, deadline) = (context.path_param, context.deadline);
     let (path, query_flag) =
         (format!("/cluster/nodes/{name_or_id}"), must_exist.then_some("existing"));
     let body = Bytes::new();
     let request_to_leader =
         LeaderRequest { method: Method::DELETE, path: &path, query_flag, body, hops, deadline };
-    if let Some(response) =
-        request_to_leader.forward(context.node, raft_parts, context.headers).await?
-    {
+    if let Some(response) = request_to_leader.forward(context.node, raft, context.headers).await? {
         return Ok(response);
     }
-    let status_before = raft_parts.handle.status();
+    let status_before = raft.handle.status();
     let Some(id) = find_member(&status_before, name_or_id)? else {
         // This node may have been deposed without knowing it, and the new leader may have added the
         // member. So pass a read barrier, which brings this node up to date, and look again. If the
         // member appears, or the barrier fails, tell the client that nothing was applied.
-        let barrier = raft_parts.handle.read_barrier(Some(deadline)).await;
-        let status_after = raft_parts.handle.status();
+        let barrier = raft.handle.read_barrier(Some(deadline)).await;
+        let status_after = raft.handle.status();
         return match (barrier, find_member(&status_after, name_or_id)?) {
             (Err(_), _) | (_, Some(_)) => Err(not_applied(Reason::NoLeader)),
             (Ok(_), None) if must_exist => Err(no_member_error(&status_after, name_or_id)),
             (Ok(_), None) => Ok(reply::empty(StatusCode::NO_CONTENT)),
         };
     };
-    check_majority_without(raft_parts, id, deadline).await?;
-    commit_change(raft_parts, MembershipChange::Remove(id), deadline).await?;
+    check_majority_without(raft, id, deadline).await?;
+    commit_change(raft, MembershipChange::Remove(id), deadline).await?;
     log::info!("removing {} on request", name_of(&status_before, id));
-    while raft_parts.handle.status().core.committed_membership.contains(id) {
+    while raft.handle.status().core.committed_membership.contains(id) {
         if deadline <= Instant::now() {
             return Ok(reply::empty(StatusCode::ACCEPTED));
         }
@@ -218,15 +216,13 @@ pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, HttpE
         empty if empty.is_empty() => (TransferLeaderRequest::default(), empty),
         bytes => (parse_json(&bytes, r#"{"id":"node2"}"#)?, bytes),
     };
-    let (serving, deadline) = (context.require_serving_for_change()?, context.deadline);
+    let (raft, deadline) = (context.require_serving_for_change()?, context.deadline);
     let (method, path, query_flag) = (Method::POST, "/cluster/leader", None);
     let request_to_leader = LeaderRequest { method, path, query_flag, body, hops, deadline };
-    if let Some(response) =
-        request_to_leader.forward(context.node, serving, context.headers).await?
-    {
+    if let Some(response) = request_to_leader.forward(context.node, raft, context.headers).await? {
         return Ok(response);
     }
-    let status = serving.handle.status();
+    let status = raft.handle.status();
     let target = request.id.map(|name_or_id| require_member(&status, &name_or_id)).transpose()?;
     let leader_response = |id, changed| {
         let leader = json!({ "id": name_of(&status, id), "changed": changed });
@@ -236,17 +232,19 @@ pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, HttpE
         return leader_response(context.node.me.node_id, false);
     }
     let tokio_deadline = tokio::time::Instant::from_std(deadline);
-    let failure =
-        match tokio::time::timeout_at(tokio_deadline, serving.handle.transfer_leadership(target))
-            .await
-        {
-            Ok(Ok(leader)) => {
-                log::info!("transferred leadership to {} on request", name_of(&status, leader));
-                return leader_response(leader, true);
-            }
-            Ok(Err(failure)) => failure,
-            Err(_) => return Err(Failure::from_reason(Reason::Deadline).into()),
-        };
+    let failure = match tokio::time::timeout_at(
+        tokio_deadline,
+        raft.handle.transfer_leadership(target),
+    )
+    .await
+    {
+        Ok(Ok(leader)) => {
+            log::info!("transferred leadership to {} on request", name_of(&status, leader));
+            return leader_response(leader, true);
+        }
+        Ok(Err(failure)) => failure,
+        Err(_) => return Err(Failure::from_reason(Reason::Deadline).into()),
+    };
     Err(match failure {
         TransferFailure::NotLeader => Failure::from_reason(Reason::NoLeader).into(),
         TransferFailure::Stopped => Failure::from_reason(Reason::ShuttingDown).into(),
@@ -314,14 +312,14 @@ async fn read_json_body<T: DeserializeOwned>(
 /// Checks that the cluster keeps a majority without the node `leaving_id`: waits until enough of
 /// the remaining voters have answered the leader since this request arrived.
 async fn check_majority_without(
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     leaving_id: NodeId,
     deadline: Instant,
 ) -> Result<(), HttpError> {
     let (asked_at, give_up_at) =
-        (raft_parts.handle.now(), deadline.min(Instant::now() + VOTER_ANSWER_TIMEOUT));
+        (raft.handle.now(), deadline.min(Instant::now() + VOTER_ANSWER_TIMEOUT));
     loop {
-        let status = raft_parts.handle.status();
+        let status = raft.handle.status();
         let has_answered = |id| status.has_answered_since(id, asked_at);
         let Err(shortfall) = check_removal(&status.core.membership, leaving_id, has_answered)
         else {
@@ -347,18 +345,18 @@ fn no_quorum_error(voters: usize, needed: usize, answered: usize) -> HttpError {
 
 /// Proposes a membership change, and waits until it is committed. Only the leader can do this.
 async fn commit_change(
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     change: MembershipChange,
     deadline: Instant,
 ) -> Result<(), HttpError> {
-    let result = raft_parts.handle.change_membership(change, Some(deadline)).await;
+    let result = raft.handle.change_membership(change, Some(deadline)).await;
     let refusal = match result {
         Ok(_) => return Ok(()),
         Err(MembershipFailure::NotApplied) => return Err(leader_lost(Outcome::NotApplied)),
         Err(MembershipFailure::Unknown(_)) => return Err(leader_lost(Outcome::Unknown)),
         Err(MembershipFailure::Refused(refusal)) => refusal,
     };
-    let status = raft_parts.handle.status();
+    let status = raft.handle.status();
     let name = |id: NodeId| name_of(&status, id);
     Err(match refusal {
         MembershipRefusal::NotLeader { .. } => not_applied(Reason::NoLeader),
@@ -399,18 +397,18 @@ async fn commit_change(
 /// waiting early if the member can get the role only after another node is added.
 async fn wait_for_role_and_respond(
     node: &KvNode,
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     id: NodeId,
     wait_until: Option<Instant>,
     pretty: bool,
 ) -> Result<Response, HttpError> {
     loop {
-        let membership = raft_parts.handle.status().core.committed_membership.clone();
+        let membership = raft.handle.status().core.committed_membership.clone();
         let has_requested_role = membership.contains(id)
             && !membership.is_joint()
             && !members::will_become_voter(&membership, id);
         let needs_another_node = || {
-            let members = members::member_statuses(node, raft_parts);
+            let members = members::member_statuses(node, raft);
             members
                 .iter()
                 .any(|it| it.node_id == status::node_id_hex(id) && it.waiting_reason.is_some())
@@ -418,7 +416,7 @@ async fn wait_for_role_and_respond(
         let is_wait_over = wait_until.is_none_or(|until| until <= Instant::now());
         if has_requested_role || is_wait_over || needs_another_node() {
             let code = if has_requested_role { StatusCode::OK } else { StatusCode::ACCEPTED };
-            return Ok(member_response(node, raft_parts, id, code, pretty));
+            return Ok(member_response(node, raft, id, code, pretty));
         }
         tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
     }
@@ -426,12 +424,12 @@ async fn wait_for_role_and_respond(
 
 fn member_response(
     node: &KvNode,
-    raft_parts: &RaftParts,
+    raft: &RunningRaft,
     id: NodeId,
     code: StatusCode,
     pretty: bool,
 ) -> Response {
-    let members = members::member_statuses(node, raft_parts);
+    let members = members::member_statuses(node, raft);
     match members.iter().find(|member| member.node_id == status::node_id_hex(id)) {
         Some(member) => reply::json(code, member, pretty),
         None => reply::empty(StatusCode::NO_CONTENT),

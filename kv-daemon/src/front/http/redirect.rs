@@ -17,7 +17,7 @@ pub fn is_requested(context: &mut RequestContext<'_>) -> Result<bool, HttpError>
 /// The redirect to the same path and query at the leader. Returns `None` if this node is the
 /// leader or does not know the leader; the write is then handled as usual.
 pub fn to_leader(context: &RequestContext<'_>, path: &str, query: &str) -> Option<Response> {
-    let status = context.node.raft_parts()?.handle.status();
+    let status = context.node.raft()?.handle.status();
     if status.leader()? == context.node.me.node_id {
         return None;
     }

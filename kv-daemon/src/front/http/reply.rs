@@ -66,15 +66,15 @@ pub struct ProblemContext {
 
 impl ProblemContext {
     pub fn of(node: &KvNode) -> ProblemContext {
-        let Some(raft_parts) = node.raft_parts() else {
+        let Some(raft) = node.raft() else {
             return ProblemContext { node_name: node.me.name.clone(), ..ProblemContext::default() };
         };
-        let status = raft_parts.handle.status();
+        let status = raft.handle.status();
         ProblemContext {
             node_name: node.me.name.clone(),
             leader_url: node.tls.leader_url(&status),
             term: status.core.term.0,
-            revision: raft_parts.store.revision(),
+            revision: raft.store.revision(),
         }
     }
 }
@@ -322,15 +322,15 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "a lease with this id already exists",
             format!("Choose an id other than {id}, or omit the id."),
         ),
-        Reason::RetryKeyReused => Problem::new(
+        Reason::IdempotencyKeyReused => Problem::new(
             StatusCode::UNPROCESSABLE_ENTITY,
-            "retry-key",
+            "idempotency-key",
             "another write had the same Idempotency-Key",
             "Use a new key for each write; reuse a key only to retry the same write.",
         ),
-        Reason::TooManyRetryKeys => Problem::new(
+        Reason::TooManyIdempotencyKeys => Problem::new(
             StatusCode::TOO_MANY_REQUESTS,
-            "retry-keys-full",
+            "idempotency-keys-full",
             "too many answers are kept for retries",
             "Each is kept for ten minutes. Write without Idempotency-Key, or less often.",
         )
@@ -569,8 +569,8 @@ mod tests {
             (Reason::FutureRevision { current: 7 }, 400, "future-revision"),
             (Reason::NoLease { id: 7 }, 404, "no-lease"),
             (Reason::LeaseExists { id: 7 }, 409, "lease-exists"),
-            (Reason::RetryKeyReused, 422, "retry-key"),
-            (Reason::TooManyRetryKeys, 429, "retry-keys-full"),
+            (Reason::IdempotencyKeyReused, 422, "idempotency-key"),
+            (Reason::TooManyIdempotencyKeys, 429, "idempotency-keys-full"),
             (Reason::TooManyHops, 503, "too-many-hops"),
             (Reason::ShuttingDown, 503, "shutting-down"),
             (Reason::Forming, 503, "forming"),

@@ -21,12 +21,12 @@ use super::reply::Problem;
 use crate::connection::body::{self, Body, BodyStream};
 use crate::front::access::{Access, Role};
 use crate::front::shared::Shared;
-use crate::node::{KvNode, RaftParts, RequestOrigin};
+use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
-use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
+use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, Outcome, Request};
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
 pub type HttpError = Box<Problem>;
@@ -111,16 +111,16 @@ impl<'a> RequestContext<'a> {
     }
 
     /// The parts of the node that exist once the Raft node has started.
-    pub fn require_serving(&self) -> Result<&'a RaftParts, HttpError> {
-        let raft_parts = self.node.require_serving();
-        raft_parts.map_err(|reason| Failure::from_reason(reason).into())
+    pub fn require_serving(&self) -> Result<&'a RunningRaft, HttpError> {
+        let raft = self.node.require_serving();
+        raft.map_err(|reason| Failure::from_reason(reason).into())
     }
 
     /// Like `require_serving`, for a request that changes the cluster: the error also tells the
     /// client that nothing was changed.
-    pub fn require_serving_for_change(&self) -> Result<&'a RaftParts, HttpError> {
-        let raft_parts = self.node.require_serving();
-        raft_parts.map_err(|reason| Failure { reason, outcome: Some(Outcome::NotApplied) }.into())
+    pub fn require_serving_for_change(&self) -> Result<&'a RunningRaft, HttpError> {
+        let raft = self.node.require_serving();
+        raft.map_err(|reason| Failure { reason, outcome: Some(Outcome::NotApplied) }.into())
     }
 
     /// Refuses the request if it has query parameters that the handler has not read.
@@ -168,14 +168,14 @@ impl<'a> RequestContext<'a> {
     }
 
     /// The key by which the store recognizes a repeated write, derived from `Idempotency-Key`.
-    pub fn retry_key(&self) -> Result<Option<Bytes>, HttpError> {
+    pub fn idempotency_key(&self) -> Result<Option<Bytes>, HttpError> {
         let key = self.headers.get(&IDEMPOTENCY_KEY);
         match key.map(HeaderValue::as_bytes) {
-            Some(key) if !(1..=RETRY_KEY_BYTES_MAX).contains(&key.len()) => {
+            Some(key) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => {
                 Err(bad_param("`Idempotency-Key` must be 1 to 128 bytes long".to_owned()))
             }
             key => Ok(key.map(|key| match &self.access {
-                Some(access) => access.scoped_retry_key(key),
+                Some(access) => access.scoped_idempotency_key(key),
                 None => Bytes::copy_from_slice(key),
             })),
         }

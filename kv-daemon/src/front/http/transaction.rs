@@ -24,13 +24,13 @@ const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
 pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let (origin, retry_key) = (context.origin()?, context.retry_key()?);
+    let (origin, idempotency_key) = (context.origin()?, context.idempotency_key()?);
     // The body may be twice as large as the transaction's log entry, because base64 and escapes
     // make JSON larger.
     let body_bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
     let body = context.read_body(body_bytes_max).await?;
     let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());
-    let caller = (context.access.clone(), retry_key, origin);
+    let caller = (context.access.clone(), idempotency_key, origin);
     let response_future =
         parse_and_execute(node, json, caller, context.deadline, context.encoding, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
@@ -44,14 +44,14 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpEr
 async fn parse_and_execute(
     node: Arc<KvNode>,
     json: Bytes,
-    (access, retry_key, origin): (Option<Arc<Access>>, Option<Bytes>, RequestOrigin),
+    (access, idempotency_key, origin): (Option<Arc<Access>>, Option<Bytes>, RequestOrigin),
     deadline: Instant,
     encoding: ValueEncoding,
     is_pretty: bool,
 ) -> Result<Response, HttpError> {
     let command = parse_with_encoding(&json, encoding)
         .map_err(|why| Problem::invalid(format!("The body is not a valid transaction: {why}.")))?;
-    let request = command.into_request().with_retry_key(retry_key);
+    let request = command.into_request().with_idempotency_key(idempotency_key);
     if let Some(access) = access {
         access.check_request(&request)?;
     }

@@ -22,7 +22,7 @@ use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::ReservedMemory;
 use crate::front::access::Access;
-use crate::node::RaftParts;
+use crate::node::RunningRaft;
 use crate::watches::WatchRegistration;
 use kv_client::headers::{REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
@@ -63,8 +63,8 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         None => range,
     };
     context.check_range_access(&range)?;
-    let raft_parts = context.require_serving()?;
-    if raft_parts.handle.status().is_restoring {
+    let raft = context.require_serving()?;
+    if raft.handle.status().is_restoring {
         return Err(Failure::from_reason(Reason::Restoring).into());
     }
     let last_event_id =
@@ -74,19 +74,19 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
             bad_param(format!("`Last-Event-ID` is not the id of an event: `{last_event_id}`"))
         })?,
         (None, Some(revision)) => EventId { revision, number: 0 },
-        (None, None) => EventId { revision: raft_parts.store.revision() + 1, number: 0 },
+        (None, None) => EventId { revision: raft.store.revision() + 1, number: 0 },
     };
     let registration = WatchRegistration::new(Arc::clone(&context.api.shared.node), range.clone());
     // Read the first events before the response begins, while the status can still be chosen. If
     // the start position has been compacted (removed from the history), the client gets status 410.
     let mut watch = Watch::starting_at(range, start);
-    let unsent = match registration.read(&mut watch, &raft_parts.store) {
+    let unsent = match registration.read(&mut watch, &raft.store) {
         Ok(events) => events.into(),
         Err(Interruption::Compacted(Compacted { oldest_revision })) => {
             return Err(Failure::from_reason(Reason::Compacted { oldest: oldest_revision }).into());
         }
         Err(Interruption::Moved) if watch.next_id() == start => {
-            return Err(moved_error(raft_parts, watch.range()));
+            return Err(moved_error(raft, watch.range()));
         }
         // The keys have moved to another cluster, and the read has advanced the watch's position.
         // The client needs the new position to continue at the other cluster. So open the stream
@@ -128,13 +128,13 @@ pub async fn wait_for_change(
         return Err(bad_param("`wait` must be at most 10m".to_owned()));
     }
     let (range, started_at) = (KeyRange::of_key(key), Instant::now());
-    let raft_parts = context.require_serving()?;
+    let raft = context.require_serving()?;
     // `store.get` fails if this cluster does not serve the key.
-    if raft_parts.store.get(key).is_err() {
-        return Err(moved_error(raft_parts, &range));
+    if raft.store.get(key).is_err() {
+        return Err(moved_error(raft, &range));
     }
     let registration = WatchRegistration::new(Arc::clone(&context.api.shared.node), range.clone());
-    let (record, current_revision) = raft_parts.store.get(key).unwrap_or_default();
+    let (record, current_revision) = raft.store.get(key).unwrap_or_default();
     let after_revision = match record {
         Some(record) if known_revision < record.mod_revision => return Ok(()),
         // The key has not changed since `known_revision`, so watch from the current revision. This
@@ -147,10 +147,10 @@ pub async fn wait_for_change(
         EventId { revision: after_revision.saturating_add(1), number: 0 },
     );
     // A read error (the position has been compacted, or the key has moved) also ends the wait.
-    while registration.read(&mut watch, &raft_parts.store).is_ok_and(|events| events.is_empty())
+    while registration.read(&mut watch, &raft.store).is_ok_and(|events| events.is_empty())
         && !registration.has_ended()
     {
-        if watch.next_id().revision <= raft_parts.store.revision() {
+        if watch.next_id().revision <= raft.store.revision() {
             tokio::task::yield_now().await;
         } else if tokio::time::timeout_at((started_at + wait).into(), registration.changed())
             .await
@@ -165,15 +165,15 @@ pub async fn wait_for_change(
 }
 
 /// The redirect to the cluster that owns the keys of a watch, if that is another cluster.
-fn redirect_to_owner(raft_parts: &RaftParts, range: &KeyRange) -> Option<Moved> {
-    raft_parts.store.ownership()?.redirect(routing_key(range)?)
+fn redirect_to_owner(raft: &RunningRaft, range: &KeyRange) -> Option<Moved> {
+    raft.store.ownership()?.redirect(routing_key(range)?)
 }
 
 /// The error for a watch whose keys this cluster does not serve. Watches are long-lived, so they
 /// are not forwarded to the other cluster.
-fn moved_error(raft_parts: &RaftParts, range: &KeyRange) -> Box<Problem> {
-    let reason = redirect_to_owner(raft_parts, range)
-        .map_or(Reason::Moving, |it| Reason::Moved(Box::new(it)));
+fn moved_error(raft: &RunningRaft, range: &KeyRange) -> Box<Problem> {
+    let reason =
+        redirect_to_owner(raft, range).map_or(Reason::Moving, |it| Reason::Moved(Box::new(it)));
     Failure::from_reason(reason).into()
 }
 
@@ -215,8 +215,8 @@ impl EventStream {
             if let Some(event) = self.unsent.pop_front() {
                 return Some((self.reserve_and_encode(&event).await, Some(self)));
             }
-            let raft_parts = self.registration.node().raft_parts()?;
-            let store = &raft_parts.store;
+            let raft = self.registration.node().raft()?;
+            let store = &raft.store;
             match self.registration.read(&mut self.watch, store) {
                 Ok(events) if !events.is_empty() => self.unsent = events.into(),
                 // Report progress even if changes to other keys keep waking this watch.
@@ -233,7 +233,7 @@ impl EventStream {
                         .await;
                 }
                 Err(Interruption::Moved) => {
-                    let data = redirect_to_owner(raft_parts, self.watch.range())?.to_json();
+                    let data = redirect_to_owner(raft, self.watch.range())?.to_json();
                     let event = sse::Event::default().id(self.resume_id()).event("moved");
                     return Some((event.data(data), None));
                 }

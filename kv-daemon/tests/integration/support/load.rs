@@ -200,7 +200,11 @@ impl Client {
                     let if_match = self.revisions[key]
                         .map(|revision| RevisionMatch::Revisions(vec![revision]));
                     let if_none_match = if_match.is_none().then_some(RevisionMatch::Any);
-                    self.put(port, key, Condition { if_match, if_none_match, retry_key: None })
+                    self.put(
+                        port,
+                        key,
+                        Condition { if_match, if_none_match, idempotency_key: None },
+                    )
                 }
             };
             if !succeeded {

@@ -32,9 +32,9 @@ pub enum BitRot {
     /// A sector gets the bytes that were written to another sector.
     Misdirected,
     /// The file is truncated.
-    Cut,
+    Truncated,
     /// The file disappears.
-    Gone,
+    Deleted,
 }
 
 /// A kind of file in a data directory.
@@ -56,7 +56,8 @@ pub struct DamagedFile {
     pub rot: BitRot,
     /// The file.
     pub path: String,
-    /// The byte offset of the damage. For [`BitRot::Cut`] the new length, for [`BitRot::Gone`] 0.
+    /// The byte offset of the damage. For [`BitRot::Truncated`] the new length, for
+    /// [`BitRot::Deleted`] 0.
     pub offset: u64,
 }
 
@@ -93,8 +94,8 @@ impl Default for FileEncoding {
 pub(super) fn rot(state: &mut State, rot: BitRot, kind: FileKind) -> Option<DamagedFile> {
     let mut candidates = candidates(state, kind);
     candidates.retain(|candidate| match rot {
-        BitRot::Gone => true,
-        BitRot::Cut => candidate.cut_len_min < state.files[&candidate.inode].live.len,
+        BitRot::Deleted => true,
+        BitRot::Truncated => candidate.cut_len_min < state.files[&candidate.inode].live.len,
         BitRot::Flip | BitRot::Misdirected => !candidate.nonzero_sectors.is_empty(),
         BitRot::Zero | BitRot::Stale => candidate.proven_sectors().next().is_some(),
     });
@@ -105,13 +106,13 @@ pub(super) fn rot(state: &mut State, rot: BitRot, kind: FileKind) -> Option<Dama
     let chosen = rng.pick(&candidates);
     let file = state.file(chosen.inode);
     let offset = match rot {
-        BitRot::Gone => {
+        BitRot::Deleted => {
             state.live.inode_by_path.remove(&chosen.path);
             state.durable.inode_by_path.remove(&chosen.path);
             state.free_unreachable();
             0
         }
-        BitRot::Cut => {
+        BitRot::Truncated => {
             let len = rng.range(chosen.cut_len_min..file.live.len);
             file.truncate(len);
             len

@@ -77,7 +77,7 @@ const PPM_CERTAIN: u64 = 1_000_000;
 
 /// Ends all processes and carries out the crash.
 pub(super) fn crash(state: &mut State, crash: Crash) -> CrashEffects {
-    state.close_files_and_unlock();
+    state.kill_processes();
     match crash {
         Crash::Process => drop_sectors_of_failed_syncs(state),
         Crash::Power => power_failure(state, false),

@@ -101,7 +101,7 @@ impl SimulatedDisk {
     }
 
     /// Starts a simulated process and returns its handle to the disk. The handle works until the
-    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::close_files_and_unlock`] or
+    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::kill_processes`] or
     /// [`SimulatedDisk::wipe`]. From then on every call fails, also on open files, and the locks of
     /// the process are free. Several processes may run at once.
     pub fn start_process(&self) -> Arc<dyn Disk> {
@@ -120,8 +120,8 @@ impl SimulatedDisk {
 
     /// Ends the processes on this disk. The machine and its cache are not affected, so nothing is
     /// lost.
-    pub fn close_files_and_unlock(&self) {
-        self.state().close_files_and_unlock();
+    pub fn kill_processes(&self) {
+        self.state().kill_processes();
     }
 
     /// Removes everything, durably, and ends the processes on this disk. Faults that are planned
@@ -130,7 +130,7 @@ impl SimulatedDisk {
         let mut state = self.state();
         state.unsynced_changes.clear();
         (state.live, state.durable) = (Tree::default(), Tree::default());
-        state.close_files_and_unlock();
+        state.kill_processes();
     }
 
     /// Everything that a crash could lose now, in a fixed order.

@@ -115,7 +115,7 @@ impl State {
     }
 
     /// Ends every process: closes its files and releases its locks.
-    pub(super) fn close_files_and_unlock(&mut self) {
+    pub(super) fn kill_processes(&mut self) {
         self.last_ended_process = self.newest_process;
         self.newest_process += 1;
         self.locks.clear();

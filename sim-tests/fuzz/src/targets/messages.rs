@@ -100,8 +100,9 @@ pub fn commands(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(command) = LogCommand::decode(&bytes) else { return false };
     match &command {
-        LogCommand::WithRetryKey { command, .. } => {
-            let inner = try_encode(command).expect("a command with a retry key is encodable");
+        LogCommand::WithIdempotencyKey { command, .. } => {
+            let inner =
+                try_encode(command).expect("a command with an idempotency key is encodable");
             assert!(bytes.ends_with(&inner), "{command:?} has another encoding: {inner:?}");
         }
         LogCommand::Move(step) => {
@@ -130,9 +131,9 @@ fn try_encode(command: &LogCommand) -> Option<Bytes> {
         LogCommand::Move(command) => Some(command.encode()),
         LogCommand::Lease(command) => Some(command.encode()),
         LogCommand::Checkpoint => Some(LogCommand::encode_checkpoint()),
-        LogCommand::WithRetryKey { .. } | LogCommand::Compact(_) | LogCommand::ForgetAnswers(_) => {
-            None
-        }
+        LogCommand::WithIdempotencyKey { .. }
+        | LogCommand::Compact(_)
+        | LogCommand::ForgetAnswers(_) => None,
     }
 }
 

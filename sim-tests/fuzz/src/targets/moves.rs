@@ -121,7 +121,7 @@ fn sample_move() -> SampleMove {
     apply(&mut destination, MoveCommand::BeginImport(id.clone(), slots.clone()).encode());
     apply_export_step(&mut source, ExportStep::Begin { slots, epoch: map.epoch() });
     let keys_piece = copy_piece(&source, &mut destination);
-    // The first three bytes give the write the retry key (idempotency key) "r", which makes the
+    // The first three bytes give the write the idempotency key "r", which makes the
     // store keep the write's answer.
     apply(
         &mut source,

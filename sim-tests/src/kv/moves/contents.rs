@@ -67,7 +67,8 @@ pub(super) fn was_carried_out(reply: &Reply) -> bool {
 }
 
 fn show_lease(store: &SharedStore, id: u64) -> Option<LeaseInfo> {
-    let request = Request::Lease { action: LeaseAction::Show { id }, key: None, retry_key: None };
+    let request =
+        Request::Lease { action: LeaseAction::Show { id }, key: None, idempotency_key: None };
     match Call::new(request, Time::NEVER, 0, Limits::default()).read(Time(0), store)? {
         Ok(Answer::Lease(lease)) => Some(lease),
         _ => None,

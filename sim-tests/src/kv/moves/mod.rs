@@ -9,7 +9,7 @@
 //!   that these steps are allowed, and that the cluster serves exactly the slots that it owns.
 //! - When a destination activates (starts to serve) slots, `contents.rs` compares their keys and
 //!   leases with what the source had when it froze the slots (stopped writes to them). The checker
-//!   also repeats each write that has a retry key (an idempotency key) on the source and on the
+//!   also repeats each write that has an idempotency key on the source and on the
 //!   destination. Both must give the same answer.
 //! - `speed.rs` checks that the destination obeys the speed limit for copying.
 //! - A slot is *writable* in a cluster if the cluster serves the slot and has not frozen it. A
@@ -56,7 +56,7 @@ pub(super) struct MoveChecker {
     clusters: Vec<ClusterState>,
     /// The moves whose slots the source has frozen, and perhaps already released (given up).
     frozen_moves: BTreeMap<MoveId, FrozenSlots>,
-    /// The writes with a retry key that were carried out, by that key.
+    /// The writes with an idempotency key that were carried out, by that key.
     retryable_writes: BTreeMap<Bytes, RetryableWrite>,
     /// A store keeps the answers to `retryable_writes` for at least this long, even if its clock
     /// runs fast.
@@ -134,8 +134,8 @@ impl MoveChecker {
             if let (Reply::Granted { id, .. }, true) = (&reply, has_added_lease) {
                 self.clusters[usize::from(cluster.0)].lease_slots.insert(*id, slot);
             }
-            if let LogCommand::WithRetryKey { retry_key, .. } = &command {
-                if let Some(write) = self.retryable_writes.get(retry_key) {
+            if let LogCommand::WithIdempotencyKey { idempotency_key, .. } = &command {
+                if let Some(write) = self.retryable_writes.get(idempotency_key) {
                     if write.cluster != cluster && was_carried_out(&reply) {
                         self.marks.hit(CoverageMark::SavedAnswerFoundAfterMove);
                     }
@@ -145,8 +145,8 @@ impl MoveChecker {
                 if was_carried_out(&reply) {
                     let write =
                         RetryableWrite { command: entry.command, slot, cluster, applied_at: now };
-                    self.retryable_writes.insert(retry_key.clone(), write);
-                    history.record_carried_out(retry_key, cluster);
+                    self.retryable_writes.insert(idempotency_key.clone(), write);
+                    history.record_carried_out(idempotency_key, cluster);
                 }
             }
             return self.check_write(cluster, &command, &keys, &reply);
@@ -437,7 +437,7 @@ impl ClusterState {
 /// Whether a command changes a lease that it names by its id.
 fn uses_lease(command: &LogCommand) -> bool {
     match command {
-        LogCommand::WithRetryKey { command, .. } => uses_lease(command),
+        LogCommand::WithIdempotencyKey { command, .. } => uses_lease(command),
         LogCommand::Transaction(Command { then, .. }, _) => then
             .iter()
             .any(|it| matches!(it, Operation::Expire { expiry: Expiry::WithLease { .. }, .. })),

@@ -32,7 +32,7 @@ use crate::plan::Cluster;
 #[derive(Default)]
 pub(in crate::kv) struct ReferenceStores {
     clusters: BTreeMap<Cluster, ReferenceStore>,
-    /// The saved answers to writes, by retry key (idempotency key). All clusters share them,
+    /// The saved answers to writes, by idempotency key. All clusters share them,
     /// because a write must be carried out only once, even if its keys move.
     saved_answers: BTreeMap<Bytes, Answer>,
     moves: BTreeMap<MoveId, MovedData>,
@@ -92,13 +92,13 @@ impl ReferenceStores {
         entry: &LoggedCommand,
         command: &LogCommand,
     ) -> Result<Effect, Inconsistency> {
-        if let LogCommand::WithRetryKey { retry_key, command, .. } = command {
-            if let Some(answer) = self.saved_answers.get(retry_key) {
+        if let LogCommand::WithIdempotencyKey { idempotency_key, command, .. } = command {
+            if let Some(answer) = self.saved_answers.get(idempotency_key) {
                 return Ok(Effect::Duplicate(answer.clone()));
             }
             let effect = self.apply(entry, command)?;
             if let Effect::CarriedOut(answer) = &effect {
-                self.saved_answers.insert(retry_key.clone(), answer.clone());
+                self.saved_answers.insert(idempotency_key.clone(), answer.clone());
             }
             return Ok(effect);
         }

@@ -109,7 +109,7 @@ impl ReferenceStore {
                 self.last_lease_id = self.last_lease_id.max((digest >> 44) << 32);
                 None
             }
-            LogCommand::WithRetryKey { .. } => {
+            LogCommand::WithIdempotencyKey { .. } => {
                 unreachable!("`ReferenceStores` unwraps this command and applies the inner one")
             }
             LogCommand::Compact(_)

@@ -144,7 +144,7 @@ impl<A: App> World<A> {
         let running = self.hosts[machine].running();
         let downtime_after_stop = running.and_then(|running| running.downtime_after_stop);
         self.end_process(machine);
-        self.hosts[machine].disk.close_files_and_unlock();
+        self.hosts[machine].disk.kill_processes();
         if let Some(downtime) = downtime_after_stop {
             return self.schedule_start(machine, downtime);
         }

@@ -26,7 +26,7 @@ use crate::key_range::KeyRange;
 use crate::request::{
     Condition, Expiry, ListQuery, Reason, Request, RevisionMatch, TTL_MS_RANGE, TransactionResult,
 };
-use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::ownership::WrongCluster;
 use crate::store::query::Query;
 
@@ -179,12 +179,12 @@ pub enum Reply {
         /// The id of the lease.
         id: u64,
     },
-    /// Another command was carried out with the same retry key (idempotency key). Nothing was
+    /// Another command was carried out with the same idempotency key. Nothing was
     /// changed.
-    RetryKeyReused,
-    /// The command has a retry key, but there is no room to keep another answer for retries.
+    IdempotencyKeyReused,
+    /// The command has an idempotency key, but there is no room to keep another answer for retries.
     /// Nothing was changed.
-    TooManyRetryKeys,
+    TooManyIdempotencyKeys,
     /// The store has too many leases or too many keys that expire. Nothing was changed.
     NoRoomForLeases,
     /// Old answers that were kept for retries were discarded.
@@ -275,8 +275,8 @@ impl Command {
         })
     }
 
-    /// Encodes the transaction for a put or delete, with its retry key if it has one; `None` for
-    /// other requests. Needs fewer allocations than [`from_request`](Command::from_request) and
+    /// Encodes the transaction for a put or delete, with its idempotency key if it has one; `None`
+    /// for other requests. Needs fewer allocations than [`from_request`](Command::from_request) and
     /// [`encode`](Command::encode).
     pub fn encode_request(request: &Request) -> Option<Bytes> {
         let (compares, operation, read_on_failure) = transaction_parts(request)?;
@@ -287,8 +287,10 @@ impl Command {
         );
         // The store keeps the answer for retries, but can leave the key's value out of that answer:
         // if the condition fails, the client gets only the key's revision.
-        Some(match request.retry_key() {
-            Some(retry_key) => encode_with_retry_key(retry_key, &command, ValuesInAnswer::Omit),
+        Some(match request.idempotency_key() {
+            Some(idempotency_key) => {
+                encode_with_idempotency_key(idempotency_key, &command, ValuesInAnswer::Omit)
+            }
             None => command,
         })
     }
@@ -296,7 +298,7 @@ impl Command {
     /// The request that executes this transaction.
     pub fn into_request(self) -> Request {
         let (command, only_reads) = (self.encode(), self.only_reads());
-        Request::Transaction { command, only_reads, retry_key: None }
+        Request::Transaction { command, only_reads, idempotency_key: None }
     }
 
     /// Whether either branch of the transaction gives a key a time to live or a lease.

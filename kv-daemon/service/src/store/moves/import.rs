@@ -160,8 +160,8 @@ impl Store {
             }
             digest ^= record.map_or(0, |record| self.insert_hidden_key(key, record));
         }
-        for (retry_key, saved_answer) in answers {
-            self.saved_answers.save_imported(retry_key, saved_answer, log_index);
+        for (idempotency_key, saved_answer) in answers {
+            self.saved_answers.save_imported(idempotency_key, saved_answer, log_index);
         }
         let leases = trailer.map(|trailer| self.make_import_ready(trailer, digest)).transpose()?;
         let (progress, leases) =

@@ -17,7 +17,7 @@ use twox_hash::XxHash64;
 
 use crate::request::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use crate::store::Store;
-use crate::store::answers::{AnswerList, AnswerPosition, is_valid_retry_key};
+use crate::store::answers::{AnswerList, AnswerPosition, is_valid_idempotency_key};
 use crate::store::leases::Lease;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 
@@ -107,7 +107,10 @@ impl Piece {
             && self.records.iter().all(|(key, record)| {
                 is_valid_key(key) && is_moving(key) && record.as_ref().is_none_or(is_valid_record)
             })
-            && self.answers.iter().all(|(retry_key, _)| is_valid_retry_key(retry_key))
+            && self
+                .answers
+                .iter()
+                .all(|(idempotency_key, _)| is_valid_idempotency_key(idempotency_key))
             && leases.all(|lease| is_valid_lease(lease) && lease.1.iter().all(&is_moving))
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::*;
 use crate::request::Event;
-use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::KeyOrRange;
 use crate::store::moves::ImportError;
 
@@ -21,8 +21,8 @@ struct Model {
     /// The single store that the clusters are compared with. Each write that any cluster accepts is
     /// applied to this store exactly once.
     reference: Store,
-    /// The writes with a retry key (an id by which the store recognizes a repeated write). Each
-    /// entry has the index of the write's tag, its command and its first reply.
+    /// The writes with an idempotency key.
+    /// Each entry has the index of the write's tag, its command and its first reply.
     retryable_writes: Vec<(usize, Bytes, Reply)>,
     /// Every step that an importer (the part of a cluster that fetches slots) has decided on, with
     /// the index of its cluster. The test may repeat these steps at any time.
@@ -54,10 +54,11 @@ impl Model {
             10..=11 => encode_as_command(&delete(&key)),
             _ => encode_as_command(&put(&key, &value)),
         };
-        let (plain_command, retry_key) =
+        let (plain_command, idempotency_key) =
             (command.clone(), bytes(&self.retryable_writes.len().to_string()));
         if choice.is_multiple_of(5) {
-            command = encode_with_retry_key(&retry_key, &plain_command, ValuesInAnswer::Keep);
+            command =
+                encode_with_idempotency_key(&idempotency_key, &plain_command, ValuesInAnswer::Keep);
         }
         for who in 0..3 {
             let is_writable = matches!(
@@ -66,7 +67,8 @@ impl Model {
             );
             let reply = self.clusters.apply(who, &command);
             assert_eq!(matches!(reply, Reply::WrongCluster(_)), !is_writable, "{reply:?}");
-            let is_answer_saved = self.clusters.store_view(who).saved_answers.contains(&retry_key);
+            let is_answer_saved =
+                self.clusters.store_view(who).saved_answers.contains(&idempotency_key);
             self.retryable_writes
                 .extend(is_answer_saved.then(|| (tag_index, command.clone(), reply)));
             if is_writable {

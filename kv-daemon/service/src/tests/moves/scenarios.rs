@@ -11,7 +11,7 @@ use super::*;
 use crate::call::{self, LEADER_WAIT_MAX};
 use crate::request::{Outcome, Reason};
 use crate::store::Compacted;
-use crate::store::answers::{ValuesInAnswer, encode_with_retry_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::KeyOrRange;
 use crate::store::moves::ImportError;
 use crate::store::ownership::WrongCluster;
@@ -102,7 +102,7 @@ fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
     let (mut clusters, key) = start_move();
     let put_both_keys = encode_puts([key.clone(), tag_in_state(&clusters, SlotState::Elsewhere)]);
     let retryable_command =
-        encode_with_retry_key(&bytes("retry"), &put_both_keys, ValuesInAnswer::Keep);
+        encode_with_idempotency_key(&bytes("retry"), &put_both_keys, ValuesInAnswer::Keep);
     let reply = clusters.apply(A, &retryable_command);
     clusters.import_until(B, &key, SlotState::Serving);
     assert_eq!(clusters.apply(B, &retryable_command), reply);

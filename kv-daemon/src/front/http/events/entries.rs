@@ -47,7 +47,7 @@ fn visible_kind_and_key(
     let prefix_limited_access = access.filter(|access| access.has_prefixes());
     let decoded = (bytes.len() <= DECODED_BYTES_MAX).then(|| LogCommand::decode(bytes));
     let command = match decoded {
-        Some(Ok(LogCommand::WithRetryKey { command, .. })) => Some(Ok(*command)),
+        Some(Ok(LogCommand::WithIdempotencyKey { command, .. })) => Some(Ok(*command)),
         other => other,
     };
     let kind = match command {

@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use warp::http::{HeaderMap, Method};
 
 use crate::cluster::discovery;
-use crate::node::{KvNode, RaftParts};
+use crate::node::{KvNode, RunningRaft};
 
 /// How long an answer is cached. This limits the rate of requests to the leader.
 const CACHE_DURATION: Duration = Duration::from_millis(200);
@@ -24,8 +24,8 @@ pub struct LeaderStatusCache(Mutex<Option<(Instant, Value)>>);
 impl LeaderStatusCache {
     /// Overwrites the fields about members in this node's `status` with the leader's values.
     /// Changes nothing if this node leads, knows no leader, or gets no answer.
-    pub async fn merge_into(&self, status: &mut Value, node: &KvNode, raft_parts: &RaftParts) {
-        let own_status = raft_parts.handle.status();
+    pub async fn merge_into(&self, status: &mut Value, node: &KvNode, raft: &RunningRaft) {
+        let own_status = raft.handle.status();
         let leader = own_status.leader().filter(|_| !own_status.is_leader());
         let Some(leader) = leader.and_then(|id| own_status.core.membership.member(id)) else {
             return;

@@ -22,7 +22,7 @@ use self::leader_status::LeaderStatusCache;
 use super::reply::Response;
 use super::request::{HttpApi, HttpError, RequestContext};
 use crate::front::access::{Access, Role};
-use crate::node::{KvNode, RaftParts};
+use crate::node::{KvNode, RunningRaft};
 use crate::observe::status;
 use kv_service::request::{Failure, Reason};
 
@@ -106,12 +106,12 @@ impl Sampler {
         let api = Arc::clone(&self.api);
         let node = &*api.shared.node;
         api.shared.check_token_still_valid(self.access.as_deref()).ok()?;
-        let raft_parts = node.require_serving().ok().filter(|_| !node.is_stopping())?;
+        let raft = node.require_serving().ok().filter(|_| !node.is_stopping())?;
 
-        let core = &raft_parts.handle.status().core;
+        let core = &raft.handle.status().core;
         let mut events = self.new_role_events(node);
         if self.sent_positions.last() != Some(&core.last_entry) {
-            events.extend(self.new_entries_event(raft_parts).await);
+            events.extend(self.new_entries_event(raft).await);
         }
         let log_indexes = Some([core.last_entry.index, core.durable, core.committed, core.applied]);
         let has_changed = !events.is_empty() || self.log_indexes != log_indexes;
@@ -123,8 +123,8 @@ impl Sampler {
         if self.unchanged_sample_count == 1
             || self.unchanged_sample_count.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
         {
-            let mut status = json!(status::cluster_status(node, raft_parts));
-            api.event_streams.leader_status.merge_into(&mut status, node, raft_parts).await;
+            let mut status = json!(status::cluster_status(node, raft));
+            api.event_streams.leader_status.merge_into(&mut status, node, raft).await;
             events.push(sse_event("status", &status));
         }
         Some(events)
@@ -146,13 +146,13 @@ impl Sampler {
 
     /// An event with the newest log entries that were not sent yet. Compares positions (index and
     /// term) rather than indexes, because a new leader may have replaced entries.
-    async fn new_entries_event(&mut self, raft_parts: &RaftParts) -> Option<sse::Event> {
+    async fn new_entries_event(&mut self, raft: &RunningRaft) -> Option<sse::Event> {
         // If the client disconnects, our request for the entries still stays in the Raft node's
         // queue. A client that reconnects again and again could fill that queue. So a separate task
         // holds the stream's permit until the request is answered, and the stream keeps counting
         // against `STREAMS_MAX` until then.
         let (request, permit) =
-            (raft_parts.handle.newest_entries(ENTRIES_PER_SAMPLE_MAX), self.permit.clone());
+            (raft.handle.newest_entries(ENTRIES_PER_SAMPLE_MAX), self.permit.clone());
         let (newest, _) = tokio::spawn(async move { (request.await, permit) }).await.ok()?;
         let newest = newest?;
         // An event with an empty list tells the client that a snapshot has replaced the entries

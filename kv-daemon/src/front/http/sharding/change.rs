@@ -36,16 +36,16 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_unknown_params_and_conditions()?;
     let text = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
-    let raft_parts = context.require_serving_for_change()?;
+    let raft = context.require_serving_for_change()?;
     if is_dry_run {
         // The dry run counts the keys in slots that this cluster would lose. For an exact count,
         // wait until this node has applied every committed write.
-        let barrier = raft_parts.handle.read_barrier(Some(context.deadline)).await;
+        let barrier = raft.handle.read_barrier(Some(context.deadline)).await;
         let no_leader_failure =
             |_| Failure { reason: Reason::NoLeader, outcome: Some(Outcome::NotApplied) };
         barrier.map_err(no_leader_failure)?;
     }
-    let current_ownership = raft_parts.store.ownership();
+    let current_ownership = raft.store.ownership();
     let cluster = context.node.cluster_name().ok_or_else(|| {
         refusal_error(
             "This cluster has no name yet: start its nodes with --cluster-name.".to_owned(),
@@ -63,7 +63,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         return Err(refusal_error(why));
     }
     if is_dry_run {
-        return dry_run(raft_parts.store.view(), cluster, map, context.pretty).await;
+        return dry_run(raft.store.view(), cluster, map, context.pretty).await;
     }
     if current_ownership.is_some() {
         return change_map_and_respond(context, MapChange::Replace(text)).await;

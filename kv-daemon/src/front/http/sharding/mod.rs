@@ -21,8 +21,8 @@ use crate::front::http::request::{HttpError, RequestContext};
 
 /// The shard map and the slots of this cluster; refuses the request if there is no map.
 fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
-    let raft_parts = context.require_serving()?;
-    raft_parts.store.ownership().ok_or_else(|| {
+    let raft = context.require_serving()?;
+    raft.store.ownership().ok_or_else(|| {
         Problem::new(
             StatusCode::NOT_FOUND,
             "no-map",
