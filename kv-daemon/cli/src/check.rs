@@ -43,7 +43,8 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
     for cluster in discover_clusters(session).await {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
         let status = leader_status(session, &cluster.servers).await.map_err(CliError::no_server)?;
-        let members = names_and_urls(&status).map_err(|why| CliError::new(UNHEALTHY, why))?;
+        let (members, url_errors) = names_and_urls(&status);
+        problems.extend(url_errors);
         let index = request_digests(session, &members).await.map_err(CliError::no_server)?;
         let digest_path = format!("/cluster/digest?index={index}");
         let fetch_digest =
@@ -86,10 +87,17 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
     }
 }
 
-/// The names and URLs of all members in a cluster's status. Fails if a URL is invalid.
-fn names_and_urls(status: &Value) -> Result<Vec<(String, ServerUrl)>, String> {
-    let members = status["members"].as_array().into_iter().flatten();
-    members.map(|member| Ok((field_text(&member["id"]), member_url(member)?))).collect()
+/// The names and URLs of the members in a cluster's status, and an error message for each member
+/// that is left out because its URL is invalid.
+fn names_and_urls(status: &Value) -> (Vec<(String, ServerUrl)>, Vec<String>) {
+    let (mut members, mut errors) = (Vec::new(), Vec::new());
+    for member in status["members"].as_array().into_iter().flatten() {
+        match member_url(member) {
+            Ok(url) => members.push((field_text(&member["id"]), url)),
+            Err(why) => errors.push(why),
+        }
+    }
+    (members, errors)
 }
 
 /// Appends a log entry that makes every member compute its digest. Returns the entry's index.
@@ -167,13 +175,8 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
             }
         };
         findings.extend(find_cluster_problems(&name, &status));
-        let members = match names_and_urls(&status) {
-            Ok(members) => members,
-            Err(why) => {
-                findings.push(format!("{name}: {why}"));
-                continue;
-            }
-        };
+        let (members, url_errors) = names_and_urls(&status);
+        findings.extend(url_errors.iter().map(|why| format!("{name}: {why}")));
         let fetch_config =
             async |server: &ServerUrl| get_json(&session.client, server, "/config").await;
         let configs = join_all(members.iter().map(|(_, server)| fetch_config(server))).await;

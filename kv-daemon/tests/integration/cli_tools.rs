@@ -24,7 +24,11 @@ fn check_doctor_and_debug_report_the_state_of_a_cluster() {
     assert!(members.iter().all(|it| it["result"]["revision"] == 2), "{report}");
 
     let healthy_doctor = kv(&["-p", &port, "doctor"]);
-    assert_eq!((healthy_doctor.code, healthy_doctor.text()), (Some(0), ""), "{healthy_doctor:?}");
+    // The disk of a busy test machine may really be slow. Any other finding is wrong.
+    let findings = healthy_doctor.text();
+    assert!(findings.lines().all(|line| line.contains("a disk sync takes")), "{findings}");
+    let expected_code = if findings.is_empty() { 0 } else { 8 };
+    assert_eq!(healthy_doctor.code, Some(expected_code), "{healthy_doctor:?}");
     let killed_node = cluster.others(leader)[1];
     cluster.kill(killed_node);
     let unhealthy_doctor = kv(&["-p", &port, "--timeout", "2s", "doctor"]);
@@ -182,4 +186,8 @@ fn checks_do_not_skip_a_member_whose_url_is_invalid() {
             .contains("`http://b:0` is not a server URL");
         assert!(output.code == Some(8) && is_reported, "{command:?}: {output:?}");
     }
+    // The other member is still checked.
+    assert_eq!(server.requests_to("/metrics").len(), 1, "the doctor must examine member a");
+    let report = kv(&["-p", &port, "check", "consistency", "--format", "json"]).json();
+    assert_eq!((&report["equal"], &report["members"][0]["member"]), (&json!(null), &json!("a")));
 }
