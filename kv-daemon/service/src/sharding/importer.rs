@@ -1,5 +1,5 @@
 //! Drives the moves of slots (groups of keys) from other clusters to this one, one move at a time,
-//! without IO. The data is copied from the source cluster in chunks called pieces. The leader calls
+//! without IO. The data is copied from the source cluster in pieces. The leader calls
 //! [`Importer::step`], carries out the [`Step`], and passes the result to the next call.
 //!
 //! The progress of a move is kept in the replicated store, and the next step depends on that

@@ -27,7 +27,7 @@ use crate::store::moves::{Cursor, ExportStep, ImportTotals};
 /// wants the report then asks another node, which may have newer information.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The size limit for a piece (one chunk of a move's data) that a destination asks for. A piece
+/// The size limit for a piece (one part of a move's data) that a destination asks for. A piece
 /// exceeds it only if a single value is larger.
 const PIECE_BYTES_MAX: u32 = 4 << 20;
 

@@ -218,7 +218,7 @@ fn a_snapshot_contains_the_ownership() {
     assert_eq!((ownership.slots_serving(), restored.map_epoch()), (16, Some(2)));
 }
 
-/// This test's shard map is too large for one piece (chunk) of a snapshot.
+/// This test's shard map is too large for one piece of a snapshot.
 #[test]
 fn a_large_map_is_restored_from_several_pieces() {
     let member = |n: usize| {

@@ -1,4 +1,4 @@
-//! Snapshots of the store: writing them as pieces (chunks of bytes), and restoring them. The module
+//! Snapshots of the store: writing them as pieces, and restoring them. The module
 //! `store::snapshot` describes the format. The byte offsets in these tests follow from that format.
 
 use proptest::prelude::*;
@@ -81,7 +81,7 @@ fn an_empty_store_can_be_restored() {
     assert_eq!((store.view().key_count(), store.revision(), store.view().bytes()), (0, 1, 0));
 }
 
-/// A value that does not fit into the current piece (a chunk of the snapshot) is split, so that no
+/// A value that does not fit into the current piece of the snapshot is split, so that no
 /// piece is too large.
 #[test]
 fn large_values_are_split_into_pieces_and_joined_again() {

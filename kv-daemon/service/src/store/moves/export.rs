@@ -1,6 +1,6 @@
 //! The source cluster's side of a move, called an export. A move transfers slots (groups of keys)
 //! to another cluster. The source notes which keys of those slots change, and reads their data in
-//! chunks called pieces. For the last piece, it freezes the slots (stops writes to them). At the
+//! pieces. For the last piece, it freezes the slots (stops writes to them). At the
 //! end the source either releases the slots (gives up their ownership), or cancels the move and
 //! keeps the slots.
 

@@ -1,5 +1,5 @@
 //! The destination cluster's side of a move, called an import. A move transfers slots (groups of
-//! keys) between clusters. The destination adds the pieces (chunks of data) that the source cluster
+//! keys) between clusters. The destination adds the pieces that the source cluster
 //! sends. After the last piece, the import is "ready". At the end the destination either starts to
 //! serve the slots, or discards their keys.
 

@@ -3,7 +3,7 @@
 //! [`carp::moves`] has the rules for the steps, and [`crate::sharding`] decides when to take each
 //! step. This module applies the steps to the store:
 //!
-//! - `export`: the source tracks which keys change, and reads the data in chunks called pieces
+//! - `export`: the source tracks which keys change, and reads the data in pieces
 //!   (see the module `piece`).
 //! - `import`: the destination adds the pieces to its store, where the keys stay hidden until the
 //!   destination serves their slots.

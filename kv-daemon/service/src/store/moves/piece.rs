@@ -1,4 +1,4 @@
-//! When slots (groups of keys) move to another cluster, their data is sent in chunks called pieces.
+//! When slots (groups of keys) move to another cluster, their data is sent in pieces.
 //! Pieces are encoded by `store::codec`.
 //!
 //! 1. The first pieces contain all keys of the slots, in order. The source cluster keeps accepting
@@ -48,7 +48,7 @@ pub(super) enum Position {
     },
 }
 
-/// One chunk of the data that a move transfers.
+/// One part of the data that a move transfers.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Piece {
     pub start: Cursor,
