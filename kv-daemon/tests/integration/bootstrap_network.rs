@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::peers::{self, bind_listeners};
+use crate::support::wait_until;
 use kv_daemon::cluster::discovery::{self, fetch_hello};
 use kv_daemon::cluster::transport::PeerServer;
 use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Formation, Identity, PeerSpec};
@@ -88,6 +89,9 @@ fn an_invalid_hello_and_a_refused_connection_are_different_errors() {
         runtime.block_on(fetch_hello(&address, None)).expect_err("`hi` is not a valid hello");
     assert!(error.contains("not a hello"), "{error}");
     server.join().expect("no panic");
-    let error = runtime.block_on(fetch_hello(&address, None)).expect_err("the port is closed");
-    assert!(error.contains("connection refused"), "{error}");
+    // A process that another test is just starting may hold a copy of the listener for a moment.
+    wait_until("the error says that the connection was refused", || {
+        let error = runtime.block_on(fetch_hello(&address, None)).expect_err("nobody answers");
+        error.contains("connection refused")
+    });
 }

@@ -9,6 +9,7 @@ use crate::support::fake_server::{
     FakeServer, Reaction, answer, closed_address, error_answer, get_succeeded, put_succeeded,
 };
 use crate::support::http::Connection;
+use crate::support::wait_until;
 use carp::{Change, ClusterName, Epoch, Member, Moved, ShardMap, Slot, SlotBits};
 use kv_client::pool::HttpRequest;
 use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
@@ -174,8 +175,9 @@ async fn a_closed_idle_connection_is_replaced() {
     let server =
         FakeServer::start(|_, _| Reaction::AnswerAndClose(201, Vec::new(), body.to_owned()));
     let client = client_without_map(&[server.url()]);
-    for _ in 0..3 {
+    for count in 1..=3 {
         client.put(b"k", "v", Precondition::Always).await.unwrap();
+        wait_until("the server has closed the connection", || server.closed_count() == count);
         // Give the client time to notice that the connection was closed.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -205,8 +205,9 @@ fn stopped_cluster() -> Cluster {
     let mut cluster = Cluster::start(3, &[]);
     for seed in 1..=3 {
         cluster.put(0, &format!("/kv/{seed}"), &value(seed));
+        // This gives each write its own batch in every log.
+        (0..3).for_each(|i| cluster.wait_synced(i));
     }
-    (0..3).for_each(|i| cluster.wait_caught_up(i));
     cluster.kill_all();
     cluster
 }

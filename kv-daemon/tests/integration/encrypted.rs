@@ -105,8 +105,8 @@ fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     let value = PLAINTEXT.repeat(1000);
     for key in 0..10 {
         cluster.put(0, &format!("/kv/{key}"), value.as_bytes());
+        (0..3).for_each(|i| cluster.wait_synced(i));
     }
-    (0..3).for_each(|i| cluster.wait_caught_up(i));
     cluster.kill_all();
 
     let data_dir = cluster.node_setup_mut(2).data_dir.clone();

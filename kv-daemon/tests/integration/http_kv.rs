@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::http::{Request, Response};
 use crate::support::one_node::OneNode;
 
@@ -444,7 +444,7 @@ fn a_stale_read_of_a_missing_key_says_that_the_node_may_be_behind() {
 
 #[test]
 fn a_follower_redirects_a_write_only_on_request() {
-    let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
+    let mut cluster = Cluster::start(3, LONG_ELECTION_TIMEOUT);
     let leader = cluster.wait_leader();
     let (follower, port) = (cluster.others(leader)[0], cluster.ports()[leader]);
     assert_eq!(cluster.call(follower, &Request::put("/kv/a%20b", b"1")).status, 201);

@@ -203,5 +203,6 @@ fn a_full_store_refuses_writes_that_need_more_memory_until_it_has_room_again() {
     assert_eq!(node.get("/kv/k1").body, value);
     assert_eq!(node.request("DELETE", "/kv?prefix=k", &[], b"").status, 200);
     wait_until("the store has room again", || node.put("/kv/new", &value).status < 300);
-    assert_eq!(node.get("/health").json().get("warning"), None);
+    // The warning is based on an estimate that is only updated periodically.
+    wait_until("the warning ends", || node.get("/health").json().get("warning").is_none());
 }

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Instant;
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request, Response};
 use crate::support::number_from_env;
 use crate::support::one_node::OneNode;
@@ -119,7 +119,7 @@ fn a_write_can_return_the_previous_record() {
 /// `BATCHES=500 cargo test --release -p kv-daemon --test integration batches_of -- --nocapture`
 #[test]
 fn batches_of_many_clients_are_all_written() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, LONG_ELECTION_TIMEOUT);
     let leader = cluster.wait_leader();
     let (port, batch_count) = (cluster.ports()[leader], number_from_env("BATCHES", 5));
     // Build the request bodies before the clock starts, so that the time for encoding JSON is not

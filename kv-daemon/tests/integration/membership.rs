@@ -160,7 +160,10 @@ fn a_removed_member_does_not_disturb_the_cluster() {
     let (name, others) = (cluster.name(leader).to_owned(), cluster.others(leader));
     // Any node accepts a request to remove a member, even if that member is the leader.
     let path = format!("/cluster/nodes/{name}");
-    let reply = cluster.call(others[0], &Request::new("DELETE", &path));
+    let reply = wait_for("the leader has recently heard from a majority", || {
+        let reply = cluster.call(others[0], &Request::new("DELETE", &path));
+        (reply.status != 409).then_some(reply)
+    });
     assert_eq!(reply.status, 204, "{reply:?}");
     cluster.wait_voters(&others);
     cluster.wait_health(leader, "knows that it was removed", |health| {
@@ -207,7 +210,7 @@ fn a_removed_node_is_added_again_with_its_data() {
     let port = cluster.ports()[other].to_string();
     let kv_at_other = |args: &[&str]| kv(&[&["-p", &port], args].concat());
     for is_restarted in [false, true] {
-        assert_eq!(kv_at_other(&["member", "remove", &name]).code, Some(0));
+        cluster.retry_kv_member(other, &["remove", &name]);
         put_numbered_keys(&cluster, other, 20);
         if is_restarted {
             cluster.kill(removed);
@@ -257,10 +260,12 @@ fn the_command_line_changes_the_members() {
         "{promote_output:?}"
     );
     cluster.wait_voters(&[0, 1, 2, 3]);
-    assert_eq!(run_kv(&["leader", "transfer", "node4"]).code, Some(0));
-    let list = run_kv(&["member", "list"]);
-    assert!(list.text().contains("node4\tleader"), "{list:?}");
-    assert_eq!(run_kv(&["member", "remove", "node4"]).code, Some(0));
+    // A transfer can time out, and node1 may learn about the new leader later than the others.
+    wait_until("node4 leads", || {
+        run_kv(&["leader", "transfer", "node4"]).code == Some(0)
+            && run_kv(&["member", "list"]).text().contains("node4\tleader")
+    });
+    cluster.retry_kv_member(0, &["remove", "node4"]);
     cluster.wait_voters(&[0, 1, 2]);
 }
 

@@ -27,14 +27,14 @@ fn revision_of(result: ForwardResult) -> u64 {
 #[test]
 fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
     let (one, two) = start_pair();
-    let release_answers = two.service.hold_answers();
+    let answer_permits = two.service.hold_answers();
     // Some values are larger than 64 KiB and are sent on another connection.
     let sizes: Vec<usize> = (0..300).map(|n| if n % 50 == 7 { 70_000 + n } else { n }).collect();
     let calls: Vec<_> =
         sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG_TIMEOUT)).collect();
     wait_until("all requests have arrived", || two.service.calls().len() == 300);
     assert!(calls.iter().all(|call| !call.is_finished()));
-    release_answers.notify_waiters();
+    answer_permits.add_permits(300);
     for (size, call) in sizes.into_iter().zip(calls) {
         assert_eq!(revision_of(one.block_on(call).expect("no panic")), size as u64);
     }

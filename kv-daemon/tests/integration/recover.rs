@@ -205,7 +205,7 @@ fn a_running_removed_node_does_not_block_recovery() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
     let removed_name = cluster.name(2).to_owned();
-    assert_eq!(cluster.kv_member(0, &["remove", &removed_name]).code, Some(0));
+    cluster.retry_kv_member(0, &["remove", &removed_name]);
     let commit_index_of_node2 =
         |cluster: &Cluster| cluster.health(1).map_or(0, |health| health.commit_index);
     let commit_index = commit_index_of_node2(&cluster);

@@ -8,8 +8,12 @@ use serde_json::Value;
 
 use super::daemon::{Daemon, Exit, Setup};
 use super::http::{Request, Response};
-use super::poll;
 use super::sandbox::Sandbox;
+use super::{poll, wait_until};
+
+/// Flags for a test that expects no election. With the default timeout, a busy test machine can
+/// cause one.
+pub const LONG_ELECTION_TIMEOUT: &[&str] = &["--election-timeout", "2s"];
 
 /// A cluster with its directory and ports.
 pub struct Cluster {
@@ -230,6 +234,17 @@ impl Cluster {
         let description = format!("has applied {target_index}");
         self.wait_health(i, &description, |health| {
             health.http_status == 200 && target_index <= health.applied_index
+        });
+    }
+
+    /// Like [`Cluster::wait_caught_up`], but also waits until node `i` has synced those entries to
+    /// its disk. A node can apply an entry before its own sync is done.
+    pub fn wait_synced(&self, i: usize) {
+        self.wait_caught_up(i);
+        let applied_index = self.health(i).expect("the node runs").applied_index;
+        wait_until(&format!("{} has synced {applied_index}", self.name(i)), || {
+            let own_status = self.members(i).into_iter().find(|it| it["id"] == self.name(i));
+            own_status.is_some_and(|it| Some(applied_index) <= it["match_index"].as_u64())
         });
     }
 

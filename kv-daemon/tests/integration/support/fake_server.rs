@@ -1,6 +1,7 @@
 //! A fake server with scripted answers, for tests of clients.
 
 use std::net::{SocketAddr, TcpListener};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::http::{Connection, Headers};
@@ -65,6 +66,7 @@ pub fn error_answer(status: u16, kind: &str, outcome: Option<&str>) -> Reaction 
 pub struct FakeServer {
     pub address: SocketAddr,
     requests: Arc<Mutex<Vec<ReceivedRequest>>>,
+    closed_count: Arc<AtomicUsize>,
 }
 
 impl FakeServer {
@@ -77,16 +79,24 @@ impl FakeServer {
         let address = listener.local_addr().expect("an address");
         let requests = Arc::new(Mutex::new(Vec::new()));
         let (request_log, react) = (Arc::clone(&requests), Arc::new(react));
+        let closed_count = Arc::new(AtomicUsize::new(0));
+        let server = FakeServer { address, requests, closed_count: Arc::clone(&closed_count) };
         std::thread::spawn(move || {
             for (connection_number, stream) in listener.incoming().enumerate() {
                 let (request_log, react) = (Arc::clone(&request_log), Arc::clone(&react));
-                let stream = stream.expect("a connection");
+                let (stream, closed_count) = (stream.expect("a connection"), closed_count.clone());
                 std::thread::spawn(move || {
-                    serve(stream.into(), connection_number, &request_log, &*react)
+                    serve(stream.into(), connection_number, &request_log, &*react);
+                    closed_count.fetch_add(1, Ordering::SeqCst);
                 });
             }
         });
-        FakeServer { address, requests }
+        server
+    }
+
+    /// How many connections the server has closed.
+    pub fn closed_count(&self) -> usize {
+        self.closed_count.load(Ordering::SeqCst)
     }
 
     /// `http://127.0.0.1:PORT`

@@ -23,7 +23,7 @@ use raft_core::message::{AppendResult, Body, Message};
 use raft_core::transport::Transport;
 use raft_core::types::{ClusterId, Entry, Index, LogPosition, NodeId, Payload, Term};
 use tokio::runtime::Runtime;
-use tokio::sync::Notify;
+use tokio::sync::Semaphore;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -57,7 +57,8 @@ pub struct FakeCore {
 #[derive(Default)]
 pub struct FakeService {
     calls: Mutex<Vec<(Request, u8)>>,
-    answer_gate: Mutex<Option<Arc<Notify>>>,
+    /// Each answer needs a permit of this semaphore, if there is one.
+    answer_permits: Mutex<Option<Arc<Semaphore>>>,
 }
 
 /// A listener for each node. The listeners are opened before any node starts, because every node
@@ -313,11 +314,11 @@ impl FakeService {
         self.calls.lock().expect("not poisoned")
     }
 
-    /// From now on, answers wait until the returned `Notify` is notified.
-    pub fn hold_answers(&self) -> Arc<Notify> {
-        let answer_gate = Arc::new(Notify::new());
-        *self.answer_gate.lock().expect("not poisoned") = Some(answer_gate.clone());
-        answer_gate
+    /// From now on, each answer waits until a permit is added to the returned semaphore.
+    pub fn hold_answers(&self) -> Arc<Semaphore> {
+        let permits = Arc::new(Semaphore::new(0));
+        *self.answer_permits.lock().expect("not poisoned") = Some(permits.clone());
+        permits
     }
 }
 
@@ -332,11 +333,11 @@ impl Service for FakeService {
             Request::Put { value, .. } => value.len() as u64,
             _ => 0,
         };
-        let answer_gate = self.answer_gate.lock().expect("not poisoned").clone();
+        let permits = self.answer_permits.lock().expect("not poisoned").clone();
         self.calls().push((request, hops));
         Box::pin(async move {
-            if let Some(answer_gate) = answer_gate {
-                answer_gate.notified().await;
+            if let Some(permits) = permits {
+                permits.acquire().await.expect("the semaphore is never closed").forget();
             }
             Ok(Answer::Put { revision, created: true, version: 1 })
         })
