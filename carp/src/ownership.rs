@@ -164,7 +164,7 @@ impl Ownership {
     ///
     /// # Errors
     /// Returns the reason if the map is refused.
-    pub fn install(
+    pub fn after_installing(
         current: Option<&Ownership>,
         cluster: &ClusterName,
         map: ShardMap,

@@ -30,15 +30,16 @@ fn initial_map() -> ShardMap {
 }
 
 fn initial_ownership(name: &str, map: &ShardMap) -> Ownership {
-    Ownership::install(None, &to_cluster_name(name), map.clone(), |_| 0).unwrap().unwrap()
+    Ownership::after_installing(None, &to_cluster_name(name), map.clone(), |_| 0).unwrap().unwrap()
 }
 
 /// Installs a map, unless it is outdated.
 fn install_if_newer(ownership: &mut Ownership, map: &ShardMap) {
     if ownership.shard_map().epoch() < map.epoch() {
-        *ownership = Ownership::install(Some(ownership), ownership.cluster(), map.clone(), |_| 0)
-            .unwrap()
-            .unwrap();
+        *ownership =
+            Ownership::after_installing(Some(ownership), ownership.cluster(), map.clone(), |_| 0)
+                .unwrap()
+                .unwrap();
     }
 }
 

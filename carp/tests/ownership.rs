@@ -29,7 +29,7 @@ fn install(
     own_name: &str,
     map: &ShardMap,
 ) -> Result<Option<Ownership>, MapRefused> {
-    Ownership::install(current_ownership, &cluster_name(own_name), map.clone(), |_| 0)
+    Ownership::after_installing(current_ownership, &cluster_name(own_name), map.clone(), |_| 0)
 }
 
 fn must_install(
@@ -58,14 +58,15 @@ fn the_first_owners_of_a_map_serve_at_once() {
 fn a_map_that_would_lose_keys_is_refused_with_the_key_count() {
     let first = new_map(&["a", "b"]);
     let seven_keys = |_: &[bool]| 7;
-    let refusal =
-        Ownership::install(None, &cluster_name("a"), first.clone(), seven_keys).unwrap_err();
+    let refusal = Ownership::after_installing(None, &cluster_name("a"), first.clone(), seven_keys)
+        .unwrap_err();
     assert_eq!(refusal, MapRefused::HoldsForeignKeys { key_count: 7 });
     assert!(refusal.to_string().contains("7 keys"));
     let one_key_per_slot =
         |is_slot_lost: &[bool]| is_slot_lost.iter().filter(|is_lost| **is_lost).count() as u64;
     let refusal =
-        Ownership::install(None, &cluster_name("a"), first.clone(), one_key_per_slot).unwrap_err();
+        Ownership::after_installing(None, &cluster_name("a"), first.clone(), one_key_per_slot)
+            .unwrap_err();
     assert_eq!(
         refusal,
         MapRefused::HoldsForeignKeys { key_count: 8 },
@@ -79,7 +80,7 @@ fn a_map_that_would_lose_keys_is_refused_with_the_key_count() {
     );
     let must_not_count_keys =
         |_: &[bool]| unreachable!("keys were counted although no slot is lost");
-    let a = Ownership::install(
+    let a = Ownership::after_installing(
         Some(&a),
         &cluster_name("a"),
         map_with_new_urls.unwrap(),

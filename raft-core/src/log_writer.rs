@@ -222,7 +222,7 @@ impl SnapshotFileReader {
     pub fn read_chunk(&self, request: ChunkRequest) -> Input {
         let ChunkRequest { meta, offset, length, .. } = &request;
         let data = self.snapshots.read_chunk(meta, *offset, *length);
-        Input::FollowerChunk { request, data }
+        Input::ChunkToSend { request, data }
     }
 
     /// Reads a piece for this node's state machine.

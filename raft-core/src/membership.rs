@@ -240,9 +240,9 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// Prints, for example, `voters n1 n2 n3 outgoing n1 n2 n4 learners n5 n6 -> voter n7 -> n2`. Here
-/// n5 stays a learner, n6 will become a voter, and n7 will replace n2. Empty lists of outgoing
-/// voters and learners are omitted.
+/// Prints, for example, `voters n1 n2 n3 outgoing n1 n2 n4 learners n5`. Empty lists of outgoing
+/// voters and learners are omitted. A learner is printed as `n5 -> voter` if it will become a
+/// voter, and as `n5 -> n2` if it will replace n2.
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut write_list = |name: &str, ids: &BTreeSet<NodeId>| -> fmt::Result {

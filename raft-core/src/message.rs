@@ -82,7 +82,7 @@ pub enum Body {
         round: u64,
         /// The leader's commit index, capped at the last index that the receiver has acknowledged.
         /// Without the cap, the receiver could commit an entry that differs from the leader's.
-        capped_commit: Index,
+        commit_up_to: Index,
         /// The leader's actual commit index. Used only to show how far the receiver is behind.
         leader_commit: Index,
     },

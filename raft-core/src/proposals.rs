@@ -32,12 +32,12 @@ pub enum Outcome<R> {
     /// lower index. The command was not applied, and never will be.
     NotApplied,
     /// The command may or may not be applied, now or later; this node cannot know.
-    Unknown(UnknownCause),
+    Unknown(UnknownOutcomeCause),
 }
 
 /// Why the outcome of a proposal is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnknownCause {
+pub enum UnknownOutcomeCause {
     /// The deadline passed while the proposal was in the log but not yet committed.
     Deadline,
     /// A snapshot from the leader covers the proposal's index, so this node never saw which entry

@@ -112,7 +112,7 @@ fn message_seeds() -> Vec<Seed> {
     let data = Bytes::from_static(b"data");
     let append = frame(Body::Append { prev: at(0, 0), entries: entries(), commit: Index(1) });
     let heartbeat =
-        frame(Body::Heartbeat { round: 7, capped_commit: Index(5), leader_commit: Index(5) });
+        frame(Body::Heartbeat { round: 7, commit_up_to: Index(5), leader_commit: Index(5) });
     let chunk = frame(Body::InstallSnapshot { meta: snapshot, offset: 5, data });
     let reply = frame(Body::PreVoteReply {
         granted: true,
@@ -345,7 +345,7 @@ fn shard_map() -> ShardMap {
 }
 
 fn ownership() -> Ownership {
-    Ownership::install(None, &cluster_name("one"), shard_map(), |_| 0).unwrap().unwrap()
+    Ownership::after_installing(None, &cluster_name("one"), shard_map(), |_| 0).unwrap().unwrap()
 }
 
 fn text_seeds() -> Vec<Seed> {

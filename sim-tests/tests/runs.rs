@@ -1,5 +1,5 @@
-//! Whole runs of the simulator: some fixed seeds pass, plans that failed in the past pass, and the
-//! same plan always gives the same run.
+//! Whole runs of the simulator, with some fixed seeds and with the plans of earlier bugs. Also
+//! tests that the same plan always gives the same run.
 
 #![cfg(feature = "kv")]
 

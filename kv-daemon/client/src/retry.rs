@@ -193,7 +193,7 @@ impl Client {
         if !self.settings().use_shard_map {
             return;
         }
-        match self.inner.routes.map_fetch() {
+        match self.inner.routes.when_to_fetch_map() {
             MapFetch::NotNow => {}
             // If no server answers, the request itself will report why.
             MapFetch::BeforeRequest => drop(self.fetch_map(deadline).await),

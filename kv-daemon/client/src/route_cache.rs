@@ -119,7 +119,7 @@ impl RouteCache {
         Arc::clone(cached.all_servers.as_ref().unwrap_or(&self.given_servers))
     }
 
-    pub(super) fn map_fetch(&self) -> MapFetch {
+    pub(super) fn when_to_fetch_map(&self) -> MapFetch {
         let cached = self.read();
         let has_failed_recently =
             cached.failed_at.is_some_and(|failed_at| failed_at.elapsed() < FETCH_RETRY_DELAY);
@@ -313,9 +313,9 @@ mod tests {
         route.servers.list()[route.servers.index_for_attempt(0)].authority()
     }
 
-    fn map_fetch_after_refresh_interval(routes: &RouteCache) -> MapFetch {
+    fn when_to_fetch_after_refresh_interval(routes: &RouteCache) -> MapFetch {
         routes.write().fetched_at = Some(Instant::now() - REFRESH_INTERVAL_MIN);
-        routes.map_fetch()
+        routes.when_to_fetch_map()
     }
 
     #[test]
@@ -333,15 +333,15 @@ mod tests {
     #[test]
     fn without_a_map_the_given_servers_are_asked_and_no_epoch_is_sent() {
         let routes = new_cache();
-        assert_eq!(routes.map_fetch(), MapFetch::BeforeRequest);
+        assert_eq!(routes.when_to_fetch_map(), MapFetch::BeforeRequest);
         assert_eq!(
             (preferred_address(&routes.route(b"k")), routes.route(b"k").epoch),
             ("127.0.0.1:9", None)
         );
         routes.on_no_map();
-        assert_eq!(routes.map_fetch(), MapFetch::NotNow);
+        assert_eq!(routes.when_to_fetch_map(), MapFetch::NotNow);
         routes.note_server_epoch(Epoch(1));
-        assert_eq!(routes.map_fetch(), MapFetch::InBackground);
+        assert_eq!(routes.when_to_fetch_map(), MapFetch::InBackground);
     }
 
     #[test]
@@ -375,7 +375,7 @@ mod tests {
         assert!(routes.on_redirect(&moved));
         assert!(!routes.on_redirect(&moved), "a repeated redirect is not new");
         assert_eq!(preferred_address(&routes.route(key.as_bytes())), "127.0.0.1:3");
-        assert_eq!(map_fetch_after_refresh_interval(&routes), MapFetch::InBackground);
+        assert_eq!(when_to_fetch_after_refresh_interval(&routes), MapFetch::InBackground);
     }
 
     #[test]
@@ -388,7 +388,7 @@ mod tests {
         routes.note_server_epoch(Epoch(2));
         routes.on_fetch_failed();
         assert_eq!(
-            map_fetch_after_refresh_interval(&routes),
+            when_to_fetch_after_refresh_interval(&routes),
             MapFetch::NotNow,
             "the next fetch must wait"
         );
@@ -401,9 +401,9 @@ mod tests {
         let mut newer = map();
         newer.apply_plan_at_once(&newer.plan(Change::Add(member("c", 3))).unwrap()).unwrap();
         routes.note_server_epoch(Epoch(2));
-        assert_eq!(map_fetch_after_refresh_interval(&routes), MapFetch::InBackground);
+        assert_eq!(when_to_fetch_after_refresh_interval(&routes), MapFetch::InBackground);
         routes.update_map(newer).unwrap();
-        assert_eq!(map_fetch_after_refresh_interval(&routes), MapFetch::NotNow);
+        assert_eq!(when_to_fetch_after_refresh_interval(&routes), MapFetch::NotNow);
         assert!(routes.update_map(map()).is_err());
         assert_eq!(routes.shard_map().unwrap().epoch(), Epoch(2));
     }

@@ -34,8 +34,7 @@ const HUFFMAN_X: u8 = 0xfc;
 pub struct AuthorityHeaderRewriter {
     /// How many of the next bytes to pass through unchanged.
     bytes_to_skip: usize,
-    /// How many bytes of HPACK-encoded headers are left in this frame, not counting
-    /// `bytes_to_skip`.
+    /// How many bytes of HPACK-encoded headers this frame has left after the bytes to skip.
     hpack_bytes_left: usize,
     expected: Expected,
     /// The part of the next 9-byte frame header that has arrived so far.

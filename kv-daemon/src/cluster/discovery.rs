@@ -54,7 +54,7 @@ pub async fn run(
     let lock_bootstrap = || bootstrap.lock().expect("no code panics while it holds this lock");
     let (answer_sender, mut answer_receiver) = mpsc::channel(64);
     let (refusal_sender, mut refusal_receiver) = mpsc::channel(1);
-    let mut former_peer_watch = peer_server.former_peer();
+    let mut former_peer_watch = peer_server.peer_that_expects_us();
     former_peer_watch.mark_changed();
     let mut next_admission_request_at = Instant::now();
     let mut next_warning_at = Instant::now() + FIRST_WARNING_AFTER;

@@ -89,7 +89,7 @@ fn an_invalid_hello_and_a_refused_connection_are_different_errors() {
         runtime.block_on(fetch_hello(&address, None)).expect_err("`hi` is not a valid hello");
     assert!(error.contains("not a hello"), "{error}");
     server.join().expect("no panic");
-    // A process that another test is just starting may hold a copy of the listener for a moment.
+    // If another test forks, the child inherits the listener and keeps it open until `exec`.
     wait_until("the error says that the connection was refused", || {
         let error = runtime.block_on(fetch_hello(&address, None)).expect_err("nobody answers");
         error.contains("connection refused")

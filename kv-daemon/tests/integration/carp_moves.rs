@@ -188,8 +188,8 @@ fn list_until_stopped(sharded: &ShardedClusters, fixed_keys: &[String], stop: &A
 /// A watch from the first revision, which collects its events in the background.
 struct Watch {
     received: Arc<Mutex<Vec<Result<Event, Error>>>>,
-    /// Whether a removed cluster has told the watch about the removal, by sending a shard map that
-    /// no longer lists that cluster.
+    /// Whether the watch has learned that a cluster was removed from the shard map. It learns this
+    /// from the removed cluster, which sends the new map.
     has_seen_removal: Arc<AtomicBool>,
 }
 

@@ -244,8 +244,8 @@ fn a_long_poll_waits_although_the_last_change_of_the_key_is_compacted() {
 }
 
 /// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers --
-/// --nocapture` shows how much memory idle watchers use. It also measures how soon a change reaches
-/// up to 1000 more watchers that all watch the same key.
+/// --nocapture` shows how much memory idle watchers use. It also opens at most 1000 watches of one
+/// key, and measures how soon they all get a change.
 #[test]
 fn many_watchers_wait_for_their_keys_and_all_get_a_change() {
     let mut cluster = Cluster::start(1, &[]);

@@ -17,7 +17,8 @@
 //!
 //! A node's *set* consists of the node itself and the nodes that have answered it.
 //!
-//! **At most one cluster can form**, because each node follows three rules:
+//! **Nodes that are in each other's sets never form different clusters**, because each node follows
+//! three rules:
 //!
 //! - The node forms a cluster only after every other node in its set has reported the same set.
 //! - Whenever its set changes, the node asks everybody again. Answers to earlier questions do not
@@ -265,8 +266,8 @@ impl Bootstrap {
         self.decide(now);
     }
 
-    /// Reports that `member`, which belongs to an existing cluster, has contacted this node and
-    /// expects a member at this address. This means that this node was a member and lost its disk.
+    /// Reports that `member` has contacted this node. Its cluster has our address in its
+    /// membership, so this node used to belong to that cluster and has lost its disk.
     pub fn record_member_contact(&mut self, now: Time, member: PeerSpec) {
         let is_new = self.peers.iter().all(|peer| peer.spec.address != member.address);
         if is_new && self.peers.len() < MEMBERS_MAX {

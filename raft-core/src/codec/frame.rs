@@ -269,9 +269,9 @@ fn to_head_body(body: &Body) -> HeadBody {
         Body::AppendReply { result: AppendResult::Conflict { prev_index, hint } } => {
             HeadBody::AppendConflict { prev_index: *prev_index, hint: *hint }
         }
-        Body::Heartbeat { round, capped_commit, leader_commit } => HeadBody::Heartbeat {
+        Body::Heartbeat { round, commit_up_to, leader_commit } => HeadBody::Heartbeat {
             round: *round,
-            commit: *capped_commit,
+            commit: *commit_up_to,
             leader_commit: *leader_commit,
         },
         Body::HeartbeatReply { round, matched, received, applied } => HeadBody::HeartbeatReply {
@@ -328,8 +328,8 @@ fn build_body(
             let hint = check_sender_position("the hint", hint, term)?;
             Body::AppendReply { result: AppendResult::Conflict { prev_index, hint } }
         }
-        HeadBody::Heartbeat { round, commit: capped_commit, leader_commit } => {
-            Body::Heartbeat { round, capped_commit, leader_commit }
+        HeadBody::Heartbeat { round, commit: commit_up_to, leader_commit } => {
+            Body::Heartbeat { round, commit_up_to, leader_commit }
         }
         HeadBody::HeartbeatReply { round, matched, received, applied } => {
             Body::HeartbeatReply { round, matched, received, applied }

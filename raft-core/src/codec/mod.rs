@@ -124,7 +124,7 @@ impl Writer for Appender<'_> {
 /// Decodes the value at the beginning of `bytes`, and returns the value and its encoded length.
 /// `what` names the value in error messages, for example "a membership".
 #[inline(always)]
-pub(crate) fn decode_head<T: DeserializeOwned>(
+pub(crate) fn decode_leading_value<T: DeserializeOwned>(
     bytes: &[u8],
     what: &str,
 ) -> Result<(T, usize), Malformed> {
@@ -134,7 +134,7 @@ pub(crate) fn decode_head<T: DeserializeOwned>(
 
 #[inline(always)]
 pub(crate) fn decode_value<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Malformed> {
-    let (value, decoded_len) = decode_head(bytes, what)?;
+    let (value, decoded_len) = decode_leading_value(bytes, what)?;
     if decoded_len < bytes.len() {
         return Err(Malformed::new(format!(
             "{what} with {} bytes after it",

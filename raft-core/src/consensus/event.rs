@@ -49,7 +49,7 @@ pub enum Event {
     /// A snapshot of this node's state machine is durable, but the log does not refer to it yet.
     SnapshotWritten(SnapshotMeta),
     /// The answer to a [`ChunkRequest`].
-    FollowerChunk {
+    ChunkToSend {
         /// The request this answers.
         request: ChunkRequest,
         /// Exactly the bytes asked for; `None` if the snapshot is gone or cannot be read.
@@ -93,7 +93,7 @@ pub struct Effects {
     /// Committed entries to apply, in log order, each once. Entries that the snapshot in `restore`
     /// covers are left out.
     pub apply: Vec<Entry>,
-    /// Chunks of a snapshot to read for a follower; answer each with `Event::FollowerChunk`.
+    /// Chunks of a snapshot to read for a follower; answer each with `Event::ChunkToSend`.
     pub follower_chunk_requests: Vec<ChunkRequest>,
     /// For each proposal: its position in the log (not committed yet), or why it was refused.
     pub proposals: Vec<(ProposalId, Result<LogPosition, ProposalRefusal>)>,

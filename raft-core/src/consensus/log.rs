@@ -242,9 +242,10 @@ impl Log {
 
     /// The newest membership that is known to be committed, and so can no longer be truncated.
     ///
-    /// While the membership in force is uncommitted, the result is the previous membership: a
-    /// leader commits each membership before it appends the next. The very first membership always
-    /// counts as committed, because all members wrote it when they formed the cluster.
+    /// If the newest membership is not committed yet, the result is the one before it. That one is
+    /// committed, because a leader commits each membership before it appends the next. The very
+    /// first membership always counts as committed, because all members wrote it when they formed
+    /// the cluster.
     pub fn committed_membership(&self) -> &Membership {
         let previous = self.previous_membership();
         if self.is_membership_committed() || previous.is_empty() {

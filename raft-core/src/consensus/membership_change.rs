@@ -297,10 +297,9 @@ impl CommonState {
     /// The position to send to node `id` to tell it that it was removed. `None` unless the newest
     /// membership is committed and lacks `id`.
     ///
-    /// The result is the last committed position, and not the position of the membership entry.
-    /// The receiver ignores a report that is older than its own membership, and a membership from a
-    /// snapshot has the position of that snapshot. So a receiver with a snapshot at index 20 would
-    /// ignore a report of a membership entry at index 15.
+    /// The result is the last committed position, because the position of the membership entry
+    /// could be too old. The receiver ignores a report that is older than its own membership. If it
+    /// got that membership from a snapshot at index 20, it would ignore a report of index 15.
     pub(crate) fn removal_position(&self, id: NodeId) -> Option<LogPosition> {
         let membership = self.membership();
         let is_removed = self.log.is_membership_committed()
@@ -374,9 +373,12 @@ fn membership_after(
     }
 }
 
-/// Checks that `conflicts_with` is false for every member except `id` itself, the member that `id`
-/// replaces, and an earlier replacement for that member. A replacement may have the name and
-/// address of the member that it replaces.
+/// Checks that `conflicts_with` is false for every member. Three members are not checked, because
+/// they may have the same name and address as `id`:
+///
+/// - `id` itself,
+/// - the member that `id` replaces,
+/// - an earlier replacement for that member.
 fn check_no_conflict(
     current: &Membership,
     id: NodeId,

@@ -141,7 +141,7 @@ impl Raft {
             Event::NoSpaceForSnapshot(position) => self.handle_no_space(position),
             Event::Restored(position) => self.handle_restored(position),
             Event::SnapshotWritten(meta) => self.handle_snapshot_written(meta),
-            Event::FollowerChunk { request, data } => self.send_chunk(request, data),
+            Event::ChunkToSend { request, data } => self.send_chunk(request, data),
             Event::PeerDown(peer) => self.handle_peer_down(peer),
             Event::Transfer { to } => self.transfer_on_request(to),
             Event::ChangeMembership { id, change } => self.change_membership(id, change),
@@ -385,8 +385,8 @@ impl Raft {
                 self.handle_append(from, id, prev, entries, commit);
             }
             Body::AppendReply { result } => self.handle_append_reply(from, id, result),
-            Body::Heartbeat { round, capped_commit, leader_commit } => {
-                self.handle_heartbeat(from, id, round, capped_commit, leader_commit);
+            Body::Heartbeat { round, commit_up_to, leader_commit } => {
+                self.handle_heartbeat(from, id, round, commit_up_to, leader_commit);
             }
             Body::HeartbeatReply { round, matched, received, applied } => {
                 self.handle_heartbeat_reply(from, round, matched, received, applied);

@@ -6,7 +6,7 @@ use std::{fmt, io};
 use super::events::NodeFailure;
 use crate::consensus::event::{MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure};
 use crate::membership::Membership;
-use crate::proposals::UnknownCause;
+use crate::proposals::UnknownOutcomeCause;
 use crate::replica::{MembershipFailure, SnapshotFailure};
 use crate::state_machine::Malformed;
 use crate::storage::error::StorageError;
@@ -203,13 +203,15 @@ impl fmt::Display for ReadRefusal {
     }
 }
 
-impl fmt::Display for UnknownCause {
+impl fmt::Display for UnknownOutcomeCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            UnknownCause::Deadline => "it reached the log, but was not applied here in time",
-            UnknownCause::CoveredBySnapshot => "this node received a snapshot instead of the entry",
-            UnknownCause::Stopped => "the node has stopped",
-            UnknownCause::Failed => "the node has failed",
+            UnknownOutcomeCause::Deadline => "it reached the log, but was not applied here in time",
+            UnknownOutcomeCause::CoveredBySnapshot => {
+                "this node received a snapshot instead of the entry"
+            }
+            UnknownOutcomeCause::Stopped => "the node has stopped",
+            UnknownOutcomeCause::Failed => "the node has failed",
         })
     }
 }

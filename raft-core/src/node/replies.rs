@@ -7,7 +7,7 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 
-use crate::proposals::{Outcome, UnknownCause};
+use crate::proposals::{Outcome, UnknownOutcomeCause};
 use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use crate::types::LogPosition;
 
@@ -67,7 +67,7 @@ impl<R> Replies<R> {
                 let reply_index = self.0.binary_search_by_key(&at, |(at, _)| *at).ok();
                 match reply_index.and_then(|reply_index| self.0[reply_index].1.take()) {
                     Some(reply) => Outcome::Applied { at, reply },
-                    None => Outcome::Unknown(UnknownCause::Failed),
+                    None => Outcome::Unknown(UnknownOutcomeCause::Failed),
                 }
             }
             Outcome::Refused(refusal) => Outcome::Refused(refusal),

@@ -16,9 +16,10 @@
 //! - Snapshot threads ([`Inbox::hand_off`]), so that no other thread ever has to wait for a
 //!   snapshot thread to release the permit.
 //! - Application threads that call the library, because they might hold a lock that a pass needs.
-//!   With [`NodeOptions::step_on_caller`] the application promises that they hold no such locks.
-//!   A caller then runs the pass itself if no other request is waiting. Otherwise the raft thread
-//!   still runs the pass, so that the caller can submit more requests in the meantime.
+//!
+//! With [`NodeOptions::step_on_caller`], the application promises that its threads hold no such
+//! locks. A caller then runs the pass itself. It leaves the pass to the raft thread only if other
+//! requests are waiting, so that it can submit more requests in the meantime.
 //!
 //! [`Inbox::hand_off`]: super::inbox::Inbox::hand_off
 //! [`NodeOptions::step_on_caller`]: super::NodeOptions::step_on_caller

@@ -16,7 +16,7 @@ use super::lock;
 use super::ticket::{Ticket, ticket};
 use crate::config::ENTRY_BYTES_LIMIT;
 use crate::consensus::event::ProposalRefusal;
-use crate::proposals::UnknownCause;
+use crate::proposals::UnknownOutcomeCause;
 use crate::state_machine::StateMachine;
 use crate::typed::{Typed, TypedState};
 use crate::types::LogPosition;
@@ -109,7 +109,7 @@ pub(super) fn new_submission<R: 'static, T: Send + 'static>(
     convert: fn(R) -> Result<T, SubmitError>,
 ) -> (SubmissionReporter<R>, Submission<T>) {
     let (responder, result) =
-        ticket(|| Err(SubmitError::Unknown(UnknownCause::Failed.to_string())));
+        ticket(|| Err(SubmitError::Unknown(UnknownOutcomeCause::Failed.to_string())));
     let stage = Arc::new(SharedStage {
         current: Mutex::new(SubmissionStage::Queued),
         changed: Condvar::new(),

@@ -24,7 +24,7 @@ use super::replies::Replies;
 use super::submission::{SubmissionReporter, SubmissionStage};
 use super::{lock, wait_timeout};
 use crate::consensus::event::ProposalRefusal;
-use crate::proposals::UnknownCause;
+use crate::proposals::UnknownOutcomeCause;
 use crate::state_machine::StateMachine;
 use crate::transport::RequestError;
 use crate::types::{Index, LogPosition, NodeId, Time};
@@ -71,7 +71,7 @@ struct State<R> {
     count: usize,
     bytes: u64,
     /// Why the node has ended; `None` while it runs.
-    end_cause: Option<UnknownCause>,
+    end_cause: Option<UnknownOutcomeCause>,
     /// Results to deliver after the lock is released, because delivering them runs the callers'
     /// wakers.
     undelivered_results: Vec<(SubmissionReporter<R>, SubmitResult<R>)>,
@@ -190,7 +190,7 @@ impl<R> Submissions<R> {
     }
 
     /// Called when the node has ended. Gives every remaining command its result.
-    pub(super) fn end(&self, cause: UnknownCause) {
+    pub(super) fn end(&self, cause: UnknownOutcomeCause) {
         self.update(|state| {
             state.end_cause = Some(cause);
             state.resolve_appended();
@@ -344,7 +344,7 @@ impl<R> State<R> {
         let overdue = self.appended.iter().filter(|(_, pending)| pending.deadline <= now);
         for at in overdue.map(|(at, _)| *at).collect::<Vec<_>>() {
             let pending = self.appended.remove(&at).expect("the position was just found");
-            self.fail_as_unknown(pending, &UnknownCause::Deadline.to_string());
+            self.fail_as_unknown(pending, &UnknownOutcomeCause::Deadline.to_string());
         }
     }
 
@@ -481,7 +481,7 @@ mod tests {
                 ProposalRefusal::Deadline => {
                     submissions.update(|state| state.fail_overdue(Time(100)))
                 }
-                _ => submissions.end(UnknownCause::Stopped),
+                _ => submissions.end(UnknownOutcomeCause::Stopped),
             }
             assert!(is_unknown(in_log));
             assert_eq!(result_of(queued), Err(SubmitError::NotApplied(refusal)));

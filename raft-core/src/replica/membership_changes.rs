@@ -6,7 +6,7 @@
 
 use super::work::MembershipFailure;
 use crate::consensus::event::MembershipRefusal;
-use crate::proposals::UnknownCause;
+use crate::proposals::UnknownOutcomeCause;
 use crate::types::{AdminRequestId, Index, LogPosition, Time};
 
 type Answer = Result<LogPosition, MembershipFailure>;
@@ -78,7 +78,7 @@ impl MembershipChanges {
     /// - If the entry has a higher index but an older term than the snapshot, the request fails.
     ///   Terms never decrease along a log, so the entry can never follow the snapshot.
     pub(super) fn record_snapshot(&mut self, snapshot_position: LogPosition) {
-        let unknown = MembershipFailure::Unknown(UnknownCause::CoveredBySnapshot);
+        let unknown = MembershipFailure::Unknown(UnknownOutcomeCause::CoveredBySnapshot);
         self.answer_where(|it| match it.position? {
             position if position.index <= snapshot_position.index => Some(Err(unknown)),
             position if position.term < snapshot_position.term => {
@@ -90,12 +90,12 @@ impl MembershipChanges {
 
     /// Answers the requests whose deadline has passed. Their outcome is unknown.
     pub(super) fn expire(&mut self, now: Time) {
-        let unknown = MembershipFailure::Unknown(UnknownCause::Deadline);
+        let unknown = MembershipFailure::Unknown(UnknownOutcomeCause::Deadline);
         self.answer_where(|it| (it.deadline <= now).then_some(Err(unknown)));
     }
 
     /// Answers all requests with an unknown outcome, because the replica ends.
-    pub(super) fn fail_all(&mut self, cause: UnknownCause) {
+    pub(super) fn fail_all(&mut self, cause: UnknownOutcomeCause) {
         self.answer_where(|_| Some(Err(MembershipFailure::Unknown(cause))));
     }
 

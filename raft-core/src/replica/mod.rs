@@ -32,7 +32,7 @@ use crate::consensus::Raft;
 use crate::consensus::event::{
     Effects, Event, MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
 };
-use crate::proposals::{Outcome, UnknownCause, WaitingProposals, WaitingReads};
+use crate::proposals::{Outcome, UnknownOutcomeCause, WaitingProposals, WaitingReads};
 use crate::state_machine::{RestoreStep, StateMachine};
 use crate::types::{AdminRequestId, Entry, Index, LogPosition, Payload, ProposalId, ReadId, Time};
 use crate::write::{RecoveredState, SnapshotMeta};
@@ -71,7 +71,7 @@ pub struct Replica<S: StateMachine> {
     membership_changes: MembershipChanges,
     disk_has_room: bool,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
-    end_cause: Option<UnknownCause>,
+    end_cause: Option<UnknownOutcomeCause>,
     /// The work collected since the last `take_work`.
     work: Box<Work<S::Reply>>,
 }
@@ -144,9 +144,9 @@ impl<S: StateMachine> Replica<S> {
                 self.raft.step(now, Event::NoSpaceForSnapshot(position));
             }
             Input::DiskHasRoom(has_room) => self.disk_has_room = has_room,
-            Input::Failed => self.end(UnknownCause::Failed),
-            Input::FollowerChunk { request, data } => {
-                self.raft.step(now, Event::FollowerChunk { request, data })
+            Input::Failed => self.end(UnknownOutcomeCause::Failed),
+            Input::ChunkToSend { request, data } => {
+                self.raft.step(now, Event::ChunkToSend { request, data })
             }
             Input::RestorePiece { snapshot, number, piece } => {
                 self.restore_piece(snapshot, number, piece)
@@ -167,7 +167,7 @@ impl<S: StateMachine> Replica<S> {
                 self.raft.step(now, Event::ChangeMembership { id, change });
             }
             Input::PeerDown(peer) => self.raft.step(now, Event::PeerDown(peer)),
-            Input::Stop => self.end(UnknownCause::Stopped),
+            Input::Stop => self.end(UnknownOutcomeCause::Stopped),
         }
     }
 
@@ -254,8 +254,8 @@ impl<S: StateMachine> Replica<S> {
     /// holds back the answer to an accepted change until the change's log entry is applied.
     fn apply_and_restore(&mut self) {
         // An answer whose entry is applied already must go out now, because no later call of
-        // `apply` would release it. Entries that a snapshot covers count as applied. The core's
-        // index includes them from the start of a restore, but `self.applied` only from its end.
+        // `apply` would release it. Entries that a snapshot covers count as applied. So use the
+        // core's applied index: `self.applied` does not include them until the restore has ended.
         let core_applied = self.raft.log().applied();
         let effects = self.raft.effects_mut();
         for (id, result) in effects.membership_changes.drain(..) {
@@ -394,7 +394,7 @@ impl<S: StateMachine> Replica<S> {
         // Expired proposals are in the log, so their outcome is unknown: the next leader might
         // still commit them.
         while let Some(id) = self.appended_proposals.take_expired(self.now) {
-            self.work.proposal_outcomes.push((id, Outcome::Unknown(UnknownCause::Deadline)));
+            self.work.proposal_outcomes.push((id, Outcome::Unknown(UnknownOutcomeCause::Deadline)));
         }
         while let Some(id) = self.reads.take_expired(self.now) {
             self.work.read_results.push((id, Err(ReadRefusal::Deadline)));
@@ -414,7 +414,7 @@ impl<S: StateMachine> Replica<S> {
         while let Some(id) = self.appended_proposals.take_covered(position.index) {
             self.work
                 .proposal_outcomes
-                .push((id, Outcome::Unknown(UnknownCause::CoveredBySnapshot)));
+                .push((id, Outcome::Unknown(UnknownOutcomeCause::CoveredBySnapshot)));
         }
         self.membership_changes.record_snapshot(position);
         // Some proposals beyond the snapshot have failed for certain, because terms never decrease
@@ -465,7 +465,7 @@ impl<S: StateMachine> Replica<S> {
     /// second attempt to restore the same snapshot would fail too.
     #[cold]
     fn fail_restore(&mut self, snapshot: LogPosition, why: &str) {
-        self.end(UnknownCause::Failed);
+        self.end(UnknownOutcomeCause::Failed);
         self.work.restore_error = Some(format!("snapshot {snapshot}: {why}"));
     }
 
@@ -549,7 +549,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Ends the replica: cancels all other work, and answers everybody who waits.
     #[cold]
-    fn end(&mut self, cause: UnknownCause) {
+    fn end(&mut self, cause: UnknownOutcomeCause) {
         self.end_cause = Some(cause);
         let work = &mut self.work;
         (work.write, work.restore_piece_request, work.snapshot_job) = (None, None, None);

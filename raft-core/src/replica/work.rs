@@ -10,7 +10,7 @@ use crate::consensus::event::{
 };
 use crate::membership::Membership;
 use crate::message::Message;
-use crate::proposals::{Outcome, UnknownCause};
+use crate::proposals::{Outcome, UnknownOutcomeCause};
 use crate::state_machine::SnapshotSource;
 use crate::types::{AdminRequestId, Index, LogPosition, NodeId, ProposalId, ReadId, Time, WriteId};
 use crate::write::{SnapshotMeta, Write};
@@ -54,7 +54,7 @@ pub enum Input {
     /// the replica; see [`Replica::has_ended`](super::Replica::has_ended).
     Failed,
     /// The answer to a [`ChunkRequest`]: bytes of a snapshot, to be sent to a follower.
-    FollowerChunk {
+    ChunkToSend {
         /// The request this answers.
         request: ChunkRequest,
         /// Exactly the bytes asked for; `None` if the snapshot cannot be read (any more).
@@ -113,7 +113,7 @@ pub struct Work<R> {
     pub write: Option<Write>,
     /// Messages that may be sent now.
     pub send: Vec<Message>,
-    /// Chunks of a snapshot to read for a follower; answer each with [`Input::FollowerChunk`].
+    /// Chunks of a snapshot to read for a follower; answer each with [`Input::ChunkToSend`].
     pub follower_chunk_requests: Vec<ChunkRequest>,
     /// A piece of a snapshot to read for our own state machine; answer with
     /// [`Input::RestorePiece`]. At most one is requested at a time.
@@ -167,7 +167,7 @@ pub enum MembershipFailure {
     /// Another leader has committed a different entry in place of the change.
     NotApplied,
     /// The change may or may not be made, now or later.
-    Unknown(UnknownCause),
+    Unknown(UnknownOutcomeCause),
 }
 
 /// Why no snapshot was taken.

@@ -352,7 +352,7 @@ mod tests {
     }
 
     fn heartbeat(id: u64) -> Message {
-        message(id, Body::Heartbeat { round: id, capped_commit: Index(0), leader_commit: Index(0) })
+        message(id, Body::Heartbeat { round: id, commit_up_to: Index(0), leader_commit: Index(0) })
     }
 
     fn append(id: u64, bytes: usize) -> Message {

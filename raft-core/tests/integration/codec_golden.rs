@@ -63,7 +63,7 @@ fn sample_bodies() -> Vec<Body> {
         Body::Append { prev: at(5, 2), entries, commit: Index(5) },
         Body::AppendReply { result: AppendResult::Matched(Index(9)) },
         Body::AppendReply { result: conflict },
-        Body::Heartbeat { round: 7, capped_commit: Index(5), leader_commit: Index(5) },
+        Body::Heartbeat { round: 7, commit_up_to: Index(5), leader_commit: Index(5) },
         Body::HeartbeatReply { round: 7, matched: Index(5), received: Index(9), applied: Index(4) },
         Body::InstallSnapshot {
             meta: sample_snapshot(),

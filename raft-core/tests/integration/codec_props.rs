@@ -125,7 +125,7 @@ fn body() -> impl Strategy<Value = Body> {
                 let result = AppendResult::Conflict { prev_index: Index(a), hint: at };
                 Body::AppendReply { result }
             }
-            6 => Body::Heartbeat { round: a, capped_commit: Index(b), leader_commit: Index(b) },
+            6 => Body::Heartbeat { round: a, commit_up_to: Index(b), leader_commit: Index(b) },
             7 => {
                 let [matched, received, applied] = [b, c, a].map(Index);
                 Body::HeartbeatReply { round: a, matched, received, applied }

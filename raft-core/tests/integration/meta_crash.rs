@@ -106,9 +106,9 @@ fn a_disk_never_changes_its_cluster() {
     let _ = dir.set_cluster(ClusterId(1));
 }
 
-/// Creates META and forms the node many times, and each time stops the disk one operation later.
-/// Then tries every disk state that a crash could leave. Each state must have the old META or the
-/// new one, and the next start must succeed.
+/// For each n, creates META and forms the node on a disk that stops after n operations. Then tries
+/// every disk state that a crash could leave. Each state must have the old META or the new one, and
+/// the next start must succeed.
 #[test]
 fn a_crash_at_any_point_leaves_the_old_meta_or_the_new_one() {
     let form = |disk: &SimulatedDisk| -> Result<(), StorageError> {

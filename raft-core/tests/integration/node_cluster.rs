@@ -10,7 +10,7 @@ use crate::node_support::{
 use bytes::Bytes;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::node::{Node, NodeOptions};
-use raft_core::proposals::{Outcome, UnknownCause};
+use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::transport::InMemoryNetwork;
 use raft_core::types::NodeId;
@@ -160,7 +160,7 @@ fn an_isolated_leader_reports_an_unknown_outcome() {
     let outcome =
         cluster.node(leader).propose(Bytes::from_static(b"lost"), Some(short_deadline)).wait();
     let allowed_outcomes = [
-        Outcome::Unknown(UnknownCause::Deadline),
+        Outcome::Unknown(UnknownOutcomeCause::Deadline),
         // The leader may have stepped down before the proposal.
         Outcome::Refused(ProposalRefusal::NotLeader { leader: None }),
     ];
@@ -207,7 +207,7 @@ fn pitfall_50_a_leader_with_a_broken_disk_is_replaced() {
     // have failed before the proposal, because even an idle leader syncs its log.
     let outcome = ticket.wait();
     let is_allowed = match outcome {
-        Outcome::Applied { .. } | Outcome::Unknown(UnknownCause::Failed) => true,
+        Outcome::Applied { .. } | Outcome::Unknown(UnknownOutcomeCause::Failed) => true,
         Outcome::Refused(refusal) => refusal == ProposalRefusal::Stopped,
         Outcome::Unknown(_) | Outcome::NotApplied => false,
     };

@@ -17,7 +17,7 @@ use raft_core::consensus::event::{
 };
 use raft_core::membership::Membership;
 use raft_core::node::{Node, NodeEvent, NodeFailure, NodeOptions, OpenError, OpenedNode, form};
-use raft_core::proposals::{Outcome, UnknownCause};
+use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::{MembershipFailure, SnapshotFailure};
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::error::StorageError;
@@ -203,7 +203,7 @@ fn pitfall_50_after_a_failed_sync_the_node_stops_and_refuses_all_requests() {
     propose_expecting_applied(&node, "a");
     let events = node.events();
     disk.fail_nth(OpKind::Sync, 1);
-    assert_eq!(propose(&node, "b"), Outcome::Unknown(UnknownCause::Failed));
+    assert_eq!(propose(&node, "b"), Outcome::Unknown(UnknownOutcomeCause::Failed));
     let last_event = std::iter::from_fn(|| events.recv()).last();
     assert!(
         matches!(last_event, Some(NodeEvent::Failed(NodeFailure::Storage(_)))),
@@ -236,7 +236,7 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
             Outcome::Applied { .. } => applied_count += 1,
             Outcome::Refused(ProposalRefusal::NoSpace) => break,
             // The write is in memory and waits for free space, so its outcome is unknown.
-            Outcome::Unknown(UnknownCause::Deadline) => {}
+            Outcome::Unknown(UnknownOutcomeCause::Deadline) => {}
             other => panic!("unexpected outcome with a full disk: {other:?}"),
         }
         assert!(applied_count < 100, "writes are accepted although the disk is full");
@@ -298,7 +298,7 @@ fn after_a_panic_of_the_state_machine_all_clients_get_an_answer() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
     let events = node.events();
-    assert_eq!(propose(&node, "panic"), Outcome::Unknown(UnknownCause::Failed));
+    assert_eq!(propose(&node, "panic"), Outcome::Unknown(UnknownOutcomeCause::Failed));
     let last_event = std::iter::from_fn(|| events.recv()).last();
     let expected_failure = NodeFailure::Panicked { thread: "raft" };
     assert!(

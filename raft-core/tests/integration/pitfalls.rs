@@ -390,7 +390,7 @@ fn pitfall_26_only_a_conflict_truncates_the_log() {
         2,
         1,
         2,
-        Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) },
+        Body::Heartbeat { round: 1, commit_up_to: Index(0), leader_commit: Index(0) },
     );
     story.deliver_forged(3, 1, 4, Body::RequestVote { last: at(9, 3), is_transfer: true });
     assert_eq!(story.log(1), log_before);
@@ -401,7 +401,7 @@ fn pitfall_26_only_a_conflict_truncates_the_log() {
         2,
         1,
         7,
-        Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) },
+        Body::Heartbeat { round: 1, commit_up_to: Index(0), leader_commit: Index(0) },
     );
     assert_eq!(story.status(1).role, RoleName::Follower);
     assert_eq!(story.log(1), before, "a leader that steps down must keep its entries");
@@ -418,7 +418,7 @@ fn pitfall_27_a_follower_acknowledges_only_up_to_the_end_of_the_append() {
         2,
         1,
         2,
-        Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) },
+        Body::Heartbeat { round: 1, commit_up_to: Index(0), leader_commit: Index(0) },
     );
     assert!(output.contains("matched 3, received 3"), "{output}");
 }
@@ -550,7 +550,7 @@ fn pitfall_35_a_follower_commits_only_entries_known_to_match() {
         2,
         1,
         2,
-        Body::Heartbeat { round: 1, capped_commit: Index(100), leader_commit: Index(100) },
+        Body::Heartbeat { round: 1, commit_up_to: Index(100), leader_commit: Index(100) },
     );
     assert_eq!(story.status(1).committed, Index(0), "no entry is known to match yet");
     story.deliver_forged(2, 1, 2, append((1, 1), vec![entry(2, 1)], 100));
@@ -874,7 +874,7 @@ fn an_absurdly_high_term_is_not_adopted() {
         Body::RequestVote { last, is_transfer: true },
         Body::PreVote { last },
         Body::VoteReply { granted: false },
-        Body::Heartbeat { round: 1, capped_commit: Index(1), leader_commit: Index(1) },
+        Body::Heartbeat { round: 1, commit_up_to: Index(1), leader_commit: Index(1) },
     ] {
         let output = story.deliver_forged(2, 3, (1 << 63) - 1, body);
         assert!(output.contains("no cluster reaches such a term"), "{output}");

@@ -11,7 +11,7 @@ use crate::support::node::Hold;
 use crate::support::parse::n;
 use crate::support::story::{new_cluster, new_cluster_with};
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal, TransferFailure};
-use raft_core::proposals::{Outcome, UnknownCause};
+use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::Input;
 use raft_core::types::{Index, ReadId, Time};
 
@@ -92,7 +92,7 @@ fn an_expired_proposal_is_refused_if_not_yet_appended_and_unknown_otherwise() {
     cluster.run(Duration::from_millis(60));
     assert_eq!(
         cluster.proposal_outcomes[&appended_proposal],
-        Outcome::Unknown(UnknownCause::Deadline)
+        Outcome::Unknown(UnknownOutcomeCause::Deadline)
     );
     cluster.run(SECOND);
     assert!(!(1..=3).any(|id| cluster.applied_commands_text(n(id)).contains("late")));
@@ -168,7 +168,7 @@ fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
     cluster.run(SECOND);
     assert_eq!(
         cluster.proposal_outcomes[&lost_proposal],
-        Outcome::Unknown(UnknownCause::CoveredBySnapshot)
+        Outcome::Unknown(UnknownOutcomeCause::CoveredBySnapshot)
     );
     assert_eq!(cluster.applied_commands_text(leader), "a b c");
 }
@@ -194,7 +194,7 @@ fn a_proposal_above_a_received_snapshot_was_not_applied() {
     cluster.settle();
     cluster.cut_links.clear();
     cluster.run(SECOND);
-    let covered_by_snapshot = Outcome::Unknown(UnknownCause::CoveredBySnapshot);
+    let covered_by_snapshot = Outcome::Unknown(UnknownOutcomeCause::CoveredBySnapshot);
     assert_eq!(cluster.proposal_outcomes.get(&lost_proposals[0]), Some(&covered_by_snapshot));
     assert_eq!(cluster.proposal_outcomes.get(&lost_proposals[8]), Some(&Outcome::NotApplied));
 }
@@ -216,7 +216,7 @@ fn pitfall_50_a_failed_disk_ends_the_replica() {
     let replica = cluster.node(leader).replica.as_mut().unwrap();
     let work = replica.take_work();
     assert_eq!(work.proposal_outcomes.len(), 2);
-    let unknown = Outcome::Unknown(UnknownCause::Failed);
+    let unknown = Outcome::Unknown(UnknownOutcomeCause::Failed);
     assert!(work.proposal_outcomes.iter().all(|(_, outcome)| *outcome == unknown));
     assert!(work.proposal_outcomes.iter().any(|(proposal, _)| proposal.0 == id));
     assert_eq!(work.read_results, [(ReadId(read), Err(ReadRefusal::Stopped))]);
@@ -280,7 +280,7 @@ fn pending_proposals_have_an_unknown_outcome_after_a_stop() {
     cluster.settle();
     cluster.step(leader, Input::Stop);
     cluster.settle();
-    assert_eq!(cluster.proposal_outcomes[&id], Outcome::Unknown(UnknownCause::Stopped));
+    assert_eq!(cluster.proposal_outcomes[&id], Outcome::Unknown(UnknownOutcomeCause::Stopped));
     assert_eq!(cluster.read_results[&read], Err(ReadRefusal::Stopped));
 }
 

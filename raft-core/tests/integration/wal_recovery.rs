@@ -36,8 +36,8 @@ fn disk_after(steps: &[Step]) -> (SimulatedDisk, DiskModel) {
     (run.disk, run.acknowledged)
 }
 
-/// A log whose last batch has three entries of `length` bytes. Only a later batch could prove that
-/// this batch was synced, so recovery has to allow for a torn write here.
+/// A log whose last batch has three entries of `length` bytes. A batch is written only after the
+/// previous one is synced, so only the last batch can be torn.
 fn disk_with_one_batch(length: usize) -> (SimulatedDisk, DiskModel) {
     disk_after(&[Step::Write(vec![append_write(1, 1, 2, 4, length)])])
 }

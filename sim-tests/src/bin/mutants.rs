@@ -30,7 +30,7 @@ struct Args {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Runs only the seeds that have several clusters. Skipped seeds are still counted.
+    /// Runs only the seeds that have several clusters. The others still count toward `--seeds`.
     #[arg(long)]
     several_clusters: bool,
 }

@@ -44,7 +44,7 @@ pub struct Operation {
     /// linearizable operation must not be answered from an older state.
     pub highest_answered_before: HighestAnswered,
     /// The cluster that carried out the write. Set only for a write with an idempotency key, in a
-    /// run with several clusters. This can differ from the cluster that answered: if the key moves
+    /// run with several clusters. This can differ from the cluster that answered: if the slot moves
     /// from A to B after the write, B answers a retry with A's stored answer, which contains a
     /// revision of A.
     pub carried_out_in: Option<Cluster>,

@@ -280,8 +280,8 @@ impl PageData {
     }
 }
 
-/// The terms of the newest [`ENTRIES_DRAWN`] entries of a log: `[index, term]` for the first of
-/// these entries in each term.
+/// The terms of the newest [`ENTRIES_DRAWN`] entries of a log. Entries of the same term share one
+/// pair `[first index, term]`.
 fn newest_terms(last: Index, term_at: impl Fn(Index) -> Option<Term>) -> Vec<[u64; 2]> {
     let indexes = last.0.saturating_sub(ENTRIES_DRAWN) + 1..=last.0;
     let terms = indexes.filter_map(|index| Some([index, term_at(Index(index))?.0]));

@@ -29,8 +29,7 @@ pub struct MarkDetector {
     /// For each client operation, indexed by its id: the election counts when the operation began,
     /// and whether the operation is a write.
     begun_ops: Vec<(ElectionCounts, bool)>,
-    /// For each pair of a leader's machine and a follower's id: the term and the index of the
-    /// follower's last acknowledgement.
+    /// Maps (leader, follower) to the last acknowledgement that the follower has sent.
     last_acks: BTreeMap<(Machine, NodeId), (Term, Index)>,
 }
 

@@ -108,8 +108,8 @@ impl Report {
             |spent_seconds: f64| hours(simulated_time) / spent_seconds.max(1e-9) * 60.0;
         writeln!(
             out,
-            "speed: {:.1} seeds/s, {:.1} simulated hours per minute; of processor time: {:.1} per \
-             minute, {:.0} us per simulated second",
+            "speed: {:.1} seeds/s, {:.1} simulated hours per minute ({:.1} per minute of processor \
+             time), {:.0} us of processor time per simulated second",
             self.seed_count as f64 / wall_seconds.max(1e-9),
             simulated_hours_per_minute(wall_seconds),
             simulated_hours_per_minute(self.cpu_time.as_secs_f64()),

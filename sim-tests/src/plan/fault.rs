@@ -108,8 +108,11 @@ pub enum Fault {
     /// The disk has no space for a while: creating, renaming and growing files fails.
     FullDisk {
         target: Target,
-        /// Which files can still be written. With `snapshot`, only snapshots can. With any other
-        /// kind, all files except snapshots can. With `None`, the disk is full for all files.
+        /// Which files can still be written:
+        ///
+        /// - `snapshot`: only snapshots.
+        /// - `wal` or `meta`: all files except snapshots.
+        /// - `None`: no file.
         #[serde(rename = "room_for", default, skip_serializing_if = "Option::is_none")]
         exempt_file_kind: Option<FileKind>,
         #[serde(with = "duration")]
@@ -296,7 +299,8 @@ pub enum MembershipAction {
     /// running. The node becomes a voter. Nothing happens if it is already a member.
     Join,
     /// Like `Join`, but with `--learner`: the node becomes a read replica, which never votes.
-    JoinAsReader,
+    #[serde(rename = "join-as-reader")]
+    JoinAsReadReplica,
     /// Promotes a read replica to a voter.
     Promote,
     /// Removes the node. Its process keeps running.
@@ -332,11 +336,13 @@ pub enum Links {
     /// The links to a machine.
     Into(Target),
     /// The link from the first machine to the second.
-    From(Machine, Machine),
+    #[serde(rename = "from")]
+    OneWay(Machine, Machine),
     /// The links between these machines and the others.
     Split(MachineSet),
     /// Arranges the machines in a ring, and selects all links except those between neighbours.
-    NotRing,
+    #[serde(rename = "not-ring")]
+    AllExceptRing,
     /// Divides the machines into two halves, and selects the links between the halves. The links to
     /// and from the given machine are left out, so that machine still reaches both halves.
     Bridge(Machine),

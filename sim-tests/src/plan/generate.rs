@@ -393,9 +393,9 @@ impl FaultMaker<'_> {
             0 | 1 => Links::Around(self.random_target(rng)),
             2 => Links::Out(self.random_target(rng)),
             3 => Links::Into(self.random_target(rng)),
-            4 => Links::From(self.random_machine(rng), self.random_machine(rng)),
+            4 => Links::OneWay(self.random_machine(rng), self.random_machine(rng)),
             5 | 6 => Links::Split(MachineSet::from_bits(rng.below(1 << self.machine_count) as u16)),
-            7 => Links::NotRing,
+            7 => Links::AllExceptRing,
             8 => Links::Bridge(self.random_machine(rng)),
             _ => Links::All,
         }
@@ -522,7 +522,7 @@ impl FaultMaker<'_> {
     fn membership_fault(&self, rng: &mut Rng) -> Fault {
         let (target, change) = match rng.below(16) {
             0..=5 => (Target::Machine(self.random_machine(rng)), MembershipAction::Join),
-            6 => (Target::Machine(self.random_machine(rng)), MembershipAction::JoinAsReader),
+            6 => (Target::Machine(self.random_machine(rng)), MembershipAction::JoinAsReadReplica),
             7 | 8 => (Target::Machine(self.random_machine(rng)), MembershipAction::Promote),
             9..=11 => (Target::Machine(self.random_machine(rng)), MembershipAction::Remove),
             12 | 13 => (Target::Leader, MembershipAction::Remove),

@@ -27,7 +27,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
     let mut invalid = message.clone();
     if rng.below(8) == 0 {
         // An absurdly high term: a node that accepted it might run out of terms for later
-        // elections. The codec refuses `u64::MAX`, and the node has to ignore the other two values.
+        // elections. The codec refuses `u64::MAX`. The node itself has to ignore the lower terms.
         let highest_term = raft.term().max(message.term).0;
         invalid.term = Term(*rng.pick(&[highest_term + 2 * TERM_JUMP_MAX, 1 << 62, u64::MAX]));
         return Some(invalid);
@@ -241,7 +241,7 @@ mod tests {
     fn invalid_messages_change_nothing() {
         let to_follower = [
             Body::Append { prev: position(5, 2), entries: Vec::new(), commit: Index(4) },
-            Body::Heartbeat { round: 3, capped_commit: Index(4), leader_commit: Index(4) },
+            Body::Heartbeat { round: 3, commit_up_to: Index(4), leader_commit: Index(4) },
             Body::InstallSnapshot {
                 meta: snapshot_meta(),
                 offset: 0,

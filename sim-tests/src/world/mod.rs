@@ -72,7 +72,7 @@ pub struct World<A: App> {
     /// The requests that nodes are working on.
     calls: BTreeMap<CallId, Box<ActiveCall<A>>>,
     /// The background tasks of leaders and operators, such as moving slots (groups of keys) between
-    /// clusters. The tasks are keyed by the id of their current step.
+    /// clusters. Each step of a task is a call, and the key is the id of the current one.
     tasks: BTreeMap<CallId, ActiveTask<A>>,
     /// The last call id that was assigned.
     last_call_id: CallId,
@@ -112,7 +112,7 @@ pub struct World<A: App> {
     observers: Vec<Box<dyn Observer<A>>>,
     violation: Option<Violation>,
     counts: Counts,
-    /// The coverage marks (rare situations that some run must reach) hit in this run.
+    /// The rare situations that this run has reached.
     marks: CoverageMarks,
     hash: RunHash,
 }

@@ -151,9 +151,9 @@ impl Network {
             Links::Around(target) => resolve(target).is_some_and(|it| it == from || it == to),
             Links::Out(target) => resolve(target) == Some(from),
             Links::Into(target) => resolve(target) == Some(to),
-            Links::From(a, b) => (a, b) == (from, to),
+            Links::OneWay(a, b) => (a, b) == (from, to),
             Links::Split(side) => side.contains(from) != side.contains(to),
-            Links::NotRing => {
+            Links::AllExceptRing => {
                 let (a, b, n) = (usize::from(from.0), usize::from(to.0), self.machine_count);
                 (a + 1) % n != b && (b + 1) % n != a
             }
@@ -224,13 +224,13 @@ mod tests {
             !open_links_after_cut(Links::Out(Target::Leader)).iter().any(|(from, _)| *from == 0)
         );
         assert!(!open_links_after_cut(Links::Into(Target::Leader)).iter().any(|(_, to)| *to == 0));
-        assert_eq!(open_links_after_cut(Links::From(Machine(1), Machine(2))).len(), 11);
+        assert_eq!(open_links_after_cut(Links::OneWay(Machine(1), Machine(2))).len(), 11);
         assert_eq!(
             open_links_after_cut(Links::Split([Machine(0), Machine(1)].into_iter().collect())),
             [(0, 1), (1, 0), (2, 3), (3, 2)]
         );
-        assert!(!open_links_after_cut(Links::NotRing).contains(&(0, 2)));
-        assert!(open_links_after_cut(Links::NotRing).contains(&(3, 0)));
+        assert!(!open_links_after_cut(Links::AllExceptRing).contains(&(0, 2)));
+        assert!(open_links_after_cut(Links::AllExceptRing).contains(&(3, 0)));
         let bridge = open_links_after_cut(Links::Bridge(Machine(1)));
         assert!(bridge.contains(&(1, 3)) && bridge.contains(&(0, 1)) && !bridge.contains(&(0, 3)));
     }

@@ -7,7 +7,7 @@ use crate::rng::Rng;
 
 // Offsets in the file.
 const FORMAT_OFFSET: usize = 8;
-const LENGTH_AT: usize = 12;
+const LENGTH_OFFSET: usize = 12;
 /// The offset of the flag that is 1 if the node belongs to a cluster, and 0 otherwise.
 const HAS_CLUSTER_OFFSET: usize = 24;
 const NAME_LENGTH_AT: usize = 28;
@@ -35,8 +35,8 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: WrongFileOrigin, rng: &mut Rng) 
                 set_u32(&mut bytes, NAME_LENGTH_AT, length + 1);
             }
             2 => {
-                let length = u32_at(&bytes, LENGTH_AT);
-                set_u32(&mut bytes, LENGTH_AT, length - 1);
+                let length = u32_at(&bytes, LENGTH_OFFSET);
+                set_u32(&mut bytes, LENGTH_OFFSET, length - 1);
             }
             // Make the node's name invalid UTF-8.
             3 => bytes[NAME_AT] = 0xff,
@@ -44,7 +44,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: WrongFileOrigin, rng: &mut Rng) 
             4 => {
                 bytes.truncate(HAS_CLUSTER_OFFSET + CRC_BYTES);
                 let length = bytes.len() as u32;
-                set_u32(&mut bytes, LENGTH_AT, length);
+                set_u32(&mut bytes, LENGTH_OFFSET, length);
             }
             // Truncate the file, so that the checksum directly follows the first eight bytes.
             _ => bytes.truncate(FORMAT_OFFSET + CRC_BYTES),

@@ -156,9 +156,9 @@ pub struct LockArgs {
     /// How long the lock stays taken if this program is killed or cut off
     #[arg(long, default_value = "15s", value_parser = parse_duration)]
     pub ttl: Duration,
-    /// The command to run. It gets the environment variables KV_LOCK (the name), KV_FENCE (a number
-    /// that is higher for each new holder) and KV_LOCK_KEY (a key that was created at revision
-    /// KV_FENCE and exists while the lock is held)
+    /// The command to run. It gets three environment variables. KV_LOCK is the name of the lock.
+    /// KV_LOCK_KEY is a key that exists while the lock is held. KV_FENCE is the revision at which
+    /// that key was created, so it is higher for each new holder
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

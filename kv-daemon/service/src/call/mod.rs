@@ -42,7 +42,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::ClusterName;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
-use raft_core::proposals::{self, UnknownCause};
+use raft_core::proposals::{self, UnknownOutcomeCause};
 use raft_core::types::{Index, Term, Time};
 
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
@@ -440,9 +440,11 @@ impl Call {
             }
             proposals::Outcome::Unknown(cause) => {
                 let reason = match cause {
-                    UnknownCause::Deadline => Reason::Deadline,
-                    UnknownCause::CoveredBySnapshot => Reason::LeaderLost,
-                    UnknownCause::Stopped | UnknownCause::Failed => Reason::ShuttingDown,
+                    UnknownOutcomeCause::Deadline => Reason::Deadline,
+                    UnknownOutcomeCause::CoveredBySnapshot => Reason::LeaderLost,
+                    UnknownOutcomeCause::Stopped | UnknownOutcomeCause::Failed => {
+                        Reason::ShuttingDown
+                    }
                 };
                 self.fail(reason, Outcome::Unknown)
             }

@@ -124,10 +124,9 @@ impl History {
         History { changes: map.finish(), ..history }
     }
 
-    /// Returns the oldest revision that a compaction should keep. This method counts the changes
-    /// to discard, oldest first, until it reaches `bytes_to_free` bytes or `changes_max` changes.
-    /// It returns the revision of the next change, or `None` if no change is left. A compaction
-    /// keeps all changes of that revision, so it may free fewer bytes than requested.
+    /// Returns the oldest revision that a compaction should keep in order to free `bytes_to_free`
+    /// bytes, while discarding at most `changes_max` changes. `None` if it should keep no change.
+    /// A compaction never splits a revision, so it may free fewer bytes than requested.
     pub fn compaction_target(&self, mut bytes_to_free: u64, changes_max: usize) -> Option<u64> {
         let is_kept = |(index, (_, change)): &(usize, (&EventId, &Change))| {
             let is_kept = bytes_to_free == 0 || *index == changes_max;

@@ -58,10 +58,10 @@ const KEYS_LISTED_MAX: usize = 1000;
 /// |---|---|
 /// | 1 | the kind of command: 5 |
 /// | 1 | the action: 1 grant, 2 revoke, 3 end |
-/// | int, int, n | grant: id (0: the store chooses one), time to live in milliseconds, key |
-/// | int, n | revoke: id, key |
-/// | int, int | end: the term of the leader, the count of leases |
-/// | one int per lease | end, continued: the internal number of the lease |
+/// | int, int, n | for `Grant`: id (0: the store chooses one), time to live in milliseconds, key |
+/// | int, n | for `Revoke`: id, key |
+/// | int, int | for `End`: the term of the leader, the count of leases |
+/// | one int per lease | for `End`, continued: the internal number of the lease |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseCommand {
     /// Creates a lease.

@@ -38,8 +38,8 @@ pub struct SetMap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
     /// The request has to be routed again with the current shard map. Either all its keys belong to
-    /// a single other cluster, or the request has a range that may span several clusters. A range
-    /// does not give `SeveralClusters`, because that variant has to list individual keys.
+    /// a single other cluster, or the request has a range that may span several clusters.
+    /// `SeveralClusters` cannot be used for such a range, because it lists individual keys.
     Elsewhere,
     /// The request would change a slot that is about to move to another cluster. The request can be
     /// tried again in a moment.
@@ -111,7 +111,7 @@ impl Store {
             let slot = |key: &Key| slots.slot_of(key.as_bytes(), seed);
             self.map.keys().filter(|key| is_slot_lost[usize::from(slot(key).0)]).count() as u64
         };
-        Ownership::install(self.ownership.as_deref(), cluster, map, count_lost_keys)
+        Ownership::after_installing(self.ownership.as_deref(), cluster, map, count_lost_keys)
     }
 
     /// Returns the number of keys and bytes in each slot, in slot order; empty without a shard map.

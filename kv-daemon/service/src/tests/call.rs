@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
-use raft_core::proposals::{self, UnknownCause};
+use raft_core::proposals::{self, UnknownOutcomeCause};
 use raft_core::state_machine::{Malformed, StateMachine};
 use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 
@@ -86,7 +86,7 @@ fn not_leader(leader: Option<NodeId>) -> Input {
     proposal_refused(ProposalRefusal::NotLeader { leader })
 }
 
-fn proposal_unknown(cause: UnknownCause) -> Input {
+fn proposal_unknown(cause: UnknownOutcomeCause) -> Input {
     Input::Proposed(proposals::Outcome::Unknown(cause))
 }
 
@@ -161,10 +161,10 @@ fn a_failed_proposal_reports_whether_it_may_have_been_applied() {
         (proposal_refused(ProposalRefusal::Deadline), Reason::Deadline, NotApplied),
         (proposal_refused(ProposalRefusal::Stopped), Reason::ShuttingDown, NotApplied),
         (proposal_refused(too_large), Reason::TooLarge { bytes_max: 8 }, NotApplied),
-        (proposal_unknown(UnknownCause::Deadline), Reason::Deadline, Unknown),
-        (proposal_unknown(UnknownCause::CoveredBySnapshot), Reason::LeaderLost, Unknown),
-        (proposal_unknown(UnknownCause::Stopped), Reason::ShuttingDown, Unknown),
-        (proposal_unknown(UnknownCause::Failed), Reason::ShuttingDown, Unknown),
+        (proposal_unknown(UnknownOutcomeCause::Deadline), Reason::Deadline, Unknown),
+        (proposal_unknown(UnknownOutcomeCause::CoveredBySnapshot), Reason::LeaderLost, Unknown),
+        (proposal_unknown(UnknownOutcomeCause::Stopped), Reason::ShuttingDown, Unknown),
+        (proposal_unknown(UnknownOutcomeCause::Failed), Reason::ShuttingDown, Unknown),
         (Input::DeadlinePassed, Reason::Deadline, Unknown),
     ];
     let request = put("k", "v");
@@ -214,10 +214,10 @@ fn each_result_of_a_forwarded_write_has_its_true_outcome() {
 #[test]
 fn a_write_with_unknown_outcome_is_never_sent_again() {
     let unknown_results = [
-        (ME, proposal_unknown(UnknownCause::Deadline)),
-        (ME, proposal_unknown(UnknownCause::CoveredBySnapshot)),
-        (ME, proposal_unknown(UnknownCause::Stopped)),
-        (ME, proposal_unknown(UnknownCause::Failed)),
+        (ME, proposal_unknown(UnknownOutcomeCause::Deadline)),
+        (ME, proposal_unknown(UnknownOutcomeCause::CoveredBySnapshot)),
+        (ME, proposal_unknown(UnknownOutcomeCause::Stopped)),
+        (ME, proposal_unknown(UnknownOutcomeCause::Failed)),
         (ME, Input::DeadlinePassed),
         (OTHER, Input::Forwarded(ForwardResult::Unanswered)),
         (OTHER, Input::DeadlinePassed),
@@ -531,9 +531,9 @@ fn possible_failures(step: &Step) -> Vec<(Input, bool)> {
             (proposal_refused(ProposalRefusal::Transferring { to: THIRD }), false),
             (proposal_refused(ProposalRefusal::Busy), false),
             (NOT_APPLIED, false),
-            (proposal_unknown(UnknownCause::Deadline), true),
-            (proposal_unknown(UnknownCause::CoveredBySnapshot), true),
-            (proposal_unknown(UnknownCause::Stopped), true),
+            (proposal_unknown(UnknownOutcomeCause::Deadline), true),
+            (proposal_unknown(UnknownOutcomeCause::CoveredBySnapshot), true),
+            (proposal_unknown(UnknownOutcomeCause::Stopped), true),
             (Input::DeadlinePassed, true),
         ],
         Step::Forward { .. } | Step::ForwardToCluster { .. } => vec![

@@ -255,7 +255,7 @@ fn keys_and_bytes_are_counted_for_each_slot() {
 // Tests of `Call`.
 
 fn ownership_of(map: &ShardMap) -> Ownership {
-    Ownership::install(None, &to_cluster_name("a"), map.clone(), |_| 0).unwrap().unwrap()
+    Ownership::after_installing(None, &to_cluster_name("a"), map.clone(), |_| 0).unwrap().unwrap()
 }
 
 pub(super) fn leader_view(ownership: &Ownership) -> LocalView<'_> {
@@ -391,7 +391,7 @@ fn a_request_that_the_store_refuses_is_forwarded() {
     let second = map_after(&first, Change::Drain(to_cluster_name("a")));
     let old_ownership = ownership_of(&first);
     let new_ownership =
-        Ownership::install(Some(&old_ownership), &to_cluster_name("a"), second, |_| 0)
+        Ownership::after_installing(Some(&old_ownership), &to_cluster_name("a"), second, |_| 0)
             .unwrap()
             .unwrap();
     let key = key_owned_by(&first, "a", 0);

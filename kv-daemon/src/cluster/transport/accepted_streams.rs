@@ -30,9 +30,9 @@ use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Upgrade
 /// The maximum total size of the answers queued for a peer that is not reading them.
 const QUEUED_ANSWER_BYTES_MAX: u64 = 1 << 20;
 
-/// A disk sync that takes longer than this counts as slow. The *log thread* reads appends and then
-/// waits for their sync, so it reads nothing during a sync. During a slow sync, another tokio
-/// runtime (`PeerThreads::bulk`) takes over the reading.
+/// A disk sync that takes longer than this counts as slow. The *log thread* (`peer-log`) reads
+/// appends and then waits for their sync, so it reads nothing during a sync. During a slow sync,
+/// another tokio runtime (`PeerThreads::bulk`) takes over the reading.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(20);
 
 impl Shared {

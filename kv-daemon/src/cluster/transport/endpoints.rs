@@ -50,8 +50,8 @@ pub struct PeerServer {
 struct Inner {
     make_hello: Box<dyn Fn() -> Hello + Send + Sync>,
     peers: OnceLock<Peers>,
-    /// See [`PeerServer::former_peer`].
-    former_peer: watch::Sender<Option<PeerSpec>>,
+    /// See [`PeerServer::peer_that_expects_us`].
+    peer_that_expects_us: watch::Sender<Option<PeerSpec>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl PeerServer {
         let inner = Inner {
             make_hello: Box::new(make_hello),
             peers: OnceLock::new(),
-            former_peer: watch::Sender::new(None),
+            peer_that_expects_us: watch::Sender::new(None),
         };
         PeerServer { inner: Arc::new(inner) }
     }
@@ -101,8 +101,8 @@ impl PeerServer {
 
     /// The last peer that sent a Raft request while this node had no cluster yet. Such a request
     /// usually means that this node used to belong to the peer's cluster and has lost its disk.
-    pub fn former_peer(&self) -> watch::Receiver<Option<PeerSpec>> {
-        self.inner.former_peer.subscribe()
+    pub fn peer_that_expects_us(&self) -> watch::Receiver<Option<PeerSpec>> {
+        self.inner.peer_that_expects_us.subscribe()
     }
 
     /// Answers one request whose path begins with `/raft/`.
@@ -159,7 +159,7 @@ impl PeerServer {
         let Some(shared) = shared.filter(|shared| shared.local_node.get().is_some()) else {
             let address = headers.get(KV_ADDRESS).and_then(|it| it.to_str().ok());
             if let Some(Ok(sender)) = address.map(str::parse) {
-                self.inner.former_peer.send_replace(Some(sender));
+                self.inner.peer_that_expects_us.send_replace(Some(sender));
             }
             return Err(RequestRefused::unavailable("this node has not joined a cluster yet"));
         };
@@ -245,9 +245,9 @@ impl Shared {
         if let Some(cluster) = cluster
             && cluster != config.cluster
         {
-            // The sender belongs to another cluster. If the message also names another node as its
-            // receiver, that cluster mistakes this node for one of its members. Record the mistake,
-            // so that `Peers::foreign_cluster` can report it.
+            // The sender belongs to another cluster. If the message is for a node id other than
+            // ours, that cluster still lists another node at our address. Record this, so that
+            // `Peers::foreign_cluster` can report it.
             if to.is_some_and(|to| to != config.node_id) {
                 *lock(&self.foreign_cluster) = Some((cluster, Instant::now()));
             }
@@ -295,8 +295,8 @@ impl Shared {
         let Some(sender) = sender else {
             return self.answer_frame_up_to(CONTROL_BYTES_MAX, endpoint_name, body).await;
         };
-        let mut newer_message = sender.large_message_count.subscribe();
-        sender.large_message_count.send_modify(|count| *count += 1);
+        let mut newer_message = sender.newest_large_message.subscribe();
+        sender.newest_large_message.send_modify(|count| *count += 1);
         newer_message.mark_unchanged();
         tokio::select! {
             answer = self.answer_frame_up_to(FRAME_BYTES_MAX, endpoint_name, body) => answer,

@@ -251,9 +251,9 @@ async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
             return;
         }
         if answer_deadline == Time::NEVER {
-            // The streams are open and no answer is outstanding, so the peer is reachable. `run`
-            // has recorded that already. But a probe (a test connection, see `shared.rs`) that ran
-            // while the streams were being opened may have marked the peer as unreachable since.
+            // The streams are open and no answer is outstanding, so the peer is reachable. Record
+            // this again, although `run` has done so: an older probe (a test connection, see
+            // `shared.rs`) may have failed late and marked the peer as unreachable.
             peer.reachability.record_success();
         }
         // Sleep at most `answer_timeout`, so that a request sent meanwhile cannot become overdue

@@ -37,10 +37,10 @@ pub(super) struct Peer {
     /// node reopens its streams because an answer was overdue, or the peer replaces a stream that
     /// still seems open. The tasks watch the count to decide when to close their connections.
     pub(super) reconnect_count: watch::Sender<u64>,
-    /// Counts the large messages that the peer has sent as single HTTP requests. The task that
-    /// receives or answers such a message watches the count, and gives up when a newer message
+    /// The number of the newest large message that the peer has sent as a single HTTP request. The
+    /// task that handles such a message watches the number, and gives up when a newer message
     /// arrives.
-    pub(super) large_message_count: watch::Sender<u64>,
+    pub(super) newest_large_message: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
     pub(super) forwarded_request_readers: Mutex<VecDeque<AbortHandle>>,
     /// The next snapshot chunk to send to the peer.
@@ -104,7 +104,7 @@ impl Peer {
             answer_writers: Mutex::default(),
             log_stream: Mutex::default(),
             reconnect_count: watch::Sender::new(0),
-            large_message_count: watch::Sender::new(0),
+            newest_large_message: watch::Sender::new(0),
             forwarded_request_readers: Mutex::default(),
             next_chunk: NextChunk::default(),
             small_requests: forward_queue("/raft/propose", config.answer_timeout),

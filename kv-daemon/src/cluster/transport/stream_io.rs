@@ -400,7 +400,7 @@ mod tests {
 
     /// Sends a message. Returns whether there was a connection.
     fn send(writer: &MessageWriter) -> bool {
-        let body = Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) };
+        let body = Body::Heartbeat { round: 1, commit_up_to: Index(0), leader_commit: Index(0) };
         let message = Message { from: NodeId(1), to: NodeId(2), term: Term(1), id: 1, body };
         let is_connected = writer.queue(Time(1), message);
         writer.flush();

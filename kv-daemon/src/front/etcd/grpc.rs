@@ -76,10 +76,10 @@ async fn serve_call(
         drop(head);
         let _call_memory = context.reserve(CALL_OVERHEAD_BYTES)?;
         // Some clients send their first request only after they have received the response headers,
-        // so send the headers now by calling `body`.
+        // so send the headers now.
         if method.is_stream {
             context.check_token_and_availability()?;
-            response_sender.body()?;
+            response_sender.open_body()?;
         }
         let mut stream = GrpcStream {
             context: &context,
@@ -166,7 +166,7 @@ impl Transport for GrpcStream<'_> {
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
         // Fast path: if the response fits into the client's flow-control window, send it at once.
-        if let Ok(body) = self.response_sender.body() {
+        if let Ok(body) = self.response_sender.open_body() {
             body.reserve_capacity(response.len());
             if response.len() <= body.capacity() {
                 return Box::pin(ready(body.send_data(response, false).map_err(|_| canceled())));
@@ -177,7 +177,7 @@ impl Transport for GrpcStream<'_> {
 
     fn canceled(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Ok(body) = self.response_sender.body() {
+            if let Ok(body) = self.response_sender.open_body() {
                 let _ = poll_fn(|cx| body.poll_reset(cx)).await;
             }
         })
@@ -193,7 +193,7 @@ struct ResponseSender {
 
 impl ResponseSender {
     /// Returns the response body. The first call sends the response headers.
-    fn body(&mut self) -> Result<&mut SendStream<Bytes>, Status> {
+    fn open_body(&mut self) -> Result<&mut SendStream<Bytes>, Status> {
         let body = match self.body.take() {
             Some(body) => body,
             None => self.responder.send_response(response_head(), false).map_err(|_| canceled())?,
@@ -203,7 +203,7 @@ impl ResponseSender {
 
     /// Sends `unsent` in chunks, as fast as the client's flow-control window allows.
     async fn send(&mut self, mut unsent: Bytes, pause_timeout: Duration) -> Result<(), Status> {
-        let body = self.body()?;
+        let body = self.open_body()?;
         while !unsent.is_empty() {
             body.reserve_capacity(unsent.len());
             while body.capacity() == 0 {

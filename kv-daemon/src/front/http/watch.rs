@@ -88,7 +88,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         Err(Interruption::Moved) if watch.next_id() == start => {
             return Err(moved_error(raft, watch.range()));
         }
-        // The keys have moved to another cluster, and the read has advanced the watch's position.
+        // The read has advanced the watch's position before it found that the keys have moved.
         // The client needs the new position to continue at the other cluster. So open the stream
         // anyway: its `moved` event carries the position.
         Err(Interruption::Moved) => VecDeque::new(),

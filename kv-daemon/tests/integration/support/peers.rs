@@ -381,7 +381,7 @@ pub fn append(prev_index: u64, value_length: usize) -> Body {
 }
 
 pub fn heartbeat(round: u64) -> Body {
-    Body::Heartbeat { round, capped_commit: Index(0), leader_commit: Index(0) }
+    Body::Heartbeat { round, commit_up_to: Index(0), leader_commit: Index(0) }
 }
 
 pub fn put(value_length: usize) -> Request {

@@ -118,12 +118,12 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
                     propose_address_change(member, node, &status, is_silent);
                 }
                 calls.retain(|(_, thread)| !thread.is_finished());
-                for (address, lists_recipient) in addresses_to_call(member, &status, is_silent) {
+                for (address, expects_member) in addresses_to_call(member, &status, is_silent) {
                     if calls.iter().filter(|(it, _)| *it == address).count() < CALLS_PER_ADDRESS_MAX
                     {
                         let (thread, called_address) = (thread::Builder::new(), address.clone());
                         let run_call =
-                            move || call_address(member, &called_address, lists_recipient);
+                            move || call_address(member, &called_address, expects_member);
                         // If no thread can be started, the next round tries again.
                         let thread = thread.name("member".to_owned()).spawn_scoped(scope, run_call);
                         calls.extend(thread.map(|thread| (address, thread)));
@@ -165,9 +165,9 @@ fn addresses_to_call<S: StateMachine, T: MemberTransport>(
 fn call_address<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     address: &str,
-    lists_recipient: bool,
+    expects_member: bool,
 ) {
-    let Ok(hello) = member.request_hello(address, lists_recipient) else { return };
+    let Ok(hello) = member.request_hello(address, expects_member) else { return };
     if member.cluster.get().is_some_and(|it| hello.state == NodeState::Formed { cluster: *it }) {
         member.record_address(hello.identity.node_id, hello.identity.address);
     }

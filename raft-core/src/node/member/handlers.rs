@@ -51,19 +51,19 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
 
 /// Records the caller's address, unless the caller belongs to another cluster.
 ///
-/// Also detects a lost disk. `caller.lists_recipient` means that the caller's cluster has a member
+/// Also detects a lost disk. `caller.expects_member` means that the caller's cluster has a member
 /// at this node's address. If this node nevertheless belongs to no cluster, it has either lost its
 /// disk or not finished forming or joining that cluster. `bootstrap` is then told, so that this
 /// node does not form a second cluster.
 fn record_caller<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
     match (member.cluster.get(), &member.bootstrap) {
         (Some(cluster), _) if *cluster != caller.cluster => {
-            if caller.lists_recipient {
+            if caller.expects_member {
                 member.warn_about_foreign_caller(&caller);
             }
             return;
         }
-        (None, Some(bootstrap)) if caller.lists_recipient => {
+        (None, Some(bootstrap)) if caller.expects_member => {
             let peer = PeerSpec { name: None, address: caller.identity.address.clone() };
             lock(bootstrap).record_member_contact(member.clock.now(), peer);
         }

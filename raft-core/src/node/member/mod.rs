@@ -63,8 +63,7 @@ const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The size limit for an answer from another node. The answer to a full batch of commands needs
 /// less than a fifth of the limit.
 ///
-/// This node may copy an error text from another node's answer into an answer of its own. So the
-/// limit also keeps this node's own answers small.
+/// The limit also bounds the error texts that this node receives and passes on.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often to poll the status while waiting for a membership change.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -283,14 +282,14 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         }
     }
 
-    /// Asks the node at this address who it is. Set `lists_recipient` if our membership has a
-    /// member at this address. If the node there belongs to no cluster, the flag tells it that it
-    /// used to be a member and has lost its disk.
-    fn request_hello(&self, address: &str, lists_recipient: bool) -> Result<Hello, String> {
+    /// Asks the node at this address who it is. Set `expects_member` if our membership has a
+    /// member at this address. From that flag, a node without a cluster learns that it has lost
+    /// its disk.
+    fn request_hello(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
         let caller = |cluster: &ClusterId| Caller {
             identity: self.me.clone(),
             cluster: *cluster,
-            lists_recipient,
+            expects_member,
         };
         let request = Request::Hello(self.cluster.get().map(caller));
         match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {

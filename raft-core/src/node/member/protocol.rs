@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::bootstrap::{Hello, Identity, NodeState};
-use crate::codec::{decode_head, decode_value, encode_value};
+use crate::codec::{decode_leading_value, decode_value, encode_value};
 use crate::consensus::event::ProposalRefusal;
 use crate::node::submit::BATCH_COMMANDS_MAX;
 use crate::state_machine::Malformed;
@@ -35,8 +35,8 @@ pub(super) enum Request {
 pub(super) struct Caller {
     pub(super) identity: Identity,
     pub(super) cluster: ClusterId,
-    /// Whether the caller's membership lists the address that the request was sent to.
-    pub(super) lists_recipient: bool,
+    /// Whether the caller's cluster has a member at the address that the request was sent to.
+    pub(super) expects_member: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl Request {
     /// Returns the request and its commands. Each command is copied, because a slice would keep all
     /// of `bytes` in memory for as long as the command's log entry exists.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Request, Vec<Bytes>), Malformed> {
-        let (request, request_len) = decode_head(bytes, "a request")?;
+        let (request, request_len) = decode_leading_value(bytes, "a request")?;
         let (mut rest, mut commands) = (&bytes[request_len..], Vec::new());
         match &request {
             Request::Hello(Some(Caller { identity: node, .. })) | Request::Admit { node, .. } => {

@@ -41,7 +41,7 @@ pub(super) struct State {
     /// Lets some files grow even on a full disk. The disk tells only two groups of files apart:
     ///
     /// - `Some(FileKind::Snapshot)`: snapshots ignore the `free_bytes` limit.
-    /// - `Some` of another kind: all files that are not snapshots ignore the limit.
+    /// - `Some(FileKind::Wal | FileKind::Meta)`: all files except snapshots ignore the limit.
     /// - `None`: the limit applies to all files.
     pub(super) exempt_kind: Option<FileKind>,
     /// Whether syncs are made to wait, as on a disk that has stalled.

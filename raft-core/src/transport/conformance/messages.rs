@@ -197,7 +197,7 @@ fn message(id: u64, body: Body) -> Message {
 }
 
 fn heartbeat() -> Body {
-    Body::Heartbeat { round: 1, capped_commit: Index(0), leader_commit: Index(0) }
+    Body::Heartbeat { round: 1, commit_up_to: Index(0), leader_commit: Index(0) }
 }
 
 fn append(command: &Bytes) -> Body {

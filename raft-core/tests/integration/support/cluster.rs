@@ -173,7 +173,7 @@ impl Cluster {
             if self.keeps_transcript && self.shows_writes {
                 self.transcript.push(format!("{id} writes {}", print::write(write)));
             }
-            self.safety.check_write(id, write, &node.issued_model);
+            self.safety.check_write(id, write, &node.model_after_sync);
             node.queue_write(write);
         }
         let messages = std::mem::take(&mut work.send);
@@ -200,7 +200,7 @@ impl Cluster {
         self.safety.check_status(
             status,
             status_at_commit,
-            &nodes[&status.id].issued_model,
+            &nodes[&status.id].model_after_sync,
             &|position| {
                 let has_entry = |node: &Node| node.synced_model.contains_entry(position);
                 nodes.iter().filter(|(_, node)| has_entry(node)).map(|(id, _)| *id).collect()
@@ -232,14 +232,14 @@ impl Cluster {
         let has_work_of_several_steps =
             std::mem::take(&mut self.node(sender.id).has_work_of_several_steps);
         for message in messages {
-            // Check the message against the sender's disk, with one exception. If the test has held
-            // the sender's work for several steps, the work may contain messages from an earlier
-            // term. Such messages are correct, but the disk may no longer match them.
+            // Check that the sender has synced what the message promises, with one exception. If
+            // the test has held the sender's work for several steps, the work may contain messages
+            // from an earlier term. Those are correct, but the disk may no longer match them.
             if !has_work_of_several_steps || sender.term <= message.term {
                 let is_same_term = message.term == sender.term;
                 assert!(is_same_term, "{} sends a message of an earlier term", sender.id);
                 let node = &self.nodes[&message.from];
-                self.safety.check_message(&message, &node.synced_model, &node.issued_model);
+                self.safety.check_message(&message, &node.synced_model, &node.model_after_sync);
                 self.check_acknowledgement(&message);
             }
             let is_lost = self.cut_links.contains(&(message.from, message.to));
@@ -266,7 +266,7 @@ impl Cluster {
         });
         if is_leader_of_term {
             let follower = &self.nodes[&message.from].synced_model;
-            self.safety.check_acknowledgement(message, follower, &leader.issued_model);
+            self.safety.check_acknowledgement(message, follower, &leader.model_after_sync);
         }
     }
 

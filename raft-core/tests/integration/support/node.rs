@@ -33,7 +33,7 @@ pub struct Node {
     /// The expected content of the disk if it crashes now.
     pub synced_model: DiskModel,
     /// The expected content of the disk after the writes in `unsynced_writes` are synced.
-    pub issued_model: DiskModel,
+    pub model_after_sync: DiskModel,
     /// The kinds of work that the test postpones on this node.
     pub holds: BTreeSet<Hold>,
     /// Work for other threads that has not run yet.
@@ -120,7 +120,7 @@ impl Node {
             storage: None,
             snapshot_file_reader: None,
             unsynced_writes: VecDeque::new(),
-            issued_model: synced_model.clone(),
+            model_after_sync: synced_model.clone(),
             synced_model,
             holds: BTreeSet::new(),
             jobs: VecDeque::new(),
@@ -166,7 +166,7 @@ impl Node {
         (self.replica, self.storage) = (None, None);
         self.disk.crash(Crash::Power);
         self.unsynced_writes.clear();
-        self.issued_model = self.synced_model.clone();
+        self.model_after_sync = self.synced_model.clone();
         self.jobs.clear();
         self.restore_error = None;
         self.status_at_commit = None;
@@ -178,7 +178,7 @@ impl Node {
     pub fn queue_write(&mut self, write: &Write) {
         assert_eq!(write.id, WriteId(self.last_write_id.0 + 1), "write ids must be 1, 2, 3 ...");
         self.last_write_id = write.id;
-        self.issued_model.apply(write);
+        self.model_after_sync.apply(write);
         self.unsynced_writes.push_back(write.clone());
     }
 
@@ -198,8 +198,8 @@ impl Node {
             .iter()
             .for_each(|write| self.synced_model.apply_except_damaged(write, &failed_installs));
         if !failed_installs.is_empty() {
-            self.issued_model = self.synced_model.clone();
-            self.unsynced_writes.iter().for_each(|write| self.issued_model.apply(write));
+            self.model_after_sync = self.synced_model.clone();
+            self.unsynced_writes.iter().for_each(|write| self.model_after_sync.apply(write));
         }
         let failure_inputs = failed_installs.into_iter().map(Input::InstallFailed);
         failure_inputs.chain([Input::Persisted(report.last_id)]).collect()

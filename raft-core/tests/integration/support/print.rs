@@ -36,8 +36,8 @@ fn body(body: &Body) -> String {
         Body::AppendReply { result: AppendResult::Conflict { prev_index, hint } } => {
             format!("refuse {prev_index}, hint {hint}")
         }
-        Body::Heartbeat { round, capped_commit, .. } => {
-            format!("heartbeat {round}, commit {capped_commit}")
+        Body::Heartbeat { round, commit_up_to, .. } => {
+            format!("heartbeat {round}, commit {commit_up_to}")
         }
         Body::HeartbeatReply { round, matched, received, .. } => {
             format!("heartbeat-reply {round}, matched {matched}, received {received}")

@@ -246,7 +246,7 @@ impl Story {
 
     /// Index and term of each entry in the log of a node, synced or not.
     pub fn log(&self, node: u64) -> Vec<(u64, u64)> {
-        let log = &self.cluster.nodes[&NodeId(node)].issued_model.log;
+        let log = &self.cluster.nodes[&NodeId(node)].model_after_sync.log;
         log.iter().map(|entry| (entry.index().0, entry.term().0)).collect()
     }
 

@@ -198,12 +198,13 @@ impl OwnershipTracker {
         let first_map = self.maps.entry(map.epoch()).or_insert_with(|| Arc::clone(map));
         ensure(first_map == map, Rule::I18, || format!("two maps have the epoch {}", map.epoch()))?;
         // Normally a move must not be cancelled after its release. This loop allows one harmless
-        // exception. Suppose that a move from A to B has completed, and B then leaves the map. A
-        // deletes its record of the move. If B is added again and a delayed command to cancel the
-        // old move reaches A, then A no longer knows the move and records it as cancelled.
+        // exception. Suppose that a move from A to B has completed, and B then leaves the map. The
+        // source deletes its record of the move. Later B is added again, and a delayed command to
+        // cancel the old move arrives. The source does not know the move, and records it as
+        // cancelled.
         //
         // So the tracker changes the source's state from `Released` to `Cancelled` as soon as B has
-        // left A's map. In that state `record` accepts a cancellation, but still refuses an export.
+        // left A's map. In that state `record` accepts a cancellation, but no restart of the move.
         for (id, move_record) in &mut self.moves {
             let has_ended = (move_record.source, move_record.destination)
                 == (SourceState::Released, DestinationState::Ended);

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
-use raft_core::proposals::{Outcome, UnknownCause};
+use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::Input;
 use raft_core::types::{Index, NodeId, ProposalId, ReadId, Time};
 
@@ -304,10 +304,10 @@ impl<A: App> World<A> {
 fn record_input_coverage<A: App>(marks: &mut CoverageMarks, input: &CallInput<A>) {
     let mark = match input {
         CallInput::Proposed(Outcome::NotApplied) => CoverageMark::ProposalDisplaced,
-        CallInput::Proposed(Outcome::Unknown(UnknownCause::CoveredBySnapshot)) => {
+        CallInput::Proposed(Outcome::Unknown(UnknownOutcomeCause::CoveredBySnapshot)) => {
             CoverageMark::ProposalCoveredBySnapshot
         }
-        CallInput::Proposed(Outcome::Unknown(UnknownCause::Deadline))
+        CallInput::Proposed(Outcome::Unknown(UnknownOutcomeCause::Deadline))
         | CallInput::DeadlinePassed => CoverageMark::DeadlinePassed,
         CallInput::Proposed(Outcome::Refused(ProposalRefusal::NoSpace)) => {
             CoverageMark::RefusedNoSpace

@@ -45,7 +45,7 @@ impl<A: App> World<A> {
         let id = NodeId(node_id_for(machine, self.hosts[machine].wipe_count));
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         match change {
-            MembershipAction::Join | MembershipAction::JoinAsReader => {
+            MembershipAction::Join | MembershipAction::JoinAsReadReplica => {
                 // Joining usually wipes the disk. So skip a machine whose disk a fault has swapped
                 // with that of another machine: the disk must be intact when it is swapped back.
                 if memberships.is_empty()

@@ -161,11 +161,13 @@ impl Store {
     /// Reads the piece that begins at `from`. The piece has up to about `bytes_max` bytes, unless a
     /// single record is larger. Returns `None` if the export is not open (in progress).
     ///
-    /// The first pieces carry all moving keys, in key order. For the piece that reaches the last
-    /// key, this method also scans the whole store to compute the digest (checksum) of the moving
-    /// keys. Later pieces carry the keys that have changed since the export began, and the answers
-    /// kept for retries. Once the slots are frozen and nothing is left to send, the piece ends with
-    /// a trailer, which holds the slots, their leases and the final digest.
+    /// The pieces carry, in this order:
+    ///
+    /// 1. All moving keys, in key order. At the end of this phase, the method scans the whole store
+    ///    to compute the digest (checksum) of the moving keys.
+    /// 2. The keys that have changed since the export began, and the answers kept for retries.
+    /// 3. Once the slots are frozen and nothing else is left: a trailer with the slots, their
+    ///    leases and the final digest.
     pub(crate) fn read_piece(&self, id: &MoveId, from: &Cursor, bytes_max: usize) -> Option<Bytes> {
         let state = self.export_state(id).filter(|state| state.is_open())?;
         let (ownership, changed_keys) =
@@ -270,9 +272,8 @@ impl PieceReader<'_> {
             last_key = Some(key);
         }
         // The last piece needs the digest of all moving keys. Computing that digest is slow, so do
-        // it now, before the freeze makes clients wait. The XOR with `digest_change` below gives
-        // the digest at the beginning of the export. For the last piece, `read_piece` applies the
-        // `digest_change` of that later time, which gives the final digest without another scan.
+        // it now, before the freeze makes clients wait. No second scan is needed, because at any
+        // time: digest = digest at the beginning of the export XOR `digest_change`.
         let moving_records = store.map.iter().filter(|(key, _)| self.is_moving(key));
         let digest = moving_records.fold(0, |digest, (key, stored)| {
             digest ^ digest_of(key.as_bytes(), stored, store.own_ttl_ms(key.as_bytes()))
