@@ -1,6 +1,8 @@
 //! Tests that two commands report correct counts: `kv bench`, and `kv carp distribution`, which
 //! shows how sample keys spread over the members of a shard map. Speed is not tested.
 
+use std::time::Duration;
+
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::fake_server::{FakeServer, answer, error_answer, put_succeeded};
 use crate::support::kv::kv;
@@ -141,4 +143,20 @@ fn bench_reports_no_server_time_if_metrics_are_missing() {
         assert_eq!(output.code, Some(0), "{output:?}");
         assert_eq!(output.stderr.contains("the servers needed"), first_status == 200, "{output:?}");
     }
+}
+
+/// Regression: the clock of the run used to start before `bench` fetched `/metrics`. A slow fetch
+/// shortened the run, or left no time for any request.
+#[test]
+fn the_time_to_fetch_metrics_is_not_part_of_the_run() {
+    let server = FakeServer::start(|request, _| match request.path() {
+        "/metrics" => {
+            std::thread::sleep(Duration::from_millis(200));
+            answer(200, "")
+        }
+        "/carp" => error_answer(404, "no-map", None),
+        _ => put_succeeded(),
+    });
+    let output = kv(&["-s", &server.url(), "bench", "--seconds", "0.1", "--clients", "1"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
 }

@@ -7,6 +7,7 @@
 //! In an open loop requests are due at a fixed rate, however fast the answers come. Latency counts
 //! from the time at which a request was due, even if every client was still busy then.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,7 +23,8 @@ const GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// Tells the clients when to start a request, until the run ends.
 pub struct Schedule {
-    started_at: Instant,
+    /// Set when the schedule is first used, so that preparations do not count as part of the run.
+    started_at: OnceLock<Instant>,
     run_duration: Duration,
     stop_requested: AtomicBool,
     mode: Mode,
@@ -57,13 +59,13 @@ pub struct StartPermit {
 }
 
 impl Schedule {
-    /// A closed loop of this length, starting now.
+    /// A closed loop of this length. It starts with its first request.
     pub fn closed_loop(run_duration: Duration) -> Schedule {
         Schedule::new(run_duration, Mode::ClosedLoop)
     }
 
-    /// An open loop of this length, starting now. The rate must be above 0. The caller must run
-    /// [`Schedule::release_due_requests`] on another thread, or no request will start.
+    /// An open loop of this length. The rate must be above 0. The loop starts when the caller runs
+    /// [`Schedule::release_due_requests`] on another thread.
     pub fn open_loop(requests_per_second: f64, run_duration: Duration) -> Schedule {
         let permits = Semaphore::new(0);
         let (due_count, started_count) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -80,7 +82,7 @@ impl Schedule {
 
     fn new(run_duration: Duration, mode: Mode) -> Schedule {
         Schedule {
-            started_at: Instant::now(),
+            started_at: OnceLock::new(),
             run_duration,
             stop_requested: AtomicBool::new(false),
             mode,
@@ -92,14 +94,14 @@ impl Schedule {
         match &self.mode {
             Mode::ClosedLoop => {
                 let now = Instant::now();
-                let is_over = self.is_stopped() || self.run_duration <= now - self.started_at;
+                let is_over = self.is_stopped() || self.run_duration <= now - self.started_at();
                 (!is_over).then_some(StartPermit { due_at: now, key_number: None })
             }
             Mode::OpenLoop(open_loop) => {
                 open_loop.permits.acquire().await.ok()?.forget();
                 let number = open_loop.started_count.fetch_add(1, Ordering::Relaxed);
                 Some(StartPermit {
-                    due_at: self.started_at + open_loop.due_time(number),
+                    due_at: self.started_at() + open_loop.due_time(number),
                     key_number: None,
                 })
             }
@@ -121,7 +123,7 @@ impl Schedule {
     pub fn release_due_requests(&self) {
         let Mode::OpenLoop(open_loop) = &self.mode else { return };
         loop {
-            let elapsed = self.started_at.elapsed();
+            let elapsed = self.started_at().elapsed();
             // At the end all requests that were due are counted, even if this thread was late.
             let due_count = match self.run_duration <= elapsed {
                 true => {
@@ -134,7 +136,7 @@ impl Schedule {
             if self.is_stopped() || self.run_duration <= elapsed {
                 while !self.is_stopped()
                     && open_loop.started_count.load(Ordering::Relaxed) < due_count
-                    && self.started_at.elapsed() < elapsed + GRACE_PERIOD
+                    && self.started_at().elapsed() < elapsed + GRACE_PERIOD
                 {
                     thread::sleep(Duration::from_millis(1));
                 }
@@ -142,7 +144,7 @@ impl Schedule {
                 return open_loop.permits.close();
             }
             let wake_time = open_loop.due_time(due_count).min(self.run_duration);
-            thread::sleep(wake_time.saturating_sub(self.started_at.elapsed()).min(SLEEP_MAX));
+            thread::sleep(wake_time.saturating_sub(self.started_at().elapsed()).min(SLEEP_MAX));
         }
     }
 
@@ -152,6 +154,10 @@ impl Schedule {
         let Mode::OpenLoop(open_loop) = &self.mode else { return 0 };
         open_loop.due_count.load(Ordering::Relaxed)
             - open_loop.started_count.load(Ordering::Relaxed)
+    }
+
+    fn started_at(&self) -> Instant {
+        *self.started_at.get_or_init(Instant::now)
     }
 
     fn is_stopped(&self) -> bool {
@@ -205,7 +211,7 @@ mod tests {
                 schedule.next_permit().await,
                 schedule.next_permit().await,
             ]
-            .map(|start| start.map(|start| start.due_at - schedule.started_at))
+            .map(|start| start.map(|start| start.due_at - schedule.started_at()))
         });
         assert_eq!(due_times, [0, 10, 20].map(|millis| Some(Duration::from_millis(millis))));
     }
@@ -215,6 +221,7 @@ mod tests {
     #[test]
     fn free_clients_start_the_last_requests() {
         let schedule = Schedule::open_loop(1000.0, Duration::from_millis(10));
+        schedule.started_at.set(Instant::now()).unwrap();
         thread::scope(|scope| {
             scope.spawn(|| {
                 // Start `release_due_requests` late, so that it releases all ten requests only at
