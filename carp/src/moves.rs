@@ -279,12 +279,13 @@ impl Ownership {
     /// there are none. `destination_epoch` is the epoch (version) of the destination's shard map.
     /// `blocking_lease_of` returns the id of a lease that keeps a slot from moving, if any.
     ///
-    /// Does nothing in these cases:
-    /// - This cluster's map is older than the destination's, and does not plan the move yet.
-    /// - This cluster already knows the move.
-    /// - `destination_epoch` is older than a map that removed a destination. This cluster forgot
-    ///   its moves to that destination when it installed that map. So it cannot tell whether the
-    ///   request is a late duplicate for a move that has already ended.
+    /// Does nothing if this cluster already knows the move, or if the two clusters have different
+    /// maps. The destination then asks again later. The same map is required for two reasons:
+    ///
+    /// - A cluster gives up a move when it gets a map without the other cluster. If it lagged
+    ///   behind, that map could be from before the other cluster was added again.
+    /// - This cluster forgets its moves to a destination that leaves the map. A late duplicate of a
+    ///   request for such a move must not begin the move again.
     pub fn begin_export(
         &mut self,
         id: &MoveId,
@@ -292,17 +293,15 @@ impl Ownership {
         destination_epoch: Epoch,
         blocking_lease_of: impl Fn(Slot) -> Option<u64>,
     ) {
+        if self.export_state(id).is_some() || destination_epoch != self.map.epoch() {
+            return;
+        }
         let can_export = |slot: &Slot| {
             self.map.target(*slot).is_some_and(|target| target.id == id.to)
                 && self.slot_state(*slot).serves_reads()
                 && !self.moves.unpublished.contains_key(slot)
         };
         let mut slots: Vec<Slot> = requested_slots.iter().copied().filter(can_export).collect();
-        let might_be_duplicate =
-            self.export_state(id).is_some() || destination_epoch < self.moves.exports_known_since;
-        if might_be_duplicate || (slots.is_empty() && self.map.epoch() < destination_epoch) {
-            return;
-        }
         let blocking_lease = slots.iter().find_map(|slot| blocking_lease_of(*slot));
         slots.retain(|slot| blocking_lease_of(*slot).is_none());
         slots.sort_unstable();

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::json::ShardMapError;
 use crate::moves::{CancelReason, Export, ExportState, Import};
 use crate::router::Moved;
-use crate::shard_map::{ClusterName, Epoch, Member, ShardMap};
+use crate::shard_map::{ClusterName, Member, ShardMap};
 use crate::slots::{Slot, slot_hash};
 
 /// The maximum length of an [`Ownership`] as JSON, in bytes. It leaves room for an unpublished
@@ -55,11 +55,6 @@ pub(crate) struct MoveRecords {
     pub import: Option<Import>,
     /// For each destination, the last export to that destination.
     pub exports: BTreeMap<ClusterName, Export>,
-    /// The epoch (version) of the last map that made this cluster forget an export. An export is
-    /// forgotten when its destination leaves the map. A request to begin an export is ignored if it
-    /// carries an older epoch, because it might be a late duplicate for a forgotten export.
-    #[serde(default)]
-    pub exports_known_since: Epoch,
 }
 
 /// The state of a slot in one cluster.
@@ -226,9 +221,6 @@ impl Ownership {
                 |member: Option<&Member>, id: &ClusterName| member.is_some_and(|it| it.id == *id);
             slots.iter().all(|slot| has_id(map.owner(*slot), from) && has_id(map.target(*slot), to))
         };
-        if next.moves.exports.keys().any(|to| map.member(to).is_none()) {
-            next.moves.exports_known_since = map.epoch();
-        }
         next.moves.exports.retain(|to, _| map.member(to).is_some());
         for (to, export) in &mut next.moves.exports {
             if export.state.is_open() && !is_planned(&export.slots, me, to) {

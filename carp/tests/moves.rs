@@ -176,13 +176,81 @@ fn a_cancelled_plan_does_not_end_an_import_that_is_ready() {
 }
 
 #[test]
-fn a_source_with_an_older_map_waits_and_one_with_a_newer_map_cancels() {
+fn a_source_with_another_map_waits_and_one_whose_map_does_not_plan_the_move_cancels() {
     let Scenario { move_id, slot, .. } = Scenario::after_steps(1);
     let mut a = initial_ownership("a", &initial_map());
-    a.begin_export(&move_id, &[slot], Epoch(2), |_| None);
-    assert_eq!(a.export_state(&move_id), None);
+    for other_epoch in [Epoch(0), Epoch(2)] {
+        a.begin_export(&move_id, &[slot], other_epoch, |_| None);
+        assert_eq!(a.export_state(&move_id), None);
+    }
     a.begin_export(&move_id, &[slot, Slot(999)], Epoch(1), |_| None);
     assert_eq!(a.export_state(&move_id), Some(ExportState::Cancelled(CancelReason::NotPlanned)));
+}
+
+fn start_plan(map: &mut ShardMap, change: Change) {
+    map.start_plan(&map.plan(change).unwrap()).unwrap();
+}
+
+/// Tries to move a slot from `a` to `b`, which begin with different maps. Just before the last
+/// step, both get `late_map`. Returns the state of the slot at `a` and at `b`.
+fn try_move_with_late_map(
+    map_of_a: &ShardMap,
+    map_of_b: &ShardMap,
+    late_map: &ShardMap,
+) -> (SlotState, SlotState) {
+    let (a, b) = (initial_ownership("a", map_of_a), initial_ownership("b", map_of_b));
+    let (move_id, slots) = b.next_import(1).unwrap();
+    let mut scenario = Scenario { map: map_of_b.clone(), a, b, move_id, slot: slots[0] };
+    (0..5).for_each(|step| scenario.take_step(step));
+    scenario.change_map(|map| *map = late_map.clone());
+    scenario.take_step(5);
+    scenario.a.finish_dropping();
+    scenario.slot_states()
+}
+
+/// Regression: a source used to export with an outdated map. A late map from a time when the
+/// destination was not a member then made it take the slot back, so the slot had two owners.
+#[test]
+fn a_source_with_an_old_map_keeps_its_slots_if_the_destination_was_removed_and_added_again() {
+    let members = vec![member("a")];
+    let mut map = ShardMap::with_members("kv", SlotBits::new(3).unwrap(), 0, members).unwrap();
+    start_plan(&mut map, Change::Add(member("b")));
+    let old_map = map.clone();
+    map.cancel_moves();
+    start_plan(&mut map, Change::Remove(to_cluster_name("b")));
+    let map_without_b = map.clone();
+    start_plan(&mut map, Change::Add(member("b")));
+    let (at_a, at_b) = try_move_with_late_map(&old_map, &map, &map_without_b);
+    assert!(at_a.serves_reads() && !at_b.serves_reads(), "{at_a:?} at a, {at_b:?} at b");
+}
+
+/// Regression: a destination used to import with an outdated map. A late map from a time when the
+/// source was not a member then made it drop the released slot, so the slot had no owner.
+#[test]
+fn a_destination_with_an_old_map_gets_no_slots_if_the_source_was_removed_and_added_again() {
+    let [a, b, c] = ["a", "b", "c"].map(to_cluster_name);
+    let give_all_slots_to = |map: &mut ShardMap, owner, slot_epoch| {
+        let slots: Vec<_> = map.slot_bits().all_slots().map(|slot| (slot, slot_epoch)).collect();
+        assert!(map.record_gained_slots(owner, &slots));
+    };
+    let members = vec![member("c"), member("a"), member("b")];
+    let mut map = ShardMap::with_members("kv", SlotBits::new(3).unwrap(), 0, members).unwrap();
+    give_all_slots_to(&mut map, &a, 2);
+    start_plan(&mut map, Change::Drain(c.clone()));
+    start_plan(&mut map, Change::Drain(a.clone()));
+    let old_map = map.clone();
+    start_plan(&mut map, Change::Weight(c.clone(), 1));
+    start_plan(&mut map, Change::Drain(b.clone()));
+    give_all_slots_to(&mut map, &c, 3);
+    start_plan(&mut map, Change::Remove(a.clone()));
+    let map_without_a = map.clone();
+    start_plan(&mut map, Change::Add(member("a")));
+    start_plan(&mut map, Change::Drain(c.clone()));
+    give_all_slots_to(&mut map, &a, 4);
+    start_plan(&mut map, Change::Weight(b, 1));
+    start_plan(&mut map, Change::Drain(a.clone()));
+    let (at_a, at_b) = try_move_with_late_map(&map, &old_map, &map_without_a);
+    assert!(at_a.serves_reads() && !at_b.serves_reads(), "{at_a:?} at a, {at_b:?} at b");
 }
 
 #[test]
@@ -330,6 +398,15 @@ impl Model {
         }
     }
 
+    /// Cancels all moves, removes a member and adds it again. Only that member gets the new maps.
+    fn remove_and_add_again(&mut self, cluster_index: usize) {
+        self.change_map(|map| (map.cancel_moves(), true).1);
+        install_if_newer(&mut self.clusters[cluster_index], self.maps.last().unwrap());
+        self.remove_if_idle(cluster_index);
+        self.try_start_plan(Change::Add(member(CLUSTER_NAMES[cluster_index])));
+        install_if_newer(&mut self.clusters[cluster_index], self.maps.last().unwrap());
+    }
+
     /// Records all completed moves in the map, and then removes a member that is lost for good.
     fn forget(&mut self, cluster_index: usize) {
         self.surviving_clusters()
@@ -413,10 +490,19 @@ impl Model {
             4 => _ = self.try_start_plan(Change::Weight(name, 1 + detail as u32 % 4)),
             5 if detail < 16 => self.forget(cluster_index),
             5 => _ = self.change_map(|map| (map.cancel_moves(), true).1),
-            6..=8 => self.remove_if_idle(cluster_index),
+            6 => self.remove_if_idle(cluster_index),
+            7 | 8 => self.remove_and_add_again(cluster_index),
             9..=14 => self.publish_gained_slots(cluster_index),
             15..=19 => self.drop_keys(cluster_index),
-            20..=34 => {
+            20..=24 => {
+                // Install the oldest map that this cluster does not have yet.
+                let ownership = &mut self.clusters[cluster_index];
+                let own_epoch = ownership.shard_map().epoch();
+                if let Some(map) = self.maps.iter().find(|map| own_epoch < map.epoch()) {
+                    install_if_newer(ownership, map);
+                }
+            }
+            25..=34 => {
                 // Install the newest map, or sometimes one of the three before it.
                 let map_index = self.maps.len().saturating_sub(1 + (detail % 8).saturating_sub(4));
                 install_if_newer(&mut self.clusters[cluster_index], &self.maps[map_index]);
@@ -427,6 +513,15 @@ impl Model {
                     [self.sent_steps.len() - 1 - detail % self.sent_steps.len()]
                 .clone();
                 self.take_step((id, if kind == 35 { Step::TimeOut } else { step }));
+            }
+            45..=54 => {
+                // Take all remaining steps of a move, before any map can arrive.
+                for _ in 0..6 {
+                    let Some(step) = self.next_step(cluster_index) else { return };
+                    self.sent_steps.push(step.clone());
+                    self.take_step(step);
+                    self.check_and_write();
+                }
             }
             _ => {
                 // Send the next step. One time in eight, it is not delivered now.

@@ -294,7 +294,7 @@ impl Importer {
             (Some(ExportState::Exporting | ExportState::Frozen) | None, true) => {
                 Step::Wait(IDLE_PAUSE)
             }
-            // The source does not have the shard map with this move yet.
+            // The two clusters do not have the same shard map yet.
             (None, false) if cursor == Cursor::default() => Step::Wait(IDLE_PAUSE),
             // The source has released the slots or does not know the move, although this import is
             // still copying.

@@ -79,7 +79,7 @@ pub enum ExportStep {
     Begin {
         /// The slots that the destination wants.
         slots: Vec<Slot>,
-        /// The epoch of the destination's shard map.
+        /// The epoch of the destination's shard map. The source's map must have the same epoch.
         epoch: Epoch,
     },
     /// Stop the writes to the slots.

@@ -140,6 +140,7 @@ fn dropping_restarts_at_the_first_key_when_more_slots_move_away() {
     for (tag, keys_left) in [(key, 102), (unmoved_key, 0)] {
         clusters.import_until(B, &tag, SlotState::Serving);
         clusters.sync_map(A);
+        clusters.sync_map(B);
         clusters.run_upkeep(A, Duration::ZERO);
         assert_eq!(clusters.store_view(A).key_count(), keys_left);
     }
