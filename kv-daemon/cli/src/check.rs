@@ -45,6 +45,10 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
         let status = leader_status(session, &cluster.servers).await.map_err(CliError::no_server)?;
         let (members, url_errors) = names_and_urls(&status);
         problems.extend(url_errors);
+        if members.is_empty() {
+            problems.push("no member can be contacted".to_owned());
+            continue;
+        }
         let index = request_digests(session, &members).await.map_err(CliError::no_server)?;
         let digest_path = format!("/cluster/digest?index={index}");
         let fetch_digest =

@@ -168,7 +168,7 @@ fn decode<T: DeserializeOwned>(
         None => return Err(malformed(message_kind, "no bytes")),
     };
     let ((mut message, lengths), head_length): ((T, Vec<u32>), usize) =
-        decode_leading_value(head_and_values).map_err(|why| malformed(message_kind, why))?;
+        decode_head(head_and_values).map_err(|why| malformed(message_kind, why))?;
     let mut rest = bytes.slice(1 + head_length..);
     let value_fields = values_of(&mut message);
     if value_fields.len() != lengths.len() || value_fields.iter().any(|value| !value.is_empty()) {
@@ -197,9 +197,7 @@ fn decode<T: DeserializeOwned>(
 /// checks that the bytes exist. The ideal limit would be the size of the message, but bincode needs
 /// a compile-time constant. So there are two limits: 1 MiB for messages up to that size, and
 /// `HEAD_BYTES_MAX` for longer ones.
-fn decode_leading_value<T: DeserializeOwned>(
-    head_and_values: &[u8],
-) -> Result<(T, usize), DecodeError> {
+fn decode_head<T: DeserializeOwned>(head_and_values: &[u8]) -> Result<(T, usize), DecodeError> {
     const SHORT_MESSAGE_BYTES_MAX: usize = 1 << 20;
     match head_and_values.len() <= SHORT_MESSAGE_BYTES_MAX {
         true => bincode::serde::decode_from_slice(

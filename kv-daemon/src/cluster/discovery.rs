@@ -54,8 +54,8 @@ pub async fn run(
     let lock_bootstrap = || bootstrap.lock().expect("no code panics while it holds this lock");
     let (answer_sender, mut answer_receiver) = mpsc::channel(64);
     let (refusal_sender, mut refusal_receiver) = mpsc::channel(1);
-    let mut former_peer_watch = peer_server.peer_that_expects_us();
-    former_peer_watch.mark_changed();
+    let mut expecting_peer = peer_server.peer_that_expects_us();
+    expecting_peer.mark_changed();
     let mut next_admission_request_at = Instant::now();
     let mut next_warning_at = Instant::now() + FIRST_WARNING_AFTER;
     loop {
@@ -110,8 +110,8 @@ pub async fn run(
             () = tokio::time::sleep(time_to_deadline) => {}
             Some((id, answer)) = answer_receiver.recv() => lock_bootstrap().handle_answer(now(), id, answer),
             Some(why) = refusal_receiver.recv() => lock_bootstrap().record_refusal(now(), why),
-            Ok(()) = former_peer_watch.changed() => {
-                let caller = former_peer_watch.borrow_and_update().clone();
+            Ok(()) = expecting_peer.changed() => {
+                let caller = expecting_peer.borrow_and_update().clone();
                 caller.into_iter().for_each(|member| lock_bootstrap().record_member_contact(now(), member));
             }
         }

@@ -165,6 +165,16 @@ fn the_settings_of_a_file_and_of_flags_are_printed() {
 }
 
 #[test]
+fn the_consistency_check_names_the_invalid_url_of_the_only_member() {
+    let server = FakeServer::start(|request, _| match request.path() {
+        "/cluster/status" => answer(200, r#"{"members":[{"id":"a","url":"http://a:0"}]}"#),
+        _ => error_answer(404, "no-map", None),
+    });
+    let output = kv(&["-s", &server.url(), "check", "consistency"]);
+    assert!(output.code == Some(8) && output.stderr.contains("`http://a:0`"), "{output:?}");
+}
+
+#[test]
 fn checks_do_not_skip_a_member_whose_url_is_invalid() {
     let server = FakeServer::start(|request, _| {
         let members = json!([

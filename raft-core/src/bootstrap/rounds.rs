@@ -267,7 +267,7 @@ impl Bootstrap {
     }
 
     /// Reports that `member` has contacted this node. Its cluster has our address in its
-    /// membership, so this node used to belong to that cluster and has lost its disk.
+    /// membership, so this node has lost its disk, or has not finished forming or joining.
     pub fn record_member_contact(&mut self, now: Time, member: PeerSpec) {
         let is_new = self.peers.iter().all(|peer| peer.spec.address != member.address);
         if is_new && self.peers.len() < MEMBERS_MAX {

@@ -373,7 +373,7 @@ fn membership_after(
     }
 }
 
-/// Checks that `conflicts_with` is false for every member. Three members are not checked, because
+/// Checks that `conflicts_with` is false for every member. These members are not checked, because
 /// they may have the same name and address as `id`:
 ///
 /// - `id` itself,

@@ -18,8 +18,8 @@
 //! - Application threads that call the library, because they might hold a lock that a pass needs.
 //!
 //! With [`NodeOptions::step_on_caller`], the application promises that its threads hold no such
-//! locks. A caller then runs the pass itself. It leaves the pass to the raft thread only if other
-//! requests are waiting, so that it can submit more requests in the meantime.
+//! locks. A caller that gets the permit then runs the pass itself. But if other requests are
+//! waiting, it leaves the pass to the raft thread, so that it can submit more in the meantime.
 //!
 //! [`Inbox::hand_off`]: super::inbox::Inbox::hand_off
 //! [`NodeOptions::step_on_caller`]: super::NodeOptions::step_on_caller

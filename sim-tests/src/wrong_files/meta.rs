@@ -10,9 +10,9 @@ const FORMAT_OFFSET: usize = 8;
 const LENGTH_OFFSET: usize = 12;
 /// The offset of the flag that is 1 if the node belongs to a cluster, and 0 otherwise.
 const HAS_CLUSTER_OFFSET: usize = 24;
-const NAME_LENGTH_AT: usize = 28;
+const NAME_LENGTH_OFFSET: usize = 28;
 const CLUSTER_ID_OFFSET: usize = 32;
-const NAME_AT: usize = 40;
+const NAME_OFFSET: usize = 40;
 const CRC_BYTES: usize = 4;
 
 /// Changes the `bytes` of a valid META file so that the file seems to come from `origin`, and gives
@@ -31,15 +31,15 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: WrongFileOrigin, rng: &mut Rng) 
         WrongFileOrigin::BuggyProgram => match rng.below(6) {
             0 => set_u32(&mut bytes, HAS_CLUSTER_OFFSET, 2),
             1 => {
-                let length = u32_at(&bytes, NAME_LENGTH_AT);
-                set_u32(&mut bytes, NAME_LENGTH_AT, length + 1);
+                let length = u32_at(&bytes, NAME_LENGTH_OFFSET);
+                set_u32(&mut bytes, NAME_LENGTH_OFFSET, length + 1);
             }
             2 => {
                 let length = u32_at(&bytes, LENGTH_OFFSET);
                 set_u32(&mut bytes, LENGTH_OFFSET, length - 1);
             }
             // Make the node's name invalid UTF-8.
-            3 => bytes[NAME_AT] = 0xff,
+            3 => bytes[NAME_OFFSET] = 0xff,
             // Truncate the file, so that the checksum directly follows the node id.
             4 => {
                 bytes.truncate(HAS_CLUSTER_OFFSET + CRC_BYTES);

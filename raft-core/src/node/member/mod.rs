@@ -283,8 +283,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     }
 
     /// Asks the node at this address who it is. Set `expects_member` if our membership has a
-    /// member at this address. From that flag, a node without a cluster learns that it has lost
-    /// its disk.
+    /// member at this address. The flag tells a node without a cluster not to form a new one.
     fn request_hello(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
         let caller = |cluster: &ClusterId| Caller {
             identity: self.me.clone(),
