@@ -35,7 +35,7 @@ use crate::ownership::{Ownership, SlotState};
 use crate::shard_map::{ClusterName, Epoch};
 use crate::slots::Slot;
 
-/// Identifies a move. No two moves have the same id.
+/// Identifies a move. An id is reused only if the destination has lost or deleted its data.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MoveId {
     /// The source.

@@ -30,7 +30,7 @@ const NO_MAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval while slots move. The coordinator then polls the destination clusters, and the
 /// other clusters poll the coordinator. With a longer interval, more requests are redirected or
-/// forwarded.
+/// forwarded, and moves begin later.
 const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a read barrier or a proposal. After a timeout, the next poll tries again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

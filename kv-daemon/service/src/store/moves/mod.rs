@@ -147,6 +147,13 @@ impl Store {
     /// Applies the command of the entry with this index.
     pub(super) fn apply_move(&mut self, command: MoveCommand, index: Index) -> Reply {
         let changed = match command {
+            // With different maps, do not even report a move that is known. A destination that was
+            // emptied and added again reuses the ids of its earlier moves.
+            MoveCommand::Export(_, ExportStep::Begin { epoch, .. })
+                if self.ownership.as_ref().is_none_or(|it| it.shard_map().epoch() != epoch) =>
+            {
+                return Reply::ExportStep(None);
+            }
             MoveCommand::Export(id, step) => {
                 self.apply_export(&id, step);
                 return Reply::ExportStep(self.export_state(&id));

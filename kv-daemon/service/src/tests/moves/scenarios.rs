@@ -126,6 +126,35 @@ fn a_repeated_piece_and_a_discard_of_a_ready_import_are_ignored() {
     assert_eq!(clusters.slot_state(B, &key), SlotState::Ready);
 }
 
+/// Regression: an emptied cluster numbers its moves from 1 again. A source with an old map used to
+/// continue the old move with that number, and then took the slots back because of a late map.
+#[test]
+fn a_source_with_an_old_map_does_not_continue_a_move_to_a_cluster_that_was_emptied() {
+    let (mut clusters, key) = start_move();
+    clusters.import_until(A, &key, SlotState::Exporting);
+    // `a` misses all these changes of the map.
+    let (a, b) = (to_cluster_name("a"), to_cluster_name("b"));
+    let start_plan =
+        |map: &mut ShardMap, change| map.start_plan(&map.plan(change).unwrap()).unwrap();
+    let mut map = clusters.map(A);
+    start_plan(&mut map, Change::Weight(a.clone(), 1));
+    map.cancel_moves();
+    start_plan(&mut map, Change::Remove(b.clone()));
+    let map_without_b = map.clone();
+    start_plan(&mut map, Change::Add(Member::new(b, Vec::new())));
+    start_plan(&mut map, Change::Drain(a));
+    let [_, empty_b, _] = Clusters::new().all;
+    clusters.all[B] = empty_b;
+    clusters.apply(B, &set_map_command("b", &map));
+
+    (0..100).for_each(|_| clusters.run_importer_step(B));
+    clusters.apply(A, &set_map_command("a", &map_without_b));
+    clusters.apply(A, &MoveCommand::DropKeys.encode());
+    assert_eq!(clusters.owner(&key), Some(A));
+    clusters.finish_moves();
+    assert_eq!(clusters.get_record(B, &key).unwrap().value, "1");
+}
+
 #[test]
 fn dropping_restarts_at_the_first_key_when_more_slots_move_away() {
     let (mut clusters, key) = start_move();
