@@ -309,14 +309,7 @@ fn acknowledged_data_survives_crashes_and_disk_errors() {
 
 #[test]
 fn damage_is_reported_or_does_no_harm() {
-    let rots = [
-        BitRot::Flip,
-        BitRot::Zero,
-        BitRot::Stale,
-        BitRot::Misdirected,
-        BitRot::Truncated,
-        BitRot::Deleted,
-    ];
+    let rots = BitRot::ALL;
     let kinds = [FileKind::Wal, FileKind::Snapshot, FileKind::Meta];
     // Both tables are indexed by the kind of damage (`BitRot`), and then by the kind of file.
     let mut report_counts = [[0; 3]; 6];
@@ -457,14 +450,7 @@ fn wrong_files_are_refused_and_not_changed() {
 
 #[test]
 fn simulated_rot_changes_only_bytes_that_recovery_can_check() {
-    let rots = [
-        BitRot::Flip,
-        BitRot::Zero,
-        BitRot::Stale,
-        BitRot::Misdirected,
-        BitRot::Truncated,
-        BitRot::Deleted,
-    ];
+    let rots = BitRot::ALL;
     let mut damage_counts = [0; 6];
     for seed in 0..600 {
         let rot = rots[seed as usize % 6];

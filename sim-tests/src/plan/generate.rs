@@ -630,14 +630,7 @@ impl FaultMaker<'_> {
                 Fault::Crash { target, down, after_disk_ops, loss: CrashLoss::Garbage }
             }
             _ => {
-                let rots = [
-                    BitRot::Flip,
-                    BitRot::Zero,
-                    BitRot::Stale,
-                    BitRot::Misdirected,
-                    BitRot::Truncated,
-                    BitRot::Deleted,
-                ];
+                let rots = BitRot::ALL;
                 let file = match rng.below(8) {
                     0 => FileKind::Meta,
                     1..=3 => FileKind::Snapshot,

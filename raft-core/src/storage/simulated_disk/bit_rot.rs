@@ -37,6 +37,14 @@ pub enum BitRot {
     Deleted,
 }
 
+impl BitRot {
+    /// All kinds of damage.
+    pub const ALL: [BitRot; 6] = {
+        use BitRot::*;
+        [Flip, Zero, Stale, Misdirected, Truncated, Deleted]
+    };
+}
+
 /// A kind of file in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
