@@ -85,7 +85,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: kv
-          image: kv-daemon:0.1.0
+          image: kv-daemon:0.2.0
           ports:
             - {name: http, containerPort: 8001}
           env:
