@@ -22,10 +22,18 @@ pub mod contributing {}
 pub mod disk_format {}
 #[doc = include_str!("http-api.md")]
 pub mod http_api {}
+#[doc = include_str!("configuration.md")]
+pub mod configuration {}
+#[doc = include_str!("metrics.md")]
+pub mod metrics {}
+#[doc = include_str!("limits.md")]
+pub mod limits {}
 #[doc = include_str!("kv.md")]
 pub mod kv {}
 #[doc = include_str!("operations.md")]
 pub mod operations {}
+#[doc = include_str!("upgrades.md")]
+pub mod upgrades {}
 #[doc = include_str!("web.md")]
 pub mod web {}
 #[doc = include_str!("deploy.md")]

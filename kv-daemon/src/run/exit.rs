@@ -1,5 +1,5 @@
-//! Exit codes: which error ends the process with which code. `docs/http-api.md` lists them for
-//! operators.
+//! Exit codes: which error ends the process with which code. `docs/configuration.md` lists them
+//! for operators.
 
 use raft_core::node::{NodeFailure, OpenError};
 use raft_core::storage::error::StorageError;

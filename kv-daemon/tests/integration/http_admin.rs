@@ -108,10 +108,10 @@ fn a_snapshot_is_taken_on_request() {
     assert_eq!(node.get("/kv/a").text(), "x");
 }
 
-/// The names in the table of metrics in `docs/http-api.md`, sorted.
+/// The names in the table of metrics in `docs/metrics.md`, sorted.
 fn documented_metrics() -> Vec<&'static str> {
-    let page = include_str!("../../../docs/http-api.md");
-    let (_, section) = page.split_once("\n## Metrics\n").unwrap();
+    let page = include_str!("../../../docs/metrics.md");
+    let (_, section) = page.split_once("\n## Families\n").unwrap();
     let table = section.lines().skip_while(|line| !line.starts_with('|'));
     let rows = table.take_while(|line| line.starts_with('|')).skip(2);
     // The first cell of a row lists metric names, with or without labels: `name{label}`, `name`.
