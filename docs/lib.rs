@@ -50,8 +50,6 @@ pub mod simulation {}
 pub mod fuzzing {}
 #[doc = include_str!("performance.md")]
 pub mod performance {}
-#[doc = include_str!("style.md")]
-pub mod style {}
 
 #[doc = include_str!("decisions/README.md")]
 pub mod decisions {
