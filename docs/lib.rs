@@ -93,6 +93,8 @@ pub mod decisions {
     pub mod one_port_for_clients_and_nodes {}
     #[doc = include_str!("decisions/shard-map-in-each-log.md")]
     pub mod shard_map_in_each_log {}
+    #[doc = include_str!("decisions/slots-instead-of-the-carp-draft.md")]
+    pub mod slots_instead_of_the_carp_draft {}
     #[doc = include_str!("decisions/snapshots-are-verified-before-use.md")]
     pub mod snapshots_are_verified_before_use {}
     #[doc = include_str!("decisions/submitted-commands-are-answered-locally.md")]
