@@ -6,6 +6,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The pages outside of `docs/`.
+const OTHER_PAGES: [&str; 4] =
+    ["README.md", "CHANGELOG.md", "raft-core/README.md", "raft-core/CHANGELOG.md"];
+
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
@@ -71,7 +75,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
 #[test]
 fn every_link_target_exists() {
     let mut pages = files_below(&repository_root().join("docs"), "md");
-    pages.extend(["README.md", "CHANGELOG.md"].map(|name| repository_root().join(name)));
+    pages.extend(OTHER_PAGES.map(|name| repository_root().join(name)));
     let mut link_count = 0;
     for page in pages {
         let text = fs::read_to_string(&page).expect("the page is readable");
@@ -123,6 +127,26 @@ fn every_page_is_in_the_crate() {
     for page in files_below(&docs, "md") {
         let name = page.strip_prefix(&docs).expect("the page is in docs/").display().to_string();
         assert!(lib_source.contains(&format!("include_str!(\"{name}\")")), "lib.rs lacks {name}");
+    }
+}
+
+/// Both READMEs list the pages of `docs/`, and the decisions have a list of their own.
+#[test]
+fn every_page_is_listed() {
+    let lists = [
+        ("README.md", "docs", "docs/"),
+        ("docs/README.zh.md", "docs", ""),
+        ("docs/decisions/README.md", "docs/decisions", ""),
+    ];
+    for (list, folder, link_prefix) in lists {
+        let text = fs::read_to_string(repository_root().join(list)).expect("the page is readable");
+        let folder = repository_root().join(folder);
+        for page in files_below(&folder, "md") {
+            let name = page.strip_prefix(&folder).expect("it is below").display().to_string();
+            if !name.contains('/') && !name.starts_with("README") {
+                assert!(text.contains(&format!("]({link_prefix}{name})")), "{list} lacks {name}");
+            }
+        }
     }
 }
 
