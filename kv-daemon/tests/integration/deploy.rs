@@ -3,7 +3,9 @@
 //! package works. No test runs containers or Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -80,6 +82,49 @@ fn the_settings_of_the_systemd_unit_are_valid() {
             "{output}"
         );
     }
+}
+
+/// Follows the steps of `docs/deploy.md` that install a node's files, with a sandbox for
+/// `/etc/kv-daemon`. Regression: the private key kept the mode 600, so the service could not read it.
+#[test]
+fn the_user_of_the_service_can_read_the_installed_files() {
+    let sandbox = Sandbox::new();
+    let (home, etc) = (sandbox.path("home"), sandbox.path("etc"));
+    for dir in [sandbox.root(), &home, &etc] {
+        fs::create_dir_all(dir).unwrap();
+        fs::set_permissions(dir, Permissions::from_mode(0o755)).unwrap();
+    }
+    // Only root can act as another user. Others check the mode of the key.
+    let is_root = rustix::process::geteuid().is_root();
+    let service_id = if is_root { 65534 } else { rustix::process::getegid().as_raw() };
+
+    let page = read_deploy_file("../../docs/deploy.md");
+    let code_blocks = page.split("```").skip(1).step_by(2);
+    let steps = code_blocks.filter(|it| it.contains("kv dev certs") || it.contains("sudo install"));
+    let lines = steps.flat_map(|block| block.lines().skip(1));
+    let script = lines.filter(|line| !line.starts_with("sudo -u")).collect::<Vec<_>>().join("\n");
+    let script = script
+        .replace("sudo ", "")
+        .replace("-g kv-daemon", &format!("-g {service_id}"))
+        .replace("/etc/kv-daemon", etc.to_str().unwrap())
+        .replace("kv dev", concat!(env!("CARGO_BIN_EXE_kv"), " dev"));
+    let output = Command::new("bash").args(["-ec", &script]).current_dir(&home).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let key = fs::metadata(etc.join("node-key.pem")).unwrap();
+    assert_eq!((key.mode() & 0o777, key.gid()), (0o640, service_id));
+
+    // The service may not be allowed to enter the directory of the build.
+    let program = sandbox.path("kv-daemon");
+    let install = ["-m", "755", env!("CARGO_BIN_EXE_kv-daemon"), program.to_str().unwrap()];
+    assert!(Command::new("install").args(install).status().unwrap().success());
+    let mut check = Command::new(program);
+    check.env_clear().current_dir(&etc).args(["--check", "--env-file", "kv-daemon.env"]);
+    if is_root {
+        check.uid(service_id).gid(service_id);
+    }
+    let output = check.output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(printed.starts_with("the settings are fine: node1 at db1.example:8001"), "{output:?}");
 }
 
 #[test]

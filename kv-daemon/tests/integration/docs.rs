@@ -2,7 +2,7 @@
 //!
 //! The rules:
 //! - Every block names its language. The blocks of a page run in order, in the same empty
-//!   directory.
+//!   directory. As in one terminal, a variable that a command exports holds for all later ones.
 //! - A ```` ```sh server ```` block has one command, which keeps running until the end of the page.
 //!   The test waits until that command has printed its URL or has exited.
 //! - In ```` ```sh ```` each command must succeed. A comment after a command is its expected
@@ -16,7 +16,9 @@
 //! `PAGE=carp.md cargo test -p kv-daemon --test integration the_docs` runs only that page.
 
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -66,6 +68,15 @@ fn the_docs_are_correct() {
     }
     assert!(!pages.is_empty(), "there is no such page");
     pages.iter().for_each(|page| run_page(page));
+}
+
+#[test]
+fn exported_variables_hold_until_the_end_of_the_page() {
+    let sandbox = Sandbox::new();
+    let page =
+        "```sh\nexport A='x=1' B=2\nunset B\n```\n```sh\necho $A ${B-unset}  # x=1 unset\n```";
+    fs::write(sandbox.path("page.md"), page).unwrap();
+    run_page(&sandbox.path("page.md"));
 }
 
 #[test]
@@ -199,6 +210,8 @@ struct PageRunner {
     servers: Vec<Child>,
     /// For each port that the page may mention, the free port that replaces it.
     real_ports: BTreeMap<u16, u16>,
+    /// The exported variables, as the last command left them.
+    environment: BTreeMap<OsString, OsString>,
     sandbox: Sandbox,
 }
 
@@ -214,8 +227,10 @@ impl Drop for PageRunner {
 
 fn run_page(path: &Path) {
     let sandbox = Sandbox::new();
-    let real_ports = (8001..=8009).zip(sandbox.reserve_ports(9)..).collect();
-    let mut page = PageRunner { servers: Vec::new(), real_ports, sandbox };
+    let first_port = sandbox.reserve_ports(9);
+    let real_ports = (8001..=8009).zip(first_port..).collect();
+    let environment = initial_environment(first_port);
+    let mut page = PageRunner { servers: Vec::new(), real_ports, environment, sandbox };
     for block in parse_blocks(&fs::read_to_string(path).unwrap()) {
         let location = format!("{}:{}", path.display(), block.line_number);
         match block.language.as_str() {
@@ -224,6 +239,35 @@ fn run_page(path: &Path) {
             _ => {}
         }
     }
+}
+
+/// The variables with which a page begins. Commands without a port use `default_port`, which stands
+/// in for 8001.
+fn initial_environment(default_port: u16) -> BTreeMap<OsString, OsString> {
+    let mut environment: BTreeMap<_, _> = std::env::vars_os()
+        .filter(|(name, _)| !name.as_bytes().starts_with(b"KV_") && name != "RUST_LOG")
+        .collect();
+    // Find `kv` as if it were installed.
+    let binary_dir = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap().to_owned();
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let folders = std::iter::once(binary_dir).chain(std::env::split_paths(&path));
+    environment.extend([
+        ("PATH".into(), std::env::join_paths(folders).unwrap()),
+        ("KV_SERVER".into(), format!("http://127.0.0.1:{default_port}").into()),
+        ("KV_DEV_PORT_BASE".into(), default_port.to_string().into()),
+        ("KV_PORT".into(), default_port.to_string().into()),
+    ]);
+    environment
+}
+
+/// Parses the output of `env -0`.
+fn parse_environment(bytes: &[u8]) -> BTreeMap<OsString, OsString> {
+    let to_os_string = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
+    let parse_variable = |variable: &[u8]| {
+        let at = variable.iter().position(|byte| *byte == b'=')?;
+        Some((to_os_string(&variable[..at]), to_os_string(&variable[at + 1..])))
+    };
+    bytes.split(|byte| *byte == 0).filter_map(parse_variable).collect()
 }
 
 impl PageRunner {
@@ -246,19 +290,7 @@ impl PageRunner {
         };
         let mut bash = Command::new("bash");
         bash.args(["-euo", "pipefail", "-c", &command]).current_dir(self.sandbox.root());
-        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV_")) {
-            bash.env_remove(name);
-        }
-        // Commands without a port use the free port that stands in for the default port 8001.
-        let port = self.real_ports[&8001].to_string();
-        bash.env("KV_SERVER", format!("http://127.0.0.1:{port}"));
-        bash.env("KV_DEV_PORT_BASE", &port).env("KV_PORT", port);
-        // Find `kv` as if it were installed.
-        let binary_dir = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap().to_owned();
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let folders = std::iter::once(binary_dir).chain(std::env::split_paths(&path));
-        bash.env("PATH", std::env::join_paths(folders).unwrap());
-        bash.env_remove("RUST_LOG").stdin(Stdio::null());
+        bash.env_clear().envs(&self.environment).stdin(Stdio::null());
         bash
     }
 
@@ -291,17 +323,21 @@ impl PageRunner {
         self.servers.push(child);
     }
 
-    fn run_block(&self, block: &Block, location: &str) {
+    fn run_block(&mut self, block: &Block, location: &str) {
+        let environment_file = self.sandbox.path(".environment");
         for (command, expected) in parse_commands(&block.body) {
+            let script = format!("trap 'env -0 > \"$ENVIRONMENT_FILE\"' EXIT\n{command}");
             // Retry for a while, so that a page does not have to wait for a leader election itself.
             let start = Instant::now();
             loop {
-                let output = self.bash_command(&command).output().unwrap();
+                let mut bash = self.bash_command(&script);
+                let output = bash.env("ENVIRONMENT_FILE", &environment_file).output().unwrap();
                 let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
                 let output_matches = expected.as_ref().is_none_or(|expected| {
                     matches_pattern(&self.with_real_ports(expected), &printed)
                 });
                 if output.status.success() && output_matches {
+                    self.environment = parse_environment(&fs::read(&environment_file).unwrap());
                     break;
                 }
                 let errors = String::from_utf8_lossy(&output.stderr).into_owned();
