@@ -83,10 +83,6 @@ pub mod decisions {
     pub mod keys_are_copied_values_are_shared {}
     #[doc = include_str!("decisions/log-thread-renames-new-segments.md")]
     pub mod log_thread_renames_new_segments {}
-    #[doc = include_str!("decisions/membership-is-a-plain-value.md")]
-    pub mod membership_is_a_plain_value {}
-    #[doc = include_str!("decisions/meta-is-rewritten-at-each-start.md")]
-    pub mod meta_is_rewritten_at_each_start {}
     #[doc = include_str!("decisions/node-ids-are-random.md")]
     pub mod node_ids_are_random {}
     #[doc = include_str!("decisions/one-port-for-clients-and-nodes.md")]

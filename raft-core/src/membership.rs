@@ -5,6 +5,9 @@
 //! previous membership applies again. While the voters change, `outgoing` holds the old voters and
 //! the membership is *joint* (thesis 4.3): every decision needs a majority of the voters and a
 //! majority of the outgoing voters.
+//!
+//! This module is in the lowest layer, because a log entry can contain a membership. It brings no
+//! logic of consensus there: the arithmetic of majorities is in `consensus/quorum.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -3,7 +3,8 @@
 //! and member (server). The member with the highest score owns the key.
 //!
 //! This module exists for comparison, and for programs that still use the draft. The key-value
-//! store does *not* place its keys by the draft, for three reasons (see `docs/carp.md`):
+//! store does *not* place its keys by the draft, for three reasons (see
+//! `docs/decisions/slots-instead-of-the-carp-draft.md`):
 //!
 //! - The owner depends only on the low ten bits of the key's hash, so the load is uneven.
 //! - Changing a member's weight moves more keys than necessary.

@@ -75,13 +75,20 @@ pub fn flush(timeout: Duration) {
 }
 
 /// Replaces two aliases in a `RUST_LOG` filter with the names of our crates. Some scripts use these
-/// aliases: `distributed_kv_store` and `distributed_kv_store::raft`.
+/// aliases: `distributed_kv_store` for the whole server, and `distributed_kv_store::raft` for its
+/// Raft library.
 fn translate_log_targets(filter: &str) -> String {
-    let targets =
-        [("distributed_kv_store::raft", "raft_core"), ("distributed_kv_store", "kv_daemon")];
-    targets
-        .into_iter()
-        .fold(filter.to_owned(), |filter, (alias, target)| filter.replace(alias, target))
+    const SERVER: &str = "distributed_kv_store";
+    // The level of the server also holds for the library. It comes first, so that a level for the
+    // library itself replaces it.
+    let inherited: String = filter
+        .split(',')
+        .filter_map(|directive| directive.trim().strip_prefix(SERVER))
+        .filter(|level| level.is_empty() || level.starts_with('='))
+        .map(|level| format!("raft_core{level},"))
+        .collect();
+    inherited
+        + &filter.replace(&format!("{SERVER}::raft"), "raft_core").replace(SERVER, "kv_daemon")
 }
 
 /// How many lines were dropped because stderr did not accept them in time.
@@ -146,6 +153,22 @@ fn json_line(time: &str, record: &log::Record<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_alias_of_the_server_includes_raft_unless_raft_has_its_own_level() {
+        let is_raft_logged = |filter| {
+            let logger = Builder::new().parse_filters(&translate_log_targets(filter)).build();
+            let line =
+                log::Metadata::builder().level(log::Level::Debug).target("raft_core::node").build();
+            log::Log::enabled(&logger, &line)
+        };
+        assert!(is_raft_logged("distributed_kv_store=debug"));
+        assert!(is_raft_logged("distributed_kv_store"));
+        assert!(is_raft_logged("distributed_kv_store::raft=trace,distributed_kv_store=info"));
+        assert!(!is_raft_logged("distributed_kv_store::raft=warn,distributed_kv_store=debug"));
+        assert!(!is_raft_logged("distributed_kv_store::cluster=debug"));
+        assert!(!is_raft_logged("distributed_kv_store=info"));
+    }
 
     #[test]
     fn a_json_line_is_one_object() {

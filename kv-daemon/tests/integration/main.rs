@@ -21,6 +21,7 @@ mod cli_tools;
 mod client_library;
 mod cluster;
 mod damage;
+mod debug_log;
 mod deploy;
 mod docs;
 mod embedding;

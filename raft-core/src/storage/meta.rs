@@ -97,7 +97,8 @@ impl DataDir {
         };
         // Write META even if it exists, to be sure that it is durable. The previous process may
         // have died after it renamed the file but before it synced the directory. A power loss
-        // could then still undo the rename.
+        // could then still undo the rename, after this node has voted under that identity. Reading
+        // cannot tell whether the file is durable, because every read uses the same page cache.
         meta.store(&*disk)?;
         Ok(DataDir { disk, meta, _lock: lock })
     }

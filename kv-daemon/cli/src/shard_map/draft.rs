@@ -1,6 +1,6 @@
 //! `kv carp draft`: hashes, routes and tables as defined by the 1998 Internet-Draft of CARP (Cache
 //! Array Routing Protocol), for comparison. Needs no server. This store does not use the draft's
-//! algorithm to place its keys; `docs/carp.md` says why.
+//! algorithm to place its keys; `docs/decisions/slots-instead-of-the-carp-draft.md` says why.
 
 use std::io::Write;
 
