@@ -36,7 +36,10 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if args.every.is_none() && metadata.as_ref().is_some_and(|it| it.is_dir()) {
         return Err(CliError::usage("the path is a directory: specify a file, or add --every"));
     }
-    let clusters = discover_clusters(session).await;
+    if let Some(interval) = args.every {
+        return back_up_repeatedly(session, &destination, interval, args.keep.into()).await;
+    }
+    let clusters = discover_clusters(session).await?;
     // A device or a pipe is written directly, because renaming a temporary file would replace it.
     let is_device_or_pipe = metadata.is_some_and(|it| !it.is_file() && !it.is_dir());
     if 1 < clusters.len() && (is_device_or_pipe || destination.as_os_str() == "-") {
@@ -64,23 +67,33 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     }
     // Resolve symlinks, so that the backup replaces the link's target and not the link itself.
     let destination = fs::canonicalize(&destination).unwrap_or(destination);
-    let Some(interval) = args.every else {
-        for cluster in &clusters {
-            let mut path = destination.clone();
-            if let Some(name) = cluster.name.as_ref().filter(|_| 1 < clusters.len()) {
-                path.as_mut_os_string().push(format!(".{name}"));
-            }
-            print_summary(session, &path, &write_backup(session, cluster, &path).await?)?;
+    for cluster in &clusters {
+        let mut path = destination.clone();
+        if let Some(name) = cluster.name.as_ref().filter(|_| 1 < clusters.len()) {
+            path.as_mut_os_string().push(format!(".{name}"));
         }
-        return Ok(());
-    };
+        print_summary(session, &path, &write_backup(session, cluster, &path).await?)?;
+    }
+    Ok(())
+}
+
+/// `kv backup --every`. Keeps going after an error, because the next backup may succeed.
+async fn back_up_repeatedly(
+    session: &Session,
+    destination: &Path,
+    interval: Duration,
+    keep_count: usize,
+) -> Result<(), CliError> {
+    let destination = fs::canonicalize(destination).unwrap_or_else(|_| destination.to_owned());
     loop {
         let started_at = tokio::time::Instant::now();
+        // Clusters may have been added since the last round.
+        let clusters = discover_clusters(session).await.inspect_err(CliError::print);
+        let clusters = clusters.unwrap_or_default();
         for cluster in &clusters {
             let name = cluster.name.as_ref().filter(|_| 1 < clusters.len());
             let dir = name.map_or_else(|| destination.clone(), |name| destination.join(name));
-            // Keep going after an error: the next backup may succeed.
-            if let Err(error) = write_and_prune(session, cluster, &dir, args.keep.into()).await {
+            if let Err(error) = write_and_prune(session, cluster, &dir, keep_count).await {
                 error.print();
             }
         }

@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 
 use crate::args::{BenchArgs, CheckCommand, Format};
 use crate::bench;
-use crate::cluster::{ask_until_success, discover_clusters, get_json, leader_status, member_url};
+use crate::cluster::{
+    ask_until_success, clusters_to_diagnose, discover_clusters, get_json, leader_status, member_url,
+};
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table, count_with_noun, field_text};
 use crate::session::Session;
@@ -40,7 +42,7 @@ pub async fn run(session: &Session, command: CheckCommand) -> Result<(), CliErro
 async fn check_consistency(session: &Session) -> Result<(), CliError> {
     let mut table = Table::new(&["cluster", "member", ">index", ">revision", "digest"]);
     let (mut reports, mut problems, mut found_difference) = (Vec::new(), Vec::new(), false);
-    for cluster in discover_clusters(session).await {
+    for cluster in discover_clusters(session).await? {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
         let status = leader_status(session, &cluster.servers).await.map_err(CliError::no_server)?;
         let (members, url_errors) = names_and_urls(&status);
@@ -169,7 +171,9 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
             .into_iter()
             .filter_map(Result::err),
     );
-    for cluster in discover_clusters(session).await {
+    let (clusters, discovery) = clusters_to_diagnose(session).await;
+    findings.extend(discovery.err().map(|error| error.message));
+    for cluster in clusters {
         let name = cluster.name.clone().unwrap_or_else(|| "the cluster".to_owned());
         let status = match leader_status(session, &cluster.servers).await {
             Ok(status) => status,

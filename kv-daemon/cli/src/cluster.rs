@@ -2,6 +2,7 @@
 //! reported by its leader.
 
 use futures_util::future::join_all;
+use kv_client::headers::EPOCH;
 use kv_client::pool::{HttpRequest, HttpResponse};
 use kv_client::{Client, Error, ServerUrl, problem_from_response};
 use serde_json::{Value, json};
@@ -35,7 +36,7 @@ impl CheckedNode {
 
 /// `kv health`: exit code 0 if all nodes are healthy, 8 if some are not, 3 if none answers.
 pub async fn health(session: &Session) -> Result<(), CliError> {
-    let clusters = discover_clusters(session).await;
+    let (clusters, discovery) = clusters_to_diagnose(session).await;
     let nodes = join_all(clusters.iter().map(|cluster| check_nodes(session, cluster))).await;
     let nodes: Vec<CheckedNode> = nodes.into_iter().flatten().collect();
 
@@ -74,7 +75,7 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     )?;
     match (answered_count, healthy_count) {
         (0, _) => Err(CliError::no_server("no node answers")),
-        (_, healthy_count) if healthy_count == nodes.len() => Ok(()),
+        (_, healthy_count) if healthy_count == nodes.len() => discovery,
         _ => Err(CliError::new(
             UNHEALTHY,
             format!("{healthy_count} of {} nodes are healthy", nodes.len()),
@@ -118,7 +119,7 @@ pub fn member_url(member: &Value) -> Result<ServerUrl, String> {
 
 /// `kv cluster-status`: exit code 0 if every cluster has a leader that reaches all members.
 pub async fn status(session: &Session) -> Result<(), CliError> {
-    let clusters = discover_clusters(session).await;
+    let (clusters, discovery) = clusters_to_diagnose(session).await;
     let answers = join_all(clusters.iter().map(|it| leader_status(session, &it.servers))).await;
 
     let headings =
@@ -147,7 +148,7 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
     let problems: Vec<String> =
         answers.iter().flatten().filter_map(|it| require_healthy(it).err()).collect();
     match problems.is_empty() {
-        true => Ok(()),
+        true => discovery,
         false => Err(CliError::new(UNHEALTHY, problems.join("; "))),
     }
 }
@@ -193,23 +194,44 @@ fn summary(status: &Value) -> String {
 }
 
 /// The clusters of the shard map. Without a map, the servers given on the command line are one
-/// cluster.
-pub async fn discover_clusters(session: &Session) -> Vec<Cluster> {
-    let given_cluster =
-        || Cluster { name: None, servers: session.client.settings().servers.clone() };
-    // If the map cannot be fetched, use the given servers. The error can be dropped: the caller
-    // contacts the same servers next, and reports its own error if they still fail.
+/// cluster. Fails if there may be a map that cannot be read, because clusters would be left out.
+pub async fn discover_clusters(session: &Session) -> Result<Vec<Cluster>, CliError> {
+    let cluster_of = |member: &carp::Member| Cluster {
+        name: Some(member.id.to_string()),
+        servers: shard_map::server_urls(member),
+    };
     match session.client.shard_map().await {
-        Ok(Some(map)) => map
-            .members()
-            .iter()
-            .map(|member| Cluster {
-                name: Some(member.id.to_string()),
-                servers: shard_map::server_urls(member),
-            })
-            .collect(),
-        Ok(None) | Err(_) => vec![given_cluster()],
+        Ok(Some(map)) => Ok(map.members().iter().map(cluster_of).collect()),
+        Ok(None) => Ok(vec![given_cluster(session)]),
+        Err(Error::Denied(_)) if has_no_map(session).await => Ok(vec![given_cluster(session)]),
+        Err(error) => {
+            let CliError { code, message } = error.into();
+            Err(CliError::new(code, format!("cannot find out which clusters there are: {message}")))
+        }
     }
+}
+
+/// The clusters for a command that explains what is wrong. If they cannot be discovered, it still
+/// examines the given servers, and returns the error if it finds no other.
+pub async fn clusters_to_diagnose(session: &Session) -> (Vec<Cluster>, Result<(), CliError>) {
+    match discover_clusters(session).await {
+        Ok(clusters) => (clusters, Ok(())),
+        Err(error) => (vec![given_cluster(session)], Err(error)),
+    }
+}
+
+fn given_cluster(session: &Session) -> Cluster {
+    Cluster { name: None, servers: session.client.settings().servers.clone() }
+}
+
+/// Finds out without a token that there is no map: a server with a map sends its epoch in every
+/// answer.
+async fn has_no_map(session: &Session) -> bool {
+    let client = &session.client;
+    let ask = |server| client.request_to_server(server, HttpRequest::get("/livez"));
+    let replies = join_all(client.settings().servers.iter().map(ask)).await;
+    let mut replies = replies.iter().flatten().filter(|it| it.status.is_success()).peekable();
+    replies.peek().is_some() && replies.all(|reply| reply.header(&EPOCH).is_none())
 }
 
 /// The status reported by the leader of a cluster, or by another node if the leader does not

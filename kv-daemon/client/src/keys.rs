@@ -197,7 +197,7 @@ impl Client {
         end: Option<&[u8]>,
     ) -> Result<DeleteResult, Error> {
         let (first_result, only_cluster_reached) =
-            self.send_range_delete(prefix, end, self.is_sharded().await).await?;
+            self.send_range_delete(prefix, end, self.spans_clusters().await?).await?;
         if only_cluster_reached.is_none() {
             return Ok(first_result);
         }

@@ -77,17 +77,21 @@ impl Listing {
     /// pages can have different revisions, unless [`ListOptions::same_revision`] is set.
     ///
     /// # Errors
-    /// The page could not be read. Call `next_page` again to retry the same page.
+    /// The page or the shard map could not be read. Call `next_page` again to retry the same page.
     pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
         if self.client.uses_grpc() {
             return self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await;
         }
-        let mut is_sharded = self.client.is_sharded().await;
+        let mut is_sharded = self.client.spans_clusters().await?;
         let mut page = self.fetch_page(limit, is_sharded).await?;
-        if page.cluster.is_some() {
+        let has_missed_map = !is_sharded
+            && self.client.settings().use_shard_map
+            && self.client.inner.routes.knows_map_exists();
+        if page.cluster.is_some() || has_missed_map {
             // A server names its cluster only if the keys are sharded and the page has just that
-            // cluster's keys. The client did not know of the sharding, so it asks again, this time
-            // for the keys of all clusters.
+            // cluster's keys. Servers of ac9c422 name no cluster, but their answers carry the epoch
+            // of the map. The client did not know of the sharding, so it asks again, this time for
+            // the keys of all clusters.
             is_sharded = true;
             page = self.fetch_page(limit, is_sharded).await?;
         }

@@ -174,10 +174,13 @@ impl Client {
     /// a single cluster.
     ///
     /// # Errors
-    /// No server could answer, or the token was refused ([`Error::Denied`]).
+    /// No server could answer, the token was refused ([`Error::Denied`]), or the map cannot be read
+    /// ([`Error::InvalidAnswer`]).
     pub async fn shard_map(&self) -> Result<Option<ShardMap>, Error> {
-        let deadline = Instant::now() + self.settings().timeout;
-        self.fetch_map(deadline).await?;
+        let timeout = self.settings().timeout;
+        // No other request is waiting for this one, so the servers share the whole timeout.
+        let share = timeout / self.inner.routes.all_servers().list().len() as u32;
+        self.fetch_map_within(Instant::now() + timeout, share.max(MAP_FETCH_TIMEOUT)).await?;
         Ok(self.inner.routes.shard_map())
     }
 
@@ -185,6 +188,16 @@ impl Client {
     pub async fn is_sharded(&self) -> bool {
         self.refresh_map(Instant::now() + self.settings().timeout).await;
         self.inner.routes.etag().is_some()
+    }
+
+    /// Whether a request for a range of keys has to reach several clusters.
+    ///
+    /// # Errors
+    /// The servers have a map that this client cannot read. They are then of another release, and
+    /// might answer for one cluster without saying so.
+    pub(super) async fn spans_clusters(&self) -> Result<bool, Error> {
+        let is_sharded = self.is_sharded().await;
+        self.inner.routes.require_readable_map().map(|()| is_sharded)
     }
 
     /// Fetches the shard map before the first request. Later, if the copy may be outdated, fetches
@@ -213,19 +226,28 @@ impl Client {
     /// copy. Servers with an outdated map are skipped. If a server has no map, the client concludes
     /// that there is none, unless an earlier answer has carried a map or a map's epoch (version).
     ///
-    /// A failed search returns the error of the last server, unless a server refused the token. In
-    /// that case the error is [`Error::Denied`].
+    /// A failed search returns the error of the last server, unless a server sent a map that
+    /// cannot be used ([`Error::InvalidAnswer`]) or refused the token ([`Error::Denied`]).
     pub(super) async fn fetch_map(&self, deadline: Instant) -> Result<(), Error> {
+        self.fetch_map_within(deadline, MAP_FETCH_TIMEOUT).await
+    }
+
+    async fn fetch_map_within(
+        &self,
+        deadline: Instant,
+        server_timeout: Duration,
+    ) -> Result<(), Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
         let (mut denied_error, mut last_error, mut has_seen_outdated_map) = (None, None, false);
+        let mut map_error = None;
         for attempt in 0..servers.list().len() {
             let server = &servers.list()[servers.index_for_attempt(attempt)];
             let mut request = HttpRequest::get("/carp");
             if let Some(etag) = routes.etag().and_then(|etag| HeaderValue::from_str(&etag).ok()) {
                 request.headers.insert(IF_NONE_MATCH, etag);
             }
-            let attempt_deadline = deadline.min(Instant::now() + MAP_FETCH_TIMEOUT);
+            let attempt_deadline = deadline.min(Instant::now() + server_timeout);
             let reply = match self.exchange(server, &request, attempt_deadline).await {
                 Ok(reply) => reply,
                 Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
@@ -240,8 +262,9 @@ impl Client {
                         Err(ShardMapError::OlderEpoch { .. }) => has_seen_outdated_map = true,
                         Err(error) => {
                             log::warn!("{server} sent a shard map that cannot be used: {error}");
-                            let error = Error::InvalidAnswer(error.to_string());
-                            last_error = Some(add_server_url(server, error));
+                            let error = unreadable_map_error(server, &error);
+                            routes.on_unreadable_map(&error);
+                            map_error = Some(error);
                         }
                     }
                 }
@@ -252,7 +275,7 @@ impl Client {
                 }
                 // This server's cluster has no map, but another cluster might have one. Keep
                 // asking.
-                404 if routes.knows_map_exists() => {}
+                404 if routes.knows_map_exists() || map_error.is_some() => {}
                 404 => {
                     routes.on_no_map();
                     return Ok(());
@@ -269,7 +292,7 @@ impl Client {
             routes.on_not_modified();
             return Ok(());
         }
-        let Some(error) = denied_error.or(last_error) else {
+        let Some(error) = map_error.or(denied_error).or(last_error) else {
             routes.on_no_map();
             return Ok(());
         };
@@ -349,6 +372,13 @@ pub(super) fn backoff(round: u32, random_bits: u64) -> Duration {
 /// 64 random bits, different in each call.
 pub(super) fn random_u64() -> u64 {
     RandomState::new().build_hasher().finish()
+}
+
+pub(super) fn unreadable_map_error(server: &ServerUrl, error: &ShardMapError) -> Error {
+    Error::InvalidAnswer(format!(
+        "{server}: its shard map cannot be used: {error}; if the server is of another release, \
+         use a client of that release"
+    ))
 }
 
 /// Adds the server's URL to the message of an error.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member, Moved, Router, ShardMap};
 
+use crate::error::Error;
 use crate::url::ServerUrl;
 
 /// How long to wait before asking for the shard map again, after no server could send it.
@@ -97,6 +98,8 @@ struct CacheState {
     fetched_at: Option<Instant>,
     /// The time of the last fetch in which no server could send the map.
     failed_at: Option<Instant>,
+    /// Why the map that a server has sent cannot be read. Set only while there is no `router`.
+    unreadable_map: Option<Error>,
     router: Option<Router>,
     /// The servers of each cluster that a request has been routed to so far.
     servers_by_cluster: HashMap<ClusterName, Arc<Servers>>,
@@ -218,6 +221,7 @@ impl RouteCache {
         let mut cached = self.write();
         cached.fetched_at = Some(Instant::now());
         cached.has_seen_map_epoch = false;
+        cached.unreadable_map = None;
         cached.failed_at = None;
         let (all_servers, members) = (self.merge_servers(&map), map.members().to_vec());
         let is_new = match &mut cached.router {
@@ -252,6 +256,17 @@ impl RouteCache {
     /// Records that no server could send the map.
     pub(super) fn on_fetch_failed(&self) {
         self.write().failed_at = Some(Instant::now());
+    }
+
+    /// Records that a server has sent a map that cannot be read.
+    pub(super) fn on_unreadable_map(&self, error: &Error) {
+        let mut cached = self.write();
+        cached.unreadable_map = cached.router.is_none().then(|| error.clone());
+    }
+
+    /// Fails if the servers have a map, and the client could read no version of it.
+    pub(super) fn require_readable_map(&self) -> Result<(), Error> {
+        self.read().unreadable_map.clone().map_or(Ok(()), Err)
     }
 
     /// Records that a server said that the map has not changed.

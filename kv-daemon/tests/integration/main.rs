@@ -62,6 +62,7 @@ mod recover;
 mod secure;
 mod shutdown;
 mod support;
+mod unreadable_map;
 mod watch;
 mod web_cluster;
 mod web_keys;

@@ -29,10 +29,10 @@ use self::messages::MessageReader;
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::headers::{CLUSTER, REVISION};
+use crate::headers::{CLUSTER, EPOCH, REVISION};
 use crate::json::parse_event;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
-use crate::retry::{backoff, random_u64};
+use crate::retry::{backoff, random_u64, unreadable_map_error};
 use crate::route_cache::Servers;
 use crate::url::{ServerUrl, push_param};
 
@@ -288,8 +288,9 @@ impl ClusterWatch {
                 head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
             self.resume_after = start_revision.map(str::to_owned);
         }
-        if let Err(why) = self.watch_new_members(server_url, deadline).await {
-            return EndReason::Retry(why);
+        let has_map = head.headers.contains_key(&EPOCH);
+        if let Err(end_reason) = self.watch_new_members(server_url, has_map, deadline).await {
+            return end_reason;
         }
         let mut messages = MessageReader::default();
         loop {
@@ -379,11 +380,15 @@ impl ClusterWatch {
     /// The watch calls this method each time it connects, and needs no polling in between. When a
     /// cluster joins or leaves the map, the servers close the connections of all range watches, so
     /// the watch reconnects and sees the new map.
+    ///
+    /// `has_map` says whether the server is known to have a map. Without reading that map, the
+    /// watch would miss the events of the other clusters, so it does not go on.
     async fn watch_new_members(
         &mut self,
         server_url: &ServerUrl,
+        has_map: bool,
         deadline: Instant,
-    ) -> Result<(), String> {
+    ) -> Result<(), EndReason> {
         let Scope::Range { cluster, has_checked_shard_map, watched_clusters } = &mut self.scope
         else {
             return Ok(());
@@ -394,11 +399,17 @@ impl ClusterWatch {
         let reply =
             match self.client.exchange(server_url, &HttpRequest::get("/carp"), deadline).await {
                 Ok(reply) if reply.status.is_server_error() => {
-                    return Err(problem_from_response(&reply).to_string());
+                    return Err(classify_refusal(&reply));
+                }
+                Ok(reply) if has_map && reply.status != StatusCode::OK => {
+                    return Err(match reply.status.as_u16() {
+                        401 | 403 => classify_refusal(&reply),
+                        _ => EndReason::Retry(problem_from_response(&reply).to_string()),
+                    });
                 }
                 Ok(reply) => reply,
                 Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
-                    return Err(why);
+                    return Err(EndReason::Retry(why));
                 }
             };
         // The clusters in the first map that the watch fetches are watched from the requested
@@ -408,7 +419,11 @@ impl ClusterWatch {
             true => Some(BEFORE_FIRST_REVISION.to_owned()),
             false => self.options.from.map(|first| id_before(first).to_string()),
         };
-        let Ok(map) = ShardMap::from_json(&reply.body) else { return Ok(()) };
+        if reply.status != StatusCode::OK {
+            return Ok(());
+        }
+        let map = ShardMap::from_json(&reply.body)
+            .map_err(|error| EndReason::Fatal(unreadable_map_error(server_url, &error)))?;
         if cluster.is_none() {
             *cluster = reply.header(&CLUSTER).and_then(ClusterName::new);
             watched_clusters.lock().extend(cluster.clone());
