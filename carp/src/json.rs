@@ -33,11 +33,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
+use crate::compat::with_current_fields;
 use crate::shard_map::{
     ClusterName, Epoch, MEMBERS_MAX, Member, MemberError, MemberState, NAME_BYTES_MAX, Pace,
     ShardMap, excerpt,
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
+
+#[doc(hidden)]
+#[allow(deprecated, reason = "names of an earlier release")]
+pub use crate::compat::ArrayFault;
 
 /// The version of the JSON format, stored in the field `carp`.
 pub const VERSION: u32 = 2;
@@ -358,7 +363,8 @@ impl ShardMap {
     /// Creates a shard map from hand-written JSON: `carp`, `name` and `members` are enough, and a
     /// member needs only its `id`. Computes the slot owners, which takes one hash for each pair of
     /// slot and member (see [`crate::slots`]). The default epoch is 1. A text that lists slot
-    /// owners describes an existing map, and is passed to [`ShardMap::from_json`].
+    /// owners describes an existing map, and is passed to [`ShardMap::from_json`]. Maps with the
+    /// field names of the release ac9c422 are accepted too.
     ///
     /// ```
     /// let text = br#"{"carp":2,"name":"kv","members":[{"id":"one"},{"id":"two","weight":3}]}"#;
@@ -367,6 +373,7 @@ impl ShardMap {
     /// # Ok::<(), carp::ShardMapError>(())
     /// ```
     pub fn create_from_json(bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
+        let bytes = &*with_current_fields(bytes);
         let parsed = parse_map_json(bytes)?;
         if parsed.slot_owners.is_some() {
             return ShardMap::from_json(bytes);
@@ -394,6 +401,7 @@ impl ShardMap {
     /// A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current value. A missing epoch
     /// counts as 1, so a text without an epoch is refused if this map's epoch is above 1.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
+        let bytes = &*with_current_fields(bytes);
         let parsed = parse_map_json(bytes)?;
         let complete_map = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
         let targets = complete_map.transpose()?.map(|map| map.slot_targets);

@@ -59,6 +59,7 @@
 //! a hint. If the copy is outdated, the request goes to the wrong cluster and is redirected. Each
 //! cluster decides which slots it serves from the [`Ownership`] in its own Raft log.
 
+mod compat;
 pub mod draft;
 pub mod json;
 pub mod moves;
@@ -75,3 +76,7 @@ pub use plan::{Change, Plan, PlanError};
 pub use router::{Moved, Router};
 pub use shard_map::{ClusterName, Epoch, Member, MemberState, Pace, Route, ShardMap};
 pub use slots::{Slot, SlotBits};
+
+#[doc(hidden)]
+#[allow(deprecated, reason = "names of an earlier release")]
+pub use crate::compat::{ArrayFault, array, array::Array, array::MemberId};

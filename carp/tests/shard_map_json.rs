@@ -326,3 +326,39 @@ proptest! {
         prop_assert!(is_complete || ShardMap::from_json(&text).is_err());
     }
 }
+
+/// Written by `kv carp plan add c --out` of the release ac9c422, after `c` had taken slots from `a`
+/// and `b`.
+const MAP_OF_AC9C422: &[u8] = include_bytes!("data/map_of_ac9c422.json");
+
+#[test]
+fn a_map_of_ac9c422_is_read_whole_and_written_with_all_its_fields() {
+    let old: Value = serde_json::from_slice(MAP_OF_AC9C422).unwrap();
+    let map = ShardMap::create_from_json(MAP_OF_AC9C422).unwrap();
+    assert_eq!(map.update_from_json(MAP_OF_AC9C422).as_ref(), Ok(&map));
+
+    let mut written = map.to_json_for_all_releases();
+    assert_eq!(ShardMap::from_json(written.to_string().as_bytes()), Ok(map));
+    written.as_object_mut().unwrap().remove("slot_owners");
+    let epochs = written["slot_epochs"].as_object_mut().unwrap();
+    epochs.retain(|name, _| name != "min" && name != "above_min");
+    assert_eq!(written, old);
+}
+
+/// Every release must treat a map in the log in the same way.
+#[test]
+fn the_form_for_the_log_has_no_fields_of_ac9c422_and_needs_the_current_ones() {
+    assert!(ShardMap::from_json(MAP_OF_AC9C422).is_err());
+    let stored = ShardMap::create_from_json(MAP_OF_AC9C422).unwrap().to_json();
+    for field in ["table", "meta", "least", "above"] {
+        assert!(!stored.contains(&format!("\"{field}\"")), "{stored}");
+    }
+}
+
+#[test]
+fn the_current_fields_win_over_those_of_ac9c422() {
+    let map = ShardMap::create_from_json(MAP_OF_AC9C422).unwrap();
+    let mut both = map.to_json_for_all_releases();
+    both["table"] = "outdated".into();
+    assert_eq!(ShardMap::create_from_json(both.to_string().as_bytes()), Ok(map));
+}

@@ -21,6 +21,7 @@
 //! logic for serving a request is in `kv-service`.
 
 pub mod cluster;
+mod compat;
 pub mod config;
 mod config_file;
 mod connection;
@@ -38,3 +39,6 @@ pub mod run;
 mod sharding;
 mod upkeep;
 mod watches;
+
+#[doc(hidden)]
+pub use compat::{client, kv, units};

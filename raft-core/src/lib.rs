@@ -102,6 +102,7 @@
 pub mod bootstrap;
 pub mod buffer;
 pub mod codec;
+mod compat;
 pub mod config;
 pub mod consensus;
 pub mod log_writer;

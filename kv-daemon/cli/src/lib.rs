@@ -21,6 +21,7 @@ mod backup;
 mod bench;
 mod check;
 mod cluster;
+mod compat;
 mod data;
 mod dev;
 mod distribution;

@@ -51,6 +51,7 @@
 
 mod backup;
 mod classify;
+mod compat;
 pub mod connect;
 mod error;
 pub mod grpc;

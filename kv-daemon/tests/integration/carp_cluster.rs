@@ -533,7 +533,8 @@ fn the_map_can_be_read_in_several_formats() {
     let clusters = Clusters::start(&["a", "b"]);
     let map = clusters.shard_map("a");
     let full_map = clusters.get("a", "/carp").unwrap();
-    assert!(full_map.body.len() <= 64 << 10, "{}", full_map.body.len());
+    // The owners are in it twice, once for programs of the release ac9c422.
+    assert!(full_map.body.len() <= 96 << 10, "{}", full_map.body.len());
     assert_eq!(full_map.header("etag"), "\"1\"");
     assert_eq!(full_map.header("carp-cluster"), "a");
     let unchanged =

@@ -59,6 +59,7 @@ mod peers_silence;
 mod preflight;
 mod process_limits;
 mod recover;
+mod release_ac9c422;
 mod secure;
 mod shutdown;
 mod support;

@@ -143,7 +143,8 @@ async fn confirm_and_apply(
     }
     let InstalledMap { epoch, changed } = make_change().await?;
     if is_json {
-        output::print_json(&json!({ "plan": plan, "changed": changed, "epoch": epoch }))?;
+        let change = json!({ "plan": plan, "changed": changed, "epoch": epoch });
+        output::print_json(&crate::compat::map_change(change, plan))?;
     }
     if options.no_wait {
         session.print_note(format!(

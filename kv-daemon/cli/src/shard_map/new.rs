@@ -39,7 +39,5 @@ pub fn new(args: NewArgs) -> Result<(), CliError> {
 
 /// The shard map as JSON, indented for people.
 pub fn pretty_json(map: &ShardMap) -> String {
-    let value: serde_json::Value =
-        serde_json::from_str(&map.to_json()).expect("a shard map is written as valid JSON");
-    format!("{value:#}\n")
+    format!("{:#}\n", map.to_json_for_all_releases())
 }

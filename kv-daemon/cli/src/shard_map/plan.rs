@@ -18,7 +18,7 @@ pub async fn plan(session: &Session, args: PlanArgs) -> Result<(), CliError> {
     changed_map.start_plan(&plan).map_err(super::plan_error)?;
     let planned_change = PlannedChange::between(Some(&current_map), &changed_map);
     match session.format {
-        Format::Json => output::print_json(&planned_change)?,
+        Format::Json => output::print_json(&planned_change.to_json_for_all_releases())?,
         Format::Plain | Format::Table => {
             preview::show(session, &planned_change)?;
             session.print_note("nothing was changed");

@@ -5,9 +5,10 @@ use carp::json::JSON_BYTES_MAX;
 use carp::shard_map::Member;
 use carp::{Change, ClusterName, Epoch, ShardMap, ShardMapError};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use warp::http::{HeaderValue, StatusCode};
 
+use crate::compat;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, internal_error, parse_json};
 use crate::front::http::sharding::moves::change_map_and_respond;
@@ -131,8 +132,8 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, HttpError
                 reply::to_sentence(&error.to_string()),
             )
         })?;
-    let map: Value = serde_json::from_str(&new_map.to_json()).map_err(|_| internal_error())?;
-    let mut body = json!(PlannedChange::between(Some(&old_map), &new_map));
+    let map = new_map.to_json_for_all_releases();
+    let mut body = PlannedChange::between(Some(&old_map), &new_map).to_json_for_all_releases();
     (body["moved_fraction"], body["map"]) = (json!(plan.moved_fraction()), map);
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
@@ -177,7 +178,7 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     }
     let all_agree = clusters.iter().all(|cluster| cluster["agrees"] == true);
     let body = json!({ "agree": all_agree, "epoch": our_map.epoch(), "clusters": clusters });
-    Ok(reply::json(StatusCode::OK, &body, context.pretty))
+    Ok(reply::json(StatusCode::OK, &compat::check(body), context.pretty))
 }
 
 /// A change to the shard map, as JSON in the body of `POST /carp/plan`.

@@ -12,6 +12,7 @@ use twox_hash::XxHash64;
 use warp::http::header::ETAG;
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
+use crate::compat;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
@@ -50,9 +51,7 @@ pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpEr
         || wait_epoch.is_some_and(|known_epoch| epoch <= known_epoch);
     let mut response = match (is_unchanged, format.as_deref(), since_epoch) {
         (true, _, _) => reply::empty(StatusCode::NOT_MODIFIED),
-        (false, None, None) => {
-            reply::with_content_type(StatusCode::OK, &reply::JSON, format!("{}\n", map.to_json()))
-        }
+        (false, None, None) => whole_map(map),
         (false, None, Some(since)) => changes_since(&context, map, since),
         (false, Some("ranges"), None) => {
             reply::json(StatusCode::OK, &ranges_json(map), context.pretty)
@@ -186,7 +185,7 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
         "forwarded": read_counter(&sharding.forwarded_requests), "misdirected": read_counter(&sharding.redirected_requests),
         "members": members_json(map), "top": top_slots,
     });
-    Ok(reply::json(StatusCode::OK, &body, context.pretty))
+    Ok(reply::json(StatusCode::OK, &compat::stats(body, &ownership), context.pretty))
 }
 
 /// A hash of the map, as 16 hex digits.
@@ -199,14 +198,18 @@ fn add_headers(headers: &mut HeaderMap, ownership: &Ownership) {
     headers.insert(ETAG, condition::etag(ownership.shard_map().epoch().0));
     let cluster = HeaderValue::from_str(ownership.cluster().as_str());
     headers.insert(&CLUSTER, cluster.expect("the name of a cluster is visible ASCII"));
+    compat::add_map_headers(headers, ownership);
+}
+
+fn whole_map(map: &ShardMap) -> Response {
+    reply::json(StatusCode::OK, &map.to_json_for_all_releases(), false)
 }
 
 /// The changes since the map of epoch `since`, or the whole current map if this node no longer has
 /// that earlier map.
 fn changes_since(context: &RequestContext<'_>, map: &ShardMap, since: u64) -> Response {
     let Some(earlier_map) = context.node.sharding.recent_map(since) else {
-        let whole_map = format!("{}\n", map.to_json());
-        return reply::with_content_type(StatusCode::OK, &reply::JSON, whole_map);
+        return whole_map(map);
     };
     let changes: Vec<Value> = earlier_map
         .diff(map)
@@ -280,11 +283,11 @@ fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
         ),
     };
     let target = map.target(slot).map(|target| &target.id).filter(|target| **target != owner.id);
-    json!({
+    compat::slot(json!({
         "slot": slot, "owner": owner.id, "slot_epoch": slot_epoch,
         "epoch": map.epoch(), "urls": owner.urls, "here": state.name(), "moves_to": target,
         "rank": ranking, "why": why,
-    })
+    }))
 }
 
 #[cfg(test)]
