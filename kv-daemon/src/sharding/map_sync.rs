@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use carp::{ClusterName, MapRefused, Member, Ownership, ShardMap, ShardMapError};
+use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMapError};
 
 use super::clusters;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
@@ -144,8 +144,33 @@ impl MapProposer<'_> {
             // ignore the file.
             Err(ShardMapError::OlderEpoch { .. }) => true,
             Err(error) => self.record_refusal(&source, MapRefused::Invalid(error)),
-            Ok(map) => self.propose(cluster_name, map, &source).await,
+            Ok(map) => {
+                // A map of a later epoch may be a plan that gives this cluster slots whose keys are
+                // still elsewhere. So a map that is in use goes first, once it lists this cluster.
+                if ownership.is_none()
+                    && Epoch(1) < map.epoch()
+                    && let Some(map_in_use) = self.fetch_map_in_use(cluster_name, &map).await
+                {
+                    if map_in_use.member(cluster_name).is_some() {
+                        self.propose(cluster_name, map_in_use, "the other clusters").await;
+                    }
+                    return false;
+                }
+                self.propose(cluster_name, map, &source).await
+            }
         }
+    }
+
+    /// The newest version of `map` that one of its other members uses.
+    async fn fetch_map_in_use(
+        &self,
+        cluster_name: &ClusterName,
+        map: &ShardMap,
+    ) -> Option<ShardMap> {
+        let others = map.members().iter().filter(|member| member.id != *cluster_name);
+        let reports = clusters::fetch_reports(self.node, others, Epoch(0)).await;
+        let maps = reports.iter().flatten().filter_map(Report::shard_map);
+        maps.filter(|it| it.name() == map.name()).max_by_key(ShardMap::epoch)
     }
 
     /// Proposes a map. `source` says where the map came from, for log messages. Returns `false` if

@@ -489,6 +489,38 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     assert_eq!((&config["cluster_name"], &config["carp_epoch"]), (&json!("c"), &json!(epoch)));
 }
 
+/// Regression: the new cluster took the plan in its file for the present, and served slots whose
+/// keys were still elsewhere.
+#[test]
+fn a_new_cluster_gets_the_keys_of_the_slots_that_its_map_file_gives_it() {
+    let mut clusters = Clusters::prepare(&["a", "b"]);
+    let write_map = |clusters: &Clusters, epoch, names| {
+        let mut map = clusters.short_map(epoch, names);
+        map["slot_bits"] = json!(4);
+        fs::write(&clusters.map_file, map.to_string()).unwrap();
+    };
+    write_map(&clusters, 1, &["a"][..]);
+    clusters.use_map_file("a");
+    clusters.start_node("a");
+    clusters.wait_for_epoch("a", 1);
+    let keys: Vec<String> = (0..20).map(|number| format!("/kv/k{number}")).collect();
+    for key in &keys {
+        assert_eq!(clusters.call("a", &Request::put(key, b"v")).status, 201);
+    }
+
+    write_map(&clusters, 2, &["a", "b"]);
+    clusters.stop_node("a");
+    clusters.start_node("a");
+    clusters.wait_for_epoch("a", 2);
+    clusters.use_map_file("b");
+    clusters.start_node("b");
+    wait_until("b has a map", || clusters.epoch("b").is_some());
+    clusters.wait_for_slot_counts(&[8, 8]);
+    for key in &keys {
+        assert_eq!(clusters.get("b", key).unwrap().text(), "v", "{key}");
+    }
+}
+
 #[test]
 fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
     let mut clusters = Clusters::start(&["a", "b"]);
