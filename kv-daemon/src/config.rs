@@ -2,6 +2,7 @@
 //! and the checks. The checks may look up host names, but open no files and no sockets. Each error
 //! is one sentence that says what to do.
 
+pub(crate) mod added;
 pub mod security;
 
 use std::net::{IpAddr, ToSocketAddrs};
@@ -544,16 +545,14 @@ mod tests {
 
     #[test]
     fn help_starts_with_the_examples() {
-        use clap::CommandFactory;
-        let help = Flags::command().render_help().to_string();
+        let help = added::command().render_help().to_string();
         assert!(help.starts_with("One durable node"), "{help}");
         assert!(help.contains("--peers localhost:8002,localhost:8003"));
     }
 
     #[test]
     fn every_flag_has_an_environment_variable() {
-        use clap::CommandFactory;
-        for arg in Flags::command().get_arguments() {
+        for arg in added::command().get_arguments() {
             let name = arg.get_id().as_str();
             // `--config-path` and `--env-file` have no variable in clap: `config_file.rs` handles
             // them before clap reads the environment.

@@ -5,10 +5,10 @@
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, CommandFactory};
+use clap::Arg;
 use serde_json::{Map, Value};
 
-use crate::config::Flags;
+use crate::config::added;
 
 /// This environment variable names a fallback directory. If a settings file has a relative path and
 /// is not in the working directory, it is looked up in the fallback directory.
@@ -43,7 +43,7 @@ pub fn expand_arguments(
         let text = read_file(Path::new(&path)).map_err(|why| format!("{name} {path}: {why}"))?;
         settings.extend(parse_settings(&text).map_err(|why| format!("{name} {path}: {why}"))?);
     }
-    let command = Flags::command();
+    let command = added::command();
     let is_on_command_line = |flag: &Arg| {
         let names = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
         let names: Vec<String> = names.map(|name| format!("--{name}")).collect();

@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::encrypted::EncryptedDisk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta;
+use raft_core::storage::meta::Meta;
 
 /// Opens data directories, with the encryption key if one is configured.
 #[derive(Clone, Default)]
@@ -49,4 +51,9 @@ impl DataDirOpener {
             None => Ok(disk),
         }
     }
+}
+
+/// Reads the META of a directory at any level that this program supports.
+pub fn load_meta(disk: &dyn Disk) -> Result<Option<Meta>, StorageError> {
+    Meta::load_up_to_level(disk, LEVEL_MAX)
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::request::ListQuery;
 use kv_service::store::LogCommand;
+use kv_service::store::level::{LEVEL_MAX, decode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::node::{RecoverError, StoppedNode};
 use raft_core::types::Payload;
@@ -88,11 +89,16 @@ fn open_stopped_node(
     encryption_key_file: Option<&Path>,
 ) -> Result<StoppedNode, String> {
     let disk = DataDirOpener::new(encryption_key_file)?.open_read_only(dir);
-    let node = disk.map_err(RecoverError::Storage).and_then(StoppedNode::open);
+    let node = disk
+        .map_err(RecoverError::Storage)
+        .and_then(|disk| StoppedNode::open_up_to_level(disk, LEVEL_MAX));
     node.map_err(|error| format!("{}: {error}", dir.display()))
 }
 
 fn describe_command(command: &Bytes) -> String {
+    if let Some(Ok(level)) = decode_raise(command) {
+        return format!("raise the level to {level}");
+    }
     let text = match LogCommand::decode(command) {
         Ok(LogCommand::Transaction(command, _)) => format!("{command:?}"),
         Ok(command) => format!("{command:?}"),

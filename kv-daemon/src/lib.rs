@@ -37,6 +37,7 @@ mod quota;
 pub mod recover;
 pub mod run;
 mod sharding;
+mod upgrade;
 mod upkeep;
 mod watches;
 

@@ -82,6 +82,8 @@ pub struct KvNode {
     /// Whether this process has formed a single-node cluster, or is about to. If so, a request that
     /// arrives before the Raft node has started waits for the start instead of failing.
     forms_single_node_cluster: AtomicBool,
+    /// Whether this node has just formed its cluster, and waits for the level to rise.
+    is_raising_level: AtomicBool,
     is_stopping: AtomicBool,
     /// Signals every change of leadership.
     leadership_changes: watch::Sender<()>,
@@ -163,6 +165,7 @@ impl KvNode {
             raft: OnceLock::new(),
             bootstrap: OnceLock::new(),
             forms_single_node_cluster: AtomicBool::new(false),
+            is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             leadership_changes: watch::channel(()).0,
         }
@@ -325,6 +328,14 @@ impl KvNode {
 
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    pub fn set_raising_level(&self, is_raising: bool) {
+        self.is_raising_level.store(is_raising, Ordering::Relaxed);
+    }
+
+    pub fn is_raising_level(&self) -> bool {
+        self.is_raising_level.load(Ordering::Relaxed)
     }
 
     /// The revision of this node's store; 0 before the Raft node has started.

@@ -7,13 +7,13 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::config::added::{self, AddedFlags};
 use crate::config::{Config, Flags};
 use crate::connection::open_files;
 use crate::observe::log_lines;
-use crate::run::{Exit, check_files, run};
+use crate::run::{Exit, check_files, run_with};
 use crate::{config_file, inspect, recover};
 
 /// mimalloc replaces glibc's allocator, which is slow with this server's mix of lifetimes: the
@@ -39,7 +39,7 @@ pub fn serve(
             return 2;
         }
     };
-    let flags = Flags::try_parse_from(arguments);
+    let flags = added::parse(arguments);
     let flags = flags.unwrap_or_else(|error| kv_cli::hints::report_and_exit(&error));
     let exit_code = match run_server(flags, parent_ended) {
         Ok(()) => 0,
@@ -69,7 +69,7 @@ pub fn run_cli(default_port: u16) -> ExitCode {
 }
 
 fn run_server(
-    flags: Flags,
+    (flags, added): (Flags, AddedFlags),
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
     log_lines::start(flags.log_format)
@@ -77,7 +77,7 @@ fn run_server(
     let is_check_only = flags.check;
     let mut config = Config::from_flags(flags).map_err(Exit::usage)?;
     if config.flags.print_config {
-        let _ = writeln!(std::io::stdout(), "{:#}", config.to_json());
+        let _ = writeln!(std::io::stdout(), "{:#}", added.add_to(config.to_json()));
         return Ok(());
     }
     if is_check_only {
@@ -94,7 +94,8 @@ fn run_server(
         .enable_all()
         .build()
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
-    let result = runtime.block_on(async { run(config, stop_requested(parent_ended)?).await });
+    let result =
+        runtime.block_on(async { run_with(config, added, stop_requested(parent_ended)?).await });
     runtime.shutdown_background();
     result
 }

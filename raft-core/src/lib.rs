@@ -8,6 +8,7 @@
 //! | starting a node | [`Node::open`](node::Node::open), [`Node::open_member`](node::Node::open_member), [`MemberOptions`](node::MemberOptions) |
 //! | using it | [`Handle::submit`](node::Handle::submit), [`Handle::read`](node::Handle::read), [`Handle::status`](node::Handle::status), [`Handle::events`](node::Handle::events) |
 //! | the network | [`TcpTransport`](transport::TcpTransport), [`InMemoryNetwork`](transport::InMemoryNetwork), or [your own](transport) |
+//! | new versions of your program | [`level`], [`Node::finish_upgrade`](node::Node::finish_upgrade) |
 //! | tests under crashes and partitions | `simulate` in the crate `sim-tests`, in the same repository |
 //!
 //! The other modules are the building blocks of a node. Most programs never need them.
@@ -105,6 +106,7 @@ pub mod codec;
 mod compat;
 pub mod config;
 pub mod consensus;
+pub mod level;
 pub mod log_writer;
 pub mod membership;
 pub mod message;

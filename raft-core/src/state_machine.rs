@@ -83,6 +83,24 @@ pub trait StateMachine: Send + 'static {
     fn failure(&self) -> Option<&Malformed> {
         None
     }
+
+    /// The [level](crate::level) of the state: 0 until a command has raised it.
+    fn cluster_level(&self) -> u32 {
+        0
+    }
+
+    /// The highest level that this program supports.
+    fn cluster_level_max(&self) -> u32 {
+        0
+    }
+
+    /// The command that raises the state to `level`, and leaves a higher level as it is. Required
+    /// if [`cluster_level_max`](StateMachine::cluster_level_max) is above 0. Never submit the
+    /// command yourself: [`Node::finish_upgrade`](crate::node::Node::finish_upgrade) does so when it
+    /// is safe.
+    fn cluster_level_command(&self, _level: u32) -> Option<Bytes> {
+        None
+    }
 }
 
 /// Returns a snapshot in pieces of 1 to [`PIECE_BYTES_MAX`] bytes.

@@ -70,7 +70,7 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 /// snapshots must stay readable:
 ///
 /// - Add a variant at the *end* of the command enum, and submit it only when all members run the
-///   new program. Never change, remove or reorder variants. If a node cannot decode a command, the
+///   new program, which a [level](crate::level) ensures. Never change, remove or reorder variants. If a node cannot decode a command, the
 ///   node fails ([`NodeFailure::StateMachine`](crate::node::NodeFailure::StateMachine)) instead of
 ///   skipping the command.
 /// - To change the fields of the state, write your own [`save`](TypedState::save) and
@@ -81,6 +81,8 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     /// The reply that the submitter of a command receives. If a command can be rejected, make this
     /// a `Result`.
     type Reply: Send + 'static;
+    /// The highest [level](crate::level) that this program supports.
+    const CLUSTER_LEVEL_MAX: u32 = 0;
 
     /// Applies a committed command. Every member must get the same state and the same reply: do not
     /// use a clock, random numbers, files, or the iteration order of a `HashMap`. Put the time or a
@@ -96,6 +98,16 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     /// from any member, and from any earlier version of the program.
     fn load(bytes: &[u8]) -> Result<Self, Malformed> {
         user_value::decode(bytes)
+    }
+
+    /// See [`StateMachine::cluster_level`].
+    fn cluster_level(&self) -> u32 {
+        0
+    }
+
+    /// See [`StateMachine::cluster_level_command`].
+    fn cluster_level_command(_level: u32) -> Option<Self::Command> {
+        None
     }
 }
 
@@ -187,6 +199,18 @@ impl<T: TypedState> StateMachine for Typed<T> {
 
     fn failure(&self) -> Option<&Malformed> {
         self.failure.get()
+    }
+
+    fn cluster_level(&self) -> u32 {
+        self.state.cluster_level()
+    }
+
+    fn cluster_level_max(&self) -> u32 {
+        T::CLUSTER_LEVEL_MAX
+    }
+
+    fn cluster_level_command(&self, level: u32) -> Option<Bytes> {
+        Typed::<T>::encode(&T::cluster_level_command(level)?).ok()
     }
 }
 

@@ -24,6 +24,7 @@ const LAYERS: [Layers; 3] = [
             ("membership", 0),
             ("yielding", 0),
             ("bootstrap", 1),
+            ("level", 1),
             ("message", 1),
             ("write", 1),
             ("config", 1),
@@ -62,6 +63,7 @@ const LAYERS: [Layers; 3] = [
             ("node", 4),
             ("watches", 4),
             ("upkeep", 5),
+            ("upgrade", 5),
             ("cluster::addresses", 5),
             ("sharding::change", 5),
             ("sharding::clusters", 5),
@@ -116,7 +118,7 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 21] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 22] = [
     ("raft-core/src/types", NONDETERMINISTIC_NAMES),
     ("raft-core/src/membership", NONDETERMINISTIC_NAMES),
     ("raft-core/src/buffer", NONDETERMINISTIC_NAMES),
@@ -126,6 +128,7 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 21] = [
     ("raft-core/src/codec", NONDETERMINISTIC_NAMES),
     ("raft-core/src/state_machine", NONDETERMINISTIC_NAMES),
     ("raft-core/src/typed", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/level", NONDETERMINISTIC_NAMES),
     // `bootstrap` may use `std::net`, which it needs to parse addresses.
     ("raft-core/src/bootstrap", &["std::fs", "std::thread", "Instant", "SystemTime", "HashMap"]),
     ("raft-core/src/consensus", NONDETERMINISTIC_NAMES),

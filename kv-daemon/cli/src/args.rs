@@ -225,6 +225,9 @@ pub enum Command {
     },
     /// Make a node take a snapshot now and compact its log
     Snapshot,
+    /// Show or finish an upgrade to a newer version
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
     /// Make a new cluster from the remaining data when a majority of the nodes is lost for good
     Recover(RecoverArgs),
     /// Run clusters on this machine, for testing

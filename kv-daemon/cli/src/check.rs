@@ -11,13 +11,13 @@ use kv_client::{ServerUrl, problem_from_response};
 use serde_json::{Value, json};
 
 use crate::args::{BenchArgs, CheckCommand, Format};
-use crate::bench;
 use crate::cluster::{
     ask_until_success, clusters_to_diagnose, discover_clusters, get_json, leader_status, member_url,
 };
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table, count_with_noun, field_text};
 use crate::session::Session;
+use crate::{bench, upgrade};
 
 /// The highest p99 write latency that `kv check perf` accepts. A cluster on SSDs stays far below
 /// this limit.
@@ -183,6 +183,13 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
             }
         };
         findings.extend(find_cluster_problems(&name, &status));
+        // Without a leader there is no answer, and that is a finding already.
+        if !status["leader"].is_null()
+            && let Ok((_, levels)) = upgrade::fetch_status(session, &cluster).await
+            && levels.level < levels.max_level
+        {
+            findings.push(format!("{name} is {}", upgrade::summary(&levels)));
+        }
         let (members, url_errors) = names_and_urls(&status);
         findings.extend(url_errors.iter().map(|why| format!("{name}: {why}")));
         let fetch_config =

@@ -5,7 +5,7 @@
 //!
 //! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `import_export`,
 //!   `backup`;
-//! - clusters: `cluster`, `member`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
+//! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
 //! - measurements: `bench/`, `distribution/`;
 //! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
 //!   similar tools, and `hints` explains the commands that cannot be translated.
@@ -41,6 +41,7 @@ mod shell;
 pub mod svg;
 mod token;
 mod transaction;
+mod upgrade;
 mod watch;
 
 use std::ffi::OsString;
@@ -202,6 +203,7 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             Command::Member(command) => member::run(&session, command).await,
             Command::Leader { command } => member::run_leader(&session, command).await,
             Command::Snapshot => member::run_snapshot(&session).await,
+            Command::Upgrade(command) => upgrade::run(&session, command).await,
             Command::Token(command) => token::run(command),
             Command::Recover(args) => {
                 recover::run(&session, args, server_hooks.read_stopped_cluster).await

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::status::{node_id_hex, role_name};
 use crate::cluster::transport::PeerStats;
+use crate::cluster::transport::levels::Program;
 use crate::node::{KvNode, RunningRaft, name_of};
 
 /// The leader reports a member as reachable if its last answer is at most this old.
@@ -34,6 +35,9 @@ pub struct MemberStatus {
     #[serde(rename = "waiting")]
     pub waiting_reason: Option<String>,
     pub reachable: Option<bool>,
+    version: Option<String>,
+    /// The highest level that the member supports.
+    max_level: Option<u32>,
     term: Option<u64>,
     /// The index up to which the member has synced the log to its disk.
     match_index: Option<u64>,
@@ -81,6 +85,10 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
                 [peer.matched, core.committed.min(peer.matched).max(peer.applied), peer.applied]
             }),
         };
+        let program = match is_this_node {
+            true => Some(Program::of_this_node(raft.handle.level_mark())),
+            false => raft.peers.program_of(id).filter(|_| reachable == Some(true)),
+        };
         MemberStatus {
             id: member.name.clone(),
             node_id: node_id_hex(id),
@@ -106,6 +114,8 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
             }),
             waiting_reason: why_learner_waits(core, now, id, fresh_progress),
             reachable,
+            max_level: program.as_ref().map(|program| program.max_level),
+            version: program.map(|program| program.version),
             // The leader, and every member that answers it, has the same term as this node.
             term: (is_this_node || fresh_progress.is_some() || core.leader == Some(id))
                 .then_some(core.term.0),

@@ -28,6 +28,18 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         add_raft_families(text, node, raft);
         add_peer_families(text, raft);
         let store = raft.store.view();
+        let levels = raft.handle.level_mark().report();
+        text.gauge("kv_cluster_level", "The level of the cluster.", store.level());
+        text.gauge(
+            "kv_max_level",
+            "The highest level that this node supports.",
+            levels.level_max(),
+        );
+        text.gauge(
+            "kv_prepared_level",
+            "The level that the data directory is prepared for.",
+            levels.prepared(),
+        );
         text.gauge("kv_store_keys", "Keys in the store.", store.key_count());
         text.gauge("kv_store_bytes", "Total size of all keys and values.", store.bytes());
         text.gauge("kv_store_revision", "The store's revision.", store.revision());

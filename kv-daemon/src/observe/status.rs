@@ -5,6 +5,7 @@ use carp::ClusterName;
 use raft_core::consensus::event::RoleName;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
+use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 use serde::Serialize;
 use twox_hash::XxHash64;
@@ -148,6 +149,9 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             "behind: applied {} of {} committed entries",
             status.core.applied, status.core.leader_commit
         )),
+        (false, true) if node.is_raising_level() => {
+            Some("raising the level of the new cluster".to_owned())
+        }
         (false, true) => None,
     };
     vec![
@@ -230,6 +234,10 @@ pub struct ClusterStatus {
     snapshot_index: u64,
     revision: u64,
     version: &'static str,
+    /// The level of the cluster, as far as this node has applied the log.
+    level: u32,
+    /// The highest level that this node supports.
+    max_level: u32,
     /// The number of voters that must agree.
     quorum: usize,
     /// On the leader, how many more voters can fail: the number of reachable voters minus the
@@ -265,6 +273,8 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
         snapshot_index: core.snapshot.index.0,
         revision: raft.store.revision(),
         version: VERSION,
+        level: raft.store.cluster_level(),
+        max_level: raft.handle.level_mark().report().level_max(),
         quorum,
         failure_tolerance: failure_tolerance(&core.membership, &members)
             .filter(|_| status.is_leader()),

@@ -18,13 +18,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::node::random_bits;
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
 
 use super::exit::{Exit, storage_error_exit};
 use super::parent_of;
-use crate::data_dir_opener::DataDirOpener;
+use crate::data_dir_opener::{DataDirOpener, load_meta};
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {
@@ -106,7 +107,9 @@ impl DamagedDir {
         drop(new_dir);
         swap_in_replacement(&self.path)?;
         let disk = self.dir_opener.open(&self.path);
-        let opened = disk.and_then(|disk| DataDir::open(disk, Some(&name), random_bits()));
+        let opened = disk.and_then(|disk| {
+            DataDir::open_up_to_level(disk, Some(&name), random_bits(), LEVEL_MAX)
+        });
         opened.map_err(|error| storage_error_exit(&error))
     }
 }
@@ -118,7 +121,7 @@ pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(),
     let new_disk = dir_opener
         .open_read_only(&replacement_path_of(path))
         .map_err(|error| storage_error_exit(&error))?;
-    let meta = Meta::load(&*new_disk).map_err(|error| storage_error_exit(&error))?;
+    let meta = load_meta(&*new_disk).map_err(|error| storage_error_exit(&error))?;
     let Some(cluster) = meta.and_then(|meta| meta.cluster) else { return Ok(()) };
     let old_meta = read_meta(path, dir_opener);
     if old_meta.and_then(|old| old.cluster).is_some_and(|old| old != cluster) {
@@ -132,7 +135,7 @@ pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(),
 
 /// Reads the node's identity from a directory that may be damaged; `None` if that fails.
 fn read_meta(path: &Path, dir_opener: &DataDirOpener) -> Option<Meta> {
-    Meta::load(&*dir_opener.open_read_only(path).ok()?).ok()?
+    load_meta(&*dir_opener.open_read_only(path).ok()?).ok()?
 }
 
 /// Whether `path` names a damaged directory that was set aside after its replacement.

@@ -64,6 +64,7 @@ mod secure;
 mod shutdown;
 mod support;
 mod unreadable_map;
+mod upgrade;
 mod watch;
 mod web_cluster;
 mod web_keys;

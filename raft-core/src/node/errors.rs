@@ -70,6 +70,17 @@ pub enum RemoveError {
     Unknown(String),
 }
 
+/// Why [`Node::finish_upgrade`](super::Node::finish_upgrade) did not finish. Calling it again does
+/// no harm.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UpgradeError {
+    /// The level cannot rise, for example because a member runs an older program. The text says why.
+    Refused(String),
+    /// A member or the leader has not answered in time. The level might still rise.
+    Unknown(String),
+}
+
 impl From<StorageError> for OpenError {
     fn from(error: StorageError) -> OpenError {
         OpenError::Storage(error)
@@ -161,6 +172,17 @@ impl fmt::Display for RemoveError {
                     f,
                     "the member may or may not be removed: {why}; {CHECK_MAJORITY_ADVICE}, and try again"
                 )
+            }
+        }
+    }
+}
+
+impl fmt::Display for UpgradeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            UpgradeError::Refused(why) => write!(f, "the level was not raised: {why}"),
+            UpgradeError::Unknown(why) => {
+                write!(f, "the level may or may not be raised: {why}; try again")
             }
         }
     }
@@ -286,6 +308,7 @@ impl fmt::Display for SnapshotFailure {
 
 impl Error for SubmitError {}
 impl Error for RemoveError {}
+impl Error for UpgradeError {}
 impl Error for ProposalRefusal {}
 impl Error for ReadRefusal {}
 impl Error for MembershipRefusal {}

@@ -52,13 +52,14 @@ mod submission;
 mod submit;
 mod throttle;
 mod ticket;
+mod upgrade;
 mod wal;
 mod worker;
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use errors::{OpenError, RemoveError, SubmitError};
+pub use errors::{OpenError, RemoveError, SubmitError, UpgradeError};
 pub use events::{EventReceiver, NodeEvent, NodeFailure};
 pub use forming::{form, join, persist_decision};
 pub use handle::Handle;

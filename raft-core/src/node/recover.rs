@@ -71,7 +71,16 @@ pub enum RecoverError {
 impl StoppedNode {
     /// Locks a directory and reads the identity of its node.
     pub fn open(disk: Arc<dyn Disk>) -> Result<StoppedNode, RecoverError> {
-        let meta = Meta::load(&*disk)?.ok_or(RecoverError::NoData)?;
+        StoppedNode::open_up_to_level(disk, 0)
+    }
+
+    /// Like [`open`](StoppedNode::open), for a program that supports the [levels](crate::level) up
+    /// to `level_max`.
+    pub fn open_up_to_level(
+        disk: Arc<dyn Disk>,
+        level_max: u32,
+    ) -> Result<StoppedNode, RecoverError> {
+        let meta = Meta::load_up_to_level(&*disk, level_max)?.ok_or(RecoverError::NoData)?;
         let cluster = meta.cluster.ok_or(RecoverError::NoData)?;
         let lock = meta::lock(&*disk)?;
         Ok(StoppedNode { disk, meta, cluster, _lock: lock })
@@ -144,8 +153,9 @@ pub fn create_recovered_node<S: StateMachine>(
 ) -> Result<Meta, RecoverError> {
     assert!(Meta::load(&**disk)?.is_none(), "{} belongs to a node already", disk.display_path(""));
     let cluster = ClusterId(random_bits());
+    let format = meta::format_of_level(state.cluster_level());
     let new_meta =
-        Meta { cluster: Some(cluster), ..Meta::create(&old_node.meta.name, random_bits()) };
+        Meta { cluster: Some(cluster), format, ..Meta::create(&old_node.meta.name, random_bits()) };
     let name = new_meta.name.clone();
     // A node that was removed from its cluster has no address in the membership. The placeholder
     // `localhost` is harmless: the only member of a cluster records its real address when it
@@ -188,6 +198,14 @@ pub fn form_with_state<S: StateMachine>(
     if sole_membership.members().len() != 1 {
         return Err(OpenError::Config(format!(
             "{sole_membership} contains members other than this node"
+        )));
+    }
+    let level = state.cluster_level();
+    let report = dir.level_mark().prepare(level)?;
+    if report.prepared() < level {
+        return Err(OpenError::Config(format!(
+            "the state is at level {level}, but this node supports levels up to {}",
+            report.level_max()
         )));
     }
     let meta = dir.meta().clone();

@@ -15,6 +15,7 @@
 //! The replica never uses a thread, a clock, a file or a socket: the caller passes in the time, and
 //! carries out the returned [`Work`].
 
+mod levels;
 mod membership_changes;
 mod work;
 
@@ -32,6 +33,7 @@ use crate::consensus::Raft;
 use crate::consensus::event::{
     Effects, Event, MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
 };
+use crate::level::LevelReport;
 use crate::proposals::{Outcome, UnknownOutcomeCause, WaitingProposals, WaitingReads};
 use crate::state_machine::{RestoreStep, StateMachine};
 use crate::types::{AdminRequestId, Entry, Index, LogPosition, Payload, ProposalId, ReadId, Time};
@@ -69,6 +71,8 @@ pub struct Replica<S: StateMachine> {
     /// An operator's request for a leadership transfer. The core handles one at a time.
     transfer_request: Option<AdminRequestId>,
     membership_changes: MembershipChanges,
+    /// The level that this node's disk is prepared for.
+    prepared_level: u32,
     disk_has_room: bool,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     end_cause: Option<UnknownOutcomeCause>,
@@ -118,6 +122,7 @@ impl<S: StateMachine> Replica<S> {
             snapshot_awaiting_log_record: None,
             transfer_request: None,
             membership_changes: MembershipChanges::default(),
+            prepared_level: 0,
             disk_has_room: true,
             end_cause: None,
             work: Box::default(),
@@ -163,8 +168,7 @@ impl<S: StateMachine> Replica<S> {
                 self.raft.step(now, Event::Transfer { to });
             }
             Input::ChangeMembership { id, change, deadline } => {
-                self.membership_changes.insert(id, deadline);
-                self.raft.step(now, Event::ChangeMembership { id, change });
+                self.admit(now, id, (change, LevelReport::default()), deadline);
             }
             Input::PeerDown(peer) => self.raft.step(now, Event::PeerDown(peer)),
             Input::Stop => self.end(UnknownOutcomeCause::Stopped),

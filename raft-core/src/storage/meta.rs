@@ -1,7 +1,7 @@
 //! The lock of a data directory, and the file META, which stores the node's identity.
 //!
-//! META is created with the data directory, and changes once more when the node becomes part of a
-//! cluster. It is always written as a new file, synced and renamed, so a crash leaves either the
+//! META is created with the data directory. It changes when the node becomes part of a cluster, and
+//! when it prepares a [level](crate::level). It is always written as a new file, synced and renamed, so a crash leaves either the
 //! old META or the new META. A directory without META is fresh (never used), unless it contains a
 //! log or a snapshot. In that case META was lost, and the node must not get a new identity.
 //!
@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! META        0  magic         8  "RAFTMETA"
-//!             8  format    u32 4
+//!             8  format    u32 4  1 + the level that the node has prepared
 //!            12  length    u32 4  of the whole file
 //!            16  node id   u64 8
 //!            24  formed    u32 4  1 if the node belongs to a cluster, else 0
@@ -29,12 +29,13 @@ use std::sync::Arc;
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{u32_at, u64_at};
+use super::level_mark::LevelMark;
 use super::segment::WAL_DIR;
 use super::snapshot::SNAPSHOT_DIR;
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
 
-/// The newest format of a data directory that this program reads, and the one it writes.
+/// The format of a data directory at level 0. Each level adds 1.
 pub const FORMAT: u32 = 1;
 
 /// The name of the identity file.
@@ -54,6 +55,7 @@ const CRC_BYTES: usize = 4;
 pub struct DataDir {
     disk: Arc<dyn Disk>,
     meta: Meta,
+    level_mark: LevelMark,
     _lock: Box<dyn Send + Sync>,
 }
 
@@ -84,8 +86,19 @@ impl DataDir {
         wanted_name: Option<&str>,
         new_node_id: u64,
     ) -> Result<DataDir, StorageError> {
+        DataDir::open_up_to_level(disk, wanted_name, new_node_id, 0)
+    }
+
+    /// Like [`open`](DataDir::open), for a program that supports the [levels](crate::level) up to
+    /// `level_max`. A directory that is prepared for a higher level has a newer format.
+    pub fn open_up_to_level(
+        disk: Arc<dyn Disk>,
+        wanted_name: Option<&str>,
+        new_node_id: u64,
+        level_max: u32,
+    ) -> Result<DataDir, StorageError> {
         let lock = lock(&*disk)?;
-        let meta = match Meta::load(&*disk)? {
+        let meta = match Meta::load_up_to_level(&*disk, level_max)? {
             Some(meta) => meta.check_name(&*disk, wanted_name)?,
             None => {
                 refuse_if_meta_is_lost(&*disk)?;
@@ -100,7 +113,8 @@ impl DataDir {
         // could then still undo the rename, after this node has voted under that identity. Reading
         // cannot tell whether the file is durable, because every read uses the same page cache.
         meta.store(&*disk)?;
-        Ok(DataDir { disk, meta, _lock: lock })
+        let level_mark = LevelMark::new(Arc::clone(&disk), meta.clone(), level_max);
+        Ok(DataDir { disk, meta, level_mark, _lock: lock })
     }
 
     /// The disk that contains the directory.
@@ -108,9 +122,15 @@ impl DataDir {
         &self.disk
     }
 
-    /// The identity of the node that owns this directory.
+    /// The identity of the node that owns this directory. Its `format` does not follow the levels
+    /// that are prepared while the directory is open.
     pub fn meta(&self) -> &Meta {
         &self.meta
+    }
+
+    /// Reads and raises the level that this directory is prepared for.
+    pub fn level_mark(&self) -> &LevelMark {
+        &self.level_mark
     }
 
     /// Records durably that this node belongs to `cluster`. The node's log must exist already,
@@ -125,10 +145,15 @@ impl DataDir {
             old_cluster.is_none_or(|old| old == cluster),
             "the disk belongs to another cluster"
         );
-        let meta = Meta { cluster: Some(cluster), ..self.meta.clone() };
-        meta.store(&*self.disk)?;
-        self.meta = meta;
+        self.meta = self.level_mark.update(|meta| meta.cluster = Some(cluster))?;
         Ok(())
+    }
+}
+
+impl Drop for DataDir {
+    /// Nothing may write META once the lock is released.
+    fn drop(&mut self) {
+        self.level_mark.close();
     }
 }
 
@@ -147,11 +172,23 @@ impl Meta {
     /// Reads the META of a directory; `None` when there is none. Refuses an encrypted directory,
     /// unless `disk` decrypts it ([`StorageError::Encrypted`]).
     pub fn load(disk: &dyn Disk) -> Result<Option<Meta>, StorageError> {
+        Meta::load_up_to_level(disk, 0)
+    }
+
+    /// Like [`load`](Meta::load), for a program that supports the [levels](crate::level) up to
+    /// `level_max`.
+    pub fn load_up_to_level(disk: &dyn Disk, level_max: u32) -> Result<Option<Meta>, StorageError> {
         if is_encrypted(disk)? {
             return Err(StorageError::Encrypted { file: disk.display_path(KEY_FILE) });
         }
         let bytes = disk.read_small(META_FILE, HEADER_BYTES + NAME_BYTES_MAX + CRC_BYTES)?;
-        bytes.map(|bytes| Meta::decode(&bytes, &disk.display_path(META_FILE))).transpose()
+        let (file, format_max) = (disk.display_path(META_FILE), format_of_level(level_max));
+        bytes.map(|bytes| Meta::decode(&bytes, &file, format_max)).transpose()
+    }
+
+    /// The [level](crate::level) that the directory is prepared for.
+    pub fn prepared_level(&self) -> u32 {
+        self.format.saturating_sub(FORMAT)
     }
 
     /// Durably stores this value as the file META of the directory.
@@ -185,7 +222,7 @@ impl Meta {
         bytes
     }
 
-    fn decode(bytes: &[u8], file: &str) -> Result<Meta, StorageError> {
+    fn decode(bytes: &[u8], file: &str, format_max: u32) -> Result<Meta, StorageError> {
         let damage = |offset: usize, expected: String, found: String| {
             Err(StorageError::damage(file, offset as u64, expected, found))
         };
@@ -212,11 +249,11 @@ impl Meta {
         }
         // The CRC matches, so the bytes are as some version of this program wrote them.
         let format = u32_at(bytes, 8);
-        if FORMAT < format {
+        if format_max < format {
             return Err(StorageError::NewerFormat {
                 file: file.into(),
                 found: format,
-                supported_max: FORMAT,
+                supported_max: format_max,
             });
         }
         if crc_offset < HEADER_BYTES || u32_at(bytes, 28) as usize != crc_offset - HEADER_BYTES {
@@ -240,6 +277,10 @@ impl Meta {
             }
         }
     }
+}
+
+pub(crate) fn format_of_level(level: u32) -> u32 {
+    FORMAT.saturating_add(level)
 }
 
 /// Whether the files of a directory are encrypted. This function looks for the file KEY. An

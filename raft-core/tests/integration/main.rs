@@ -12,6 +12,7 @@ mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;
 mod golden;
+mod levels;
 mod member_cluster;
 mod meta_crash;
 mod node_cluster;

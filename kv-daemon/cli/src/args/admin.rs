@@ -242,3 +242,12 @@ pub struct RecoverArgs {
     #[command(flatten)]
     pub key: KeyFileArg,
 }
+
+/// The subcommands of `kv upgrade`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
+pub enum UpgradeCommand {
+    /// Show the level of each cluster, and the versions and levels of its members
+    Status,
+    /// Raise each cluster to the level that all its members support. Older programs cannot come back
+    Finish,
+}

@@ -9,6 +9,8 @@ pub mod members;
 pub mod shard_map;
 pub mod transaction;
 pub mod transaction_result;
+#[doc(hidden)]
+pub mod upgrade;
 
 use std::borrow::Cow;
 

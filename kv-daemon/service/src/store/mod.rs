@@ -29,8 +29,10 @@ pub mod command;
 pub mod folders;
 mod history;
 pub(crate) mod leases;
+pub mod level;
 pub mod moves;
 mod ordered_map;
+mod other_versions;
 pub mod ownership;
 pub mod query;
 pub(crate) mod record;
@@ -87,6 +89,8 @@ pub struct Store {
     pub(crate) ownership: Option<Arc<Ownership>>,
     /// What the store keeps about slots that move or have moved.
     pub(crate) moves: Moves,
+    /// See [`level`].
+    pub(crate) level: u32,
 }
 
 impl Default for Store {
@@ -100,6 +104,7 @@ impl Default for Store {
             saved_answers: SavedAnswers::default(),
             ownership: None,
             moves: Moves::default(),
+            level: 0,
         }
     }
 }
@@ -182,7 +187,10 @@ impl LogCommand {
         // `COMPACT_TAG..=TRANSACTION_TAG` covers the kinds 4 to 10. An empty command is malformed
         // in every version of the program, so it does not count as an unknown kind.
         command.first().is_none_or(|kind| {
-            matches!(*kind, SET_MAP_TAG | COMPACT_TAG..=TRANSACTION_TAG | MOVE_TAG)
+            matches!(
+                *kind,
+                SET_MAP_TAG | COMPACT_TAG..=TRANSACTION_TAG | MOVE_TAG | level::RAISE_TAG
+            )
         })
     }
 

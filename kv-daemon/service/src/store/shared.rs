@@ -11,8 +11,10 @@ use carp::Ownership;
 use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term, Time};
 
-use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record};
+use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
+use crate::store::level::{self, LEVEL_MAX};
+use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store};
@@ -32,7 +34,6 @@ pub enum StoreNotice<'a> {
 
 /// A handle to one store, shared by all clones. One clone is the state machine of the Raft node,
 /// the others are for reading.
-#[derive(Default)]
 pub struct SharedStore {
     store: Arc<RwLock<Store>>,
     /// Called after each command that may have changed the store.
@@ -45,12 +46,34 @@ pub struct SharedStore {
     /// The snapshot that is being restored through this handle. Readers see the old store until the
     /// restore is complete.
     snapshot_decoder: Option<Box<SnapshotDecoder>>,
+    level_max: u32,
+    /// Why this handle applies nothing any more.
+    failure: Option<Malformed>,
+}
+
+impl Default for SharedStore {
+    fn default() -> SharedStore {
+        SharedStore::up_to_level(LEVEL_MAX)
+    }
 }
 
 impl SharedStore {
     /// An empty store.
     pub fn new() -> SharedStore {
         SharedStore::default()
+    }
+
+    /// An empty store that knows only the levels up to `level_max`, as in an older program.
+    pub fn up_to_level(level_max: u32) -> SharedStore {
+        SharedStore {
+            store: Arc::default(),
+            listener: Arc::default(),
+            checkpoint: Arc::default(),
+            leader_timers: Arc::default(),
+            snapshot_decoder: None,
+            level_max: level_max.min(LEVEL_MAX),
+            failure: None,
+        }
     }
 
     /// Reads the record of a key, and the store's revision at that moment.
@@ -195,6 +218,41 @@ impl SharedStore {
         self.replace(raised_store);
     }
 
+    /// Applies an entry. After an error, the store is unchanged.
+    fn try_apply(&mut self, position: LogPosition, command: &Bytes) -> Result<Reply, Malformed> {
+        if let Some(level) = level::decode_raise(command) {
+            let level = level::check_supported(level?, self.level_max)?;
+            self.store.write().unwrap_or_else(PoisonError::into_inner).raise_level(level);
+            let (succeeded, revision, operations) = (true, self.revision(), Vec::new());
+            return Ok(Reply::Transaction(TransactionResult { succeeded, revision, operations }));
+        }
+        Ok(self.apply_decoded(position, LogCommand::decode(command)?))
+    }
+
+    fn apply_decoded(&mut self, position: LogPosition, command: LogCommand) -> Reply {
+        if command == LogCommand::Checkpoint {
+            let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
+            *checkpoint = Some((position.index, self.view()));
+            return Reply::Checkpoint;
+        }
+        if command.is_quick() {
+            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
+            let reply = store.apply_at(position, command);
+            drop(store);
+            self.notify(StoreNotice::Changed);
+            return reply;
+        }
+        // Apply a slow command to a clone, while readers keep using the old store. Only this handle
+        // changes the store, so no write is lost when the clone replaces the store afterwards.
+        let mut next_store = self.view();
+        if matches!(command, LogCommand::Compact(_)) {
+            self.notify(StoreNotice::Compacting(&next_store));
+        }
+        let reply = next_store.apply_at(position, command);
+        self.replace(next_store);
+        reply
+    }
+
     /// Locks the store for reading. A panic while applying a command poisons the lock and stops the
     /// node. Until the node has stopped, readers get the last state instead of panicking too.
     fn read(&self) -> RwLockReadGuard<'_, Store> {
@@ -226,6 +284,8 @@ impl Clone for SharedStore {
             checkpoint: Arc::clone(&self.checkpoint),
             leader_timers: Arc::clone(&self.leader_timers),
             snapshot_decoder: None,
+            level_max: self.level_max,
+            failure: None,
         }
     }
 }
@@ -234,39 +294,16 @@ impl StateMachine for SharedStore {
     type Reply = Reply;
 
     fn apply(&mut self, position: LogPosition, command: &Bytes) -> Reply {
-        let command = match LogCommand::decode(command) {
-            Ok(command) => command,
-            Err(malformed) => {
-                // Panic on a command of an unknown kind: skipping it would make this replica differ
-                // from the replicas that can decode it.
-                assert!(
-                    LogCommand::is_known(command),
-                    "another version of this program wrote entry {position}; start that version: {malformed}"
-                );
-                return Reply::Malformed(malformed);
-            }
-        };
-        if command == LogCommand::Checkpoint {
-            let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
-            *checkpoint = Some((position.index, self.view()));
-            return Reply::Checkpoint;
+        if let Some(failure) = &self.failure {
+            return Reply::Malformed(failure.clone());
         }
-        if command.is_quick() {
-            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
-            let reply = store.apply_at(position, command);
-            drop(store);
-            self.notify(StoreNotice::Changed);
-            return reply;
-        }
-        // Apply a slow command to a clone, while readers keep using the old store. Only this handle
-        // changes the store, so no write is lost when the clone replaces the store afterwards.
-        let mut next_store = self.view();
-        if matches!(command, LogCommand::Compact(_)) {
-            self.notify(StoreNotice::Compacting(&next_store));
-        }
-        let reply = next_store.apply_at(position, command);
-        self.replace(next_store);
-        reply
+        // Skipping an entry would make this replica differ from those that can decode it.
+        self.try_apply(position, command).unwrap_or_else(|why| {
+            let advice = advice_for_unknown_format(is_of_older_program(command));
+            let failure =
+                Malformed::new(format!("entry {position} cannot be applied ({why}). {advice}"));
+            Reply::Malformed(self.failure.insert(failure).clone())
+        })
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
@@ -275,7 +312,10 @@ impl StateMachine for SharedStore {
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
-            RestoreStep::Begin => self.snapshot_decoder = Some(Box::new(SnapshotDecoder::new())),
+            RestoreStep::Begin => {
+                self.snapshot_decoder =
+                    Some(Box::new(SnapshotDecoder::up_to_level(self.level_max)));
+            }
             RestoreStep::Piece(piece) => {
                 let decoder = self.snapshot_decoder.as_mut();
                 decoder
@@ -292,6 +332,22 @@ impl StateMachine for SharedStore {
         }
         Ok(())
     }
+
+    fn failure(&self) -> Option<&Malformed> {
+        self.failure.as_ref()
+    }
+
+    fn cluster_level(&self) -> u32 {
+        self.read().level()
+    }
+
+    fn cluster_level_max(&self) -> u32 {
+        self.level_max
+    }
+
+    fn cluster_level_command(&self, level: u32) -> Option<Bytes> {
+        Some(level::encode_raise(level))
+    }
 }
 
 #[cfg(test)]
@@ -299,26 +355,6 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use super::*;
-    use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-
-    #[test]
-    #[should_panic(expected = "another version of this program wrote entry 7@2")]
-    fn an_entry_of_a_later_version_is_not_skipped() {
-        let at = LogPosition::new(Index(7), Term(2));
-        SharedStore::new().apply(at, &Bytes::from_static(b"\x63"));
-    }
-
-    /// Regression: a write with an idempotency key is wrapped in an outer
-    /// command. `apply` used to check only the kind of the outer command, so it silently skipped an
-    /// inner write in an old format.
-    #[test]
-    #[should_panic(expected = "another version of this program wrote entry 7@2")]
-    fn an_entry_of_an_earlier_version_with_an_idempotency_key_is_not_skipped() {
-        let put = Bytes::from_static(b"\x01\0\x01\0\x01\x01\x01kv");
-        let with_idempotency_key =
-            encode_with_idempotency_key(&"x".into(), &put, ValuesInAnswer::Omit);
-        SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &with_idempotency_key);
-    }
 
     /// A bug in `apply` must not make all later reads panic too.
     #[test]

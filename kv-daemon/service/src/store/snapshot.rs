@@ -14,7 +14,8 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | version of the format: 5 |
+//! | 1 | version of the format: 5 at level 0, and 6 above |
+//! | 4 | the level; only in version 6 |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -73,11 +74,14 @@ use crate::store::history::{Change, History};
 use crate::store::leases::{Leases, StoredLeases};
 use crate::store::moves::Moves;
 use crate::store::ordered_map::Builder;
+use crate::store::other_versions::advice_for_unknown_format;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
-use crate::store::{Store, codec};
+use crate::store::{Store, codec, level};
 
-const FORMAT_VERSION: u8 = 5;
-const HEADER_BYTES: usize = 41;
+const VERSION_WITHOUT_LEVEL: u8 = 5;
+const VERSION_WITH_LEVEL: u8 = 6;
+/// The length of the header after the version and the level.
+const HEADER_BYTES: usize = 40;
 /// The *head* of a record or a change is its part of fixed size, before the key and the value.
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
@@ -150,13 +154,15 @@ impl SnapshotEncoder {
         // typical answer is less than half as large when encoded as it is in memory.
         let estimated_bytes = 1024 + store.answer_count_and_bytes().1 / 2;
         let mut out = Vec::with_capacity(self.piece_capacity(estimated_bytes));
-        out.resize(HEADER_BYTES, 0);
+        put_version(&mut out, store.level);
+        let header = out.len()..out.len() + HEADER_BYTES;
+        out.resize(header.end, 0);
         put_ownership(&mut out, store);
-        let ownership_length = out.len() - HEADER_BYTES;
+        let ownership_length = out.len() - header.end;
         put_extras(&mut out, store);
-        let extras_length = out.len() - HEADER_BYTES - ownership_length;
+        let extras_length = out.len() - header.end - ownership_length;
         assert!(extras_length <= codec::BYTES_MAX, "the extras take more than 3 GiB");
-        put_header(&mut &mut out[..HEADER_BYTES], store, ownership_length, extras_length);
+        put_header(&mut &mut out[header], store, ownership_length, extras_length);
         out
     }
 }
@@ -254,8 +260,15 @@ impl SnapshotEncoder {
     }
 }
 
+fn put_version(out: &mut Vec<u8>, level: u32) {
+    if level == 0 {
+        return out.put_u8(VERSION_WITHOUT_LEVEL);
+    }
+    out.put_u8(VERSION_WITH_LEVEL);
+    out.put_u32_le(level);
+}
+
 fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, extras_length: usize) {
-    out.put_u8(FORMAT_VERSION);
     out.put_u64_le(store.revision);
     out.put_u64_le(store.key_count());
     out.put_u64_le(store.history.oldest_revision());
@@ -318,14 +331,24 @@ pub(crate) fn digest(store: &Store) -> u64 {
 /// A digest of a store that covers only the sizes of the history and of the saved answers, not
 /// their contents. Everything else is covered in full.
 pub(crate) fn partial_digest(store: &Store) -> u64 {
-    let Store { map, revision, bytes, history, leases, saved_answers: _, ownership: _, moves } =
-        store;
+    let Store {
+        map,
+        revision,
+        bytes,
+        history,
+        leases,
+        saved_answers: _,
+        ownership: _,
+        moves,
+        level,
+    } = store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
     let sizes = (store.history_size(), store.answer_count_and_bytes());
     codec::encode(
         &(revision, history.oldest_revision(), sizes, leases.to_stored(), moves),
         &mut out,
     );
+    put_version(&mut out, *level);
     put_ownership(&mut out, store);
     for (key, stored) in map {
         out.extend_from_slice(&encode_record_head(key, Some(stored)));
@@ -357,10 +380,13 @@ pub(crate) struct SnapshotDecoder {
     /// The bytes of `next_field` that arrived in earlier pieces.
     partial_field: Vec<u8>,
     next_field_length: usize,
+    level_max: u32,
 }
 
 /// The field of the snapshot that the decoder expects next.
 enum Field {
+    Version,
+    Level,
     Header,
     Ownership,
     Extras,
@@ -386,7 +412,7 @@ struct ChangeHead {
 }
 
 impl SnapshotDecoder {
-    pub fn new() -> SnapshotDecoder {
+    pub fn up_to_level(level_max: u32) -> SnapshotDecoder {
         SnapshotDecoder {
             store: Store::default(),
             map_builder: Builder::new(),
@@ -395,9 +421,10 @@ impl SnapshotDecoder {
             changes: Vec::new(),
             change_count: 0,
             oldest_records: BTreeMap::new(),
-            next_field: Field::Header,
+            next_field: Field::Version,
             partial_field: Vec::new(),
-            next_field_length: HEADER_BYTES,
+            next_field_length: 1,
+            level_max,
         }
     }
 
@@ -448,7 +475,9 @@ impl SnapshotDecoder {
                 Ok(Store { history, ..self.store })
             }
             Field::Invalid => Err(malformed(format_args!("one of the pieces was refused"))),
-            Field::Header
+            Field::Version
+            | Field::Level
+            | Field::Header
             | Field::Ownership
             | Field::Extras
             | Field::RecordHead
@@ -470,14 +499,26 @@ impl SnapshotDecoder {
 
     fn read_field(&mut self, field: Cow<'_, [u8]>) -> Result<(), Malformed> {
         match mem::replace(&mut self.next_field, Field::Invalid) {
+            Field::Version => match field[0] {
+                VERSION_WITHOUT_LEVEL => self.expect_field(Field::Header, HEADER_BYTES),
+                VERSION_WITH_LEVEL => self.expect_field(Field::Level, 4),
+                version => {
+                    let advice = advice_for_unknown_format(version < VERSION_WITHOUT_LEVEL);
+                    return Err(malformed(format_args!("version {version} is unknown. {advice}")));
+                }
+            },
+            Field::Level => {
+                let level = level::check_supported((&*field).get_u32_le(), self.level_max);
+                self.store.level = level.map_err(|why| {
+                    malformed(format_args!("{why}. {}", advice_for_unknown_format(false)))
+                })?;
+                if self.store.level == 0 {
+                    return Err(malformed(format_args!("version 6 at level 0")));
+                }
+                self.expect_field(Field::Header, HEADER_BYTES);
+            }
             Field::Header => {
                 let mut fields = &*field;
-                let version = fields.get_u8();
-                if version != FORMAT_VERSION {
-                    return Err(malformed(format_args!(
-                        "version {version}, only {FORMAT_VERSION} is known"
-                    )));
-                }
                 self.store.revision = fields.get_u64_le();
                 if COUNTER_MAX < self.store.revision {
                     let revision = self.store.revision;

@@ -9,6 +9,7 @@ mod command;
 mod folders;
 mod history;
 mod leases;
+mod level;
 mod model;
 mod moves;
 mod ownership;

@@ -100,7 +100,7 @@ fn events_record_the_lease_of_their_write_and_survive_a_snapshot() {
     let leases: Vec<_> = records.flatten().map(|it| (it.version, it.lease)).collect();
     assert_eq!(leases, [(1, 7), (2, 7), (2, 0)]);
 
-    let mut decoder = SnapshotDecoder::new();
+    let mut decoder = SnapshotDecoder::up_to_level(0);
     decoder.read_piece(&SnapshotEncoder::new(store.clone()).next_piece().unwrap()).unwrap();
     assert_eq!(decoder.finish(), Ok(store));
 }

@@ -8,7 +8,7 @@
 //! neither a panic nor unbounded memory use.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -18,6 +18,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::message::{Body, Message};
+use raft_core::storage::LevelMark;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::{ClusterId, NodeId};
 use tokio::sync::watch;
@@ -32,6 +33,7 @@ use crate::cluster::transport::headers::{
     UPGRADE_PROTOCOL,
 };
 use crate::cluster::transport::json;
+use crate::cluster::transport::levels::{NodeLevels, PrepareLevel, Program};
 use crate::cluster::transport::peers::Peers;
 use crate::cluster::transport::shared::{Shared, lock};
 use raft_core::bootstrap::{Hello, PROTOCOL_VERSION, PeerSpec};
@@ -40,8 +42,9 @@ use raft_core::yielding::yield_if_due;
 /// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
 pub(super) const CONTROL_BYTES_MAX: usize = 64 << 10;
 
-/// The endpoints of one node. `/raft/hello` is answered from the start, all other endpoints only
-/// after [`accept_peer_messages`](PeerServer::accept_peer_messages). Clones share the same state.
+/// The endpoints of one node. `/raft/hello` and `/raft/level` are answered from the start, all
+/// other endpoints only after
+/// [`accept_peer_messages`](PeerServer::accept_peer_messages). Clones share the same state.
 #[derive(Clone)]
 pub struct PeerServer {
     inner: Arc<Inner>,
@@ -49,6 +52,7 @@ pub struct PeerServer {
 
 struct Inner {
     make_hello: Box<dyn Fn() -> Hello + Send + Sync>,
+    level_mark: Mutex<Option<LevelMark>>,
     peers: OnceLock<Peers>,
     /// See [`PeerServer::peer_that_expects_us`].
     peer_that_expects_us: watch::Sender<Option<PeerSpec>>,
@@ -57,6 +61,8 @@ struct Inner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Endpoint {
     Hello,
+    /// Prepares a level, and reports the levels of this node.
+    Level,
     /// Takes one message and responds with its answer.
     Message,
     /// Upgrades the connection to a stream of messages of this kind.
@@ -87,10 +93,16 @@ impl PeerServer {
     pub fn new(make_hello: impl Fn() -> Hello + Send + Sync + 'static) -> PeerServer {
         let inner = Inner {
             make_hello: Box::new(make_hello),
+            level_mark: Mutex::default(),
             peers: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
         };
         PeerServer { inner: Arc::new(inner) }
+    }
+
+    /// Sets the data directory whose level `/raft/level` reports and prepares.
+    pub(crate) fn set_level_mark(&self, mark: LevelMark) {
+        *lock(&self.inner.level_mark) = Some(mark);
     }
 
     /// Call this when the Raft node has started: from now on, messages of peers are accepted. Only
@@ -144,7 +156,9 @@ impl PeerServer {
         let is_method_allowed = match endpoint {
             Endpoint::Hello => [Method::GET, Method::HEAD].contains(method),
             Endpoint::Stream(_) => *method == Method::GET,
-            Endpoint::Message | Endpoint::ForwardedRequests => *method == Method::POST,
+            Endpoint::Level | Endpoint::Message | Endpoint::ForwardedRequests => {
+                *method == Method::POST
+            }
         };
         if !is_method_allowed {
             return Ok(method_not_allowed(endpoint, method));
@@ -153,6 +167,9 @@ impl PeerServer {
             let hello = (self.inner.make_hello)();
             let json = serde_json::to_vec(&hello).expect("a hello holds only strings and numbers");
             return Ok(with_content_type(JSON_CONTENT_TYPE, Response::new(json.into())));
+        }
+        if endpoint == Endpoint::Level {
+            return self.prepare_level(body).await;
         }
         let peers = self.inner.peers.get();
         let shared = peers.map(|peers| peers.shared.clone());
@@ -169,7 +186,7 @@ impl PeerServer {
         let peer_headers = PeerHeaders::read(headers)?;
         shared.check_headers(&peer_headers)?;
         match endpoint {
-            Endpoint::Hello => unreachable!("answered above"),
+            Endpoint::Hello | Endpoint::Level => unreachable!("answered above"),
             Endpoint::Message if is_json(headers) => shared.answer_json(endpoint_name, body).await,
             Endpoint::Message => shared.answer_frame(endpoint_name, peer_headers.from, body).await,
             Endpoint::Stream(kind) => {
@@ -177,13 +194,30 @@ impl PeerServer {
                     headers.get(UPGRADE).is_some_and(|protocol| protocol == UPGRADE_PROTOCOL);
                 let upgrade = upgrade.filter(|_| wants_upgrade);
                 let upgrade = upgrade.ok_or_else(RequestRefused::upgrade_required)?;
-                Ok(shared.accept_stream(kind, peer_headers.require_sender()?, upgrade))
+                let sender = peer_headers.require_sender()?;
+                *lock(&shared.peer(sender).program) = Some(Program::from_headers(headers));
+                let mut response = shared.accept_stream(kind, sender, upgrade);
+                shared.program.get().inspect(|it| it.insert_headers(response.headers_mut()));
+                Ok(response)
             }
             Endpoint::ForwardedRequests => {
                 let is_large = endpoint_name == "propose-large";
                 Ok(shared.accept_forwarded(peer_headers.require_sender()?, is_large, body))
             }
         }
+    }
+
+    async fn prepare_level(&self, body: BodyChunks) -> Result<Response, RequestRefused> {
+        let body = collect_body(body, CONTROL_BYTES_MAX).await?;
+        let PrepareLevel { node_id, level } = serde_json::from_slice(&body)
+            .map_err(|error| RequestRefused::malformed(error.to_string()))?;
+        let mark = lock(&self.inner.level_mark).clone().filter(|mark| mark.node_id() == node_id);
+        let not_us =
+            || RequestRefused::peer_mismatch(format!("the node at this address is not {node_id}"));
+        let levels = NodeLevels::prepare(&mark.ok_or_else(not_us)?, level).await;
+        let json = serde_json::to_vec(&levels.map_err(RequestRefused::unavailable)?);
+        let json = json.expect("levels are only strings and numbers");
+        Ok(with_content_type(JSON_CONTENT_TYPE, Response::new(json.into())))
     }
 }
 
@@ -194,6 +228,7 @@ impl Endpoint {
     fn from_name(name: &str) -> Option<Endpoint> {
         Some(match name {
             "hello" => Endpoint::Hello,
+            "level" => Endpoint::Level,
             "pre-vote" | "request-vote" | "heartbeat" | "timeout-now" | "read-index"
             | "append-entries" | "install-snapshot" => Endpoint::Message,
             "control" => Endpoint::Stream(StreamKind::Control),
@@ -415,7 +450,7 @@ fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
     let (allowed_methods, usual_method) = match endpoint {
         Endpoint::Hello => (HeaderValue::from_static("GET, HEAD, OPTIONS"), "GET"),
         Endpoint::Stream(_) => (HeaderValue::from_static("GET, OPTIONS"), "GET"),
-        Endpoint::Message | Endpoint::ForwardedRequests => {
+        Endpoint::Level | Endpoint::Message | Endpoint::ForwardedRequests => {
             (HeaderValue::from_static("POST, OPTIONS"), "POST")
         }
     };

@@ -38,6 +38,7 @@ mod forwarding;
 pub(crate) mod headers;
 pub(crate) mod http1;
 mod json;
+pub(crate) mod levels;
 mod opened_streams;
 mod peer;
 mod peers;

@@ -26,8 +26,9 @@ use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_pe
 use crate::cluster::transport::http1::{
     OpenConnection, PeerError, drive_connection, full_body, open_to_peer, read_refusal_reason,
 };
+use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::Peer;
-use crate::cluster::transport::shared::Shared;
+use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
 
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
@@ -169,6 +170,7 @@ async fn upgrade(
         .body(full_body(Bytes::new()))
         .map_err(|error| to_peer_error(&error))?;
     insert_peer_headers(shared.link_to(peer.id), request.headers_mut());
+    shared.program.get().inspect(|program| program.insert_headers(request.headers_mut()));
     if let Some(own_address) = shared.own_address_header() {
         request.headers_mut().insert(KV_ADDRESS, own_address);
     }
@@ -183,6 +185,7 @@ async fn upgrade(
             drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
         return Err(PeerError::from_response(status, detail.unwrap_or_default()));
     }
+    *lock(&peer.program) = Some(Program::from_headers(response.headers()));
     let upgraded = drive_connection(&mut connection, hyper::upgrade::on(response)).await;
     let upgraded =
         upgraded.map_err(|error| to_peer_error(&error))?.map_err(|error| to_peer_error(&error))?;

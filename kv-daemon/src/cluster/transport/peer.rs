@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 use crate::cluster::transport::accepted_streams::LogStream;
 use crate::cluster::transport::forwarding::ForwardQueue;
 use crate::cluster::transport::http1::PeerError;
+use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::opened_streams::OpenedStreams;
 use crate::cluster::transport::reachability::Reachability;
 use crate::cluster::transport::shared::{Shared, lock};
@@ -22,6 +23,8 @@ use crate::cluster::transport::stream_io::MessageWriter;
 pub(super) struct Peer {
     pub(super) id: NodeId,
     pub(super) reachability: Reachability,
+    /// What the peer said about itself when the newest stream was opened.
+    pub(super) program: Mutex<Option<Program>>,
     /// `(address in the membership, new address)`, if the peer was found at a new address.
     pub(super) address_change: Mutex<Option<(String, String)>>,
     /// The streams that this node opens. They carry this node's requests and the peer's answers.
@@ -99,6 +102,7 @@ impl Peer {
         Peer {
             id,
             reachability: Reachability::new(id.to_string(), id.0 ^ config.node_id.0),
+            program: Mutex::default(),
             address_change: Mutex::default(),
             opened_streams: OpenedStreams::new(config),
             answer_writers: Mutex::default(),

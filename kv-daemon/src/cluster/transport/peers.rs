@@ -17,6 +17,7 @@ use raft_core::types::{ClusterId, NodeId};
 
 use crate::cluster::transport::config::{PeerThreads, PeersConfig};
 use crate::cluster::transport::forwarding;
+use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::PeerStats;
 use crate::cluster::transport::shared::{Shared, lock};
 use kv_service::call::ForwardResult;
@@ -75,6 +76,17 @@ impl Peers {
     pub fn attach(&self, local_node: Arc<dyn LocalNode>, service: Arc<dyn Service>) {
         let _ = self.shared.service.set(service);
         let _ = self.shared.local_node.set(local_node);
+    }
+
+    /// Sets how this node introduces itself to its peers. Only the first call has an effect.
+    pub(crate) fn set_program(&self, program: Program) {
+        let _ = self.shared.program.set(program);
+    }
+
+    /// The program that a peer ran when it last opened or accepted a stream.
+    pub(crate) fn program_of(&self, id: NodeId) -> Option<Program> {
+        let peer = lock(&self.shared.peers).get(&id).cloned()?;
+        lock(&peer.program).clone()
     }
 
     /// Forwards a request to the leader, and asks the leader to answer by `deadline`. Waits for the

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::cluster::transport::config::{PeerThreads, PeersConfig};
+use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::{Peer, PeerTask};
 use crate::cluster::transport::peers::{LocalNode, Service};
 use crate::cluster::transport::pending_responses::PendingResponses;
@@ -34,6 +35,8 @@ pub(super) struct Shared {
     pub(super) local_node: OnceLock<Arc<dyn LocalNode>>,
     /// Answers the client requests that peers forward to this node.
     pub(super) service: OnceLock<Arc<dyn Service>>,
+    /// How this node introduces itself on a stream.
+    pub(super) program: OnceLock<Program>,
     pub(super) pending_responses: PendingResponses,
     pub(super) peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// The last cluster that mistook this node for one of its own members, and the time of that.
@@ -56,6 +59,7 @@ impl Shared {
             started_at: Instant::now(),
             local_node: OnceLock::new(),
             service: OnceLock::new(),
+            program: OnceLock::new(),
             pending_responses: PendingResponses::default(),
             peers: Mutex::default(),
             foreign_cluster: Mutex::default(),

@@ -110,14 +110,15 @@ fn to_client_response(NodeAnswer { status, body }: NodeAnswer) -> Response {
     response
 }
 
-/// The error for losing the leader during a membership change. [`Reason::LeaderLost`] does not fit
+/// The error for losing the leader during a change of the members or the level.
+/// [`Reason::LeaderLost`] does not fit
 /// here: its message is about writes to keys, and advises the client to read the key.
 pub fn leader_lost(outcome: Outcome) -> HttpError {
     let (title, detail) = match outcome {
         Outcome::NotApplied => ("the leader was lost before the change", "Nothing was changed."),
         Outcome::Unknown => (
             "the leader did not confirm the change",
-            "GET /cluster/nodes shows the members. It is safe to retry.",
+            "GET /cluster/status shows the members and the level. It is safe to retry.",
         ),
     };
     let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "leader-lost", title, detail);

@@ -10,7 +10,7 @@ use raft_core::consensus::event::{MembershipChange, MembershipRefusal, TransferF
 use raft_core::membership::{LearnerGoal, Member};
 use raft_core::node::NodeStatus;
 use raft_core::replica::MembershipFailure;
-use raft_core::types::NodeId;
+use raft_core::types::{LogPosition, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use warp::http::{Method, StatusCode};
@@ -22,6 +22,7 @@ use crate::cluster::discovery;
 use crate::node::{KvNode, RunningRaft, name_of};
 use crate::observe::log_lines::node_names;
 use crate::observe::{members, status};
+use crate::upgrade;
 use kv_client::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
 use kv_client::tls::ClientTls;
 use kv_service::request::{Failure, Outcome, Reason};
@@ -93,6 +94,8 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     if !request.voter && membership.is_voter(id) {
         return Err(demotion_error());
     }
+    let report = upgrade::prepare_joining_node(node, raft, (&hello.identity, address)).await;
+    let report = report.map_err(|why| conflict_error("not-admitted", reply::to_sentence(&why)))?;
     if let LearnerGoal::Replacement(replaced_id) = goal {
         log::warn!(
             "{} takes the place of {}, which has not answered for {} s",
@@ -102,7 +105,8 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         );
     }
     node_names::register([(id, &*member.name)]);
-    commit_change(raft, MembershipChange::Add { id, member, goal }, deadline).await?;
+    let change = MembershipChange::Add { id, member, goal };
+    explain_failure(raft, raft.handle.admit(change, report, Some(deadline)).await)?;
     wait_for_role_and_respond(node, raft, id, should_wait.then_some(deadline), pretty).await
 }
 
@@ -349,7 +353,13 @@ async fn commit_change(
     change: MembershipChange,
     deadline: Instant,
 ) -> Result<(), HttpError> {
-    let result = raft.handle.change_membership(change, Some(deadline)).await;
+    explain_failure(raft, raft.handle.change_membership(change, Some(deadline)).await)
+}
+
+fn explain_failure(
+    raft: &RunningRaft,
+    result: Result<LogPosition, MembershipFailure>,
+) -> Result<(), HttpError> {
     let refusal = match result {
         Ok(_) => return Ok(()),
         Err(MembershipFailure::NotApplied) => return Err(leader_lost(Outcome::NotApplied)),

@@ -21,4 +21,5 @@ pub mod routes;
 pub mod sharding;
 mod transaction;
 mod ui;
+mod upgrade;
 mod watch;

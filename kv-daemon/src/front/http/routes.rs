@@ -14,7 +14,8 @@ use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext};
 use super::sharding::{change, inter_cluster, moves, show};
 use super::{
-    admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, watch,
+    admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, upgrade,
+    watch,
 };
 use crate::front::access::Role;
 use crate::observe::status;
@@ -174,6 +175,17 @@ pub static ROUTES: &[Route] = &[
             ("POST", |it| Box::pin(members::transfer(it))),
         ],
     ),
+    Route::new(
+        "/cluster/upgrade",
+        "the cluster's level, and the levels that its members support",
+        &[("GET", |it| Box::pin(upgrade::status(it)))],
+    ),
+    Route::new(
+        "/cluster/upgrade/finish",
+        "raises the level, after which older programs cannot come back",
+        &[("POST", |it| Box::pin(upgrade::finish(it)))],
+    )
+    .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/digest",
         "a hash of the data, to compare nodes",

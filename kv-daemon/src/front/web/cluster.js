@@ -10,12 +10,15 @@ import { live, majority, roleOf } from "./live.js";
 export const element = el("div");
 
 export function update() {
-  const { members, changing, cluster, version, revision } = live.status;
+  const { members, changing, cluster, version, revision, level } = live.status;
+  const maxLevel = Math.max(...members.map((member) => member.max_level ?? 0));
   show(element, el("div", whyWritesWait()),
     el("div.columns", { style: "--width: 17rem" }, members.map(drawMember)),
     el("div.bar", button("Add a node", add, { disabled: majority().spare < 0 }),
       changing && el("b.warn", "The voters are changing."),
-      el("span.dim", `cluster ${cluster}, store at revision ${revision}, version ${version}`)));
+      level < maxLevel && el("b.warn", `Level ${maxLevel} waits for kv upgrade finish.`),
+      el("span.dim", `cluster ${cluster}, store at revision ${revision}, version ${version}`
+        + (level == null ? "" : `, level ${level}`))));
 }
 
 function drawMember(member) {
@@ -31,6 +34,7 @@ function drawMember(member) {
   const width = Math.min(100, 20 * Math.log10(1 + (lag ?? 0)));
   const facts = {
     address: member.address,
+    version: member.version ? `${member.version}, up to level ${member.max_level}` : "not known",
     term: member.term ?? "not known",
     "may vote": voter ? "yes" : becomes ? `not yet, becomes ${becomes}` : "no, a read replica",
     contact,

@@ -12,11 +12,12 @@ use super::{
 };
 use crate::bootstrap::{Identity, MissingMajority, PeerSpec, admit, check_removal};
 use crate::consensus::event::{MembershipChange, MembershipRefusal};
+use crate::level::LevelReport;
 use crate::membership::LearnerGoal;
-use crate::node::{Handle, lock};
+use crate::node::{Handle, UpgradeError, lock, upgrade};
 use crate::replica::MembershipFailure;
 use crate::state_machine::StateMachine;
-use crate::transport::MemberTransport;
+use crate::transport::{Endpoint, MemberTransport};
 use crate::types::NodeId;
 
 /// Before a voter is removed, how long to wait for answers from the remaining voters.
@@ -36,6 +37,14 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
             add_member(member, node, wants_to_vote, is_forwarded)
         }
         Request::Remove { leader, id } => remove_member(member, leader, id),
+        Request::PrepareLevel { node, .. } if node != member.me.node_id => {
+            Answer::TryLater(format!("the node at this address is {}", member.me))
+        }
+        Request::PrepareLevel { level, .. } => match member.level_mark.prepare(level) {
+            Ok(it) => Answer::Levels { level_max: it.level_max(), prepared: it.prepared() },
+            Err(why) => Answer::TryLater(why.to_string()),
+        },
+        Request::FinishUpgrade { leader } => finish_upgrade(member, leader),
         Request::AppendCommands { leader, .. } => {
             match node_if_id_matches(member, leader).map(|it| it.append_commands(commands)) {
                 Some(Ok(positions)) => Answer::Appended(positions),
@@ -115,12 +124,46 @@ fn add_member<S: StateMachine, T: MemberTransport>(
     let silent_for = |id| status.core.silent_for(id, now);
     match admit(&hello, *cluster, &status.core.membership, wants_to_vote, silent_for) {
         Ok((new_member, goal)) => {
+            let report = match prepare_joining_node(member, &new_node) {
+                Ok(report) => report,
+                Err(why) => return Answer::TryLater(why),
+            };
             if let LearnerGoal::Replacement(replaced_id) = goal {
                 log::warn!("{new_node} replaces {replaced_id}, which no longer answers");
             }
-            change_membership(node, MembershipChange::Add { id, member: new_member, goal })
+            change_membership(node, MembershipChange::Add { id, member: new_member, goal }, report)
         }
         Err(why) => Answer::TryLater(why),
+    }
+}
+
+/// Makes a node that wants to join prepare the level that this node has prepared.
+fn prepare_joining_node<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    node: &Identity,
+) -> Result<LevelReport, String> {
+    let level = member.level_mark.report().prepared();
+    if level == 0 {
+        return Ok(LevelReport::default());
+    }
+    let report = member.request_level(&node.address, node.node_id, level)?;
+    report.check_can_join(&node.to_string(), level).map(|()| report)
+}
+
+/// Raises the level of the cluster. Does nothing unless this node has the id `leader`.
+pub(super) fn finish_upgrade<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    leader: NodeId,
+) -> Answer {
+    let Some(node) = node_if_id_matches(member, leader) else { return not_leader_answer(member) };
+    let ask = |id, level| {
+        let address = member.address_of(id).ok_or("its address is not known yet")?;
+        member.request_level(&address, id, level)
+    };
+    match upgrade::finish_on_leader(node, ask) {
+        Ok(level) => Answer::Upgraded(level),
+        Err(UpgradeError::Refused(why)) => Answer::Refused(why),
+        Err(UpgradeError::Unknown(why)) => Answer::TryLater(why),
     }
 }
 
@@ -164,7 +207,7 @@ pub(super) fn remove_member<S: StateMachine, T: MemberTransport>(
             Err(_) => thread::sleep(STATUS_POLL_INTERVAL),
         }
     }
-    match change_membership(node, MembershipChange::Remove(id)) {
+    match change_membership(node, MembershipChange::Remove(id), LevelReport::default()) {
         // So far only the joint membership (old and new voters) is committed. The leader still has
         // to commit the membership without `id`.
         Answer::Done if node.status().core.committed_membership.contains(id) => {
@@ -174,9 +217,13 @@ pub(super) fn remove_member<S: StateMachine, T: MemberTransport>(
     }
 }
 
-fn change_membership<S: StateMachine>(node: &Handle<S>, change: MembershipChange) -> Answer {
+fn change_membership<S: StateMachine>(
+    node: &Handle<S>,
+    change: MembershipChange,
+    report: LevelReport,
+) -> Answer {
     use MembershipRefusal::{InUse, LastVoter, NoQuorum, TooMany};
-    match node.change_membership(change, Some(Instant::now() + MEMBER_CHANGE_TIMEOUT)).wait() {
+    match node.admit(change, report, Some(Instant::now() + MEMBER_CHANGE_TIMEOUT)).wait() {
         Ok(_) => Answer::Done,
         Err(MembershipFailure::Refused(
             why @ (InUse { .. } | TooMany { .. } | LastVoter | NoQuorum { .. }),

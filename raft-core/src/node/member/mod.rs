@@ -30,20 +30,22 @@ pub use options::{Discovery, MemberOptions};
 use self::addresses::ReportedAddresses;
 use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
-use super::errors::{OpenError, RemoveError};
+use super::errors::{OpenError, RemoveError, UpgradeError};
 use super::forming::persist_decision;
 use super::handle::Handle;
 use super::open::{Node, OpenedNode, open_disk, random_bits};
 use super::submit::BatchAnswer;
-use super::{lock, worker};
+use super::{lock, upgrade, worker};
 use crate::bootstrap::{
     Bootstrap, BootstrapDecision, Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION,
     PeerSpec, check_restart, identities_of,
 };
 use crate::consensus::event::ProposalRefusal;
+use crate::level::LevelReport;
 use crate::membership::LearnerGoal;
 use crate::message::Message;
 use crate::state_machine::StateMachine;
+use crate::storage::LevelMark;
 use crate::storage::disk::Disk;
 use crate::storage::meta::DataDir;
 use crate::transport::{Endpoint, MemberTransport, RequestError};
@@ -72,6 +74,7 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// the node stops.
 struct MemberNode<S: StateMachine, T> {
     me: Identity,
+    level_mark: LevelMark,
     transport: T,
     /// The addresses of the other nodes, from `MemberOptions`.
     peers: Vec<PeerSpec>,
@@ -91,6 +94,8 @@ struct MemberNode<S: StateMachine, T> {
 pub(super) trait RunningMember: Send + Sync {
     /// Asks the leader to remove a member. Does not retry.
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;
+    /// Asks the leader to finish an upgrade. Does not retry.
+    fn request_upgrade(&self, leader: NodeId) -> Result<u32, UpgradeError>;
     fn close(&self);
 }
 
@@ -133,7 +138,8 @@ impl<S: StateMachine> Node<S> {
     ) -> Result<Node<S>, OpenError> {
         let address = transport.address();
         let peers = options.validated_peers(&address)?;
-        let dir = DataDir::open(disk, options.name.as_deref(), random_bits())?;
+        let (name, level_max) = (options.name.as_deref(), state.cluster_level_max());
+        let dir = DataDir::open_up_to_level(disk, name, random_bits(), level_max)?;
         options.node.check(dir.meta().node_id)?;
         let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
         let (clock, cluster) = (Clock::start(), dir.meta().cluster);
@@ -141,6 +147,7 @@ impl<S: StateMachine> Node<S> {
             cluster.is_none().then(|| discovery::new_bootstrap(&me, &peers, &options, clock.now()));
         let member = Arc::new(MemberNode {
             me,
+            level_mark: dir.level_mark().clone(),
             transport,
             peers,
             election_timeout: options.node.config.election_timeout_min,
@@ -152,7 +159,11 @@ impl<S: StateMachine> Node<S> {
         });
         member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
         let mut node = member.start(dir, options, state).inspect_err(|_| member.close())?;
+        let decision = member.bootstrap.as_ref().map(|it| lock(it).decision().clone());
         node.member = Some(member);
+        if let Some(BootstrapDecision::Form(_)) = decision {
+            node.raise_level_of_new_cluster();
+        }
         Ok(node)
     }
 
@@ -297,6 +308,17 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         }
     }
 
+    /// Asks the node `id` at this address to prepare a level, and returns its report.
+    fn request_level(&self, address: &str, id: NodeId, level: u32) -> Result<LevelReport, String> {
+        let request = Request::PrepareLevel { node: id, level };
+        match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {
+            Answer::Levels { level_max, prepared } => Ok(LevelReport::new(level_max, prepared)),
+            // A program without levels cannot decode the request.
+            Answer::Refused(_) => Ok(LevelReport::default()),
+            other => Err(other.into_error_text()),
+        }
+    }
+
     /// Sends a batch of submitted commands to the leader.
     fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> BatchAnswer {
         let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
@@ -355,6 +377,19 @@ impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
             Answer::Done => Ok(()),
             Answer::Refused(why) => Err(RemoveError::Refused(why)),
             other => Err(RemoveError::Unknown(other.into_error_text())),
+        }
+    }
+
+    fn request_upgrade(&self, leader: NodeId) -> Result<u32, UpgradeError> {
+        let request = Request::FinishUpgrade { leader };
+        let answer = match leader == self.me.node_id {
+            true => Ok(handlers::finish_upgrade(self, leader)),
+            false => self.ask_member(leader, &request, &[], 2 * upgrade::ATTEMPT_TIMEOUT),
+        };
+        match answer.map_err(|error| UpgradeError::Unknown(error.to_string()))? {
+            Answer::Upgraded(level) => Ok(level),
+            Answer::Refused(why) => Err(UpgradeError::Refused(why)),
+            other => Err(UpgradeError::Unknown(other.into_error_text())),
         }
     }
 

@@ -28,6 +28,10 @@ pub(super) enum Request {
     /// Append a batch of commands to the leader's log. Their bytes follow the encoded request, and
     /// `lengths` gives the length of each.
     AppendCommands { leader: NodeId, lengths: Vec<u64> },
+    /// Prepare this level, and report your levels. `node` is the intended recipient.
+    PrepareLevel { node: NodeId, level: u32 },
+    /// Raise the cluster's level. `leader` is the intended recipient.
+    FinishUpgrade { leader: NodeId },
 }
 
 /// The sender of a `Request::Hello`, if that sender belongs to a cluster.
@@ -51,6 +55,12 @@ pub(super) enum Answer {
     TryLater(String),
     /// For each command of a batch, its position in the log or the reason why it was refused.
     Appended(Vec<Result<LogPosition, ProposalRefusal>>),
+    Levels {
+        level_max: u32,
+        prepared: u32,
+    },
+    /// The cluster is at this level.
+    Upgraded(u32),
 }
 
 /// A [`Hello`] for the binary encoding. The serde attributes of `Hello` work only with JSON.
@@ -92,7 +102,10 @@ impl Request {
                     commands.push(Bytes::copy_from_slice(command));
                 }
             }
-            Request::Hello(None) | Request::Remove { .. } => {}
+            Request::Hello(None)
+            | Request::Remove { .. }
+            | Request::PrepareLevel { .. }
+            | Request::FinishUpgrade { .. } => {}
         }
         match rest.len() {
             0 => Ok((request, commands)),

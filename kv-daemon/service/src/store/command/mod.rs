@@ -4,8 +4,8 @@
 //! A [`Command`] consists of a list of compares (conditions), the operations to execute if all of
 //! them hold, and the operations to execute otherwise. Put, compare-and-swap, delete and batches
 //! are all expressed this way. The leader encodes a command (see the module `encoding`), and every
-//! replica decodes it. Decoding is deterministic, so all replicas reject an invalid command in the
-//! same way ([`Reply::Malformed`]).
+//! replica decodes it. A command is validated before it is proposed, because a replica stops at an
+//! entry that it cannot decode.
 
 mod encoding;
 

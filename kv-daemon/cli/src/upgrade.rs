@@ -1,0 +1,129 @@
+//! `kv upgrade status` and `kv upgrade finish`, for every cluster of the shard map.
+
+use futures_util::future::join_all;
+use hyper::{Method, StatusCode};
+use kv_client::json::upgrade::UpgradeStatus;
+use kv_client::pool::{HttpRequest, HttpResponse};
+use kv_client::{Error, ServerUrl, problem_from_response};
+use serde_json::{Value, json};
+
+use crate::args::UpgradeCommand;
+use crate::cluster::{Cluster, discover_clusters, leader_status, member_url};
+use crate::exit::{CliError, DENIED, NO_SERVER, OUTCOME_UNKNOWN, UNHEALTHY};
+use crate::output::{self, Table, field_text};
+use crate::session::Session;
+
+pub async fn run(session: &Session, command: UpgradeCommand) -> Result<(), CliError> {
+    let clusters = discover_clusters(session).await?;
+    let mut answers = join_all(clusters.iter().map(|cluster| fetch_status(session, cluster))).await;
+    let can_finish = |answer: &Result<(_, UpgradeStatus), _>| {
+        answer.as_ref().is_ok_and(|(_, status)| status.problem.is_none())
+    };
+    // There is no way back, so begin only if all clusters can follow.
+    let is_finishing = command == UpgradeCommand::Finish;
+    if is_finishing && answers.iter().all(can_finish) {
+        for answer in &mut answers {
+            let Ok((server, _)) = answer else { continue };
+            let request = HttpRequest::new(Method::POST, "/cluster/upgrade/finish");
+            let status =
+                parse_status(server, session.client.request_to_server(server, request).await);
+            *answer = status.map(|status| (server.clone(), status));
+        }
+    }
+
+    let headings = ["cluster", "member", "version", ">max level", ">prepared", "problem"];
+    let (mut table, mut clusters_json, mut errors) =
+        (Table::new(&headings), Vec::new(), Vec::new());
+    for (cluster, answer) in clusters.iter().zip(answers) {
+        let prefix = cluster.name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
+        let status = answer.as_ref().ok().map(|(_, status)| status);
+        let error = answer.as_ref().err().map(|error| &error.message);
+        clusters_json.push(json!({ "name": cluster.name, "status": status, "error": error }));
+        match answer {
+            Err(error) => errors.push(CliError::new(error.code, prefix + &error.message)),
+            Ok((_, status)) => {
+                for it in &status.members {
+                    let row = json!([
+                        cluster.name,
+                        it.id,
+                        it.version,
+                        it.max_level,
+                        it.prepared_level,
+                        it.problem
+                    ]);
+                    table.add_row(row.as_array().into_iter().flatten().map(field_text));
+                }
+                match &status.problem {
+                    Some(why) if is_finishing => {
+                        errors.push(CliError::new(UNHEALTHY, prefix + why))
+                    }
+                    _ => session.print_note(prefix + &summary(&status)),
+                }
+            }
+        }
+    }
+    output::print_data(session.format, &table, &json!({ "clusters": clusters_json }))?;
+    let Some(code) = errors.first().map(|error| error.code) else { return Ok(()) };
+    Err(CliError::new(code, Vec::from_iter(errors.into_iter().map(|it| it.message)).join("; ")))
+}
+
+/// The level of a cluster, and what remains to be done.
+pub fn summary(status: &UpgradeStatus) -> String {
+    let UpgradeStatus { level, max_level, problem, .. } = status;
+    match problem {
+        Some(why) => format!("at level {level}; {why}"),
+        None if level < max_level => format!(
+            "at level {level}; all members support level {max_level}: run kv upgrade finish once you \
+             will not go back to the older program"
+        ),
+        None => format!("at level {level}, the highest that its members support"),
+    }
+}
+
+/// The status of a cluster, and the server that has reported it. A server may be too old to know
+/// levels, so all members are tried.
+pub async fn fetch_status(
+    session: &Session,
+    cluster: &Cluster,
+) -> Result<(ServerUrl, UpgradeStatus), CliError> {
+    let cluster_status = leader_status(session, &cluster.servers).await.unwrap_or_default();
+    let members = cluster_status["members"].as_array().into_iter().flatten();
+    let other_members =
+        members.filter_map(|it| member_url(it).ok()).filter(|it| !cluster.servers.contains(it));
+    let mut first_error = None;
+    for server in cluster.servers.iter().cloned().chain(other_members) {
+        let request = HttpRequest::get("/cluster/upgrade");
+        let reply = session.client.request_to_server(&server, request).await;
+        if reply.as_ref().is_ok_and(|reply| reply.status == StatusCode::NOT_FOUND) {
+            continue;
+        }
+        match parse_status(&server, reply) {
+            Ok(status) => return Ok((server, status)),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| {
+        CliError::new(
+            UNHEALTHY,
+            "at level 0; no member knows levels yet: upgrade all members first",
+        )
+    }))
+}
+
+fn parse_status(
+    server: &ServerUrl,
+    reply: Result<HttpResponse, Error>,
+) -> Result<UpgradeStatus, CliError> {
+    let reply = reply?;
+    if reply.status.is_success() {
+        return serde_json::from_slice(&reply.body).map_err(CliError::from_library);
+    }
+    let body: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
+    let code = match reply.status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => DENIED,
+        StatusCode::CONFLICT => UNHEALTHY,
+        _ if body["outcome"] == "unknown" => OUTCOME_UNKNOWN,
+        _ => NO_SERVER,
+    };
+    Err(CliError::new(code, format!("{server}: {}", problem_from_response(&reply))))
+}

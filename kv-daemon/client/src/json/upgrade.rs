@@ -1,0 +1,33 @@
+//! The JSON bodies of `/cluster/upgrade`.
+
+use serde::{Deserialize, Serialize};
+
+/// The answer to `GET /cluster/upgrade` and `POST /cluster/upgrade/finish`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UpgradeStatus {
+    /// The level of the cluster.
+    pub level: u32,
+    /// The highest level that a member supports. Finishing the upgrade raises the cluster to it.
+    pub max_level: u32,
+    /// Why the upgrade cannot be finished now.
+    pub problem: Option<String>,
+    /// All members, in the order of their names.
+    pub members: Vec<MemberLevels>,
+}
+
+/// A member in an [`UpgradeStatus`]. If it does not answer, only `id` and `problem` are known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MemberLevels {
+    /// The member's name.
+    pub id: String,
+    /// The version of its program.
+    pub version: Option<String>,
+    /// The highest level that it supports.
+    pub max_level: Option<u32>,
+    /// The level that its data directory is prepared for. Programs below that level refuse it.
+    pub prepared_level: Option<u32>,
+    /// Why it does not answer.
+    pub problem: Option<String>,
+}

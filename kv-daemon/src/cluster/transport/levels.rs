@@ -1,0 +1,86 @@
+//! What nodes tell each other about their programs and levels (`raft_core::level`): the bodies of
+//! `/raft/level`, and two headers with which both sides of a stream introduce themselves.
+
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+use raft_core::bootstrap::hex_id;
+use raft_core::level::LevelReport;
+use raft_core::storage::LevelMark;
+use raft_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+const KV_VERSION: HeaderName = HeaderName::from_static("kv-version");
+const KV_MAX_LEVEL: HeaderName = HeaderName::from_static("kv-max-level");
+/// Release 21019b6f speaks this protocol, and sends neither header.
+const VERSION_WITHOUT_LEVELS: &str = "0.1.0";
+const VERSION_BYTES_MAX: usize = 100;
+
+/// The body of `POST /raft/level`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PrepareLevel {
+    /// The node that is meant, since another one may have taken over its address.
+    #[serde(with = "hex_id")]
+    pub(crate) node_id: NodeId,
+    /// Level 0 changes nothing, and only asks for the report.
+    pub(crate) level: u32,
+}
+
+/// The answer to `POST /raft/level`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeLevels {
+    pub(crate) version: String,
+    pub(crate) max_level: u32,
+    pub(crate) prepared_level: u32,
+}
+
+impl NodeLevels {
+    /// Prepares a level on this node. The error says why the disk has refused.
+    pub(crate) async fn prepare(mark: &LevelMark, level: u32) -> Result<NodeLevels, String> {
+        let before = mark.report();
+        if before.prepared() < level {
+            let mark = mark.clone();
+            let prepared = tokio::task::spawn_blocking(move || mark.prepare(level)).await;
+            let after = prepared.map_err(|why| why.to_string())?.map_err(|why| why.to_string())?;
+            if before.prepared() < after.prepared() {
+                log::info!(
+                    "the data directory is prepared for level {level}: older programs refuse it"
+                );
+            }
+        }
+        let (report, version) = (mark.report(), Program::VERSION.to_owned());
+        Ok(NodeLevels { version, max_level: report.level_max(), prepared_level: report.prepared() })
+    }
+
+    pub(crate) fn report(&self) -> LevelReport {
+        LevelReport::new(self.max_level, self.prepared_level)
+    }
+}
+
+/// The program that a node runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Program {
+    pub(crate) version: String,
+    pub(crate) max_level: u32,
+}
+
+impl Program {
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+    pub(crate) fn of_this_node(mark: &LevelMark) -> Program {
+        Program { version: Program::VERSION.to_owned(), max_level: mark.report().level_max() }
+    }
+
+    pub(super) fn from_headers(headers: &HeaderMap) -> Program {
+        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+        let version = text(KV_VERSION).filter(|version| version.len() <= VERSION_BYTES_MAX);
+        Program {
+            version: version.unwrap_or(VERSION_WITHOUT_LEVELS).to_owned(),
+            max_level: text(KV_MAX_LEVEL).and_then(|level| level.parse().ok()).unwrap_or(0),
+        }
+    }
+
+    pub(super) fn insert_headers(&self, headers: &mut HeaderMap) {
+        headers.extend(HeaderValue::from_str(&self.version).map(|version| (KV_VERSION, version)));
+        headers.insert(KV_MAX_LEVEL, self.max_level.into());
+    }
+}

@@ -1,0 +1,62 @@
+//! `GET /cluster/upgrade` and `POST /cluster/upgrade/finish`: the level of the cluster, and the
+//! levels that its members support.
+
+use bytes::Bytes;
+use kv_service::request::{self, Failure, Reason};
+use raft_core::consensus::event::ProposalRefusal;
+use raft_core::level::UpgradeStep;
+use raft_core::proposals::Outcome;
+use warp::http::{Method, StatusCode};
+
+use super::leader_request::{LeaderRequest, leader_lost, not_applied};
+use super::reply::{self, Problem, Response};
+use super::request::{HttpError, RequestContext};
+use crate::upgrade::{self, FINISH_PATH, Survey};
+
+pub async fn status(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let raft = context.require_serving()?;
+    // A node that is catching up knows neither the members nor the level.
+    if raft.handle.read_barrier(Some(context.deadline)).await.is_err() {
+        return Err(Failure::from_reason(Reason::NoLeader).into());
+    }
+    let survey = upgrade::survey(context.node, raft, 0).await;
+    Ok(reply::json(StatusCode::OK, &survey.to_status(), context.pretty))
+}
+
+pub async fn finish(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let (node, raft) = (context.node, context.require_serving_for_change()?);
+    let (hops, deadline) = (context.origin()?.hops, context.deadline);
+    // Ask the members before forwarding, because the leader may be too old to know this request.
+    if !raft.handle.status().is_leader() {
+        refuse_if_blocked(&upgrade::survey(node, raft, 0).await)?;
+    }
+    let (method, path, body) = (Method::POST, FINISH_PATH, Bytes::new());
+    let request_to_leader = LeaderRequest { method, path, query_flag: None, body, hops, deadline };
+    if let Some(response) = request_to_leader.forward(node, raft, context.headers).await? {
+        return Ok(response);
+    }
+    let survey = upgrade::finish(node, raft, deadline).await.map_err(|outcome| match outcome {
+        Outcome::Refused(ProposalRefusal::NoSpace) => not_applied(Reason::NoSpace),
+        Outcome::Refused(ProposalRefusal::Deadline) => not_applied(Reason::Deadline),
+        Outcome::Refused(_) | Outcome::NotApplied => leader_lost(request::Outcome::NotApplied),
+        Outcome::Unknown(_) | Outcome::Applied { .. } => leader_lost(request::Outcome::Unknown),
+    })?;
+    refuse_if_blocked(&survey)?;
+    Ok(reply::json(StatusCode::OK, &survey.to_status(), context.pretty))
+}
+
+fn refuse_if_blocked(survey: &Survey) -> Result<(), HttpError> {
+    let (kind, why) = match &survey.next_step {
+        UpgradeStep::TooOld(why) => ("member-too-old", why),
+        UpgradeStep::Silent(why) => ("no-answer", why),
+        UpgradeStep::Done | UpgradeStep::Prepare(_) | UpgradeStep::Raise(_) => return Ok(()),
+    };
+    Err(Problem::new(
+        StatusCode::CONFLICT,
+        kind,
+        "the level was not raised",
+        reply::to_sentence(why),
+    ))
+}

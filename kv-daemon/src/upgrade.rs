@@ -1,0 +1,231 @@
+//! Raises the level of the cluster, and makes joining nodes prepare it. The rules are in
+//! [`raft_core::level`]; this file asks the members and reads the clock.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hyper::{HeaderMap, Method, StatusCode};
+use kv_client::json::upgrade::{MemberLevels, UpgradeStatus};
+use kv_service::store::level::encode_raise;
+use raft_core::bootstrap::{BootstrapDecision, Identity};
+use raft_core::consensus::event::ProposalRefusal;
+use raft_core::level::{LevelReport, UpgradeStep, next_step};
+use raft_core::membership::Membership;
+use raft_core::proposals::Outcome;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::NodeId;
+
+use crate::cluster::discovery::{NodeAnswer, fetch_hello, send_request};
+use crate::cluster::transport::headers::problem_detail;
+use crate::cluster::transport::http1::unexpected_status_message;
+use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
+use crate::node::{KvNode, RunningRaft};
+
+pub const FINISH_PATH: &str = "/cluster/upgrade/finish";
+
+/// How long a member may take to answer, which can include two syncs of its disk.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a new cluster waits for its first election, and then tries to rise by itself.
+const RISE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node that came late to the forming waits for the others to raise the level.
+const LATE_FOUNDER_TIMEOUT: Duration = Duration::from_secs(5);
+const SILENT_MEMBER_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The answers of all members, and what follows from them.
+pub struct Survey {
+    level: u32,
+    membership: Membership,
+    answers: BTreeMap<NodeId, Result<NodeLevels, String>>,
+    pub next_step: UpgradeStep,
+}
+
+/// Asks all members for their levels, after they have prepared `level_to_prepare`. Level 0 changes
+/// nothing.
+pub async fn survey(node: &KvNode, raft: &RunningRaft, level_to_prepare: u32) -> Survey {
+    let membership = raft.handle.status().core.membership.clone();
+    let ask = async |(id, address): (NodeId, String)| match id == node.me.node_id {
+        true => (id, NodeLevels::prepare(raft.handle.level_mark(), level_to_prepare).await),
+        false => (id, ask_node(node, &address, id, level_to_prepare).await),
+    };
+    let members = Vec::from_iter(membership.members().map(|(id, it)| (id, it.address.clone())));
+    let answers = BTreeMap::from_iter(join_all(members.into_iter().map(ask)).await);
+    let reports = answers.iter().map(|(id, it)| (*id, it.clone().map(|levels| levels.report())));
+    let level = raft.store.cluster_level();
+    let next_step = next_step(level, &membership, &reports.collect());
+    Survey { level, membership, answers, next_step }
+}
+
+impl Survey {
+    pub fn to_status(&self) -> UpgradeStatus {
+        let mut status = UpgradeStatus::default();
+        for (id, member) in self.membership.members() {
+            let mut levels = MemberLevels::default();
+            levels.id.clone_from(&member.name);
+            match self.answers[&id].clone() {
+                Ok(NodeLevels { version, max_level, prepared_level }) => {
+                    (levels.version, levels.max_level) = (Some(version), Some(max_level));
+                    levels.prepared_level = Some(prepared_level);
+                }
+                Err(why) => levels.problem = Some(why),
+            }
+            status.members.push(levels);
+        }
+        status.members.sort_by(|a, b| a.id.cmp(&b.id));
+        status.level = self.level;
+        status.max_level =
+            status.members.iter().filter_map(|it| it.max_level).fold(self.level, u32::max);
+        if let UpgradeStep::TooOld(why) | UpgradeStep::Silent(why) = &self.next_step {
+            status.problem = Some(why.clone());
+        }
+        status
+    }
+}
+
+/// Raises the level as far as the members allow; only the leader can do this. The last survey says
+/// whether the upgrade is done. The error is the outcome of a proposal that was not applied.
+pub async fn finish(
+    node: &KvNode,
+    raft: &RunningRaft,
+    deadline: Instant,
+) -> Result<Survey, Outcome<()>> {
+    let mut level_to_prepare = 0;
+    while Instant::now() < deadline {
+        let survey = survey(node, raft, level_to_prepare).await;
+        match survey.next_step {
+            UpgradeStep::Done | UpgradeStep::TooOld(_) | UpgradeStep::Silent(_) => {
+                return Ok(survey);
+            }
+            UpgradeStep::Prepare(level) => level_to_prepare = level,
+            UpgradeStep::Raise(confirmation) => {
+                let level = confirmation.level();
+                match raft
+                    .handle
+                    .raise_level(confirmation, encode_raise(level), Some(deadline))
+                    .await
+                {
+                    Outcome::Applied { .. } => log::info!("the cluster is at level {level}"),
+                    // A member has joined meanwhile.
+                    Outcome::Refused(ProposalRefusal::Busy) => {
+                        tokio::time::sleep(RETRY_INTERVAL).await
+                    }
+                    outcome => return Err(outcome),
+                }
+            }
+        }
+    }
+    Err(Outcome::Refused(ProposalRefusal::Deadline))
+}
+
+/// Makes a node that wants to join prepare the level that this node has prepared. The error is a
+/// message for the operator.
+pub async fn prepare_joining_node(
+    node: &KvNode,
+    raft: &RunningRaft,
+    (joining, address): (&Identity, &str),
+) -> Result<LevelReport, String> {
+    let level = raft.handle.level_mark().report().prepared();
+    if level == 0 {
+        return Ok(LevelReport::default());
+    }
+    let levels = ask_node(node, address, joining.node_id, level).await;
+    let report =
+        levels.map_err(|why| format!("{joining} cannot prepare level {level}: {why}"))?.report();
+    report.check_can_join(&joining.to_string(), level).map(|()| report)
+}
+
+/// How this process took part in forming its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Founder {
+    /// It decided to form the cluster, so the cluster is new.
+    First,
+    /// Others had formed the cluster with it, perhaps long ago.
+    Late,
+}
+
+impl Founder {
+    pub fn of(decision: &BootstrapDecision) -> Option<Founder> {
+        match decision {
+            BootstrapDecision::Form(_) => Some(Founder::First),
+            BootstrapDecision::AlreadyFormed(_) => Some(Founder::Late),
+            BootstrapDecision::Join(_) | BootstrapDecision::Wait(_) => None,
+        }
+    }
+}
+
+/// Raises the level of a cluster that has just formed, unless a member is too old. This node is not
+/// ready until then, except if a member does not answer.
+pub async fn raise_new_cluster(node: Arc<KvNode>, founder: Founder) {
+    let Some(raft) = node.raft() else { return };
+    node.wait_for_leader_change(raft, None, RISE_TIMEOUT).await;
+    let is_first = founder == Founder::First;
+    let deadline = Instant::now() + if is_first { RISE_TIMEOUT } else { LATE_FOUNDER_TIMEOUT };
+    while Instant::now() < deadline && !node.is_stopping() {
+        let pause = match survey(&node, raft, 0).await.next_step {
+            UpgradeStep::Done => break,
+            UpgradeStep::TooOld(why) => {
+                log::warn!("the new cluster stays at its level until kv upgrade finish: {why}");
+                break;
+            }
+            UpgradeStep::Silent(_) => {
+                node.set_raising_level(false);
+                SILENT_MEMBER_INTERVAL
+            }
+            UpgradeStep::Prepare(_) | UpgradeStep::Raise(_) => {
+                let level_before = raft.store.cluster_level();
+                if is_first {
+                    finish_on_leader(&node, raft, deadline).await;
+                }
+                if level_before < raft.store.cluster_level() {
+                    Duration::ZERO
+                } else {
+                    RETRY_INTERVAL
+                }
+            }
+        };
+        tokio::time::sleep(pause).await;
+    }
+    node.set_raising_level(false);
+}
+
+/// One attempt, here or at the leader. The next survey shows whether it has worked.
+async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Instant) {
+    let status = raft.handle.status();
+    if status.is_leader() {
+        let _ = finish(node, raft, deadline).await;
+    } else if let Some(leader) = status.leader().and_then(|id| status.core.membership.member(id)) {
+        let _ = post(node, &leader.address, FINISH_PATH, Bytes::new()).await;
+    }
+}
+
+/// Asks the node `id` at `address` to prepare a level. The error says why there is no answer.
+async fn ask_node(
+    node: &KvNode,
+    address: &str,
+    id: NodeId,
+    level: u32,
+) -> Result<NodeLevels, String> {
+    let request = serde_json::json!(PrepareLevel { node_id: id, level }).to_string();
+    let NodeAnswer { status, body } = post(node, address, "/raft/level", request.into()).await?;
+    match status {
+        StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
+        // A program without levels.
+        StatusCode::NOT_FOUND => {
+            match fetch_hello(address, node.tls.between_nodes.as_deref()).await? {
+                hello if hello.identity.node_id == id => {
+                    Ok(NodeLevels { version: hello.version, max_level: 0, prepared_level: 0 })
+                }
+                hello => Err(format!("the node at its address is {}", hello.identity)),
+            }
+        }
+        _ => Err(unexpected_status_message(status, &problem_detail(&body))),
+    }
+}
+
+async fn post(node: &KvNode, address: &str, path: &str, body: Bytes) -> Result<NodeAnswer, String> {
+    let (tls, headers) = (node.tls.between_nodes.as_deref(), HeaderMap::new());
+    Ok(send_request(address, tls, Method::POST, path, body, headers, ANSWER_TIMEOUT).await?)
+}
