@@ -15,8 +15,9 @@
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{
-    BatchHeader, Mismatch, PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader,
-    count_zero_sectors, is_zero, read_batch_header, read_records, round_up_to_sector,
+    BatchHeader, FORMAT_VERSION, Mismatch, PAGE, Record, RecordKind, SegmentChecksum,
+    SegmentHeader, count_zero_sectors, is_zero, read_batch_header, read_records,
+    round_up_to_sector,
 };
 use super::records::{LogRecord, LogState};
 use super::segment::{WAL_DIR, is_temporary, read_segment, segment_path, sequence_of};
@@ -117,6 +118,11 @@ pub(super) fn examine_log(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedL
         };
         let is_closed = replay.replay_segment(&mut segment).map_err(|damage| {
             let file = disk.display_path(&segment_path(sequence));
+            if replay.has_met_unknown_entry {
+                let file = format!("{file} (offset {}: {})", damage.offset, damage.found);
+                let (found, supported_max) = (FORMAT_VERSION, FORMAT_VERSION);
+                return StorageError::NewerFormat { file, found, supported_max };
+            }
             StorageError::damage(file, damage.offset, damage.expected, damage.found)
         })?;
         if !is_closed {
@@ -233,6 +239,9 @@ struct Replay {
     last_batch: Option<BatchHeader>,
     last_batch_offset: u64,
     unproven_batch: Option<UnprovenBatch>,
+    /// Whether reading has stopped at an entry that has valid checksums but cannot be decoded. Such
+    /// an entry is as some program wrote it, so it is no damage.
+    has_met_unknown_entry: bool,
 }
 
 impl Replay {
@@ -362,8 +371,10 @@ impl Replay {
         }
         let mut closes_segment = false;
         for record in records {
-            let record = LogRecord::decode(record)
-                .map_err(|malformed| Mismatch::new(offset, "a valid record", malformed.0))?;
+            let record = LogRecord::decode(record).map_err(|malformed| {
+                self.has_met_unknown_entry = record.kind == RecordKind::Entry;
+                Mismatch::new(offset, "a valid record", malformed.0)
+            })?;
             closes_segment |= record == LogRecord::Close;
             self.add_record(record).map_err(|mismatch| Mismatch { offset, ..mismatch })?;
         }

@@ -18,7 +18,8 @@ use crate::wal_support::{
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::format::{
-    BatchHeader, PAGE, SECTOR, SegmentChecksum, SegmentHeader, is_zero, read_batch_header,
+    BatchHeader, PAGE, SECTOR, SegmentChecksum, SegmentHeader, encode_batch, is_zero,
+    read_batch_header, read_records,
 };
 use raft_core::storage::meta::Meta;
 use raft_core::storage::simulated_disk::SimulatedDisk;
@@ -330,6 +331,24 @@ pub fn a_newer_format_is_refused_with_its_number() {
         matches!(error, StorageError::NewerFormat { found: 2, supported_max: 1, .. }),
         "{error}"
     );
+    assert!(all_files(&disk) == before);
+}
+
+#[test]
+pub fn an_entry_of_an_unknown_kind_is_refused_as_newer() {
+    let disk = formed_disk();
+    let file = contents(&disk, FIRST_SEGMENT);
+    let checksum = SegmentChecksum::new(SegmentHeader::decode(&file[..PAGE]).unwrap().salt);
+    let header = read_batch_header(&checksum, &file, PAGE as u64).unwrap().unwrap();
+    let mut records = read_records(&checksum, &file, PAGE as u64, &header).unwrap();
+    records.last_mut().unwrap().sub_kind = 9;
+    let mut batch = Vec::new();
+    encode_batch(&mut batch, &checksum, PAGE as u64, 1, 0, &records);
+    overwrite(&disk, FIRST_SEGMENT, PAGE as u64, &batch);
+    let before = all_files(&disk);
+    let error = open_storage(&disk).map(|_| ()).expect_err("an unknown entry");
+    assert!(matches!(error, StorageError::NewerFormat { .. }), "{error}");
+    assert!(error.to_string().contains("payload kind 9"), "{error}");
     assert!(all_files(&disk) == before);
 }
 
