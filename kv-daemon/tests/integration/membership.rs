@@ -10,6 +10,7 @@ use crate::support::fake_server::{FakeServer, answer, closed_address};
 use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::{wait_for, wait_until};
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::node;
 use raft_core::storage::StorageOptions;
@@ -341,7 +342,11 @@ fn a_member_without_data_is_found_at_its_new_address() {
     // Add the member at the address of a fake server. The real node later runs at another address.
     let mut identity = prepare_new_member(&mut cluster, 1);
     let real_address = std::mem::replace(&mut identity.address, closed_address().to_string());
-    let fake_server = FakeServer::start(move |_, _| {
+    let fake_server = FakeServer::start(move |request, _| {
+        if request.target == "/raft/level" {
+            let levels = serde_json::json!({ "version": "", "max_level": LEVEL_MAX, "prepared_level": LEVEL_MAX });
+            return answer(200, levels.to_string());
+        }
         let hello = Hello {
             identity: identity.clone(),
             state: NodeState::Fresh { proposed_cluster: None },

@@ -66,6 +66,8 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("DELETE", "/cluster/nodes/x", "a"),
     ("GET", "/cluster/leader", "r"),
     ("POST", "/cluster/leader", "a"),
+    ("GET", "/cluster/upgrade", "r"),
+    ("POST", "/cluster/upgrade/finish", "a"),
     ("GET", "/cluster/digest?index=1", "a"),
     ("POST", "/cluster/digest", "a"),
     ("POST", "/cluster/snapshot", "a"),
@@ -158,7 +160,9 @@ fn every_endpoint_enforces_its_required_role() {
     assert_eq!(visible_lease_keys(&reader), json!([{"key": "app/b"}]));
     assert_eq!(visible_lease_keys(&other_prefix_writer), json!([]));
     // The endpoints for other nodes are refused even with an admin token.
-    for path in ["/raft/hello", "/raft/control", "/raft/propose", "/raft/request-vote"] {
+    for path in
+        ["/raft/hello", "/raft/level", "/raft/control", "/raft/propose", "/raft/request-vote"]
+    {
         assert_eq!(status_of("GET", path, &admin), 403, "{path}");
     }
 
