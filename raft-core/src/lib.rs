@@ -106,6 +106,7 @@ pub mod codec;
 mod compat;
 pub mod config;
 pub mod consensus;
+mod legacy;
 pub mod level;
 pub mod log_writer;
 pub mod membership;

@@ -2,7 +2,7 @@
 //! kv-daemon). New nodes exchange these answers to find each other and to form a cluster. An answer
 //! is only information: the node promises nothing by sending it.
 
-use crate::membership::NAME_BYTES_MAX;
+use crate::legacy::STORED_NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -88,7 +88,7 @@ impl Hello {
 impl Identity {
     /// Checks the lengths of name and address.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if self.name.is_empty() || NAME_BYTES_MAX < self.name.len() {
+        if self.name.is_empty() || STORED_NAME_BYTES_MAX < self.name.len() {
             return Err(format!("invalid name length: {} bytes", self.name.len()));
         }
         if self.address.is_empty() || ADDRESS_BYTES_MAX < self.address.len() {

@@ -33,6 +33,7 @@ use serde::de::DeserializeOwned;
 
 pub use self::frame::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 pub use self::frame_buffer::FrameBuffer;
+use crate::legacy;
 use crate::membership::Membership;
 use crate::state_machine::Malformed;
 use crate::types::{Index, LogPosition, Payload, Term};
@@ -74,7 +75,8 @@ pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
         KIND_NOOP => Err(Malformed::new(format!("a noop with {} payload bytes", bytes.len()))),
         KIND_COMMAND => Ok(Payload::Command(bytes)),
         KIND_MEMBERSHIP => {
-            let membership: Membership = decode_value(&bytes, "a membership")?;
+            let membership = decode_value(&bytes, "a membership")
+                .or_else(|error| legacy::decode_membership(&bytes).ok_or(error))?;
             Ok(Payload::Membership(validate_membership(membership)?))
         }
         _ => Err(Malformed::new(format!("payload kind {kind}, expected 1, 2 or 3"))),
@@ -90,7 +92,8 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Bytes {
 /// The reverse of [`encode_snapshot_meta`]. Also checks that the index is above 0 and that the
 /// membership is valid.
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, Malformed> {
-    validate_meta(decode_value(bytes, "snapshot metadata")?)
+    let meta = decode_value(bytes, "snapshot metadata");
+    validate_meta(meta.or_else(|error| legacy::decode_snapshot_meta(bytes).ok_or(error))?)
 }
 
 pub(crate) fn encode_value<T: Serialize>(value: &T) -> BytesMut {

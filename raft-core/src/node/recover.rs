@@ -27,7 +27,7 @@ use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
 use crate::storage::snapshot::{FileOwner, SnapshotStore};
 use crate::storage::{Storage, StorageOptions};
-use crate::types::{ClusterId, LogPosition, Payload, Term};
+use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
 use crate::write::RecoveredState;
 
 /// The data directory of a stopped node. The directory stays locked while this value exists, and is
@@ -154,8 +154,8 @@ pub fn create_recovered_node<S: StateMachine>(
     assert!(Meta::load(&**disk)?.is_none(), "{} belongs to a node already", disk.display_path(""));
     let cluster = ClusterId(random_bits());
     let format = meta::format_of_level(state.cluster_level());
-    let new_meta =
-        Meta { cluster: Some(cluster), format, ..Meta::create(&old_node.meta.name, random_bits()) };
+    let node_id = NodeId(random_bits());
+    let new_meta = Meta { cluster: Some(cluster), node_id, format, ..old_node.meta.clone() };
     let name = new_meta.name.clone();
     // A node that was removed from its cluster has no address in the membership. The placeholder
     // `localhost` is harmless: the only member of a cluster records its real address when it

@@ -13,7 +13,7 @@
 //!            12  length    u32 4  of the whole file
 //!            16  node id   u64 8
 //!            24  formed    u32 4  1 if the node belongs to a cluster, else 0
-//!            28  name_len  u32 4  1 to 63
+//!            28  name_len  u32 4  1 to 255; in a new directory at most 63
 //!            32  cluster   u64 8  0 if the node belongs to none
 //!            40  name          name_len, UTF-8
 //!             .  crc       u32 4  CRC-32 of everything before it
@@ -32,6 +32,7 @@ use super::format::{u32_at, u64_at};
 use super::level_mark::LevelMark;
 use super::segment::WAL_DIR;
 use super::snapshot::SNAPSHOT_DIR;
+use crate::legacy::STORED_NAME_BYTES_MAX;
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
 
@@ -64,7 +65,8 @@ pub struct DataDir {
 pub struct Meta {
     /// 64 random bits, created with the data directory.
     pub node_id: NodeId,
-    /// The name that people use for the node; 1 to [`NAME_BYTES_MAX`] bytes.
+    /// The name that people use for the node; 1 to [`NAME_BYTES_MAX`] bytes, or up to 255 in a
+    /// directory of release ac9c422.
     pub name: String,
     /// The node's cluster; `None` if the node has not formed or joined one yet.
     pub cluster: Option<ClusterId>,
@@ -181,7 +183,7 @@ impl Meta {
         if is_encrypted(disk)? {
             return Err(StorageError::Encrypted { file: disk.display_path(KEY_FILE) });
         }
-        let bytes = disk.read_small(META_FILE, HEADER_BYTES + NAME_BYTES_MAX + CRC_BYTES)?;
+        let bytes = disk.read_small(META_FILE, HEADER_BYTES + STORED_NAME_BYTES_MAX + CRC_BYTES)?;
         let (file, format_max) = (disk.display_path(META_FILE), format_of_level(level_max));
         bytes.map(|bytes| Meta::decode(&bytes, &file, format_max)).transpose()
     }
@@ -265,14 +267,14 @@ impl Meta {
             formed => return damage(24, "0 or 1".into(), formed.to_string()),
         };
         match std::str::from_utf8(&bytes[HEADER_BYTES..crc_offset]) {
-            Ok(name) if is_valid_name(name) => Ok(Meta {
+            Ok(name) if (1..=STORED_NAME_BYTES_MAX).contains(&name.len()) => Ok(Meta {
                 node_id: NodeId(u64_at(bytes, 16)),
                 name: name.to_owned(),
                 cluster,
                 format,
             }),
             _ => {
-                let expected = format!("a name of 1 to {NAME_BYTES_MAX} bytes in UTF-8");
+                let expected = format!("a name of 1 to {STORED_NAME_BYTES_MAX} bytes in UTF-8");
                 damage(HEADER_BYTES, expected, "something else".into())
             }
         }

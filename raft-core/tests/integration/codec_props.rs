@@ -250,8 +250,15 @@ proptest! {
         let (kind, bytes) = encode_payload(&payload);
         prop_assert_eq!(decode_payload(kind, bytes).unwrap(), payload);
         let bytes = encode_snapshot_meta(&meta);
+        // Without the goals of its learners, a meta has the length of the format of ac9c422. The
+        // checksum of a record covers its length, so a cut one never reaches the decoder.
+        let goal_bytes = |goal: &LearnerGoal| match goal {
+            LearnerGoal::Reader | LearnerGoal::Voter => 4,
+            LearnerGoal::Replacement(_) => 12,
+        };
+        let goals_length: usize = meta.membership.learners().values().map(goal_bytes).sum();
         prop_assert_eq!(decode_snapshot_meta(&bytes).unwrap(), meta);
-        for prefix_length in 0..bytes.len() {
+        for prefix_length in (0..bytes.len()).filter(|it| it + goals_length != bytes.len()) {
             prop_assert!(decode_snapshot_meta(&bytes[..prefix_length]).is_err());
         }
     }

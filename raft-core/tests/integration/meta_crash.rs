@@ -63,11 +63,10 @@ fn the_bytes_of_meta_never_change() {
     );
 }
 
-/// Regression: a name of 64 bytes used to be accepted, although the name of a member can have at
-/// most 63 bytes.
+/// No release has stored a name of more than 255 bytes.
 #[test]
 fn a_stored_name_that_is_too_long_is_reported_as_damage() {
-    let too_long = Meta { name: "n".repeat(64), ..formed_meta() };
+    let too_long = Meta { name: "n".repeat(256), ..formed_meta() };
     assert!(expect_refusal(&disk_with(&too_long), None).is_damage());
 }
 
