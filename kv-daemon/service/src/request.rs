@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::key_range::KeyRange;
 use crate::sharding::{ShardAnswer, ShardRequest};
+use crate::store::legacy;
 
 /// The longest key, in bytes. The shortest is 1.
 pub const KEY_BYTES_MAX: usize = 4096;
@@ -715,7 +716,8 @@ impl Request {
             Request::Transaction { .. } | Request::Compact { .. } | Request::Shard(_) => Ok(()),
             Request::List { query, .. } => query.validate(),
             Request::SetMap { map_json, .. } => {
-                require(map_json.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")
+                require(map_json.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")?;
+                require(!legacy::is_map(map_json), "a shard map must have slot_owners")
             }
         }
     }

@@ -55,6 +55,7 @@ impl Store {
     }
 
     pub(super) fn raise_level(&mut self, level: u32) {
+        self.old_map = None;
         self.level = self.level.max(level);
     }
 }

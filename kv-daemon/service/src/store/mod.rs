@@ -29,6 +29,8 @@ pub mod command;
 pub mod folders;
 mod history;
 pub(crate) mod leases;
+#[doc(hidden)]
+pub mod legacy;
 pub mod level;
 pub mod moves;
 mod ordered_map;
@@ -89,6 +91,8 @@ pub struct Store {
     pub(crate) ownership: Option<Arc<Ownership>>,
     /// What the store keeps about slots that move or have moved.
     pub(crate) moves: Moves,
+    /// A shard map of release ac9c422, as long as `ownership` cannot express it.
+    pub(crate) old_map: Option<Arc<legacy::OldMap>>,
     /// See [`level`].
     pub(crate) level: u32,
 }
@@ -104,6 +108,7 @@ impl Default for Store {
             saved_answers: SavedAnswers::default(),
             ownership: None,
             moves: Moves::default(),
+            old_map: None,
             level: 0,
         }
     }
@@ -228,6 +233,9 @@ impl LogCommand {
 impl Store {
     /// Applies a command outside of the log. Used for read-only transactions and in tests.
     pub fn apply(&mut self, command: &Bytes) -> Reply {
+        if legacy::is_command(command) {
+            return self.apply_legacy(command).unwrap_or_else(Reply::Malformed);
+        }
         match LogCommand::decode(command) {
             Ok(command) => self.apply_at(LogPosition::default(), command),
             Err(malformed) => Reply::Malformed(malformed),
@@ -236,6 +244,7 @@ impl Store {
 
     /// Applies the command of the log entry at `position`.
     pub(crate) fn apply_at(&mut self, position: LogPosition, command: LogCommand) -> Reply {
+        self.old_map = None;
         let (command, length) = match command {
             LogCommand::Transaction(command, length) => (command, length),
             LogCommand::SetMap(command) => return self.set_map(command),

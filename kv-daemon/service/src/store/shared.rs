@@ -17,7 +17,7 @@ use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
-use crate::store::{Compacted, LogCommand, Store};
+use crate::store::{Compacted, LogCommand, Store, legacy};
 use crate::upkeep::LeaderTimers;
 
 type Listener = Box<dyn Fn(StoreNotice<'_>) + Send + Sync>;
@@ -220,6 +220,12 @@ impl SharedStore {
 
     /// Applies an entry. After an error, the store is unchanged.
     fn try_apply(&mut self, position: LogPosition, command: &Bytes) -> Result<Reply, Malformed> {
+        if legacy::is_command(command) {
+            let result =
+                self.store.write().unwrap_or_else(PoisonError::into_inner).apply_legacy(command);
+            self.notify(StoreNotice::Changed);
+            return result;
+        }
         if let Some(level) = level::decode_raise(command) {
             let level = level::check_supported(level?, self.level_max)?;
             self.store.write().unwrap_or_else(PoisonError::into_inner).raise_level(level);
@@ -307,7 +313,8 @@ impl StateMachine for SharedStore {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
-        Box::new(SnapshotEncoder::new(self.view()))
+        let view = self.view();
+        legacy::encode_snapshot(&view).unwrap_or_else(|| Box::new(SnapshotEncoder::new(view)))
     }
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {

@@ -76,7 +76,7 @@ use crate::store::moves::Moves;
 use crate::store::ordered_map::Builder;
 use crate::store::other_versions::advice_for_unknown_format;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
-use crate::store::{Store, codec, level};
+use crate::store::{Store, codec, legacy, level};
 
 const VERSION_WITHOUT_LEVEL: u8 = 5;
 const VERSION_WITH_LEVEL: u8 = 6;
@@ -340,6 +340,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         saved_answers: _,
         ownership: _,
         moves,
+        old_map: _,
         level,
     } = store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
@@ -380,6 +381,9 @@ pub(crate) struct SnapshotDecoder {
     /// The bytes of `next_field` that arrived in earlier pieces.
     partial_field: Vec<u8>,
     next_field_length: usize,
+    has_begun: bool,
+    /// Reads the whole snapshot instead, if release ac9c422 wrote it.
+    legacy: Option<legacy::Decoder>,
     level_max: u32,
 }
 
@@ -423,6 +427,8 @@ impl SnapshotDecoder {
             oldest_records: BTreeMap::new(),
             next_field: Field::Version,
             partial_field: Vec::new(),
+            has_begun: false,
+            legacy: None,
             next_field_length: 1,
             level_max,
         }
@@ -436,6 +442,11 @@ impl SnapshotDecoder {
         }
         if matches!(self.next_field, Field::Invalid) {
             return Err(malformed(format_args!("an earlier piece was refused")));
+        }
+        let is_first_piece = !mem::replace(&mut self.has_begun, true);
+        if self.legacy.is_some() || is_first_piece && piece[0] == legacy::FORMAT_VERSION {
+            let result = self.legacy.get_or_insert_with(legacy::Decoder::new).read_piece(piece);
+            return result.inspect_err(|_| self.next_field = Field::Invalid);
         }
         let (mut unread, mut unread_at_last_yield) = (piece, piece.len());
         loop {
@@ -469,6 +480,9 @@ impl SnapshotDecoder {
 
     /// Returns the store if the snapshot was complete.
     pub fn finish(self) -> Result<Store, Malformed> {
+        if let Some(legacy) = self.legacy.filter(|_| !matches!(self.next_field, Field::Invalid)) {
+            return legacy.finish();
+        }
         match self.next_field {
             Field::End => {
                 let history = History::restore(self.store.history.oldest_revision(), self.changes);

@@ -9,6 +9,7 @@ mod command;
 mod folders;
 mod history;
 mod leases;
+mod legacy;
 mod level;
 mod model;
 mod moves;
