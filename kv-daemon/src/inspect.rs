@@ -6,9 +6,9 @@ use std::path::Path;
 use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::request::ListQuery;
-use kv_service::store::LogCommand;
 use kv_service::store::level::{LEVEL_MAX, decode_raise};
 use kv_service::store::shared::SharedStore;
+use kv_service::store::{LogCommand, legacy};
 use raft_core::node::{RecoverError, StoppedNode};
 use raft_core::types::Payload;
 
@@ -104,6 +104,7 @@ fn describe_command(command: &Bytes) -> String {
         Ok(command) => format!("{command:?}"),
         Err(why) => format!("not a valid command: {why}"),
     };
+    let text = legacy::describe(command).unwrap_or(text);
     match text.char_indices().nth(DESCRIPTION_CHARS_MAX) {
         Some((cut_offset, _)) => format!("{}... ({} bytes)", &text[..cut_offset], command.len()),
         None => text,

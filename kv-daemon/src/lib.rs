@@ -28,6 +28,7 @@ mod connection;
 mod data_dir_opener;
 mod front;
 pub mod inspect;
+mod legacy;
 mod memory;
 mod node;
 mod observe;

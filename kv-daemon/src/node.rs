@@ -85,6 +85,8 @@ pub struct KvNode {
     /// Whether this node has just formed its cluster, and waits for the level to rise.
     is_raising_level: AtomicBool,
     is_stopping: AtomicBool,
+    /// See [`KvNode::holds_requests`].
+    holds_requests: AtomicBool,
     /// Signals every change of leadership.
     leadership_changes: watch::Sender<()>,
 }
@@ -167,6 +169,7 @@ impl KvNode {
             forms_single_node_cluster: AtomicBool::new(false),
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            holds_requests: AtomicBool::new(false),
             leadership_changes: watch::channel(()).0,
         }
     }
@@ -183,12 +186,24 @@ impl KvNode {
         self.refusal_reason(raft, &raft.handle.status()).map_or(Ok(raft), Err)
     }
 
-    /// Why this node's data must not be used; `None` if it can be used. There are two possible
-    /// reasons:
+    /// Whether requests are refused until a shard map of release ac9c422 is in force.
+    pub fn holds_requests(&self) -> bool {
+        self.holds_requests.load(Ordering::Acquire)
+    }
+
+    pub fn set_holds_requests(&self, holds_requests: bool) {
+        self.holds_requests.store(holds_requests, Ordering::Release);
+    }
+
+    /// Why this node's data must not be used; `None` if it can be used. The possible reasons are:
     ///
+    /// - The node [holds requests back](KvNode::holds_requests).
     /// - The node was removed from its cluster.
     /// - The node lost its disk and formed a new cluster, but its former cluster still lists it.
     fn refusal_reason(&self, raft: &RunningRaft, status: &NodeStatus) -> Option<Reason> {
+        if self.holds_requests() {
+            return Some(Reason::Restoring);
+        }
         // Detect a lost disk. Messages from another cluster show that the other cluster has a
         // member at this address. There are two cases:
         // - This process began with an empty data directory and formed its own cluster. Then this

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::cluster::discovery;
 use crate::data_dir_opener::DataDirOpener;
+use crate::legacy;
 
 /// How much recovery adds to all revisions. The lost nodes might have had writes that the surviving
 /// nodes lack, but far fewer than this number. So the new cluster never reuses a revision that a
@@ -157,6 +158,7 @@ impl StoppedCluster for StoppedNodes {
         let mut store = SharedStore::new();
         node.restore(&mut store)
             .map_err(|error| error_message(&self.newest_directory().path, &error))?;
+        legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));

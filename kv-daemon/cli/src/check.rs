@@ -239,7 +239,11 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
 fn find_cluster_problems(name: &str, status: &Value) -> Vec<String> {
     let mut findings = Vec::new();
     if status["leader"].is_null() {
-        findings.push(format!("{name} has no leader: start more of its nodes"));
+        // A node that runs an incompatible release has a finding of its own, with the remedy.
+        let mut members = status["members"].as_array().into_iter().flatten();
+        let has_old_node = members.any(|it| field_text(&it["problem"]).contains("release ac9c422"));
+        let advice = if has_old_node { "" } else { ": start more of its nodes" };
+        findings.push(format!("{name} has no leader{advice}"));
     }
     let members = status["members"].as_array().cloned().unwrap_or_default();
     let voter_count = members.iter().filter(|member| member["voter"] == true).count();

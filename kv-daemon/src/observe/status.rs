@@ -10,6 +10,7 @@ use raft_core::types::NodeId;
 use serde::Serialize;
 use twox_hash::XxHash64;
 
+use crate::legacy;
 use crate::node::{KvNode, RunningRaft};
 use crate::observe::members::{MemberStatus, member_statuses, will_become_voter};
 
@@ -66,7 +67,7 @@ pub fn health(node: &KvNode) -> Health {
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
-        warning: node.quota.warning(),
+        warning: node.quota.warning().or_else(|| old_peer_warning(node.raft()?)),
         id: node.me.name.clone(),
         node_id: node_id_hex(node.me.node_id),
         cluster: node.cluster().map(|cluster| cluster.to_string()),
@@ -138,6 +139,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         || will_become_voter(membership, me) && !waits_for_second_learner();
     let applied_problem = match (status.is_restoring, node.is_applying_in_time(&status)) {
         (true, _) => Some("restoring a snapshot".to_owned()),
+        _ if node.holds_requests() => Some("taking over the shard map of ac9c422".to_owned()),
         _ if is_joining => Some(format!(
             "joining the cluster: applied {} of {} committed entries, and has no vote yet",
             status.core.applied, status.core.leader_commit
@@ -199,7 +201,7 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
     }
     let has_majority =
         failure_tolerance(&status.core.membership, &member_statuses(node, raft)).is_some();
-    let advice = match has_majority {
+    let advice = match has_majority || old_peer_warning(raft).is_some() {
         true => "",
         false => {
             "; a majority is needed: if the others have new addresses, name them with --peers; if too \
@@ -207,6 +209,15 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
         }
     };
     format!("{no_leader_text}; {}{advice}", peer_problems.join("; "))
+}
+
+/// Names a member that runs a release with which this node cannot work.
+fn old_peer_warning(raft: &RunningRaft) -> Option<String> {
+    let status = raft.handle.status();
+    let mut peers = raft.peers.stats().into_iter();
+    let peer = peers.find(|it| it.refusal_reason.as_deref() == Some(legacy::PEER_PROBLEM))?;
+    let member = status.core.membership.member(peer.id)?;
+    Some(format!("{} ({}): {}", member.name, member.address, legacy::PEER_PROBLEM))
 }
 
 /// The failure that makes this node exit, if its storage or one of its threads has failed.

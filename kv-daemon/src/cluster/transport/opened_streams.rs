@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::discovery::fetch_hello;
 use crate::cluster::transport::config::PeersConfig;
 use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_peer_headers};
 use crate::cluster::transport::http1::{
@@ -30,6 +31,7 @@ use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
+use crate::legacy;
 
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
 /// failure.
@@ -164,7 +166,7 @@ async fn upgrade(
     let to_peer_error = |error: &dyn std::fmt::Display| PeerError::Failed(error.to_string());
     let OpenConnection { address, mut sender, connection } = open_connection;
     let mut request = Request::get(format!("/raft/{}", kind.name()))
-        .header(HOST, address)
+        .header(HOST, &address)
         .header(CONNECTION, "upgrade")
         .header(UPGRADE, UPGRADE_PROTOCOL)
         .body(full_body(Bytes::new()))
@@ -183,6 +185,13 @@ async fn upgrade(
     if status != StatusCode::SWITCHING_PROTOCOLS {
         let detail =
             drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
+        // Release ac9c422 has no such path, and says so before it looks at the protocol version.
+        if status == StatusCode::NOT_FOUND
+            && let Ok(hello) = fetch_hello(&address, shared.config.tls.as_deref()).await
+            && legacy::is_old_peer(&hello)
+        {
+            return Err(PeerError::Refused(legacy::PEER_PROBLEM.to_owned()));
+        }
         return Err(PeerError::from_response(status, detail.unwrap_or_default()));
     }
     *lock(&peer.program) = Some(Program::from_headers(response.headers()));

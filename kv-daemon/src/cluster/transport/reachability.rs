@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::transport::shared::lock;
+use crate::legacy;
 
 /// The delay between attempts after the first failure. It doubles with each further failure, up to
 /// `BACKOFF_MAX`.
@@ -26,6 +27,9 @@ const UNLOGGED_NOT_READY_ANSWERS_MAX: u32 = 5;
 /// empty. An empty peer forms a new cluster unless a node of the existing cluster contacts it
 /// within `--form-after`.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
+/// How long after the last attempt a peer is still reported to run an old release. A follower makes
+/// no attempts to reach other followers, so it does not see their upgrade.
+const OLD_RELEASE_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// What is known about the connections to one peer.
 pub(super) struct Reachability {
@@ -163,6 +167,8 @@ impl Reachability {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
             state.is_outage_logged = true;
         }
+        // An old program that no longer answers may have been stopped for its upgrade.
+        state.refusal_reason.take_if(|reason| reason == legacy::PEER_PROBLEM);
         state.last_attempt = LastAttempt::Failed(error.to_owned());
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.consecutive_failures)).min(BACKOFF_MAX);
         state.consecutive_failures = state.consecutive_failures.saturating_add(1).min(16);
@@ -224,7 +230,9 @@ impl Reachability {
     }
 
     pub(super) fn refusal_reason(&self) -> Option<String> {
-        lock(&self.state).refusal_reason.clone()
+        let state = lock(&self.state);
+        let is_outdated = OLD_RELEASE_REPORTED_FOR < state.attempt_started_at.elapsed();
+        state.refusal_reason.clone().filter(|reason| !is_outdated || reason != legacy::PEER_PROBLEM)
     }
 }
 

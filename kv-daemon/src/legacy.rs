@@ -1,0 +1,113 @@
+//! What a node does about release ac9c422: before it starts on a directory of that release, and
+//! when it meets a peer that still runs it. The formats are in `kv_service::store::legacy`.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_service::store::legacy::MapState;
+use kv_service::store::shared::SharedStore;
+use raft_core::bootstrap::Hello;
+use raft_core::node::{Handle, OpenedNode};
+use raft_core::state_machine::StateMachine;
+use raft_core::storage::error::StorageError;
+use raft_core::types::{Index, LogPosition, Payload};
+
+/// The version of the protocol between nodes in ac9c422.
+const PROTOCOL_VERSION: u32 = 1;
+
+/// What is wrong with a peer that runs ac9c422, and what to do about it.
+pub const PEER_PROBLEM: &str = "it runs release ac9c422 (protocol 1), which cannot work with this \
+     version: stop all nodes, upgrade all of them, and start them again";
+
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many times a follower sees a leader that has not confirmed the map before it serves anyway.
+/// A leader that runs 21019b6f never confirms it.
+const UNCONFIRMED_CHECKS_MAX: u32 = 100;
+
+pub fn is_old_peer(hello: &Hello) -> bool {
+    hello.protocol == PROTOCOL_VERSION
+}
+
+/// Finds out what became of a shard map of ac9c422, before the node votes or appends anything.
+pub fn map_state(opened: &OpenedNode) -> Result<MapState, StorageError> {
+    let (log, mut reader) = opened.stored_state()?;
+    let snapshot_index = log.snapshot.as_ref().map_or(Index::ZERO, |it| it.position.index);
+    let entries = log.entries.iter().filter(|entry| snapshot_index < entry.index());
+    let commands: Vec<&Bytes> = entries
+        .filter_map(|entry| match &entry.payload {
+            Payload::Command(command) => Some(command),
+            Payload::Noop | Payload::Membership(_) => None,
+        })
+        .collect();
+    let mut read_result = Ok(());
+    let pieces = std::iter::from_fn(|| {
+        reader.as_mut()?.next_piece().map_err(|error| read_result = Err(error)).ok()?
+    });
+    // If the store refuses the data here, it does so again when the node starts, and says why.
+    let state = MapState::of(pieces, &commands).unwrap_or(MapState::Settled);
+    if state == MapState::Dropped {
+        log::warn!(
+            "this cluster had a shard map in release ac9c422, but release 21019b6f lost that map \
+             and then accepted writes for all slots. These writes are kept, and the cluster has no \
+             map. The other clusters of that map may have other values for the same keys: compare \
+             them with kv export"
+        );
+    }
+    read_result.map(|()| state)
+}
+
+/// Why a directory cannot be used in which `slot_count` slots were arriving.
+pub fn slots_arriving_message(slot_count: usize) -> String {
+    format!(
+        "an older program (release ac9c422) was stopped while {slot_count} slots were arriving at \
+         this cluster, and only that program can finish the change. The data is intact. Start all \
+         clusters with ac9c422 again, wait until kv carp stats shows no slots coming, and upgrade \
+         then. If the former owner keeps the slots because they hold keys, apply a map that gives \
+         them back. If the other nodes of this cluster already serve with the new version, this \
+         node was merely behind: move its data directory away and start it again"
+    )
+}
+
+/// Proposes the shard map of ac9c422 in today's format whenever this node leads, until that is no
+/// longer needed. Calls `allow_requests` when a write can no longer get ahead of the map.
+pub async fn confirm_map(
+    handle: Handle<SharedStore>,
+    store: SharedStore,
+    allow_requests: impl Fn(),
+) {
+    let mut unconfirmed_checks: u32 = 0;
+    loop {
+        let (status, deadline) = (handle.status(), Some(Instant::now() + CONFIRM_TIMEOUT));
+        if status.is_stop_requested || status.failure.is_some() {
+            return;
+        }
+        if handle.read_barrier(deadline).await.is_ok() {
+            let Some(command) = store.view().legacy_map_command() else { return allow_requests() };
+            if status.is_leader() {
+                handle.propose(command, deadline).await;
+            } else if unconfirmed_checks == UNCONFIRMED_CHECKS_MAX {
+                log::warn!("the leader ignores the shard map of release ac9c422: upgrade it");
+                allow_requests();
+            }
+            unconfirmed_checks = unconfirmed_checks.saturating_add(u32::from(!status.is_leader()));
+        }
+        tokio::time::sleep(CONFIRM_INTERVAL).await;
+    }
+}
+
+/// Does for the store of a stopped node what a start would do. The error is a message for the user.
+pub fn settle_map(store: &mut SharedStore, last_entry: LogPosition) -> Result<(), String> {
+    let view = store.view();
+    if let slot_count @ 1.. = view.legacy_slots_arriving() {
+        return Err(format!(
+            "release ac9c422 was stopped while {slot_count} slots were arriving at this cluster, \
+             so another cluster may still serve them. Nothing was changed. kv debug keys prints \
+             the keys of this directory"
+        ));
+    }
+    if let Some(command) = view.legacy_map_command() {
+        store.apply(last_entry, &command);
+    }
+    Ok(())
+}
