@@ -60,6 +60,7 @@ mod preflight;
 mod process_limits;
 mod recover;
 mod release_ac9c422;
+mod releases;
 mod secure;
 mod shutdown;
 mod support;

@@ -75,7 +75,15 @@ impl FakeServer {
     pub fn start(
         react: impl Fn(&ReceivedRequest, usize) -> Reaction + Send + Sync + 'static,
     ) -> FakeServer {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        FakeServer::start_on(0, react)
+    }
+
+    /// Like [`FakeServer::start`], on this port.
+    pub fn start_on(
+        port: u16,
+        react: impl Fn(&ReceivedRequest, usize) -> Reaction + Send + Sync + 'static,
+    ) -> FakeServer {
+        let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
         let address = listener.local_addr().expect("an address");
         let requests = Arc::new(Mutex::new(Vec::new()));
         let (request_log, react) = (Arc::clone(&requests), Arc::new(react));

@@ -14,8 +14,11 @@ use std::sync::Mutex;
 use tempfile::TempDir;
 
 use super::random::Random;
+use super::wait_until;
 
 const PORT_RANGE: std::ops::Range<usize> = 10_000..32_000;
+/// The ports in the stored data of releases. They are never chosen at random.
+const FIXED_PORTS: std::ops::Range<u16> = 21_100..21_400;
 
 /// A directory and reserved ports. Both are released on drop.
 pub struct Sandbox {
@@ -53,14 +56,8 @@ impl Sandbox {
         let mut random = Random::new(nanos ^ (u64::from(std::process::id()) << 32));
         for _ in 0..10_000 {
             let first = (PORT_RANGE.start + random.below(PORT_RANGE.len())) as u16;
-            let reserve = |port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
-            let range = first..first + count;
-            let Ok(sockets) = range.clone().map(reserve).collect::<Result<Vec<_>, _>>() else {
-                continue;
-            };
-            let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-            if range.into_iter().all(is_free) {
-                self.port_reservations.lock().unwrap().extend(sockets);
+            let ports: Vec<u16> = (first..first + count).collect();
+            if !ports.iter().any(|port| FIXED_PORTS.contains(port)) && self.try_reserve(&ports) {
                 return first;
             }
         }
@@ -68,5 +65,25 @@ impl Sandbox {
             "no {count} free ports in a row between {} and {}",
             PORT_RANGE.start, PORT_RANGE.end
         );
+    }
+
+    /// Reserves ports that are part of stored data. Waits while another test has one of them.
+    pub fn reserve_fixed_ports(&self, ports: &[u16]) {
+        assert!(ports.iter().all(|port| FIXED_PORTS.contains(port)), "{ports:?}");
+        wait_until(&format!("the ports {ports:?} are free"), || self.try_reserve(ports));
+    }
+
+    /// Reserves all of the ports, or none.
+    fn try_reserve(&self, ports: &[u16]) -> bool {
+        let reserve = |port: &u16| UdpSocket::bind((Ipv4Addr::LOCALHOST, *port));
+        let Ok(sockets) = ports.iter().map(reserve).collect::<Result<Vec<_>, _>>() else {
+            return false;
+        };
+        let are_free =
+            ports.iter().all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+        if are_free {
+            self.port_reservations.lock().unwrap().extend(sockets);
+        }
+        are_free
     }
 }
