@@ -5,6 +5,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "long runs print what they measure")]
 
 mod backup;
+mod benchmark;
 mod big_values;
 mod bootstrap_network;
 mod carp_cluster;

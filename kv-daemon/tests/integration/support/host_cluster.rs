@@ -3,9 +3,10 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use kv_benchmark::hosts::Hosts;
+
 use super::cluster::Cluster;
 use super::daemon::Daemon;
-use super::hosts::Hosts;
 use super::http::{Connection, Request, Response};
 use super::wait_for;
 

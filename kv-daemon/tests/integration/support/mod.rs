@@ -13,7 +13,7 @@
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `browser` | a headless Chromium, for the web page |
 //! | `peers` | the transport between nodes, with a fake Raft core |
-//! | `hosts`, `host_cluster` | simulated hosts that can be disconnected, and a cluster on them |
+//! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
 
 pub mod browser;
@@ -26,8 +26,6 @@ pub mod fake_server;
 pub mod files;
 #[cfg(target_os = "linux")]
 pub mod host_cluster;
-#[cfg(target_os = "linux")]
-pub mod hosts;
 pub mod http;
 pub mod kv;
 pub mod load;

@@ -4,15 +4,14 @@
 //! packets sent to a stopped process.
 //!
 //! This works only on Linux and requires permission to create namespaces. [`Hosts::create`] reports
-//! what is missing.
+//! what is missing. The tests of partitions use this module too.
 
 use std::fs::File;
-use std::os::fd::AsFd;
+use std::io;
+use std::marker::PhantomData;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Simulated hosts, numbered from 0. Each is a network namespace, and one more namespace holds the
 /// switch (a Linux bridge) that connects them. The namespaces are removed on drop.
@@ -55,6 +54,7 @@ impl Hosts {
         Ok(hosts)
     }
 
+    /// The IP address of host `i`.
     pub fn address(&self, i: usize) -> String {
         format!("10.77.0.{}", i + 1)
     }
@@ -68,14 +68,18 @@ impl Hosts {
 
     /// Runs `work` on host `i`, so that 127.0.0.1 is the loopback address of that host.
     pub fn run_on<T: Send>(&self, i: usize, work: impl FnOnce() -> T + Send) -> T {
-        let namespace_file = File::open(format!("/run/netns/{}", self.namespace(i)))
-            .expect("the namespace was created");
         let work = move || {
-            move_into_link_name_space(namespace_file.as_fd(), Some(LinkNameSpaceType::Network))
-                .expect("creating a namespace requires the same permission as entering it");
+            let _visit = self.enter(i).expect("whoever can create a namespace can enter it");
             work()
         };
         thread::scope(|scope| scope.spawn(work).join().expect("the work must not panic"))
+    }
+
+    /// Moves this thread to host `i`, until the result is dropped.
+    pub(crate) fn enter(&self, i: usize) -> io::Result<Visit> {
+        let home = File::open("/proc/thread-self/ns/net")?;
+        move_thread_to(&File::open(format!("/run/netns/{}", self.namespace(i)))?)?;
+        Ok(Visit { home, _stays_on_its_thread: PhantomData })
     }
 
     /// Disconnects host `i` from all other hosts.
@@ -98,6 +102,7 @@ impl Hosts {
         self.set_arp_entry(b, a, &unused_mac).expect("both hosts exist");
     }
 
+    /// Reconnects two hosts after `disconnect_pair`.
     pub fn reconnect_pair(&self, a: usize, b: usize) {
         self.set_arp_entry(a, b, &mac(b)).expect("both hosts exist");
         self.set_arp_entry(b, a, &mac(a)).expect("both hosts exist");
@@ -124,6 +129,30 @@ impl Drop for Hosts {
             let _ = run_ip(&format!("netns del {name}"));
         }
     }
+}
+
+/// Returns the thread to its own namespace on drop.
+pub(crate) struct Visit {
+    home: File,
+    _stays_on_its_thread: PhantomData<*const ()>,
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        move_thread_to(&self.home).expect("a thread may return to where it came from");
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn move_thread_to(namespace: &File) -> io::Result<()> {
+    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+    use std::os::fd::AsFd;
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn move_thread_to(_namespace: &File) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 fn mac(i: usize) -> String {

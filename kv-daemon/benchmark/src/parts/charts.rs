@@ -3,12 +3,11 @@
 //! classes `a`, `b` and `c` are the colors of the data series.
 
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_cli::svg::{Anchor, Svg, WIDTH, grid_step, with_commas};
 
-use super::writers::Sample;
-use super::{CopiedShare, quantile};
+use crate::load::{Sample, latencies_ms};
 
 const PLOT_LEFT: f64 = 70.0;
 const PLOT_RIGHT: f64 = WIDTH - 20.0;
@@ -16,13 +15,23 @@ const PLOT_RIGHT: f64 = WIDTH - 20.0;
 /// The number of points on each line of the timeline chart.
 const POINTS_PER_LINE: u32 = 60;
 
+/// How much of the data one change of the shard map has moved.
+pub struct CopiedShare {
+    pub change_name: &'static str,
+    /// The share of all keys that were copied.
+    pub actual: f64,
+    /// The smallest share that must move so that each cluster holds keys in proportion to its
+    /// weight.
+    pub ideal: f64,
+}
+
 /// Draws one bar for each change of the shard map, showing the fraction of keys that the change
 /// copied. A line marks the ideal: the smallest fraction that must move to spread the keys evenly.
-pub fn copied_shares_chart(shares: &[CopiedShare], key_count: usize) -> String {
+pub fn copied_shares_chart(shares: &[CopiedShare], key_count: u64) -> String {
     let subtitle = format!(
         "{} keys. The line is the least that an even spread needs. A key that is written while it \
          moves may be copied twice.",
-        with_commas(key_count as u64)
+        with_commas(key_count)
     );
     let mut svg = svg_with_title(380.0, "The share of the keys that a change copies", &subtitle);
     let highest = shares.iter().map(|it| it.actual.max(it.ideal)).fold(0.0, f64::max);
@@ -40,19 +49,23 @@ pub fn copied_shares_chart(shares: &[CopiedShare], key_count: usize) -> String {
     svg.finish()
 }
 
-/// Draws the write rate and latency from the start of the load until `end`. The time span
-/// `rebalancing` is shaded.
+/// Draws the write rate and latency during `whole_span`, with `moving_span` shaded.
 pub fn timeline_chart(
     samples: &[Sample],
-    rebalancing: Range<Duration>,
-    end: Duration,
-    key_count: usize,
+    is_moving_key: &dyn Fn(&[u8]) -> bool,
+    moving_span: &Range<Instant>,
+    whole_span: &Range<Instant>,
+    key_count: u64,
 ) -> String {
+    let offset = |time: Instant| time - whole_span.start;
+    let (rebalancing, end) =
+        (offset(moving_span.start)..offset(moving_span.end), offset(whole_span.end));
     let subtitle = format!(
-        "{} keys. The slots moved in the shaded {:.1} s. None of the {} writes failed.",
-        with_commas(key_count as u64),
+        "{} keys. The slots moved in the shaded {:.1} s. Of {} writes, {} failed.",
+        with_commas(key_count),
         (rebalancing.end - rebalancing.start).as_secs_f64(),
-        with_commas(samples.len() as u64)
+        with_commas(samples.len() as u64),
+        samples.iter().filter(|it| it.error.is_some()).count()
     );
     let mut svg = svg_with_title(520.0, "Writes while three clusters become four", &subtitle);
     let x_of = |time: Duration| PLOT_LEFT + (PLOT_RIGHT - PLOT_LEFT) * time.div_duration_f64(end);
@@ -67,17 +80,17 @@ pub fn timeline_chart(
         starts.filter_map(|it| Some((x_of(it + step / 2), value_in(it..it + step)?))).collect()
     };
     let rates = series(&|time| {
-        let answered = samples.iter().filter(|it| time.contains(&(it.scheduled_at + it.latency)));
+        let answered = samples
+            .iter()
+            .filter(|it| it.error.is_none() && time.contains(&offset(it.due + it.latency)));
         Some(answered.count() as f64 / step.as_secs_f64())
     });
-    let [moving_key_latencies, staying_key_latencies] = [true, false].map(|is_moving_key| {
+    let [moving_key_latencies, staying_key_latencies] = [true, false].map(|is_moving| {
         series(&|time| {
             let selected_samples = samples
                 .iter()
-                .filter(|it| it.is_moving_key == is_moving_key && time.contains(&it.scheduled_at));
-            let mut latencies: Vec<Duration> = selected_samples.map(|it| it.latency).collect();
-            latencies.sort();
-            (!latencies.is_empty()).then(|| 1000.0 * quantile(&latencies, 0.99).as_secs_f64())
+                .filter(|it| time.contains(&offset(it.due)) && is_moving_key(&it.key) == is_moving);
+            latencies_ms(selected_samples).quantile(0.99)
         })
     });
     svg.text("c", Anchor::Start, PLOT_LEFT, rate_plot.start - 10.0, "writes per second");
@@ -99,7 +112,7 @@ pub fn timeline_chart(
     svg.finish()
 }
 
-/// Draws a histogram of how long writes were paused while their slots (groups of keys) moved. Each
+/// Draws a histogram of how long writes were paused while their slots moved. Each
 /// bucket is (upper bound in seconds, number of moves).
 pub fn write_pauses_chart(buckets: &[(f64, u64)]) -> String {
     let move_count: u64 = buckets.iter().map(|(_, count)| count).sum();

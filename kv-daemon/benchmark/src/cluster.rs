@@ -1,0 +1,294 @@
+//! The processes of a cluster of raft-kv or etcd. Both are asked the same questions, over gRPC.
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use kv_client::grpc::Channel;
+use kv_client::{Client, ServerUrl, Settings};
+use kv_proto::{StatusRequest, StatusResponse};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::hosts::Hosts;
+use crate::programs::command;
+use crate::{Result, Run, load, machine, note};
+
+pub const NODE_COUNT: usize = 3;
+
+/// How long a part waits for something that must happen. The machine may be slow and busy.
+pub const WAIT_MAX: Duration = Duration::from_secs(180);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum System {
+    RaftKv,
+    Etcd,
+    /// etcd with the heartbeat interval and election timeout that raft-kv has by default.
+    EtcdWithOurTimeouts,
+}
+
+impl System {
+    pub fn name(self) -> &'static str {
+        match self {
+            System::RaftKv => "raft-kv",
+            System::Etcd => "etcd",
+            System::EtcdWithOurTimeouts => "etcd with raft-kv's timeouts",
+        }
+    }
+}
+
+pub struct Cluster {
+    // Fields are dropped in this order, so the processes end before their data is removed.
+    pub nodes: Vec<Node>,
+    pub system: System,
+    dir: TempDir,
+}
+
+/// A node. Its process is killed on drop.
+pub struct Node {
+    pub name: String,
+    pub url: ServerUrl,
+    /// Only etcd has a second port.
+    peer_url: String,
+    command: Command,
+    log: PathBuf,
+    process: Option<Child>,
+    _port_reservations: [UdpSocket; 2],
+}
+
+impl Cluster {
+    /// Starts three nodes on the loopback interface, and waits until they accept writes.
+    pub async fn start(run: &Run, system: System) -> Result<Cluster> {
+        let mut cluster = Cluster::prepare(run, system, None)?;
+        cluster.start_nodes(&[]).await?;
+        Ok(cluster)
+    }
+
+    /// Chooses addresses and directories, but starts nothing. With `hosts`, node `i` is on host `i`.
+    pub fn prepare(run: &Run, system: System, hosts: Option<&Hosts>) -> Result<Cluster> {
+        let mut cluster =
+            Cluster { nodes: Vec::new(), system, dir: TempDir::new_in(&run.data_dir)? };
+        for _ in 0..NODE_COUNT {
+            cluster.prepare_node(run, hosts)?;
+        }
+        let addresses = cluster.nodes.iter().map(|it| it.url.authority().to_owned());
+        let addresses: Vec<String> = addresses.collect();
+        let etcd_members = cluster.nodes.iter().map(|it| format!("{}={}", it.name, it.peer_url));
+        let etcd_members = Vec::from_iter(etcd_members).join(",");
+        for (i, node) in cluster.nodes.iter_mut().enumerate() {
+            let peers = [&addresses[..i], &addresses[i + 1..]].concat().join(",");
+            match system {
+                System::RaftKv => node.command.args(["--peers", &peers, "--form-after=0s"]),
+                _ => node.command.args(["--initial-cluster", &etcd_members]),
+            };
+        }
+        Ok(cluster)
+    }
+
+    fn prepare_node(&mut self, run: &Run, hosts: Option<&Hosts>) -> Result<&mut Node> {
+        let i = self.nodes.len();
+        let name = format!("node{}", i + 1);
+        let host = hosts.map_or(Ipv4Addr::LOCALHOST.to_string(), |hosts| hosts.address(i));
+        let reservations = [reserve_port()?, reserve_port()?];
+        let [port, peer_port] = [reservations[0].local_addr()?, reservations[1].local_addr()?]
+            .map(|address| address.port().to_string());
+        let [url, peer_url] = [&port, &peer_port].map(|port| format!("http://{host}:{port}"));
+        let program = match self.system {
+            System::RaftKv => &run.programs.daemon,
+            _ => &run.programs.etcd.as_ref().ok_or("etcd is not installed")?.0,
+        };
+        let mut command = match hosts {
+            Some(hosts) => {
+                let on_host = hosts.command_on(i);
+                let mut command = command(on_host.get_program());
+                command.args(on_host.get_args()).arg(program);
+                command
+            }
+            None => command(program),
+        };
+        command.arg("--data-dir").arg(self.dir.path().join(&name));
+        if self.system == System::RaftKv {
+            command.args(["--id", &name, "--host", &host, "--port", &port]);
+            command.args(hosts.map(|_| "--insecure"));
+        } else {
+            command.args(["--name", &name, "--quota-backend-bytes=8589934592"]);
+            command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+            command.args(["--listen-peer-urls", &peer_url]);
+            command.args(["--initial-advertise-peer-urls", &peer_url]);
+        }
+        if self.system == System::EtcdWithOurTimeouts {
+            command.args(["--heartbeat-interval=75", "--election-timeout=400"]);
+        }
+        let log = self.dir.path().join(format!("{name}.log"));
+        let log_file = File::create(&log)?;
+        command.stdout(log_file.try_clone()?).stderr(log_file);
+        self.nodes.push(Node {
+            name,
+            url: url.parse()?,
+            peer_url,
+            command,
+            log,
+            process: None,
+            _port_reservations: reservations,
+        });
+        Ok(&mut self.nodes[i])
+    }
+
+    /// Starts the prepared nodes with further flags, and waits until they agree on a leader.
+    pub async fn start_nodes(&mut self, flags: &[&str]) -> Result {
+        for node in &mut self.nodes {
+            node.command.args(flags);
+            node.start()?;
+        }
+        self.leader().await.map(drop)
+    }
+
+    /// Starts one more node of raft-kv, which asks to be added. Returns its index.
+    pub fn join(&mut self, run: &Run) -> Result<usize> {
+        let member = self.nodes[0].url.authority().to_owned();
+        let node = self.prepare_node(run, None)?;
+        node.command.args(["--join", &member]);
+        node.start()?;
+        Ok(self.nodes.len() - 1)
+    }
+
+    /// Waits until all nodes name the same leader, and returns its index.
+    pub async fn leader(&self) -> Result<usize> {
+        let ask = async || {
+            let mut ids_and_leaders = Vec::new();
+            for node in &self.nodes {
+                let (channel, request) = (node.channel().await?, StatusRequest::default());
+                let status: StatusResponse =
+                    load::call(&channel, "Maintenance/Status", &request).await?;
+                ids_and_leaders.push((status.header.unwrap_or_default().member_id, status.leader));
+            }
+            let is_named_by_all = |id| id != 0 && ids_and_leaders.iter().all(|it| it.1 == id);
+            Ok(ids_and_leaders.iter().position(|it| is_named_by_all(it.0)).ok_or("no leader")?)
+        };
+        self.wait_for("a leader", ask).await
+    }
+
+    /// Calls `ask` until it succeeds. Gives up after [`WAIT_MAX`], or when a node has ended by
+    /// itself, and then shows the end of each node's log.
+    pub async fn wait_for<T>(&self, what: &str, ask: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let (deadline, mut last_error) = (Instant::now() + WAIT_MAX, "no answer".into());
+        while Instant::now() < deadline {
+            match timeout_at(deadline, ask()).await {
+                Ok(Ok(value)) => return Ok(value),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => break,
+            }
+            if let Some(node) = self.nodes.iter().find(|it| it.has_ended()) {
+                last_error = format!("{} has ended", node.name).into();
+                break;
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+        self.nodes.iter().for_each(Node::show_end_of_log);
+        Err(format!("{}: waited in vain for {what}: {last_error}", self.system.name()).into())
+    }
+
+    /// A client of our HTTP API that begins with node `first`.
+    pub fn client(&self, first: usize) -> Client {
+        let mut servers: Vec<ServerUrl> = self.nodes.iter().map(|it| it.url.clone()).collect();
+        servers.rotate_left(first);
+        Client::new(Settings { timeout: load::REQUEST_TIMEOUT, ..Settings::new(servers) })
+    }
+
+    /// Makes each node of raft-kv finish its snapshots, so that they disturb no later measurement.
+    pub async fn finish_snapshots(&self) -> Result {
+        let finish = |node: &Node| {
+            let client = node.client();
+            self.wait_for("a snapshot", async move || Ok(client.take_snapshot().await?))
+        };
+        futures_util::future::try_join_all(self.nodes.iter().map(finish)).await.map(drop)
+    }
+
+    /// The processor time of all nodes together.
+    pub fn cpu_seconds(&self) -> Option<f64> {
+        self.nodes.iter().map(|node| machine::cpu_seconds(node.process.as_ref()?.id())).sum()
+    }
+}
+
+impl Node {
+    pub fn start(&mut self) -> Result {
+        self.process = Some(self.command.spawn()?);
+        Ok(())
+    }
+
+    /// `kill -9`, without waiting for the process to end.
+    pub fn send_kill(&self) -> Result {
+        self.signal(Signal::KILL)
+    }
+
+    /// Stops the process, and leaves its connections open.
+    pub fn freeze(&self) -> Result {
+        self.signal(Signal::STOP)
+    }
+
+    /// `kill -9`. Returns when the process has ended.
+    pub fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+
+    /// A client of our HTTP API that uses only this node, and waits long for answers.
+    pub fn client(&self) -> Client {
+        Client::new(Settings { timeout: WAIT_MAX, ..Settings::new(vec![self.url.clone()]) })
+    }
+
+    /// Opens a gRPC connection.
+    pub async fn channel(&self) -> Result<Channel> {
+        Ok(tokio::time::timeout(WAIT_MAX, self.client().channel(&self.url)).await??)
+    }
+
+    pub async fn channels(&self, count: usize) -> Result<Vec<Channel>> {
+        futures_util::future::try_join_all((0..count).map(|_| self.channel())).await
+    }
+
+    pub fn resident_bytes(&self) -> Option<f64> {
+        machine::resident_bytes(self.process.as_ref()?.id())
+    }
+
+    fn signal(&self, signal: Signal) -> Result {
+        let process = self.process.as_ref().ok_or("the node is not running")?;
+        Ok(kill_process(Pid::from_child(process), signal)?)
+    }
+
+    /// Does not reap the process, so its id cannot go to another one.
+    fn has_ended(&self) -> bool {
+        use rustix::process::{WaitId, WaitIdOptions, waitid};
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let status_of = |process| waitid(WaitId::Pid(Pid::from_child(process)), options);
+        self.process.as_ref().is_some_and(|it| matches!(status_of(it), Ok(Some(_))))
+    }
+
+    fn show_end_of_log(&self) {
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        let end = lines[lines.len().saturating_sub(10)..].join("\n");
+        note(format_args!("-- the end of the log of {}:\n{end}", self.name));
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Finds a free TCP port, and reserves it against other runs and the tests by binding the UDP port
+/// of the same number. It is below the ports of outgoing connections, one of which could otherwise
+/// take it while its node restarts.
+fn reserve_port() -> Result<UdpSocket> {
+    let reserve = |port: u16| {
+        let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok().then_some(reservation)
+    };
+    Ok((20_000..32_000).find_map(reserve).ok_or("no port from 20000 to 31999 is free")?)
+}

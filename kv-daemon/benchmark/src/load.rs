@@ -1,0 +1,212 @@
+//! The requests that the parts send: single calls, many keys at once, and writes at a steady rate.
+
+use std::cell::RefCell;
+use std::pin::pin;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use kv_client::grpc::Channel;
+use kv_client::{Client, Precondition};
+use kv_proto::encoding::Message;
+use kv_proto::request_op::Request;
+use kv_proto::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::Result;
+use crate::cluster::Cluster;
+use crate::report::{Failures, Series, count};
+
+pub const VALUE_BYTES: usize = 256;
+static VALUE: Bytes = Bytes::from_static(&[b'x'; VALUE_BYTES]);
+
+/// Longer than the timeouts of the servers, so that their own errors are reported.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The clients of a measurement share at most this many gRPC connections.
+pub const CONNECTIONS_MAX: usize = 8;
+
+/// etcd accepts at most 128 operations in a transaction.
+pub const PUTS_PER_TRANSACTION: usize = 125;
+
+/// Written after all other keys, so a node that has it has them all.
+const LAST_KEY: Bytes = Bytes::from_static(b"loaded");
+
+/// The same keys as those of `kv bench`.
+pub fn key(number: u64) -> Bytes {
+    format!("bench/{number:010}").into()
+}
+
+/// The key for request `number` of a sequence that jumps about in `key_count` keys.
+pub fn scattered_key(number: u64, key_count: u64) -> Bytes {
+    key((number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % key_count)
+}
+
+pub async fn call<R: Message>(
+    channel: &Channel,
+    method: &str,
+    request: &impl Message,
+) -> std::result::Result<R, String> {
+    let answer = timeout(REQUEST_TIMEOUT, channel.call(method, request)).await;
+    answer.map_err(|_| "no answer in time")?.map_err(|status| status.message.into_owned())
+}
+
+pub async fn put(channel: &Channel, key: Bytes) -> std::result::Result<(), String> {
+    call::<PutResponse>(channel, "KV/Put", &put_request(key)).await.map(drop)
+}
+
+/// A linearizable read of a key that must exist.
+pub async fn get(channel: &Channel, key: Bytes) -> std::result::Result<(), String> {
+    read(channel, RangeRequest { key, ..Default::default() }).await
+}
+
+async fn read(channel: &Channel, request: RangeRequest) -> std::result::Result<(), String> {
+    match &call::<RangeResponse>(channel, "KV/Range", &request).await?.kvs[..] {
+        [found] if found.value == VALUE => Ok(()),
+        _ => Err("the value is missing or wrong".to_owned()),
+    }
+}
+
+fn put_request(key: Bytes) -> PutRequest {
+    PutRequest { key, value: VALUE.clone(), ..Default::default() }
+}
+
+/// Writes `keys` in transactions, one at a time on each connection. A transaction that fails is
+/// counted and repeated.
+pub async fn write_keys(
+    cluster: &Cluster,
+    keys: impl Iterator<Item = Bytes>,
+    failures: &mut Failures,
+) -> Result {
+    let channels = cluster.nodes[cluster.leader().await?].channels(CONNECTIONS_MAX).await?;
+    let (keys, failures) = (RefCell::new(keys), RefCell::new(failures));
+    let write_through = async |channel: &Channel| -> Result {
+        loop {
+            let put = |key| RequestOp { request: Some(Request::RequestPut(put_request(key))) };
+            let success: Vec<RequestOp> =
+                keys.borrow_mut().by_ref().take(PUTS_PER_TRANSACTION).map(put).collect();
+            if success.is_empty() {
+                return Ok(());
+            }
+            let request = TxnRequest { success, ..Default::default() };
+            let send = async || {
+                let answer = call::<TxnResponse>(channel, "KV/Txn", &request).await;
+                let count = |why: &String| failures.borrow_mut().add(cluster.system.name(), why, 1);
+                Ok(answer.inspect_err(count)?)
+            };
+            cluster.wait_for("a transaction", send).await?;
+        }
+    };
+    try_join_all(channels.iter().map(write_through)).await.map(drop)
+}
+
+/// Writes the first `key_count` keys, and waits until every node serves them.
+pub async fn fill(cluster: &Cluster, key_count: u64, failures: &mut Failures) -> Result {
+    write_keys(cluster, (0..key_count).map(key), failures).await?;
+    write_keys(cluster, [LAST_KEY].into_iter(), failures).await?;
+    try_join_all((0..cluster.nodes.len()).map(|i| wait_until_served(cluster, i))).await.map(drop)
+}
+
+/// Waits until node `i` has the keys of [`fill`] in its own state, and answers a linearizable read.
+pub async fn wait_until_served(cluster: &Cluster, i: usize) -> Result {
+    let read_last_key = async || {
+        let channel = cluster.nodes[i].channel().await?;
+        let own_state = RangeRequest { key: LAST_KEY, serializable: true, ..Default::default() };
+        read(&channel, own_state).await?;
+        Ok(get(&channel, LAST_KEY).await?)
+    };
+    cluster.wait_for("a node to serve all keys", read_last_key).await
+}
+
+/// Yields the times of a fixed schedule as they arrive, until the receiver is dropped. It has its
+/// own thread, because tokio's timers are up to a millisecond late.
+pub fn schedule(per_second: u32) -> mpsc::Receiver<Instant> {
+    let (sender, receiver) = mpsc::channel(1024);
+    let start = Instant::now();
+    thread::spawn(move || {
+        for number in 0.. {
+            let due = start + Duration::from_secs(number) / per_second;
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            if sender.blocking_send(due).is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
+/// One write of an open loop.
+pub struct Sample {
+    pub key: Bytes,
+    pub due: Instant,
+    /// From `due` until the answer.
+    pub latency: Duration,
+    pub error: Option<String>,
+}
+
+/// An open loop that overwrites the first `key_count` keys through our HTTP API.
+pub struct SteadyWrites {
+    pub client: Client,
+    pub key_count: u64,
+    pub per_second: u32,
+}
+
+impl SteadyWrites {
+    /// Opens the client's connections.
+    pub async fn warm_up(&self, span: Duration) -> Result {
+        self.during(tokio::time::sleep(span).map(Ok)).await.map(drop)
+    }
+
+    /// Writes until `work` is done, and then waits for the writes that have begun.
+    pub async fn during<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<(T, Vec<Sample>)> {
+        let (mut work, mut schedule) = (pin!(work), schedule(self.per_second));
+        let (mut writes, mut samples) = (FuturesUnordered::new(), Vec::new());
+        let value = loop {
+            tokio::select! {
+                value = &mut work => break value?,
+                Some(sample) = writes.next() => samples.push(sample),
+                Some(due) = schedule.recv() => {
+                    writes.push(self.write((samples.len() + writes.len()) as u64, due));
+                }
+            }
+        };
+        samples.extend(writes.collect::<Vec<_>>().await);
+        Ok((value, samples))
+    }
+
+    async fn write(&self, number: u64, due: Instant) -> Sample {
+        let key = scattered_key(number, self.key_count);
+        let error = match self.client.put(&key, VALUE.clone(), Precondition::Always).await {
+            Ok(put) => put.created.then(|| "the key was lost".to_owned()),
+            // Only the kind of error is kept, so that failures can be counted by kind.
+            Err(error) => format!("{error:?}").split(['(', ' ']).next().map(str::to_owned),
+        };
+        Sample { key, due, latency: due.elapsed(), error }
+    }
+
+    pub fn description(&self) -> String {
+        format!("{} per second", count(self.per_second, "write"))
+    }
+}
+
+/// The latencies in milliseconds, also of the writes that failed.
+pub fn latencies_ms<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Series {
+    samples.into_iter().map(|it| 1e3 * it.latency.as_secs_f64()).collect()
+}
+
+pub const LATENCY_COLUMNS: [&str; 3] = ["p50, ms", "p99, ms", "longest, ms"];
+
+/// The cells for [`LATENCY_COLUMNS`].
+pub fn latency_cells<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> [String; 3] {
+    let latencies = latencies_ms(samples);
+    [0.5, 0.99, 1.0].map(|share| latencies.quantile_cell(share))
+}

@@ -1,0 +1,23 @@
+//! The measurements. Each returns its section of the page: tables, their sizes, and what failed.
+
+mod charts;
+mod failover;
+mod maintenance;
+mod moves;
+mod restart;
+mod throughput;
+mod watches;
+
+use crate::options::Part;
+use crate::{Result, Run};
+
+pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
+    match part {
+        Part::Throughput => throughput::measure(run).await,
+        Part::Failover => failover::measure(run).await,
+        Part::Restart => restart::measure(run).await,
+        Part::Watches => watches::measure(run).await,
+        Part::Maintenance => maintenance::measure(run).await,
+        Part::Moves => moves::measure(run).await,
+    }
+}

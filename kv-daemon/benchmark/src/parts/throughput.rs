@@ -1,0 +1,223 @@
+//! Closed loops of PUTs and linearizable GETs at the leader.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::cluster::{Cluster, Node, System};
+use crate::load::{self, CONNECTIONS_MAX, VALUE_BYTES};
+use crate::programs::{command, output_of};
+use crate::report::{Failures, Series, count, table};
+use crate::{Result, Run, machine};
+
+const CLIENT_COUNTS: [usize; 4] = [1, 16, 64, 256];
+
+/// What `kv bench` says instead of a report, for example if an election outlasts its run.
+const NO_SUCCESS: &str = "no request succeeded";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Put,
+    Get,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Target {
+    name: &'static str,
+    system: System,
+    is_http: bool,
+}
+
+const ETCD: Target = Target { name: "etcd, gRPC", system: System::Etcd, is_http: false };
+const TARGETS: [Target; 3] = [
+    ETCD,
+    Target { name: "raft-kv, gRPC", system: System::RaftKv, is_http: false },
+    Target { name: "raft-kv, HTTP", system: System::RaftKv, is_http: true },
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Case {
+    target: Target,
+    operation: Operation,
+    clients: usize,
+}
+
+/// One closed loop. Only successful requests count; a value that is unknown is NaN.
+struct Outcome {
+    requests: f64,
+    per_second: f64,
+    p50_ms: f64,
+    p99_ms: f64,
+    cpu_us_per_request: f64,
+}
+
+pub async fn measure(run: &Run) -> Result<String> {
+    let systems = run.installed(&[System::RaftKv, System::Etcd]);
+    let targets: Vec<Target> =
+        TARGETS.into_iter().filter(|it| systems.contains(&it.system)).collect();
+    let sync_times_ms = machine::sync_times_ms(run.data_dir.path())?;
+    let (mut outcomes, mut failures) = (Vec::new(), Failures::default());
+    for _ in 0..run.sizes.rounds {
+        for target in &targets {
+            outcomes.extend(measure_round(run, *target, &mut failures).await?);
+        }
+    }
+    Ok(format!(
+        "{}\n\n{}\n\n{} of {:?} for each row, on {}. A sync of 4 KiB takes {sync_times_ms} ms on \
+         this disk.\n{failures}",
+        operation_table("PUT", Operation::Put, &targets, &outcomes),
+        operation_table("GET", Operation::Get, &targets, &outcomes),
+        count(run.sizes.rounds, "round"),
+        run.sizes.span,
+        count(run.sizes.hot_keys, "key"),
+    ))
+}
+
+/// Each round has a new cluster, so that no history piles up, and no system does its background
+/// work in the time of another. For the same reason the reads come first.
+async fn measure_round(
+    run: &Run,
+    target: Target,
+    failures: &mut Failures,
+) -> Result<Vec<(Case, Outcome)>> {
+    let cluster = Cluster::start(run, target.system).await?;
+    load::fill(&cluster, run.sizes.hot_keys, failures).await?;
+    let mut closed_loop = async |case: Case, span: Duration| -> Result<Outcome> {
+        let leader = &cluster.nodes[cluster.leader().await?];
+        let cpu_before = cluster.cpu_seconds().unwrap_or(f64::NAN);
+        let outcome = match target.is_http {
+            true => http_loop(run, leader, case, span, failures).await?,
+            false => grpc_loop(run, leader, case, span, failures).await?,
+        };
+        let cpu = cluster.cpu_seconds().unwrap_or(f64::NAN) - cpu_before;
+        Ok(Outcome { cpu_us_per_request: 1e6 * cpu / outcome.requests, ..outcome })
+    };
+    let mut outcomes = Vec::new();
+    for operation in [Operation::Get, Operation::Put] {
+        let warm_up = Case { target, operation, clients: 16 };
+        closed_loop(warm_up, run.sizes.span / 4).await?;
+        for clients in CLIENT_COUNTS {
+            let case = Case { target, operation, clients };
+            outcomes.push((case, closed_loop(case, run.sizes.span).await?));
+        }
+    }
+    Ok(outcomes)
+}
+
+async fn grpc_loop(
+    run: &Run,
+    leader: &Node,
+    case: Case,
+    span: Duration,
+    failures: &mut Failures,
+) -> Result<Outcome> {
+    let channels = leader.channels(case.clients.min(CONNECTIONS_MAX)).await?;
+    let (key_count, started_at, mut clients) = (run.sizes.hot_keys, Instant::now(), JoinSet::new());
+    for (client, channel) in (0..case.clients as u64).zip(channels.into_iter().cycle()) {
+        clients.spawn(async move {
+            let mut results = Vec::new();
+            loop {
+                let key = load::scattered_key(client << 32 | results.len() as u64, key_count);
+                let sent_at = Instant::now();
+                let result = match case.operation {
+                    Operation::Put => load::put(&channel, key).await,
+                    Operation::Get => load::get(&channel, key).await,
+                };
+                let has_failed = result.is_err();
+                results.push(result.map(|()| 1e3 * sent_at.elapsed().as_secs_f64()));
+                if has_failed {
+                    // A closed connection fails at once, and would keep the other clients waiting.
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+                if span <= started_at.elapsed() {
+                    return results;
+                }
+            }
+        });
+    }
+    let results = clients.join_all().await;
+    let seconds = started_at.elapsed().as_secs_f64();
+    let mut latencies_ms = Vec::new();
+    for result in results.into_iter().flatten() {
+        match result {
+            Ok(latency_ms) => latencies_ms.push(latency_ms),
+            Err(why) => failures.add(case.target.name, &why, 1),
+        }
+    }
+    let (requests, latencies_ms) = (latencies_ms.len() as f64, Series::from_iter(latencies_ms));
+    let [p50_ms, p99_ms] = [0.5, 0.99].map(|it| latencies_ms.quantile(it).unwrap_or(f64::NAN));
+    let per_second = requests / seconds;
+    Ok(Outcome { requests, per_second, p50_ms, p99_ms, cpu_us_per_request: f64::NAN })
+}
+
+async fn http_loop(
+    run: &Run,
+    leader: &Node,
+    case: Case,
+    span: Duration,
+    failures: &mut Failures,
+) -> Result<Outcome> {
+    let (read_ratio, field) = match case.operation {
+        Operation::Put => ("0", "writes"),
+        Operation::Get => ("1", "reads"),
+    };
+    let mut kv = command(&run.programs.kv);
+    kv.args(["-s", &leader.url.to_string(), "--timeout", &format!("{:?}", load::REQUEST_TIMEOUT)]);
+    kv.args(["bench", "--json", "--no-fill", "--read-ratio", read_ratio]);
+    kv.args(["--clients", &case.clients.to_string(), "--size", &VALUE_BYTES.to_string()]);
+    kv.args(["--keys", &run.sizes.hot_keys.to_string()]);
+    kv.args(["--seconds", &span.as_secs_f64().to_string()]);
+    let report: Value = match output_of(kv).await {
+        Ok(output) => serde_json::from_str(&output)?,
+        Err(error) if error.to_string().contains(NO_SUCCESS) => json!({"errors": {NO_SUCCESS: 1}}),
+        Err(error) => return Err(error),
+    };
+    let errors = report["errors"].as_object().ok_or("`kv bench` does not report its errors")?;
+    let missing = ("the value is missing", &report["missing"]);
+    for (why, count) in errors.iter().map(|(why, count)| (why.as_str(), count)).chain([missing]) {
+        if let Some(count @ 1..) = count.as_u64() {
+            failures.add(case.target.name, why, count);
+        }
+    }
+    let number = |name: &str| report[field][name].as_f64().unwrap_or(f64::NAN);
+    Ok(Outcome {
+        requests: number("requests"),
+        per_second: number("per_second"),
+        p50_ms: number("p50_us") / 1e3,
+        p99_ms: number("p99_us") / 1e3,
+        cpu_us_per_request: f64::NAN,
+    })
+}
+
+fn operation_table(
+    name: &str,
+    operation: Operation,
+    targets: &[Target],
+    outcomes: &[(Case, Outcome)],
+) -> String {
+    let mut rows = Vec::new();
+    for clients in CLIENT_COUNTS {
+        let rounds_of = |target: Target| {
+            let case = Case { target, operation, clients };
+            outcomes.iter().filter(move |it| it.0 == case).map(|it| &it.1)
+        };
+        for &target in targets {
+            let series =
+                |value: fn(&Outcome) -> f64| Series::from_iter(rounds_of(target).map(value));
+            let pairs = rounds_of(target).zip(rounds_of(ETCD));
+            let ratios: Series = pairs.map(|(it, etcd)| it.per_second / etcd.per_second).collect();
+            rows.push(vec![
+                clients.to_string(),
+                target.name.to_owned(),
+                series(|it| it.per_second).to_string(),
+                if target == ETCD { "1".to_owned() } else { ratios.to_string() },
+                series(|it| it.p50_ms).quantile_cell(0.5),
+                series(|it| it.p99_ms).quantile_cell(0.5),
+                series(|it| it.cpu_us_per_request).quantile_cell(0.5),
+            ]);
+        }
+    }
+    let rate = format!("{name}/s");
+    table(&["clients", "server", &rate, "times etcd", "p50, ms", "p99, ms", "CPU, µs"], &rows)
+}
