@@ -2,11 +2,9 @@
 //! record (`?prev`).
 
 use std::thread;
-use std::time::Instant;
 
 use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request, Response};
-use crate::support::number_from_env;
 use crate::support::one_node::OneNode;
 use serde_json::{Value, json};
 
@@ -115,22 +113,17 @@ fn a_write_can_return_the_previous_record() {
     assert_eq!((&deleted["deleted"], &deleted["previous"]["value"]), (&json!(1), &json!("2")));
 }
 
-/// This test also prints how many keys per second three nodes write to their disks. To measure:
-/// `BATCHES=500 cargo test --release -p kv-daemon --test integration batches_of -- --nocapture`
 #[test]
 fn batches_of_many_clients_are_all_written() {
     let mut cluster = Cluster::start(3, LONG_ELECTION_TIMEOUT);
     let leader = cluster.wait_leader();
-    let (port, batch_count) = (cluster.ports()[leader], number_from_env("BATCHES", 5));
-    // Build the request bodies before the clock starts, so that the time for encoding JSON is not
-    // measured.
+    let (port, batch_count) = (cluster.ports()[leader], 5);
     let body = |client: usize, batch: usize| {
         let put = |n| json!({"put": {"key": format!("{client}/{batch}/{n}"), "value": "0123456789abcdef"}});
         json!({"success": (0..1000).map(put).collect::<Vec<_>>()}).to_string()
     };
     let bodies_of = |client| (0..batch_count).map(|batch| body(client, batch)).collect::<Vec<_>>();
     let bodies_by_client: Vec<_> = (0..8).map(bodies_of).collect();
-    let started_at = Instant::now();
     let send_batches = move |bodies: Vec<String>| {
         let mut connection = Connection::to_port(port);
         for body in &bodies {
@@ -143,9 +136,7 @@ fn batches_of_many_clients_are_all_written() {
         .map(|bodies| thread::spawn(move || send_batches(bodies)))
         .collect();
     clients.into_iter().for_each(|client| client.join().unwrap());
-    let (key_count, seconds) = (8 * batch_count * 1000, started_at.elapsed().as_secs_f64());
-    println!("{key_count} keys in {seconds:.2} s: {:.0} per second", key_count as f64 / seconds);
     let count = cluster.get(leader, "/kv?count");
     let count: Value = serde_json::from_slice(&count).unwrap();
-    assert_eq!(count["count"], key_count);
+    assert_eq!(count["count"], 8 * batch_count * 1000);
 }

@@ -1,13 +1,10 @@
 //! The members of a cluster change while clients read and write, and some processes are killed with
-//! `kill -9`. No acknowledged write may be lost, no read may be stale, and writes must continue
-//! after a short gap.
+//! `kill -9`. No acknowledged write may be lost, no read may be stale, and writes must continue.
 //!
-//! `MEMBERSHIP_ROUNDS=50 cargo test -p kv-daemon --test integration membership_load -- --nocapture`
-//! prints, for each round, the longest time without an acknowledged write.
+//! `MEMBERSHIP_ROUNDS=50` in the environment makes the first test longer.
 
 use std::fs;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::load::Load;
@@ -24,9 +21,7 @@ fn members_are_replaced_under_load() {
     let load = Load::start(&cluster.ports());
     let mut random = Random::new(1);
     let mut non_member = 3;
-    let mut gaps = Vec::new();
     for round in 1..=number_from_env("MEMBERSHIP_ROUNDS", 3) {
-        let started_at = Instant::now();
         let members = cluster.others(non_member);
         let how_added = match cluster.node_setup_mut(non_member).data_dir.exists() {
             true if random.below(2) == 0 => {
@@ -50,21 +45,15 @@ fn members_are_replaced_under_load() {
         remove_through(&mut cluster, removed_node, remaining_node);
         load.wait_for_acknowledged_write();
 
-        let gap = load.longest_gap_since(started_at);
         let name = |i: usize| cluster.name(i);
         let leader_note = if removed_node == leader { ", the leader" } else { "" };
         let killed_note = killed_node.map(|i| format!(", {} killed", name(i))).unwrap_or_default();
         let (added_name, removed_name) = (name(non_member), name(removed_node));
         println!(
-            "round {round}: {added_name} added {how_added}{killed_note}, {removed_name} removed{leader_note}; longest gap {gap:.0?}"
+            "round {round}: {added_name} added {how_added}{killed_note}, {removed_name} removed{leader_note}"
         );
-        gaps.push(gap);
         non_member = removed_node;
     }
-    gaps.sort();
-    let median = gaps.get(gaps.len() / 2).copied().unwrap_or(Duration::ZERO);
-    let longest = gaps.last().copied().unwrap_or(Duration::ZERO);
-    println!("longest gaps of {} rounds: median {median:.0?}, longest {longest:.0?}", gaps.len());
     let member = cluster.others(non_member)[0];
     join_with_an_empty_directory(&mut cluster, non_member, member);
     cluster.wait_voters(&[0, 1, 2, 3]);
@@ -79,7 +68,6 @@ fn a_cluster_grows_from_one_node_to_seven_and_shrinks_to_one() {
     let load = Load::start(&cluster.ports());
     let mut members = vec![0];
     for size in [3, 5, 7, 3, 1] {
-        let started_at = Instant::now();
         for i in members.len()..size {
             cluster.start_node(i);
             members.push(i);
@@ -92,8 +80,6 @@ fn a_cluster_grows_from_one_node_to_seven_and_shrinks_to_one() {
         }
         cluster.wait_voters(&members);
         load.wait_for_acknowledged_write();
-        let (elapsed, gap) = (started_at.elapsed(), load.longest_gap_since(started_at));
-        println!("{size} voters after {elapsed:.1?}; longest gap {gap:.0?}");
     }
     load.stop_and_check_at(&[cluster.ports()[members[0]]]);
 }

@@ -3,8 +3,8 @@
 //! OmniPaxos paper (EuroSys 2023). In these scenarios, some Raft implementations make no progress
 //! until the partition ends.
 //!
-//! `PARTITION_ROUNDS=20 cargo test -p kv-daemon --test integration partial_partition -- --nocapture
-//! --test-threads=1` prints how long the recovery takes.
+//! `PARTITION_ROUNDS=20` in the environment makes the tests longer.
+
 use std::time::{Duration, Instant};
 
 use crate::support::host_cluster::HostCluster;
@@ -18,7 +18,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(400);
 /// leader is a spoke, so it reaches only the hub and has no majority.
 #[test]
 fn writes_resume_when_only_one_follower_reaches_all_nodes() {
-    measure_recovery("quorum loss", 5, |leader, others| {
+    check_recovery(5, |leader, others| {
         let hub = others[0];
         let spokes: Vec<usize> = others[1..].iter().copied().chain([leader]).collect();
         let links_to_later_spokes =
@@ -31,15 +31,14 @@ fn writes_resume_when_only_one_follower_reaches_all_nodes() {
 /// other nodes.
 #[test]
 fn writes_resume_when_three_nodes_form_a_chain() {
-    measure_recovery("chained", 3, |leader, others| (others[0], vec![(leader, others[1])]));
+    check_recovery(3, |leader, others| (others[0], vec![(leader, others[1])]));
 }
 
 /// In each round, cuts some links, writes through the hub (the node that still reaches all others)
-/// for a few seconds, prints the longest time without a successful write, and restores the links.
+/// for a few seconds, and restores the links.
 /// `choose_partition` gets the leader and the other nodes, and returns the hub and the links to
 /// cut.
-fn measure_recovery(
-    scenario_name: &str,
+fn check_recovery(
     node_count: usize,
     choose_partition: impl Fn(usize, &[usize]) -> (usize, Vec<(usize, usize)>),
 ) {
@@ -51,34 +50,17 @@ fn measure_recovery(
         let answer = cluster.ask(i, &Request::put("/kv/color?timeout=200ms", b"blue"));
         answer.is_some_and(|answer| answer.status < 300)
     };
-    let mut outages_in_timeouts = Vec::new();
     for _ in 0..number_from_env("PARTITION_ROUNDS", 1) {
         let leader = cluster.wait_leader();
         let (hub, links_to_cut) = choose_partition(leader, &cluster.others(leader));
         wait_until("writes succeed", || can_write(hub));
         links_to_cut.iter().for_each(|(a, b)| cluster.hosts.disconnect_pair(*a, *b));
         let cut_at = Instant::now();
-        let (mut last_write_at, mut longest_outage) = (cut_at, Duration::ZERO);
         // Keep writing for ten election timeouts, which is long enough to notice a leader that is
         // replaced again and again.
-        while last_write_at < cut_at + ELECTION_TIMEOUT * 10 {
+        while cut_at.elapsed() < ELECTION_TIMEOUT * 10 {
             wait_until("writes succeed again", || can_write(hub));
-            longest_outage = longest_outage.max(last_write_at.elapsed());
-            last_write_at = Instant::now();
         }
-        let writable_count = (0..node_count).filter(|i| can_write(*i)).count();
-        println!(
-            "{scenario_name}: {longest_outage:.1?} without a write, then {writable_count} of {node_count} nodes take writes"
-        );
-        outages_in_timeouts.push(longest_outage.div_duration_f64(ELECTION_TIMEOUT));
         links_to_cut.iter().for_each(|(a, b)| cluster.hosts.reconnect_pair(*a, *b));
     }
-    outages_in_timeouts.sort_by(f64::total_cmp);
-    let (median, longest) = (
-        outages_in_timeouts[outages_in_timeouts.len() / 2],
-        outages_in_timeouts[outages_in_timeouts.len() - 1],
-    );
-    println!(
-        "{scenario_name}: median {median:.1} election timeouts without a write, at most {longest:.1}"
-    );
 }

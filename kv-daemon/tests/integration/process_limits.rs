@@ -1,19 +1,14 @@
 //! A node's open files and memory stay bounded, no matter how many clients connect or how slow the
 //! clients are.
 //!
-//! This command prints the write latency, first without and then with many idle and slow clients:
-//!
-//! ```text
-//! IDLE_CLIENTS=10000 SLOW_CLIENTS=1000 \
-//!     cargo test --release -p kv-daemon --test integration idle_and_slow -- --nocapture
-//! ```
+//! `IDLE_CLIENTS=10000 SLOW_CLIENTS=1000` in the environment puts more load on the nodes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::daemon::{Daemon, Exit, Setup};
@@ -111,7 +106,6 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     let port = cluster.ports()[leader];
     cluster.put(leader, "/kv/large", &vec![7; 8 << 20]);
     let term = cluster.health(leader).expect("the leader runs").term;
-    println!("writes before: {}", measure_write_latencies(port));
 
     let idle_client = |_| TcpStream::connect(("127.0.0.1", port)).expect("a connection");
     let idle_clients: Vec<TcpStream> = (0..idle_count).map(idle_client).collect();
@@ -126,16 +120,11 @@ fn idle_and_slow_clients_do_not_disturb_others() {
                 thread::sleep(Duration::from_millis(200));
             }
         });
-        println!(
-            "writes beside {} idle clients and slow ones: {}",
-            idle_clients.len(),
-            measure_write_latencies(port)
-        );
+        write_for_a_while(port);
     });
     assert_eq!(cluster.health(leader).expect("a response").term, term, "there was an election");
     let metrics = cluster.call(leader, &Request::get("/metrics"));
     let memory_bytes = metrics.metric("process_resident_memory_bytes");
-    println!("memory of the leader: {} MiB", memory_bytes >> 20);
     for mut client in idle_clients {
         client.set_nonblocking(true).expect("a socket");
         let read = client.read(&mut [0]).map_err(|error| error.kind());
@@ -144,21 +133,14 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     assert!(memory_bytes < 512 << 20, "{memory_bytes} bytes");
 }
 
-/// Writes 200 times per second for three seconds, and returns the p50 and p99 latency as text.
-fn measure_write_latencies(port: u16) -> String {
+/// Writes for at least three seconds, in which the slow clients transfer several bytes.
+fn write_for_a_while(port: u16) {
     let mut client = Connection::to_port(port);
-    let mut latencies: Vec<Duration> = (0..600)
-        .map(|number| {
-            let started_at = Instant::now();
-            let response = client.call(&Request::put(&format!("/kv/{number}"), b"x"));
-            assert!(response.expect("the node serves others").status < 300);
-            let latency = started_at.elapsed();
-            thread::sleep(Duration::from_millis(5).saturating_sub(latency));
-            latency
-        })
-        .collect();
-    latencies.sort();
-    format!("p50 {:.1?}, p99 {:.1?}", latencies[300], latencies[594])
+    for number in 0..600 {
+        let response = client.call(&Request::put(&format!("/kv/{number}"), b"x"));
+        assert!(response.expect("the node serves others").status < 300);
+        thread::sleep(Duration::from_millis(5));
+    }
 }
 
 /// A client that sends or reads a byte at a time, and connects again when the node closes the

@@ -243,42 +243,23 @@ fn a_long_poll_waits_although_the_last_change_of_the_key_is_compacted() {
     assert_eq!(node.get("/kv/old?wait=1m&index=1").text(), "1", "changed after index 1");
 }
 
-/// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers --
-/// --nocapture` shows how much memory idle watchers use. It also opens at most 1000 watches of one
-/// key, and measures how soon they all get a change.
 #[test]
 fn many_watchers_wait_for_their_keys_and_all_get_a_change() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.wait_leader();
     let port = cluster.ports()[0];
-    let resident_bytes = || {
-        let metrics = send_once(port, &Request::get("/metrics")).unwrap();
-        if cfg!(target_os = "linux") { metrics.metric("process_resident_memory_bytes") } else { 0 }
-    };
-    let count = number_from_env("WATCHERS", 200);
-    let bytes_before = resident_bytes();
+    let count = 200;
     let idle_streams: Vec<WatchStream> = (0..count)
         .map(|number| WatchStream::open(port, &format!("key=idle/{number}"), ""))
         .collect();
-    let idle_bytes = resident_bytes().saturating_sub(bytes_before);
-    println!("{count} idle watchers take {} MB", idle_bytes / 1_000_000);
     let mut hot_key_streams: Vec<WatchStream> =
-        (0..count.min(1000)).map(|_| WatchStream::open(port, "key=hot", "")).collect();
-    let mut latencies = Vec::new();
+        (0..count).map(|_| WatchStream::open(port, "key=hot", "")).collect();
     for round in 0..5 {
-        let start = Instant::now();
         send_once(port, &Request::put("/kv/hot", format!("round {round}").as_bytes())).unwrap();
         for stream in &mut hot_key_streams {
             stream.read_until(&format!("\"round {round}\""));
         }
-        latencies.push(start.elapsed());
     }
-    latencies.sort();
-    println!(
-        "a change reaches {} other watchers within {:.1?} (median of 5)",
-        hot_key_streams.len(),
-        latencies[2]
-    );
     drop(idle_streams);
 }
 

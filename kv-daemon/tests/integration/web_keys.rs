@@ -1,18 +1,14 @@
-//! Tests the Keys panel of the web page in a browser, with three real nodes. Also measures the
-//! page's CPU cost and speed.
-//!
-//! `COST_SECONDS=20 cargo test --workspace --test integration web_keys::ten -- --nocapture`
-//! prints the measurements that are quoted in `docs/performance.md`.
+//! Tests the Keys panel of the web page in a browser, with three real nodes.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
 use crate::support::browser::{Browser, Tab};
 use crate::support::cluster::Cluster;
 use crate::support::http::Request;
-use crate::support::{number_from_env, wait_until};
+use crate::support::wait_until;
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
@@ -136,16 +132,12 @@ fn only_one_of_two_concurrent_edits_is_written() {
     browser.assert_clean_console(&["412"]);
 }
 
-/// JavaScript that scrolls the tree of keys by about eight rows per frame, and returns the times
-/// between frames, sorted. The caller replaces `FRAMES` by the number of frames.
+/// JavaScript that scrolls the tree of keys for 20 frames, by about eight rows in each.
 const SCROLL_SCRIPT: &str = "(async tree => {
-    const [times, frame] = [[], () => new Promise(requestAnimationFrame)];
-    for (let before = await frame(); times.length < FRAMES; tree.scrollTop += 233) {
-        const now = await frame();
-        times.push(now - before);
-        before = now;
+    for (let frame = 0; frame < 20; frame++, tree.scrollTop += 233) {
+        await new Promise(requestAnimationFrame);
     }
-    return times.sort((a, b) => a - b);
+    return true;
 })(document.querySelector('.tree'))";
 
 #[test]
@@ -158,17 +150,10 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
         cluster.call(0, &Request::post("/txn", batch.as_bytes())).status == 200
     });
     let leader = cluster.wait_leader();
-    let nodes = [cluster.others(leader)[0], leader];
-    let measured_seconds = number_from_env("COST_SECONDS", 0);
-    let cpu_without_page =
-        [0, 10].map(|write_rate| cpu_percent(&mut cluster, nodes, write_rate, measured_seconds));
-
-    let tab = browser.open_panel(cluster.ports()[nodes[0]], "keys");
+    let tab = browser.open_panel(cluster.ports()[cluster.others(leader)[0]], "keys");
     tab.click(".row", "user/");
     tab.wait_text(".row", "00001");
-    let frame_intervals_ms = tab.wait_for(
-        &SCROLL_SCRIPT.replace("FRAMES", if measured_seconds == 0 { "20" } else { "1200" }),
-    );
+    tab.wait_for(SCROLL_SCRIPT);
     wait_until("the last key is shown", || {
         tab.press("End");
         tab.text(".tree").contains("09999")
@@ -177,59 +162,5 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     assert_eq!(tab.evaluate("document.querySelector('.tree').scrollHeight"), 10_001 * 28);
     assert_eq!(tab.evaluate("document.querySelectorAll('.row').length < 50"), true);
     write_until_highlighted(&cluster, &tab, "user/09998");
-
-    if measured_seconds != 0 {
-        let cpu_with_page = [0, 10]
-            .map(|write_rate| cpu_percent(&mut cluster, nodes, write_rate, measured_seconds));
-        println!("% of a core of [the page's follower, the leader], idle and at 10 writes/s:");
-        println!(
-            "  without the page {cpu_without_page:.2?}\n  with the page    {cpu_with_page:.2?}"
-        );
-        let [median, p99, longest] =
-            [600, 1188, 1199].map(|rank| frame_intervals_ms[rank].as_f64().unwrap());
-        println!("ms between frames: median {median:.1}, p99 {p99:.1}, longest {longest:.1}");
-        println!("ms until the first paint: {:.0?}", first_paint_times_ms(&tab));
-    }
     browser.assert_clean_console(&[]);
-}
-
-/// Measures the CPU usage of two nodes in percent of a core, while the second node receives writes
-/// at the given rate (at most 10 per second).
-fn cpu_percent(
-    cluster: &mut Cluster,
-    nodes: [usize; 2],
-    writes_per_second: u32,
-    seconds: usize,
-) -> [f64; 2] {
-    let pids = nodes.map(|node| cluster.daemon(node).pid());
-    let cpu_nanos = |pid: u32| -> f64 {
-        let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-        let stats = threads.flat_map(|thread| fs::read_to_string(thread.path().join("schedstat")));
-        stats.filter_map(|stat| stat.split(' ').next()?.parse::<f64>().ok()).sum()
-    };
-    let (cpu_nanos_before, started_at) = (pids.map(cpu_nanos), Instant::now());
-    for tick in 0..10 * seconds as u32 {
-        if tick % 10 < writes_per_second {
-            cluster.put(nodes[1], "/kv/user/09999", b"z");
-        }
-        let next_tick_at = started_at + Duration::from_millis(100) * (tick + 1);
-        std::thread::sleep(next_tick_at.saturating_duration_since(Instant::now()));
-    }
-    let elapsed_nanos = started_at.elapsed().as_nanos() as f64;
-    [0, 1].map(|node| 100.0 * (cpu_nanos(pids[node]) - cpu_nanos_before[node]) / elapsed_nanos)
-}
-
-/// Loads the page eleven times without the cache. Returns the times to the first contentful paint,
-/// in milliseconds and sorted.
-fn first_paint_times_ms(tab: &Tab<'_>) -> Vec<f64> {
-    let reload_and_measure = |_| {
-        tab.evaluate("window.isOld = true");
-        tab.call("Page.reload", json!({"ignoreCache": true}));
-        tab.wait_for("!window.isOld && !!document.querySelector('.row')");
-        tab.wait_for("performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
-    };
-    let mut times: Vec<f64> =
-        (0..11).map(reload_and_measure).filter_map(|it| it.as_f64()).collect();
-    times.sort_by(f64::total_cmp);
-    times
 }

@@ -88,23 +88,6 @@ impl Load {
         self.shared.started_at + Duration::from_nanos(end.time.0)
     }
 
-    /// The longest time for which no write was acknowledged. Only the period from `begin` to the
-    /// latest acknowledgement counts.
-    pub fn longest_gap_since(&self, begin: Instant) -> Duration {
-        let history = self.shared.history();
-        let acknowledgement_times =
-            history.operations().iter().filter_map(|it| match it.answer_and_index()? {
-                (Answer::Put { .. }, _) => {
-                    Some(self.shared.started_at + Duration::from_nanos(it.end?.time.0))
-                }
-                _ => None,
-            });
-        let mut times: Vec<Instant> =
-            acknowledgement_times.filter(|time| begin < *time).chain([begin]).collect();
-        times.sort();
-        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(Duration::ZERO)
-    }
-
     /// Stops the clients, reads every key once more from every node, and fails the test if the
     /// answers break a guarantee. All nodes must be healthy.
     pub fn stop_and_check(self) {
