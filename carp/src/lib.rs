@@ -80,3 +80,7 @@ pub use slots::{Slot, SlotBits};
 #[doc(hidden)]
 #[allow(deprecated, reason = "names of an earlier release")]
 pub use crate::compat::{ArrayFault, array, array::Array, array::MemberId};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

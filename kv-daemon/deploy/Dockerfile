@@ -11,6 +11,8 @@ COPY . .
 # Debug information would make the image several times as large. The names of functions are kept for the
 # messages of a crash.
 ENV CARGO_PROFILE_RELEASE_STRIP=debuginfo
+# The sources come without git. For `--version` to name the commit: --build-arg RAFT_KV_BUILD=COMMIT
+ARG RAFT_KV_BUILD
 RUN cargo build --release --locked -p kv-daemon && mkdir /data
 
 FROM scratch

@@ -38,7 +38,8 @@ Write and read a key, on any node:
 
 /// The flags. A flag overrides its environment variable, which overrides the default.
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
-#[command(name = "kv-daemon", version, about = None, before_help = EXAMPLES)]
+#[command(name = "kv-daemon", about = None, before_help = EXAMPLES)]
+#[command(version = crate::version::with_build())]
 pub struct Flags {
     /// The name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ - starting with a letter or
     /// digit. Default: the name stored in --data-dir, or node-PORT for a new data directory

@@ -20,6 +20,7 @@
 //! and `inspect` work on the files of stopped nodes. The Raft logic is in `raft-core`, and the
 //! logic for serving a request is in `kv-service`.
 
+#[doc(hidden)]
 pub mod cluster;
 mod compat;
 pub mod config;
@@ -27,14 +28,17 @@ mod config_file;
 mod connection;
 mod data_dir_opener;
 mod front;
+#[doc(hidden)]
 pub mod inspect;
 mod legacy;
 mod memory;
 mod node;
 mod observe;
+#[doc(hidden)]
 pub mod preflight;
 pub mod program;
 mod quota;
+#[doc(hidden)]
 pub mod recover;
 pub mod run;
 mod sharding;
@@ -44,3 +48,5 @@ mod watches;
 
 #[doc(hidden)]
 pub use compat::{client, kv, units};
+#[doc(hidden)]
+pub use kv_cli::version;

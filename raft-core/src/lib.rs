@@ -100,7 +100,9 @@
 //! assert!(matches!(answer, Outcome::Applied { reply: 1, .. }));
 //! ```
 
+#[doc(hidden)]
 pub mod bootstrap;
+#[doc(hidden)]
 pub mod buffer;
 pub mod codec;
 mod compat;
@@ -108,6 +110,7 @@ pub mod config;
 pub mod consensus;
 mod legacy;
 pub mod level;
+#[doc(hidden)]
 pub mod log_writer;
 pub mod membership;
 pub mod message;

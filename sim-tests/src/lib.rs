@@ -33,8 +33,10 @@
 
 pub mod app;
 mod checkers;
+#[doc(hidden)]
 pub mod disk;
 #[cfg(feature = "kv")]
+#[doc(hidden)]
 pub mod kv;
 pub mod observers;
 pub mod plan;
@@ -42,6 +44,7 @@ pub mod rules;
 pub mod run;
 mod typed;
 mod world;
+#[doc(hidden)]
 pub mod wrong_files;
 
 pub use raft_core::storage::simulated_disk::rng;

@@ -14,6 +14,7 @@ use crate::world::World;
 pub trait CheckedApp: App {
     /// Observers that check the answers to clients. They must not rely on the events about
     /// messages, steps and log writes. [`Observer`] explains which observers get those events.
+    #[doc(hidden)]
     fn checkers() -> Vec<Box<dyn Observer<Self>>> {
         Vec::new()
     }

@@ -39,7 +39,8 @@ Write only if nobody has changed the key since revision 7:
 
 /// The command line.
 #[derive(Debug, Parser)]
-#[command(name = "kv", version, about = None, before_help = HELP_EXAMPLES)]
+#[command(name = "kv", about = None, before_help = HELP_EXAMPLES)]
+#[command(version = crate::version::with_build())]
 pub struct Args {
     /// The options that every command takes.
     #[command(flatten)]

@@ -26,6 +26,7 @@ mod data;
 mod dev;
 mod distribution;
 mod exit;
+#[doc(hidden)]
 pub mod hints;
 mod import_export;
 mod lease;
@@ -38,10 +39,13 @@ mod serve;
 mod session;
 mod shard_map;
 mod shell;
+#[doc(hidden)]
 pub mod svg;
 mod token;
 mod transaction;
 mod upgrade;
+#[doc(hidden)]
+pub mod version;
 mod watch;
 
 use std::ffi::OsString;

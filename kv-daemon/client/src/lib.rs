@@ -52,23 +52,32 @@
 mod backup;
 mod classify;
 mod compat;
+#[doc(hidden)]
 pub mod connect;
 mod error;
 pub mod grpc;
+#[doc(hidden)]
 pub mod headers;
+#[doc(hidden)]
 pub mod json;
 mod keys;
 mod leases;
 mod list;
 mod members;
+#[doc(hidden)]
 pub mod pool;
+#[doc(hidden)]
 pub mod reloadable;
 mod retry;
 mod route_cache;
 mod shard_map;
+#[doc(hidden)]
 pub mod stream;
 pub mod tls;
+#[doc(hidden)]
 pub mod token;
+pub mod transaction;
+#[doc(hidden)]
 pub mod url;
 mod watch;
 
@@ -81,16 +90,39 @@ use std::time::Duration;
 pub use backup::BackupStream;
 pub use classify::problem_from_response;
 pub use error::{Error, Problem};
+pub use json::shard_map::{
+    ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedChange, PlannedMove,
+};
 pub use keys::{DeleteResult, Precondition, PutOptions, PutResult};
 pub use list::{Item, ListOptions, ListPage, Listing};
 pub use members::NewLeader;
+pub use pool::{ExchangeError, HttpRequest, HttpResponse};
 pub use shard_map::{InstalledMap, MapChange};
 pub use url::ServerUrl;
 pub use watch::{WatchOptions, Watcher};
 
-use pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
+// What the signatures of this crate name, so that a program needs no other dependency for them.
+#[doc(no_inline)]
+pub use bytes::Bytes;
+#[doc(no_inline)]
+pub use hyper::http;
+#[doc(inline)]
+pub use kv_service::key_range::KeyRange;
+#[doc(inline)]
+pub use kv_service::request::{
+    Event, EventId, Expiry, KEY_BYTES_MAX, LIST_ITEMS_MAX, LeaseInfo, ReadLevel, Record,
+    TTL_MS_RANGE, VALUE_BYTES_MAX,
+};
+#[doc(no_inline)]
+pub use {carp, kv_proto, serde_json};
+
+use pool::Pool;
 use route_cache::RouteCache;
 use tls::ClientTls;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 /// The settings of a client.
 #[derive(Clone)]
@@ -211,6 +243,7 @@ impl Client {
     ///
     /// # Errors
     /// A human-readable message that says why connecting failed.
+    #[doc(hidden)]
     pub async fn connect(&self, server: &ServerUrl) -> Result<stream::Stream, String> {
         self.inner.pool.connect(server).await
     }

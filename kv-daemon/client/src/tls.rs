@@ -15,6 +15,7 @@ use crate::reloadable::Reloadable;
 use crate::stream::Stream;
 
 /// The name of HTTP in the TLS handshake (ALPN).
+#[doc(hidden)]
 pub const ALPN_HTTP: &[u8] = b"http/1.1";
 
 /// A certificate chain and its private key, each in a PEM file.
@@ -77,6 +78,7 @@ impl ClientTls {
     ///
     /// # Errors
     /// A human-readable message that says why the TLS connection could not be set up.
+    #[doc(hidden)]
     pub async fn encrypt(&self, address: &str, stream: TcpStream) -> Result<Stream, String> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
@@ -116,6 +118,7 @@ fn client_config(files: &TlsFiles, protocol: &[u8]) -> Result<ClientConfig, Stri
 
 /// The cryptography library that rustls uses: `ring`.
 #[expect(deprecated, reason = "the alternative, aws-lc-rs, needs cmake and takes minutes to build")]
+#[doc(hidden)]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -124,6 +127,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// The file cannot be read, or contains no certificate.
+#[doc(hidden)]
 pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for certificate in read_certificates(path)? {
@@ -136,6 +140,7 @@ pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
 ///
 /// # Errors
 /// The certificate or the key cannot be read.
+#[doc(hidden)]
 pub fn read_certificate_and_key(
     files: &CertificateFiles,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {

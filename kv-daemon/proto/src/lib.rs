@@ -2,9 +2,10 @@
 //!
 //! `etcd.proto` describes the messages. A test generates the Rust types in `generated` from that
 //! file. The generated code is checked in, so that a build needs no `protoc`. [`encoding`] encodes
-//! the messages for gRPC or as JSON, and [`status`] has the errors. [`authority`] overwrites the
+//! the messages for gRPC or as JSON, and [`status`] has the errors. `authority` overwrites the
 //! HTTP/2 header `:authority`, in which many gRPC clients send an invalid value.
 
+#[doc(hidden)]
 pub mod authority;
 pub mod encoding;
 pub mod status;

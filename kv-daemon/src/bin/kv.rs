@@ -2,5 +2,6 @@
 
 fn main() -> std::process::ExitCode {
     const DEFAULT_PORT: u16 = 8001;
+    kv_daemon::version::set_build(kv_build_id::build_id!());
     kv_daemon::program::run_cli(DEFAULT_PORT)
 }

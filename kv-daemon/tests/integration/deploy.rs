@@ -264,8 +264,9 @@ fn the_debian_package_can_be_built_and_its_programs_run() {
 
     for program in ["kv", "kv-daemon"] {
         let output = Command::new(root.join("usr/bin").join(program)).arg("--version").output();
-        let expected = format!("{program} {}\n", env!("CARGO_PKG_VERSION"));
-        assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), expected);
+        let expected = format!("{program} {} (build ", env!("CARGO_PKG_VERSION"));
+        let line = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert!(line.starts_with(&expected), "{line}");
     }
     let completions = root.join("usr/share/bash-completion/completions/kv");
     assert!(fs::read_to_string(completions).unwrap().contains("_kv()"));

@@ -165,7 +165,7 @@ fn the_root_page_shows_how_to_start() {
     assert!(root.text().contains("node1, leader") && root.text().contains("curl -X PUT"));
     let version: Value = node.get("/version").json();
     let expected = json!({
-        "name": "kv-daemon", "version": env!("CARGO_PKG_VERSION"),
+        "name": "kv-daemon", "version": env!("CARGO_PKG_VERSION"), "build": "unknown",
         "etcdserver": "3.5.13", "etcdcluster": "3.5.0",
     });
     assert_eq!(version, expected);

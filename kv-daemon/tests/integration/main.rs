@@ -67,6 +67,7 @@ mod shutdown;
 mod support;
 mod unreadable_map;
 mod upgrade;
+mod version;
 mod watch;
 mod web_cluster;
 mod web_keys;

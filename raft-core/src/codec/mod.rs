@@ -32,6 +32,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::frame::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
+#[doc(hidden)]
 pub use self::frame_buffer::FrameBuffer;
 use crate::legacy;
 use crate::membership::Membership;
@@ -59,6 +60,7 @@ const BINCODE_CONFIG: Configuration<LittleEndian, Fixint, Limit<HEAD_BYTES_MAX>>
     bincode::config::standard().with_fixed_int_encoding().with_limit::<HEAD_BYTES_MAX>();
 
 /// Splits a payload into its kind and its bytes. The bytes of a command are shared, not copied.
+#[doc(hidden)]
 pub fn encode_payload(payload: &Payload) -> (u8, Bytes) {
     match payload {
         Payload::Noop => (KIND_NOOP, Bytes::new()),
@@ -69,6 +71,7 @@ pub fn encode_payload(payload: &Payload) -> (u8, Bytes) {
 
 /// Decodes a payload of this kind. Do not pass a slice of a larger buffer: a decoded command keeps
 /// `bytes` without copying it, so the whole buffer would stay in memory.
+#[doc(hidden)]
 pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
     match kind {
         KIND_NOOP if bytes.is_empty() => Ok(Payload::Noop),
@@ -85,12 +88,14 @@ pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
 
 /// Encodes the metadata of a snapshot, for the log record that refers to the snapshot and for the
 /// header of the snapshot file.
+#[doc(hidden)]
 pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Bytes {
     encode_value(meta).into()
 }
 
 /// The reverse of [`encode_snapshot_meta`]. Also checks that the index is above 0 and that the
 /// membership is valid.
+#[doc(hidden)]
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, Malformed> {
     let meta = decode_value(bytes, "snapshot metadata");
     validate_meta(meta.or_else(|error| legacy::decode_snapshot_meta(bytes).ok_or(error))?)

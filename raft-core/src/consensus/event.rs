@@ -17,6 +17,7 @@ use crate::write::{SnapshotMeta, Write};
 
 /// An input to the core.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub enum Event {
     /// Time has passed. Must be sent when [`deadline`](super::Raft::deadline) is reached; sending
     /// it earlier is harmless.
@@ -81,6 +82,7 @@ pub enum Event {
 /// matters in only two cases: the node must carry out writes in the order of their ids, and apply
 /// entries in log order.
 #[derive(Debug, Default)]
+#[doc(hidden)]
 pub struct Effects {
     /// Changes to write and sync to disk. When that is done, answer with
     /// `Event::Persisted(write.id)`.
@@ -306,7 +308,7 @@ pub struct Status {
     /// The leader's commit index, as far as this node knows. It is higher than `committed` if this
     /// node still lacks committed entries. An election resets it to `committed`.
     pub leader_commit: Index,
-    /// The last index that the core has handed out in [`Effects::apply`].
+    /// The last index that the core has handed out to be applied.
     pub applied: Index,
     /// Whether this node leads and has committed an entry of its own term. Only then are reads
     /// answered.

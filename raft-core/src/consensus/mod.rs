@@ -9,9 +9,9 @@
 //! then the roles `follower`, `candidate` and `leader`. The other files are:
 //! - `log`: the entries, and the indexes up to which they are durable, committed and applied
 //! - `outbox`: the next disk write, and the votes that must wait for that write
-//! - [`progress`]: what a leader knows about one follower
+//! - `progress`: what a leader knows about one follower
 //! - `loss_timer`: when a message counts as lost and is sent again
-//! - [`quorum`]: what a majority of the voters has reached or decided
+//! - `quorum`: what a majority of the voters has reached or decided
 //! - `reads`, `transfer` (of leadership), `snapshot`, `membership_change` and [`invariants`]
 //!
 //! Comments refer to Ongaro's Raft thesis by section, and to the numbered pitfalls in
@@ -20,13 +20,16 @@
 mod candidate;
 pub mod event;
 mod follower;
+#[doc(hidden)]
 pub mod invariants;
 mod leader;
 mod log;
 mod loss_timer;
 mod membership_change;
 mod outbox;
+#[doc(hidden)]
 pub mod progress;
+#[doc(hidden)]
 pub mod quorum;
 mod raft;
 mod random;
@@ -34,6 +37,9 @@ mod reads;
 mod snapshot;
 mod transfer;
 
+#[doc(hidden)]
 pub use event::{Effects, Event};
+#[doc(hidden)]
 pub use log::Log;
+#[doc(hidden)]
 pub use raft::Raft;

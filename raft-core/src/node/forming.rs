@@ -13,6 +13,7 @@ use crate::types::{ClusterId, Entry, HardState, Index, LogPosition, Payload, Ter
 
 /// Writes the final decision of a [`Bootstrap`](crate::bootstrap::Bootstrap) to a fresh data
 /// directory, by calling [`form`] or [`join`].
+#[doc(hidden)]
 pub fn persist_decision(
     dir: &mut DataDir,
     decision: &BootstrapDecision,

@@ -290,6 +290,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// The core, for inspection.
+    #[doc(hidden)]
     pub fn raft(&self) -> &Raft {
         &self.raft
     }

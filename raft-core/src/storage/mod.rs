@@ -1,6 +1,6 @@
 //! The write-ahead log and the snapshots of one node (layer 2b in `docs/architecture.md`).
 //!
-//! [`Storage`] is the entry point. It carries out the [`Write`]s of the Raft core: all waiting
+//! `Storage` is the entry point. It carries out the [`Write`]s of the Raft core: all waiting
 //! writes go into one batch, with one sync. At startup it returns the state that it finds on disk
 //! ([`RecoveredState`]). It makes no Raft decisions and runs no threads. It never retries a failed
 //! write or sync: after a failure nobody knows what is durable, so all further writes are refused.
@@ -22,6 +22,7 @@ pub mod disk;
 #[cfg(feature = "encryption")]
 pub mod encrypted;
 pub mod error;
+#[doc(hidden)]
 pub mod format;
 mod level_mark;
 pub mod meta;
@@ -30,6 +31,7 @@ mod recovery;
 mod removal;
 mod segment;
 pub mod simulated_disk;
+#[doc(hidden)]
 pub mod snapshot;
 mod wal;
 
@@ -45,7 +47,9 @@ pub use self::level_mark::LevelMark;
 use self::meta::Meta;
 use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT};
 use self::recovery::{ExaminedLog, choose_snapshot, examine_log};
+#[doc(hidden)]
 pub use self::removal::{FileRemover, RemovalJob};
+#[doc(hidden)]
 pub use self::segment::{NewSegment, SegmentJob, WAL_DIR};
 use self::snapshot::{FileOwner, ReceiveError, SnapshotStore};
 use self::wal::{SegmentFactory, Wal};
@@ -70,6 +74,7 @@ pub struct StorageOptions {
 }
 
 /// The log and the snapshots of a node that belongs to a cluster, open for writing.
+#[doc(hidden)]
 pub struct Storage {
     wal: Wal,
     snapshots: SnapshotStore,
@@ -82,6 +87,7 @@ pub struct Storage {
 
 /// The result of successful writes: they are durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct WriteReport {
     /// The id of the last of these writes.
     pub last_id: WriteId,

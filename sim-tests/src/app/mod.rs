@@ -3,6 +3,7 @@
 //!
 //! To simulate your own state machine, implement [`simple::SimpleApp`]; it takes only a few lines.
 
+#[doc(hidden)]
 pub mod observed;
 pub mod simple;
 pub mod task;

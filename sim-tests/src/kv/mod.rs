@@ -22,7 +22,6 @@
 //!
 //! The checkers use the real store's code only to decode commands. They execute the commands with
 //! code of their own, so that they do not repeat the store's bugs. The checkers read no clock.
-#![expect(missing_docs, reason = "apart from `Kv`, this is public only for the tests of the crate")]
 
 mod app;
 pub mod black_box;

@@ -1,5 +1,5 @@
-//! Observers of a run. Whenever something happens in the simulation, an [`Observer`] is called
-//! immediately with a `TraceEvent`, and may read the state of all machines through a [`View`].
+//! Observers of a run. Whenever something happens in the simulation, an `Observer` is called
+//! immediately with a `TraceEvent`, and may read the state of all machines through a `View`.
 //!
 //! Observers never modify the simulated system. The observers in this module write the transcript
 //! (a text log of the run), build the HTML page, and collect coverage marks. A coverage mark
@@ -9,9 +9,11 @@
 pub(crate) mod html;
 pub(crate) mod mark_detector;
 pub mod marks;
+#[doc(hidden)]
 pub mod report;
 pub mod summary;
 pub(crate) mod trace;
+#[doc(hidden)]
 pub mod transcript;
 
 use raft_core::replica::Replica;
@@ -28,6 +30,7 @@ use trace::TraceEvent;
 
 /// Receives what happens in a run. An observer that was added with `World::add_observer` gets the
 /// very frequent events (messages, replica steps and log writes) only if tracing is enabled.
+#[doc(hidden)]
 pub trait Observer<A: App> {
     /// Handles an event that happens at time `now`. An error ends the run.
     ///
@@ -43,6 +46,7 @@ pub trait Observer<A: App> {
 }
 
 /// Read-only access to the simulated machines, for an observer that is handling an event.
+#[doc(hidden)]
 pub trait View<A: App> {
     /// The plan of the run: its machines, settings and faults.
     fn plan(&self) -> &Plan;

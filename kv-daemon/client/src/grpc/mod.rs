@@ -10,6 +10,7 @@ use h2::{Ping, RecvStream, SendStream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
 
+#[doc(hidden)]
 pub use self::unvectored::Unvectored;
 use crate::{Client, ServerUrl};
 use kv_proto::encoding::{Encoding, Message, take_frame};
@@ -18,6 +19,7 @@ use kv_service::params::percent_decode;
 use kv_service::request::VALUE_BYTES_MAX;
 
 /// The content type of requests and responses.
+#[doc(hidden)]
 pub static GRPC_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 static STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
 static MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
@@ -174,6 +176,7 @@ fn connection_error(error: h2::Error) -> Status {
 }
 
 /// Adds the status of a call to its trailers (the final headers).
+#[doc(hidden)]
 pub fn insert_status(headers: &mut HeaderMap, result: Result<(), Status>) {
     let Err(Status { code, message }) = result else {
         headers.insert(&STATUS_HEADER, HeaderValue::from_static("0"));

@@ -2,5 +2,6 @@
 //! connects to the local server on port 8081.
 
 fn main() -> std::process::ExitCode {
+    kv_daemon::version::set_build(kv_build_id::build_id!());
     kv_daemon::program::run_cli(8081)
 }

@@ -175,6 +175,7 @@ pub async fn version(mut context: RequestContext<'_>) -> Result<Response, HttpEr
     let version = json!({
         "name": env!("CARGO_PKG_NAME"),
         "version": env!("CARGO_PKG_VERSION"),
+        "build": crate::version::build(),
         "etcdserver": kv_proto::ETCD_VERSION,
         "etcdcluster": kv_proto::ETCD_CLUSTER_VERSION,
     });

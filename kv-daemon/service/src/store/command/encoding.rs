@@ -107,11 +107,13 @@ impl Command {
     ///
     /// # Panics
     /// If a field is outside its documented range.
+    #[doc(hidden)]
     pub fn encode(&self) -> Bytes {
         encode_lists(&self.compares, &self.then, &self.otherwise)
     }
 
     /// Decodes what [`encode`](Command::encode) returned. Keys and values are slices of `bytes`.
+    #[doc(hidden)]
     pub fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
         let mut reader = Reader::new("command", bytes);
         let version = reader.u8("version")?;

@@ -266,6 +266,7 @@ impl From<Refusal> for Reason {
 
 impl Command {
     /// Makes the transaction for a put or delete; `None` for other requests.
+    #[doc(hidden)]
     pub fn from_request(request: &Request) -> Option<Command> {
         let (compares, operation, read_on_failure) = transaction_parts(request)?;
         Some(Command {
@@ -278,6 +279,7 @@ impl Command {
     /// Encodes the transaction for a put or delete, with its idempotency key if it has one; `None`
     /// for other requests. Needs fewer allocations than [`from_request`](Command::from_request) and
     /// [`encode`](Command::encode).
+    #[doc(hidden)]
     pub fn encode_request(request: &Request) -> Option<Bytes> {
         let (compares, operation, read_on_failure) = transaction_parts(request)?;
         let command = encoding::encode_lists(
@@ -296,6 +298,7 @@ impl Command {
     }
 
     /// The request that executes this transaction.
+    #[doc(hidden)]
     pub fn into_request(self) -> Request {
         let (command, only_reads) = (self.encode(), self.only_reads());
         Request::Transaction { command, only_reads, idempotency_key: None }
@@ -337,6 +340,7 @@ impl Command {
 
     /// Checks a client's transaction against the limits that are the same on every node.
     /// `encoded_bytes` is the length of the encoded transaction.
+    #[doc(hidden)]
     pub fn validate(&self, encoded_bytes: usize) -> Result<(), Reason> {
         let size = self.estimate_size();
         let counted_bytes = encoded_bytes.max(size.estimated_bytes) - size.largest_value_bytes;
@@ -367,6 +371,7 @@ impl Command {
     }
 
     /// The keys that the transaction reads or writes.
+    #[doc(hidden)]
     pub fn key_ranges(&self) -> Vec<KeyRange> {
         let range_of = |keys: &KeyOrRange| match keys {
             KeyOrRange::One(key) => KeyRange::of_key(key),
