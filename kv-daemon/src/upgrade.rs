@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::{HeaderMap, Method, StatusCode};
 use kv_client::json::upgrade::{MemberLevels, UpgradeStatus};
-use kv_service::store::level::encode_raise;
+use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use raft_core::bootstrap::{BootstrapDecision, Identity};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::level::{LevelReport, UpgradeStep, next_step};
@@ -55,7 +55,15 @@ pub async fn survey(node: &KvNode, raft: &RunningRaft, level_to_prepare: u32) ->
     let answers = BTreeMap::from_iter(join_all(members.into_iter().map(ask)).await);
     let reports = answers.iter().map(|(id, it)| (*id, it.clone().map(|levels| levels.report())));
     let level = raft.store.cluster_level();
-    let next_step = next_step(level, &membership, &reports.collect());
+    let next_step = match next_step(level, &membership, &reports.collect()) {
+        UpgradeStep::Done if level < LEVEL_MAX && !membership.is_empty() => {
+            UpgradeStep::TooOld(format!(
+                "level {LEVEL_MAX} needs every member, but {} runs with --max-level: start it without that flag",
+                node.me.name
+            ))
+        }
+        step => step,
+    };
     Survey { level, membership, answers, next_step }
 }
 

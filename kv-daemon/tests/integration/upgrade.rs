@@ -223,6 +223,13 @@ fn a_node_that_is_too_old_is_not_admitted() {
     assert_eq!(prepared_level(cluster.node_setup_mut(1)), LEVEL_MAX);
 }
 
+#[test]
+fn finish_is_refused_while_all_members_are_held_by_the_flag() {
+    let mut cluster = Cluster::start(1, &[STAND_IN]);
+    cluster.daemon(0).wait_ready();
+    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "node1 runs with --max-level");
+}
+
 /// The setup of a single node that has stored a key, and has stopped.
 fn stopped_node(cluster: &mut Cluster) -> Setup {
     cluster.daemon(0).wait_ready();

@@ -9,6 +9,8 @@ use raft_core::storage::LevelMark;
 use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::version::with_build;
+
 const KV_VERSION: HeaderName = HeaderName::from_static("kv-version");
 const KV_MAX_LEVEL: HeaderName = HeaderName::from_static("kv-max-level");
 /// Release 21019b6f speaks this protocol, and sends neither header.
@@ -47,7 +49,7 @@ impl NodeLevels {
                 );
             }
         }
-        let (report, version) = (mark.report(), Program::VERSION.to_owned());
+        let (report, version) = (mark.report(), with_build().to_owned());
         Ok(NodeLevels { version, max_level: report.level_max(), prepared_level: report.prepared() })
     }
 
@@ -64,10 +66,8 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    const VERSION: &str = env!("CARGO_PKG_VERSION");
-
     pub(crate) fn of_this_node(mark: &LevelMark) -> Program {
-        Program { version: Program::VERSION.to_owned(), max_level: mark.report().level_max() }
+        Program { version: with_build().to_owned(), max_level: mark.report().level_max() }
     }
 
     pub(super) fn from_headers(headers: &HeaderMap) -> Program {
