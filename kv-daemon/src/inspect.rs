@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::request::ListQuery;
-use kv_service::store::level::{LEVEL_MAX, decode_raise};
+use kv_service::store::level::decode_raise;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LogCommand, legacy};
 use raft_core::node::{RecoverError, StoppedNode};
@@ -89,9 +89,7 @@ fn open_stopped_node(
     encryption_key_file: Option<&Path>,
 ) -> Result<StoppedNode, String> {
     let disk = DataDirOpener::new(encryption_key_file)?.open_read_only(dir);
-    let node = disk
-        .map_err(RecoverError::Storage)
-        .and_then(|disk| StoppedNode::open_up_to_level(disk, LEVEL_MAX));
+    let node = disk.map_err(RecoverError::Storage).and_then(StoppedNode::open);
     node.map_err(|error| format!("{}: {error}", dir.display()))
 }
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
-use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
@@ -59,7 +58,7 @@ pub fn read_stopped_cluster(
             return Err(format!("{} is named twice", dir.display()));
         }
         let disk = dir_opener.open_read_only(dir).map_err(RecoverError::Storage);
-        let node = disk.and_then(|disk| StoppedNode::open_up_to_level(disk, LEVEL_MAX));
+        let node = disk.and_then(StoppedNode::open);
         opened_nodes.push(node.map_err(|error| error_message(dir, &error))?);
     }
     let cluster = opened_nodes.first().ok_or("name at least one data directory")?.cluster();

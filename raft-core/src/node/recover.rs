@@ -71,16 +71,8 @@ pub enum RecoverError {
 impl StoppedNode {
     /// Locks a directory and reads the identity of its node.
     pub fn open(disk: Arc<dyn Disk>) -> Result<StoppedNode, RecoverError> {
-        StoppedNode::open_up_to_level(disk, 0)
-    }
-
-    /// Like [`open`](StoppedNode::open), for a program that supports the [levels](crate::level) up
-    /// to `level_max`.
-    pub fn open_up_to_level(
-        disk: Arc<dyn Disk>,
-        level_max: u32,
-    ) -> Result<StoppedNode, RecoverError> {
-        let meta = Meta::load_up_to_level(&*disk, level_max)?.ok_or(RecoverError::NoData)?;
+        // The level concerns only the state machine, so `restore` checks it.
+        let meta = Meta::load_up_to_level(&*disk, u32::MAX)?.ok_or(RecoverError::NoData)?;
         let cluster = meta.cluster.ok_or(RecoverError::NoData)?;
         let lock = meta::lock(&*disk)?;
         Ok(StoppedNode { disk, meta, cluster, _lock: lock })
@@ -104,6 +96,7 @@ impl StoppedNode {
     /// Restores the snapshot and applies *every* entry after it, committed or not. `state` must be
     /// empty.
     pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<LogSummary, RecoverError> {
+        Meta::load_up_to_level(&*self.disk, state.cluster_level_max())?;
         let (snapshots, recovered) = Storage::read(Arc::clone(&self.disk), &self.meta)?;
         let membership = recovered.memberships().next().cloned().ok_or(RecoverError::NoData)?;
         let snapshot = recovered.snapshot.as_ref().map(|meta| meta.position);
