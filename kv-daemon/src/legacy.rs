@@ -4,13 +4,15 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_service::store::legacy::MapState;
+use carp::ShardMap;
+use kv_service::store::legacy::{MapState, is_command, is_snapshot};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::Hello;
 use raft_core::node::{Handle, OpenedNode};
 use raft_core::state_machine::StateMachine;
+use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
-use raft_core::types::{Index, LogPosition, Payload};
+use raft_core::types::{Entry, Index, LogPosition, Payload};
 
 /// The version of the protocol between nodes in ac9c422.
 const PROTOCOL_VERSION: u32 = 1;
@@ -18,6 +20,10 @@ const PROTOCOL_VERSION: u32 = 1;
 /// What is wrong with a peer that runs ac9c422, and what to do about it.
 pub const PEER_PROBLEM: &str = "it runs release ac9c422 (protocol 1), which cannot work with this \
      version: stop all nodes, upgrade all of them, and start them again";
+
+/// An empty file that marks a directory which has held data of ac9c422. After two snapshots,
+/// nothing else shows that.
+const ORIGIN_FILE: &str = "FROM-ac9c422";
 
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,24 +63,55 @@ pub fn map_state(opened: &OpenedNode) -> Result<MapState, StorageError> {
     read_result.map(|()| state)
 }
 
+/// Whether the directory holds data of ac9c422, or once did. Records that for later starts.
+pub fn record_origin(opened: &OpenedNode, disk: &dyn Disk) -> Result<bool, StorageError> {
+    if disk.open(ORIGIN_FILE).is_ok() {
+        return Ok(true);
+    }
+    let (log, reader) = opened.stored_state()?;
+    let first_piece = reader.map(|mut reader| reader.next_piece()).transpose()?.flatten();
+    let is_old = |entry: &Entry| matches!(&entry.payload, Payload::Command(it) if is_command(it));
+    if !first_piece.is_some_and(|piece| is_snapshot(&piece)) && !log.entries.iter().any(is_old) {
+        return Ok(false);
+    }
+    let created = disk.create(ORIGIN_FILE).and_then(|_| disk.sync_dir(""));
+    created.map_err(|error| StorageError::io(disk.display_path(ORIGIN_FILE), "create", error))?;
+    Ok(true)
+}
+
+/// Why a cluster that comes from ac9c422 must not take this map; `None` if it may. Visits all keys.
+pub fn map_refusal(store: &SharedStore, map: &ShardMap) -> Option<String> {
+    let key_count = store.view().legacy_keys_lost_under(map);
+    (0 < key_count).then(|| {
+        format!(
+            "this cluster ignores the shard map of epoch {}, as release ac9c422 did: the map gives \
+             {key_count} of its keys to other clusters, which do not have them",
+            map.epoch()
+        )
+    })
+}
+
 /// Why a directory cannot be used in which `slot_count` slots were arriving.
 pub fn slots_arriving_message(slot_count: usize) -> String {
     format!(
         "an older program (release ac9c422) was stopped while {slot_count} slots were arriving at \
-         this cluster, and only that program can finish the change. The data is intact. Start all \
-         clusters with ac9c422 again, wait until kv carp stats shows no slots coming, and upgrade \
-         then. If the former owner keeps the slots because they hold keys, apply a map that gives \
-         them back. If the other nodes of this cluster already serve with the new version, this \
-         node was merely behind: move its data directory away and start it again"
+         this cluster, and only that program can finish the change. The data is intact. Stop all \
+         clusters, start ac9c422 again on the copies made before the upgrade, wait until kv carp \
+         stats shows no slots coming, and upgrade then. Never start it on a directory with which the \
+         new program has served, and save the writes since the upgrade with kv export first. If the \
+         former owner keeps the slots because they hold keys, apply a map that gives them back. If \
+         the other nodes of this cluster already serve with the new version, this node was merely \
+         behind: move its data directory away and start it again"
     )
 }
 
 /// Proposes the shard map of ac9c422 in today's format whenever this node leads, until that is no
-/// longer needed. Calls `allow_requests` when a write can no longer get ahead of the map.
+/// longer needed. Calls `hold_requests` with true while a write could get ahead of the map. That
+/// also concerns a node that gets the old map from its leader only now.
 pub async fn confirm_map(
     handle: Handle<SharedStore>,
     store: SharedStore,
-    allow_requests: impl Fn(),
+    hold_requests: impl Fn(bool),
 ) {
     let mut unconfirmed_checks: u32 = 0;
     loop {
@@ -83,12 +120,14 @@ pub async fn confirm_map(
             return;
         }
         if handle.read_barrier(deadline).await.is_ok() {
-            let Some(command) = store.view().legacy_map_command() else { return allow_requests() };
+            let Some(command) = store.view().legacy_map_command() else {
+                return hold_requests(false);
+            };
+            hold_requests(status.is_leader() || unconfirmed_checks < UNCONFIRMED_CHECKS_MAX);
             if status.is_leader() {
                 handle.propose(command, deadline).await;
             } else if unconfirmed_checks == UNCONFIRMED_CHECKS_MAX {
                 log::warn!("the leader ignores the shard map of release ac9c422: upgrade it");
-                allow_requests();
             }
             unconfirmed_checks = unconfirmed_checks.saturating_add(u32::from(!status.is_leader()));
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use carp::{ClusterName, Ownership};
+use carp::{ClusterName, Ownership, ShardMap};
 use raft_core::consensus::event::{RoleName, Status};
 use raft_core::node::{Handle, NodeEvent, NodeStatus};
 use raft_core::types::{ClusterId, Index, NodeId, Term, Time};
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
 use crate::connection::batched_wake::with_batched_wake;
+use crate::legacy;
 use crate::observe::log_lines::node_names;
 use crate::observe::prometheus::Histogram;
 use crate::observe::role_history::RoleHistory;
@@ -87,6 +88,8 @@ pub struct KvNode {
     is_stopping: AtomicBool,
     /// See [`KvNode::holds_requests`].
     holds_requests: AtomicBool,
+    /// Whether the data directory has ever held data of release ac9c422.
+    comes_from_ac9c422: AtomicBool,
     /// Signals every change of leadership.
     leadership_changes: watch::Sender<()>,
 }
@@ -170,6 +173,7 @@ impl KvNode {
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             holds_requests: AtomicBool::new(false),
+            comes_from_ac9c422: AtomicBool::new(false),
             leadership_changes: watch::channel(()).0,
         }
     }
@@ -193,6 +197,16 @@ impl KvNode {
 
     pub fn set_holds_requests(&self, holds_requests: bool) {
         self.holds_requests.store(holds_requests, Ordering::Release);
+    }
+
+    pub fn set_comes_from_ac9c422(&self, is_old: bool) {
+        self.comes_from_ac9c422.store(is_old, Ordering::Relaxed);
+    }
+
+    /// See [`legacy::map_refusal`].
+    pub fn legacy_map_refusal(&self, map_json: &[u8]) -> Option<String> {
+        let raft = self.raft().filter(|_| self.comes_from_ac9c422.load(Ordering::Relaxed))?;
+        legacy::map_refusal(&raft.store, &ShardMap::from_json(map_json).ok()?)
     }
 
     /// Why this node's data must not be used; `None` if it can be used. The possible reasons are:
@@ -408,9 +422,19 @@ impl KvNode {
                 Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
                     Input::QuotaReached
                 }
-                Step::Propose(command) => Input::Proposed(
-                    with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
-                ),
+                Step::Propose(command) => {
+                    if let Request::SetMap { map_json, .. } = call.request()
+                        && let Some(why) = self.legacy_map_refusal(map_json)
+                    {
+                        return Err(not_applied_failure(
+                            call.request(),
+                            Reason::MapRefused { why },
+                        ));
+                    }
+                    Input::Proposed(
+                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
+                    )
+                }
                 Step::ReadBarrier => Input::ReadBarrier(
                     with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
                 ),

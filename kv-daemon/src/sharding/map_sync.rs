@@ -16,7 +16,7 @@ use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMap
 
 use super::clusters;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
-use kv_service::request::Request;
+use kv_service::request::{Failure, Reason, Request};
 use kv_service::sharding::Report;
 
 /// How often a store that already has a map is checked for a newer one. A longer interval delays
@@ -43,7 +43,7 @@ pub async fn run(node: Arc<KvNode>) {
         *started_at = if is_due { Some(Instant::now()) } else { *started_at };
         is_due
     };
-    let mut proposer = MapProposer { node: &node, raft, last_refusal: None, ignored_epoch: None };
+    let mut proposer = MapProposer { node: &node, raft, last_refusal: None, refused_epoch: None };
     let mut is_initial_map_done = false;
     while !node.is_stopping() {
         let has_map = raft.store.map_epoch().is_some();
@@ -81,9 +81,6 @@ pub async fn run(node: Arc<KvNode>) {
             log::warn!("this cluster ignores the shard map of epoch {}: {why}", map.epoch());
             continue;
         }
-        if proposer.would_lose_legacy_keys(&map).await {
-            continue;
-        }
         proposer.propose(ownership.cluster(), map, "the other clusters").await;
     }
 }
@@ -105,8 +102,8 @@ struct MapProposer<'a> {
     raft: &'a RunningRaft,
     /// Why the last map was refused, and the revision of the store at that time.
     last_refusal: Option<(MapRefused, u64)>,
-    /// The last map for which `would_lose_legacy_keys` was true.
-    ignored_epoch: Option<Epoch>,
+    /// The last map that passed the check here, but was refused when it was proposed.
+    refused_epoch: Option<Epoch>,
 }
 
 impl MapProposer<'_> {
@@ -178,24 +175,6 @@ impl MapProposer<'_> {
         maps.filter(|it| it.name() == map.name()).max_by_key(ShardMap::epoch)
     }
 
-    /// Whether a map of another cluster gives away keys that have not moved; see
-    /// `Store::legacy_keys_lost_under`. Logs that once for each map.
-    async fn would_lose_legacy_keys(&mut self, map: &ShardMap) -> bool {
-        let (view, candidate) = (self.raft.store.view(), map.clone());
-        match tokio::task::spawn_blocking(move || view.legacy_keys_lost_under(&candidate)).await {
-            Ok(0) => return false,
-            Ok(_) if self.ignored_epoch == Some(map.epoch()) => {}
-            Ok(key_count) => log::error!(
-                "this cluster ignores the shard map of epoch {}, as release ac9c422 did: the map \
-                 gives {key_count} of its keys to other clusters, which do not have them",
-                map.epoch()
-            ),
-            Err(_) => return true,
-        }
-        self.ignored_epoch = Some(map.epoch());
-        true
-    }
-
     /// Proposes a map. `source` says where the map came from, for log messages. Returns `false` if
     /// the map was not installed but a later attempt might succeed.
     async fn propose(&mut self, cluster_name: &ClusterName, map: ShardMap, source: &str) -> bool {
@@ -222,6 +201,11 @@ impl MapProposer<'_> {
             Ok(_) => log::info!(
                 "now using the shard map of epoch {epoch}, from {source}; {slots_left} slots have to move"
             ),
+            Err(Failure { reason: Reason::MapRefused { why }, .. }) => {
+                if self.refused_epoch.replace(epoch) != Some(epoch) {
+                    log::error!("{why}");
+                }
+            }
             Err(failure) => log::warn!(
                 "cannot write the shard map of epoch {epoch}, from {source}, to the log: {:?}",
                 failure.reason

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use carp::{Change, ClusterName, ShardMap};
+use kv_service::codec::encode_request;
+use kv_service::request::Request::SetMap;
 use serde_json::json;
 
 use super::fixture::{Fixture, call, key_state};
@@ -51,6 +54,32 @@ fn writes_that_21019b6f_took_after_it_lost_the_map_are_kept() {
         assert_eq!(node.read_value(&format!("/kv/key{number}")), Some(b"value".to_vec()));
     }
     node.wait_for_log_text("release 21019b6f lost that map");
+}
+
+/// In ac9c422, other clusters could take a map that this one had refused because of its keys.
+#[test]
+fn a_map_from_another_cluster_does_not_give_away_keys_that_never_moved() {
+    let Fixture { sandbox, .. } = Fixture::unpack("ac9c422/two-clusters-clean");
+    sandbox.reserve_fixed_ports(&[21_160, 21_161]);
+    let setup = Setup::new(sandbox.root(), "a1", 21_160);
+    // Two snapshots replace all that ac9c422 has written.
+    for _ in 0..2 {
+        let mut node = setup.start();
+        node.wait_ready();
+        assert_eq!(call(&node, &Request::post("/cluster/snapshot", b"")).status, 200);
+    }
+    let mut node = setup.start();
+    node.wait_ready();
+    let mut map = ShardMap::from_json(&call(&node, &Request::get("/carp")).body).unwrap();
+    let cluster = ClusterName::new("a").unwrap();
+    map.apply_plan_at_once(&map.plan(Change::Drain(cluster.clone())).unwrap()).unwrap();
+    let request = encode_request(&SetMap { cluster, map_json: map.to_json().into() });
+    let request = [&request.head[..], &request.values[..]].concat();
+    let body = [&crc32fast::hash(&request).to_le_bytes()[..], &request].concat();
+    let push = Request::post("/carp/ask", &body).with_headers(&["kv-time-left-ms: 60000"]);
+    let answer = String::from_utf8_lossy(&call(&node, &push).body).into_owned();
+    assert!(answer.contains("ignores the shard map of epoch 2"), "{answer}");
+    assert_eq!(call(&node, &Request::get("/cluster/status")).json()["carp_epoch"], 1);
 }
 
 #[test]

@@ -50,6 +50,11 @@ pub fn is_command(bytes: &Bytes) -> bool {
     }
 }
 
+/// Whether a snapshot that begins with this piece has the format of ac9c422.
+pub fn is_snapshot(first_piece: &[u8]) -> bool {
+    first_piece.first() == Some(&FORMAT_VERSION)
+}
+
 /// Whether a shard map has the format of ac9c422.
 pub(crate) fn is_map(json: &[u8]) -> bool {
     map::fields_of(json).is_some()
@@ -166,26 +171,26 @@ impl Store {
         Some(SetMap { cluster: ownership.cluster().clone(), map_json }.encode())
     }
 
-    /// How many keys of ac9c422 this cluster would drop if it took `map` from another cluster.
+    /// How many keys this cluster would drop if it took `map` from another cluster.
     ///
     /// In that release a cluster refused a map that gave its keys away, while the other clusters
     /// might use it. Today such a map means that the keys have moved. They cannot have moved if
-    /// this cluster is still a member, has never released a slot, and does not come from a backup.
+    /// this cluster is still a member and has never released a slot. Above level 0 the upgrade is
+    /// finished, which the cluster that was waiting for the slots would have prevented.
+    ///
+    /// Only for a store that ac9c422 has written: any other may be an old copy of its directory.
     #[doc(hidden)]
     pub fn legacy_keys_lost_under(&self, map: &ShardMap) -> usize {
-        /// A restore and a recovery raise the revisions by at least this much.
-        const RAISED_REVISION_MIN: u64 = 1 << 32;
         let Some(ownership) = &self.ownership else { return 0 };
-        let (cluster, oldest_revision) = (ownership.cluster(), self.oldest_revision());
+        let cluster = ownership.cluster();
         if map.member(cluster).is_none()
             || self.moves.boundaries.last_move_revision() != 0
-            || !(1..RAISED_REVISION_MIN).contains(&oldest_revision)
+            || self.level != 0
         {
             return 0;
         }
-        let old_keys = self.map.iter().filter(|(_, it)| it.create_revision <= oldest_revision);
-        let old_keys = old_keys.map(|(key, _)| key.as_bytes());
-        old_keys.filter(|key| ownership.serves(key) && map.route(key).member.id != *cluster).count()
+        let keys = self.map.keys().map(|key| key.as_bytes());
+        keys.filter(|key| ownership.serves(key) && map.route(key).member.id != *cluster).count()
     }
 
     fn has_only_legacy_state(&self) -> bool {
