@@ -11,6 +11,8 @@ use raft_core::types::{LogPosition, NodeId};
 #[derive(Default)]
 pub(super) struct Memberships {
     by_position: BTreeMap<LogPosition, Membership>,
+    /// No other membership up to this position can be committed any more.
+    decided_up_to: LogPosition,
 }
 
 impl Memberships {
@@ -22,7 +24,8 @@ impl Memberships {
         membership: &Membership,
         committed: LogPosition,
     ) {
-        if membership.is_empty() {
+        // A node that nobody contacts keeps a lost membership, and reports it after each restart.
+        if membership.is_empty() || committed < position && position <= self.decided_up_to {
             return;
         }
         // Nodes can report the same membership at different positions, because a node that knows a
@@ -36,6 +39,7 @@ impl Memberships {
         if position <= committed {
             // Forget the memberships that are superseded or can no longer be committed.
             self.by_position.retain(|other, _| *other == stored_position || committed < *other);
+            self.decided_up_to = self.decided_up_to.max(committed);
         }
     }
 
@@ -146,6 +150,9 @@ mod tests {
         // The membership at (9, 4) is appended, and later truncated from all logs.
         memberships.record(at(9, 4), &voters(&[1, 3]), at(8, 3));
         memberships.record(at(6, 3), &voters(&[1, 3, 4]), at(9, 5));
+        assert_eq!(memberships.only_possible_membership(), Some(&voters(&[1, 3, 4])));
+        // A removed node still has it in its log when it restarts.
+        memberships.record(at(9, 4), &voters(&[1, 3]), at(8, 3));
         assert_eq!(memberships.only_possible_membership(), Some(&voters(&[1, 3, 4])));
     }
 
