@@ -96,6 +96,9 @@ described_enum! {
     I23,
     /// a watch returns every change of its keys once and in order, whichever nodes serve it
     I24,
+    /// no member's state machine refuses an entry or a snapshot, or reaches a level that its disk
+    /// has not prepared; a program that is too old for a directory does not change it
+    I25,
     /// some order of all requests explains all answers
     Linearizable,
     /// once the faults are over, a quorum serves again and all requests end, then every change of

@@ -68,8 +68,15 @@ pub trait App: Sized + fmt::Debug + 'static {
     /// How one node handles one request.
     type Call: Call<Self>;
 
+    /// The highest level (`raft_core::level`) that the newest program supports.
+    const LEVEL_MAX: u32 = 0;
+
     /// An empty state.
     fn empty_state() -> Self::State;
+    /// The empty state of a program that supports the levels up to `level_max`.
+    fn empty_state_up_to_level(_level_max: u32) -> Self::State {
+        Self::empty_state()
+    }
     /// The request for an operation of the plan (the script of a simulated run). `id` is unique, so
     /// values that contain it are unique too. `last_answer` is the last answer that this client got
     /// about the operation's key.

@@ -50,6 +50,7 @@ pub struct ObservedState<A: App> {
     /// Digest of all replies since the last restore.
     replies_digest: u64,
     events: RefCell<VecDeque<StateEvent>>,
+    restore_error: Option<Malformed>,
 }
 
 /// Something that happened to a state machine.
@@ -81,6 +82,17 @@ pub enum StateEvent {
 }
 
 impl<A: App> ObservedState<A> {
+    /// The empty state of a program that supports the levels up to `level_max`.
+    pub(crate) fn up_to_level(level_max: u32) -> ObservedState<A> {
+        let (inner, events) = (A::empty_state_up_to_level(level_max), RefCell::default());
+        ObservedState { inner, replies_digest: 0, events, restore_error: None }
+    }
+
+    /// Why the state machine has refused an entry or a snapshot.
+    pub(crate) fn refusal(&self) -> Option<&Malformed> {
+        self.inner.failure().or(self.restore_error.as_ref())
+    }
+
     /// The application's state.
     pub fn inner(&self) -> &A::State {
         &self.inner
@@ -94,7 +106,7 @@ impl<A: App> ObservedState<A> {
 
 impl<A: App> Default for ObservedState<A> {
     fn default() -> ObservedState<A> {
-        ObservedState { inner: A::empty_state(), replies_digest: 0, events: RefCell::default() }
+        ObservedState::up_to_level(A::LEVEL_MAX)
     }
 }
 
@@ -123,7 +135,7 @@ impl<A: App> StateMachine for ObservedState<A> {
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         let is_last_step = step == RestoreStep::End;
-        self.inner.restore(step)?;
+        self.inner.restore(step).inspect_err(|why| self.restore_error = Some(why.clone()))?;
         if is_last_step {
             self.replies_digest = 0;
             let state_digest = StateDigest::with_whole_digest::<A>(&self.inner);

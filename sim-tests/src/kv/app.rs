@@ -17,6 +17,7 @@ use kv_service::request::{
 use kv_service::store::command::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, Reply,
 };
+use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;
 use raft_core::types::{Index, Term, Time};
@@ -41,8 +42,14 @@ impl App for Kv {
     type Answer = KvResult;
     type Call = KvCall;
 
+    const LEVEL_MAX: u32 = LEVEL_MAX;
+
     fn empty_state() -> SharedStore {
         SharedStore::new()
+    }
+
+    fn empty_state_up_to_level(level_max: u32) -> SharedStore {
+        SharedStore::up_to_level(level_max)
     }
 
     /// Builds the request for a planned operation. `op.size` has two uses: it is the size of the

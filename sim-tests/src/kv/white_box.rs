@@ -26,6 +26,7 @@ use kv_service::request::{
     TransactionResult,
 };
 use kv_service::store::command::{self, Command, KeyOrRange, RecordField, Relation};
+use kv_service::store::level::decode_raise;
 use kv_service::store::{LeaseCommand, LogCommand};
 
 use super::Inconsistency;
@@ -65,6 +66,9 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
             check_read(references.store_mut(cluster), read)?;
             check_read_is_current(read, entry)?;
             operation_order.push(read.id);
+        }
+        if matches!(decode_raise(&entry.command), Some(Ok(_))) {
+            continue;
         }
         let command = decode(entry)?;
         let (answer, is_first_execution) = match references.apply(entry, &command)? {

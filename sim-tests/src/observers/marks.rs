@@ -290,6 +290,26 @@ described_enum! {
     ClusterRemoved,
     /// another cluster became the coordinator of the shard map
     CoordinatorChanged,
+
+    // The marks below are about old and new programs, and the level of a cluster.
+    /// an upgrade could not be finished, because a member was too old
+    MemberTooOld,
+    /// an upgrade could not be finished, because a member did not answer
+    MemberSilent,
+    /// a process crashed while it prepared a level
+    CrashInPreparingLevel,
+    /// a node joined while the other members prepared a level
+    JoinedDuringSurvey,
+    /// a joining node prepared the level of its cluster
+    JoiningNodePrepared,
+    /// a joining node was too old for the level of its cluster
+    JoiningNodeTooOld,
+    /// an older program refused a directory that was prepared for a higher level
+    PreparedDirectoryRefused,
+    /// an older program came back after a level was prepared, and before it was raised
+    DowngradedBetweenSteps,
+    /// slots moved between clusters at different levels
+    MovedBetweenLevels,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -67,6 +67,11 @@ pub trait View<A: App> {
     /// How many messages, requests and log writes are queued in the node on this machine.
     fn waiting_input_count(&self, machine: Machine) -> usize;
 
+    /// Whether the program on this machine supports fewer levels than the newest one.
+    fn has_older_program(&self, _machine: Machine) -> bool {
+        false
+    }
+
     /// The machine whose disk stores this node id, if there is one.
     fn machine_of(&self, node: NodeId) -> Option<Machine> {
         self.plan().machines().find(|machine| self.node_id(*machine) == node)

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::text::duration;
-use super::{Cluster, Machine, MachineSet, MapChange, MoveRole, MoveStep};
+use super::{Cluster, Machine, MachineSet, MapChange, MoveRole, MoveStep, Program};
 
 /// The machine that a fault affects: a fixed one, or one that is chosen by its role at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -224,6 +224,16 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
+    /// An operator installs another program, and restarts the process if one runs. If the program
+    /// refuses a directory that is prepared for a higher level, the machine gets the newest one.
+    Program {
+        target: Target,
+        program: Program,
+        #[serde(with = "duration")]
+        down: Duration,
+    },
+    /// An operator asks a node to raise the level of its cluster. The cluster might refuse that.
+    FinishUpgrade { target: Target },
 }
 
 /// A process state so brief that a fault scheduled by time would rarely hit it.
@@ -252,6 +262,8 @@ pub enum Moment {
     Sending,
     /// It is the leader, and has an uncommitted entry that begins or ends a change of the voters.
     ChangingVoters,
+    /// It records in META that it has prepared a level.
+    PreparingLevel,
 }
 
 /// What happens when a [`Fault::Triggered`] or [`Fault::DuringMove`] fires.

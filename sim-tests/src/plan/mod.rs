@@ -13,7 +13,9 @@
 
 mod fault;
 mod generate;
+mod generate_levels;
 mod generate_moves;
+mod levels;
 mod machines;
 mod moves;
 mod scenarios;
@@ -26,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 pub use fault::*;
 pub use generate::generate;
+pub use levels::{LevelSettings, Program};
 pub use machines::{Cluster, Machine, MachineSet, PerMachine};
 pub use moves::{MapChange, MoveRole, MoveSettings, MoveStep};
 pub use shrink::{ShrinkResult, shrink};
@@ -78,6 +81,8 @@ pub struct Plan {
     pub disk: DiskLatency,
     /// Whether the nodes encrypt their files.
     pub encrypted: bool,
+    /// Which programs the machines run, and when the level of the clusters rises.
+    pub levels: LevelSettings,
     /// Whether each cluster has to serve requests again after the fault phase. In a recoverable
     /// plan, the faults damage only a minority of each cluster's disks. In other plans, a cluster
     /// is allowed to halt, but must still never give a wrong answer.
@@ -354,6 +359,7 @@ impl Default for Plan {
             drift_ppm: Vec::new(),
             disk: DiskLatency::default(),
             encrypted: false,
+            levels: LevelSettings::default(),
             recoverable: true,
             faults: Vec::new(),
             ops: Vec::new(),

@@ -179,7 +179,7 @@ where
 
     /// Replaces settings by their defaults, and tries a smaller cluster that starts already formed.
     fn reset_settings(&mut self, best: &mut SmallestFailure) {
-        let changes: [fn(&mut Plan); 12] = [
+        let changes: [fn(&mut Plan); 13] = [
             |plan| plan.clusters = 1,
             |plan| plan.moves = MoveSettings::default(),
             |plan| plan.settings = Settings::default(),
@@ -187,6 +187,7 @@ where
             |plan| plan.drift_ppm.clear(),
             |plan| plan.disk = DiskLatency::default(),
             |plan| plan.encrypted = false,
+            |plan| plan.levels = LevelSettings::default(),
             |plan| plan.start = Start::Formed,
             |plan| plan.learners = 0,
             |plan| plan.spares = 0,

@@ -25,7 +25,9 @@ use raft_core::state_machine::{SnapshotSource, StateMachine};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
-use raft_core::storage::{FileRemover, RemovalJob, SegmentJob, StorageOptions, StorageStats};
+use raft_core::storage::{
+    FileRemover, LevelMark, RemovalJob, SegmentJob, StorageOptions, StorageStats,
+};
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
 use raft_core::write::{SnapshotMeta, Write};
 use twox_hash::XxHash64;
@@ -33,6 +35,7 @@ use twox_hash::XxHash64;
 use super::call::CallId;
 use super::clock::Clock;
 use super::node_config::node_name;
+use super::survey::{LevelQuestion, Survey, SurveyResult};
 use crate::app::observed::ObservedState;
 use crate::app::{App, NodeView};
 use crate::disk::MachineDisk;
@@ -67,6 +70,10 @@ pub(super) struct Host<A: App> {
     pub(super) has_alias: bool,
     /// How many times the disk was replaced by an empty one.
     pub(super) wipe_count: u64,
+    /// The highest level that the installed program supports.
+    pub(super) level_max: u32,
+    /// The requests whose level the process is writing to META.
+    pub(super) levels_to_prepare: VecDeque<LevelQuestion>,
     /// The random number generator for this machine's durations and seeds.
     pub(super) rng: Rng,
 }
@@ -156,7 +163,7 @@ pub(super) struct RunningNode<A: App> {
     pub(super) replica: Replica<ObservedState<A>>,
     pub(super) cluster: ClusterId,
     /// Holds the directory's lock for as long as the process lives.
-    pub(super) _dir: DataDir,
+    pub(super) dir: DataDir,
     pub(super) log_writer: LogWriter,
     pub(super) decoder: FrameDecoder,
     pub(super) inbox: Inbox,
@@ -180,6 +187,7 @@ pub(super) struct RunningNode<A: App> {
     pub(super) last_request_id: u64,
     pub(super) proposals: BTreeMap<ProposalId, CallId>,
     pub(super) reads: BTreeMap<ReadId, CallId>,
+    pub(super) surveys: BTreeMap<CallId, Survey>,
     /// Calls (requests in progress) that wait for a leader change, each with the leader that was
     /// known when the call began to wait.
     pub(super) waiting_for_leader: Vec<(CallId, Option<NodeId>)>,
@@ -205,6 +213,7 @@ pub(super) struct Inbox {
     pub(super) messages: VecDeque<(DeliveryId, Machine, Message)>,
     /// Proposals, reads and requests of operators.
     pub(super) requests: VecDeque<Input>,
+    pub(super) survey_results: VecDeque<SurveyResult>,
 }
 
 /// The thread that writes the log.
@@ -239,7 +248,7 @@ pub(super) enum ReadJob {
 }
 
 impl<A: App> Host<A> {
-    pub(super) fn new(disk: MachineDisk, drift_ppm: i32, mut rng: Rng) -> Host<A> {
+    pub(super) fn new(disk: MachineDisk, drift_ppm: i32, level_max: u32, mut rng: Rng) -> Host<A> {
         let clock_start = Time(rng.below(1 << 40));
         Host {
             id: NodeId(0),
@@ -255,6 +264,8 @@ impl<A: App> Host<A> {
             start_flags: StartFlags::Peers,
             has_alias: false,
             wipe_count: 0,
+            level_max,
+            levels_to_prepare: VecDeque::new(),
             rng,
         }
     }
@@ -266,7 +277,21 @@ impl<A: App> Host<A> {
         machine: Machine,
         new_node_id: u64,
     ) -> Result<DataDir, StorageError> {
-        DataDir::open(self.disk.new_process_handle()?, Some(&node_name(machine)), new_node_id)
+        let (disk, name) = (self.disk.new_process_handle()?, node_name(machine));
+        DataDir::open_up_to_level(disk, Some(&name), new_node_id, self.level_max)
+    }
+
+    pub(super) fn has_older_program(&self) -> bool {
+        self.level_max < A::LEVEL_MAX
+    }
+
+    /// The prepared level of the data directory, if a process has it open.
+    pub(super) fn level_mark(&self) -> Option<&LevelMark> {
+        match &self.process {
+            Process::Down | Process::Opening => None,
+            Process::Forming(process) => Some(process.dir.level_mark()),
+            Process::Running(running) => Some(running.dir.level_mark()),
+        }
     }
 
     pub(super) fn running(&self) -> Option<&RunningNode<A>> {

@@ -21,6 +21,7 @@ mod network;
 mod node_config;
 mod packet;
 mod queue;
+mod survey;
 mod task;
 mod view;
 
@@ -152,11 +153,12 @@ impl<A: App> World<A> {
         assert_eq!(plan.validation_error(), None, "the plan is invalid");
         let rng_stream = |name, number| Rng::stream(plan.seed, name, number);
         let machine_count = plan.machine_count();
-        let hosts = plan.machines().map(|Machine(number)| {
+        let hosts = plan.machines().map(|machine @ Machine(number)| {
             let disk = MachineDisk::new(rng_stream("disk", number.into()).bits(), plan.encrypted);
             disk.set_latency(plan.disk);
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);
-            Host::new(disk, drift_ppm, rng_stream("machine", number.into()))
+            let level_max = plan.levels.first_program_of(machine).level_max(A::LEVEL_MAX);
+            Host::new(disk, drift_ppm, level_max, rng_stream("machine", number.into()))
         });
         let last_client = plan.ops.iter().map(|op| op.what.client).max().unwrap_or(0);
         let clients =
@@ -338,6 +340,7 @@ impl<A: App> World<A> {
             Event::Upkeep => self.run_upkeep(),
             Event::StepTask(step_id) => self.step_task(step_id),
             Event::CheckMovesEnded => self.check_moves(),
+            Event::EndSurvey(machine, survey) => self.end_survey(machine, survey),
         }
     }
 
@@ -358,6 +361,7 @@ impl<A: App> World<A> {
             ProcessEvent::StopNode => self.stop_node(machine),
             ProcessEvent::Resume => self.emit_on_machine(machine, MachineEvent::Resumed),
             ProcessEvent::ReplaceDisk => self.replace_disk(machine, Duration::ZERO),
+            ProcessEvent::LevelPrepared => self.finish_preparing_level(machine),
         }
     }
 

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use raft_core::bootstrap::Hello;
+use raft_core::level::LevelReport;
 use raft_core::types::{NodeId, Time};
 
 use super::call::CallId;
 use super::client::Response;
+use super::survey::LevelQuestion;
 use crate::app::{App, OpId};
 use crate::observers::trace::DeliveryId;
 use crate::plan::Machine;
@@ -41,6 +43,10 @@ pub(super) enum Packet<A: App> {
     },
     /// The answer to an `AdmissionRequest` that could not be forwarded to a leader.
     NotAdmitted { to: Machine, incarnation: u32 },
+    /// A node asks another node to prepare a level.
+    LevelRequest { to: Machine, question: LevelQuestion },
+    /// The answer to a `LevelRequest`.
+    LevelReply { question: LevelQuestion, answer: Result<LevelReport, String> },
     /// A client's request.
     Request { client: u8, op: OpId, to: Machine, request: Box<A::Request>, timeout: Duration },
     /// The response to a client.
@@ -82,9 +88,11 @@ impl<A: App> Packet<A> {
             | Packet::HelloReply { to, .. }
             | Packet::AdmissionRequest { to, .. }
             | Packet::NotAdmitted { to, .. }
+            | Packet::LevelRequest { to, .. }
             | Packet::Request { to, .. }
             | Packet::Forward { to, .. }
             | Packet::PeerDown { to, .. } => Some(*to),
+            Packet::LevelReply { question, .. } => Some(question.from),
             Packet::Response { .. } | Packet::ForwardResponse { .. } => None,
         }
     }

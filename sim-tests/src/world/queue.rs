@@ -48,6 +48,8 @@ pub(super) enum Event {
     StepTask(CallId),
     /// Time to check whether all moves of slots between the clusters have ended.
     CheckMovesEnded,
+    /// The node on this machine stops waiting for the answers to a survey of levels.
+    EndSurvey(Machine, CallId),
 }
 
 /// An event of one process. If a simulated thread or disk does work that takes time, an event marks
@@ -89,6 +91,8 @@ pub(super) enum ProcessEvent {
     Resume = 23,
     /// An operator replaces a damaged disk.
     ReplaceDisk = 25,
+    /// The process has recorded a level in META.
+    LevelPrepared = 29,
 }
 
 impl Event {
@@ -110,6 +114,7 @@ impl Event {
             Event::Upkeep => (26, 0),
             Event::StepTask(call) => (27, call.0 as u32),
             Event::CheckMovesEnded => (28, 0),
+            Event::EndSurvey(_, survey) => (30, survey.0 as u32),
         };
         kind << 32 | u64::from(detail)
     }

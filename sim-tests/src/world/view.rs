@@ -38,6 +38,10 @@ impl<A: App> View<A> for WorldView<'_, A> {
         self.hosts[machine].running().map(|running| running.storage_stats())
     }
 
+    fn has_older_program(&self, machine: Machine) -> bool {
+        self.hosts[machine].has_older_program()
+    }
+
     fn waiting_input_count(&self, machine: Machine) -> usize {
         self.hosts[machine].running().map_or(0, |running| running.waiting_input_count())
     }

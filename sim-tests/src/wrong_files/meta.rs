@@ -24,10 +24,8 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: WrongFileOrigin, rng: &mut Rng) 
         // A node without a cluster has no cluster id that could be changed.
         WrongFileOrigin::AnotherCluster if u32_at(&bytes, HAS_CLUSTER_OFFSET) == 0 => return None,
         WrongFileOrigin::AnotherCluster => bytes[CLUSTER_ID_OFFSET] ^= 0xff,
-        WrongFileOrigin::NewerProgram => {
-            let format = u32_at(&bytes, FORMAT_OFFSET);
-            set_u32(&mut bytes, FORMAT_OFFSET, format + 1);
-        }
+        // Each level has a format of its own, so the next one may be known.
+        WrongFileOrigin::NewerProgram => set_u32(&mut bytes, FORMAT_OFFSET, u32::MAX),
         WrongFileOrigin::BuggyProgram => match rng.below(6) {
             0 => set_u32(&mut bytes, HAS_CLUSTER_OFFSET, 2),
             1 => {

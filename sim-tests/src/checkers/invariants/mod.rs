@@ -12,6 +12,7 @@
 //! - [`freshness`]: linearizable reads (I12)
 //! - [`state_checker`]: state machines (I5, I13, I14)
 //! - [`snapshots`]: how snapshots are sent (I22)
+//! - [`levels`]: the level of a state and of its disk (I25)
 //! - [`process`]: ignored messages, bounded resources, exits, and the forming of clusters (I17,
 //!   I19, I20, I21); [`cluster`] checks I23 itself
 //!
@@ -21,6 +22,7 @@
 pub mod cluster;
 pub mod durability;
 pub mod freshness;
+pub mod levels;
 pub mod log_history;
 pub mod process;
 pub mod raft_state;

@@ -32,6 +32,7 @@ use carp::moves::{CancelReason, MoveId};
 use carp::{Ownership, ShardMap, Slot};
 use kv_service::request::{Expiry, LeaseAction, Request};
 use kv_service::store::command::{Command, Operation, Reply};
+use kv_service::store::level::decode_raise;
 use kv_service::store::moves::MoveCommand;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
@@ -121,9 +122,13 @@ impl MoveChecker {
         let entry = history.log().last().expect("an entry was just added").clone();
         let (cluster, now) = (entry.log_index.cluster, entry.first_applied_at.time);
         let position = LogPosition::new(entry.log_index.index, entry.term);
+        let store = &mut self.clusters[usize::from(cluster.0)].store;
+        if decode_raise(&entry.command).is_some() {
+            store.apply(position, &entry.command);
+            return Ok(());
+        }
         // `white_box.rs` reports a command that cannot be decoded.
         let Ok(command) = LogCommand::decode(&entry.command) else { return Ok(()) };
-        let store = &mut self.clusters[usize::from(cluster.0)].store;
         if !matches!(command, LogCommand::SetMap(_) | LogCommand::Move(_)) {
             let lease_count_before = store.view().lease_count();
             let reply = store.apply(position, &entry.command);
@@ -421,6 +426,9 @@ impl MoveChecker {
                     self.tracker.slots_of(id).iter().any(is_back_at_first_owner),
                 );
                 hit_if(CoverageMark::MoveOutlivedLeader, import_term != term);
+                let level_of =
+                    |it| self.clusters[usize::from(cluster_of(it).0)].store.cluster_level();
+                hit_if(CoverageMark::MovedBetweenLevels, level_of(&id.from) != level_of(&id.to));
             }
             _ => {}
         }

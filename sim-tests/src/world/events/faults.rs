@@ -208,6 +208,8 @@ impl<A: App> World<A> {
             Fault::Membership { change, .. } => {
                 return self.inject_membership_change(machine, change);
             }
+            Fault::Program { program, down, .. } => self.install_program(machine, program, down),
+            Fault::FinishUpgrade { .. } => self.survey_members(machine, 0),
         }
         true
     }

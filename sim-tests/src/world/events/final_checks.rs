@@ -3,9 +3,9 @@
 //!
 //! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
 //!    if the voters are changing.
-//! 2. The other nodes are started again, and damaged disks are replaced by empty ones. Every change
-//!    of the membership has to end, every member has to catch up, and removed nodes must not
-//!    disrupt the cluster.
+//! 2. The other nodes are started again, damaged disks are replaced by empty ones, and older
+//!    programs by the newest. Every change of the membership and the upgrade have to end, every
+//!    member has to catch up, and removed nodes must not disrupt the cluster.
 //!
 //! If there are several clusters, `sharding.rs` then checks that all moves of keys between them
 //! finish.
@@ -257,6 +257,7 @@ impl<A: App> World<A> {
         self.network.end_fault(FIRST_CUT_FAULT_NUMBER + usize::from(cluster.0));
         let machines: MachineSet = self.plan.machines_of(cluster).collect();
         for machine in machines.iter() {
+            self.install_newest_program(machine);
             if self.hosts[machine].is_up() {
                 continue;
             }
@@ -421,12 +422,12 @@ impl<A: App> World<A> {
 
     fn cluster_status(&self, recovery: &RecoveryCheck) -> ClusterStatus {
         let machines = self.member_machines(recovery);
-        let is_membership_settled =
-            !recovery.is_second_check || self.is_membership_settled(recovery.cluster);
+        let is_settled = !recovery.is_second_check
+            || self.is_membership_settled(recovery.cluster) && self.is_upgrade_finished(machines);
         ClusterStatus {
             has_leader: self.have_common_leader(machines),
             is_idle: self.clients.iter().all(|client| client.is_idle()),
-            has_converged: is_membership_settled && self.have_applied_same_log(machines),
+            has_converged: is_settled && self.have_applied_same_log(machines),
             election_count: self.cluster_progress[usize::from(recovery.cluster.0)].election_count,
         }
     }

@@ -24,6 +24,7 @@ use crate::world::host::{Process, StartFlags};
 use crate::world::node_config::{identity, node_id_for};
 use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::ProcessEvent;
+use crate::world::survey::SurveyPurpose;
 use crate::world::{Phase, World};
 
 /// How often a joining node asks to be added to the cluster. The daemon uses the same interval.
@@ -33,7 +34,7 @@ const ADMISSION_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const DISK_REPLACEMENT_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// How long a leader waits for a membership change to be committed.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<A: App> World<A> {
     /// An operator changes the membership. Returns false if there is nothing to change.
@@ -125,6 +126,12 @@ impl<A: App> World<A> {
     }
 
     fn send_membership_change(&mut self, machine: Machine, change: MembershipChange) {
+        let level = self.hosts[machine].level_mark().map_or(0, |mark| mark.report().prepared());
+        if let MembershipChange::Add { id, .. } = change
+            && 0 < level
+        {
+            return self.begin_survey(machine, SurveyPurpose::Admission(id, change), &[id], level);
+        }
         let deadline = self.local_time(machine) + CHANGE_TIMEOUT;
         self.send_admin_request(machine, |id| Input::ChangeMembership { id, change, deadline });
     }

@@ -6,6 +6,7 @@
 //! packets                                          everything sent between machines
 //! clients, calls                                   requests, at the client and in a node
 //! membership                                       changes of the membership, new disks
+//! levels                                           old and new programs, upgrades
 //! sharding                                         which cluster owns which keys
 //! upkeep                                           commands that leaders propose on their own
 //! tasks                                            how leaders and operators move keys
@@ -20,6 +21,7 @@ mod clients;
 mod faults;
 mod final_checks;
 mod forming;
+mod levels;
 mod membership;
 mod packets;
 mod raft;

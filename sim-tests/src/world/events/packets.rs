@@ -108,6 +108,8 @@ impl<A: App> World<A> {
                 self.on_admission_request(to, from, incarnation, wants_to_vote, hops);
             }
             Packet::NotAdmitted { to, incarnation } => self.on_not_admitted(to, incarnation),
+            Packet::LevelRequest { to, question } => self.on_level_request(to, question),
+            Packet::LevelReply { question, answer } => self.on_level_reply(question, answer),
             Packet::Request { client, op, to, request, timeout } => {
                 self.on_request(client, op, to, *request, timeout);
             }

@@ -241,6 +241,10 @@ impl<A: App> World<A> {
         {
             running.replica.step(local_now, input);
         }
+        if running.stop_deadline.is_none() && !running.inbox.survey_results.is_empty() {
+            self.step_survey_results(machine);
+        }
+        let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
         if running.replica.deadline() <= local_now {
             running.replica.step(local_now, Input::Wake);
         }
@@ -258,9 +262,12 @@ impl<A: App> World<A> {
         if let Some(write) = work.write.take() {
             self.queue_write(machine, write);
         }
+        self.record_membership(machine);
+        if !self.check_level(machine) {
+            return;
+        }
         self.report_applied(machine);
         self.record_role_and_commit(machine);
-        self.record_membership(machine);
         for message in &work.send {
             self.send(machine, message);
         }

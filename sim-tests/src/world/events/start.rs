@@ -10,7 +10,8 @@ use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::replica::Replica;
-use raft_core::storage::meta::DataDir;
+use raft_core::storage::error::StorageError;
+use raft_core::storage::meta::{DataDir, META_FILE};
 use raft_core::storage::{FileRemover, Storage};
 use raft_core::types::{LogPosition, Term, Time};
 use raft_core::write::RecoveredState;
@@ -52,8 +53,12 @@ impl<A: App> World<A> {
     /// starts the node. Otherwise the process begins to look for its peers.
     pub(in crate::world) fn finish_opening(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
+        let meta_before = host.has_older_program().then(|| host.disk.contents(META_FILE)).flatten();
         let dir = match host.open_dir(machine, node_id_for(machine, host.wipe_count)) {
             Ok(dir) => dir,
+            Err(error @ StorageError::NewerFormat { .. }) if host.has_older_program() => {
+                return self.on_directory_too_new(machine, &error, meta_before);
+            }
             Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
         };
         host.id = dir.meta().node_id;
@@ -108,18 +113,20 @@ impl<A: App> World<A> {
         let settings = self.plan.settings_of(machine);
         let config = raft_config(&settings, id, seed);
         let pending_requests_max = settings.waiting_max as usize;
+        let levels = dir.level_mark().report();
         let mut replica = Replica::new(
             config,
             recovered,
-            ObservedState::default(),
+            ObservedState::up_to_level(levels.level_max()),
             pending_requests_max,
             local_time,
         );
+        replica.set_prepared_level(levels.prepared());
         replica.set_tracing(self.is_traced);
         let running = RunningNode {
             replica,
             cluster: dir.meta().cluster.expect("the directory belongs to a cluster"),
-            _dir: dir,
+            dir,
             log_writer: LogWriter::new(storage),
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             inbox: Inbox::default(),
@@ -138,6 +145,7 @@ impl<A: App> World<A> {
             last_request_id: 0,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
+            surveys: BTreeMap::new(),
             waiting_for_leader: Vec::new(),
             leader: None,
             role: RoleName::Follower,

@@ -134,7 +134,7 @@ impl<A: App> World<A> {
                 self.marks.hit(CoverageMark::OtherNodesFileRefused);
             }
             (Exit::Foreign(_), Some(_)) => self.marks.hit(CoverageMark::OtherClustersFileRefused),
-            (Exit::NewerFormat(_), _) => self.marks.hit(CoverageMark::NewerFileRefused),
+            (Exit::NewerFormat(_), Some(_)) => self.marks.hit(CoverageMark::NewerFileRefused),
             _ => {}
         }
         if matches!(exit, Exit::Stopped) {
@@ -217,6 +217,12 @@ impl<A: App> World<A> {
         let (seed, runs_log_first) = (host.rng.bits(), host.rng.coin());
         host.disk.stop_after_ops(Some(u64::from(disk_ops)));
         // Errors do not matter: the process is gone before it could handle them.
+        if let Some((mark, question)) = host.level_mark().zip(host.levels_to_prepare.front()) {
+            let _ = mark.prepare(question.level);
+            if host.disk.has_stopped() {
+                self.marks.hit(CoverageMark::CrashInPreparingLevel);
+            }
+        }
         match &mut host.process {
             Process::Down => {}
             Process::Opening => {
@@ -298,6 +304,7 @@ impl<A: App> World<A> {
         let node_id = host.id;
         host.incarnation += 1;
         host.process = Process::Down;
+        host.levels_to_prepare.clear();
         host.paused_until = Time(0);
         host.disk_busy_until = Time(0);
         self.drop_calls(machine);

@@ -26,7 +26,12 @@ const LOG_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 impl<A: App> World<A> {
     /// Schedules the end of a disk call. The call does not end earlier if the disk becomes faster
     /// in the meantime.
-    fn schedule_disk_call(&mut self, machine: Machine, duration: Duration, event: ProcessEvent) {
+    pub(super) fn schedule_disk_call(
+        &mut self,
+        machine: Machine,
+        duration: Duration,
+        event: ProcessEvent,
+    ) {
         let ends_at = self.now + duration;
         let host = &mut self.hosts[machine];
         host.disk_busy_until = host.disk_busy_until.max(ends_at);

@@ -81,6 +81,9 @@ impl<A: App> World<A> {
 
 impl<A: App> Host<A> {
     fn is_at_moment(&self, moment: Moment) -> bool {
+        if moment == Moment::PreparingLevel {
+            return !self.levels_to_prepare.is_empty();
+        }
         match &self.process {
             Process::Opening => moment == Moment::Recovering,
             Process::Forming(process) => moment == Moment::Forming && process.decision.is_some(),
@@ -95,7 +98,7 @@ impl<A: App> RunningNode<A> {
         let raft = self.replica.raft();
         let (log, is_leader) = (raft.log(), raft.role_name() == RoleName::Leader);
         match moment {
-            Moment::Recovering | Moment::Forming => false,
+            Moment::Recovering | Moment::Forming | Moment::PreparingLevel => false,
             Moment::Campaigning => raft.role_name() == RoleName::Candidate,
             Moment::JustElected => is_leader && log.term_at(log.durable()) != Some(raft.term()),
             Moment::Synced => {

@@ -20,6 +20,7 @@ impl<A: App> World<A> {
             if 1 < self.plan.clusters {
                 self.start_leader_tasks(machine);
             }
+            self.finish_upgrade_if_due(machine);
             let host = &mut self.hosts[machine];
             let local_now = host.clock.read(self.now);
             if self.now < host.paused_until {

@@ -176,7 +176,11 @@ impl<A: App> ClusterRules<A> {
             }
             (MachineEvent::Exited(exit), _) => {
                 let has_wrong_file = view.disk(machine).wrong_file().is_some();
-                let result = self.check_exit(machine, exit, has_wrong_file);
+                let result = match exit {
+                    // An older program refuses a directory that is prepared for a higher level.
+                    Exit::NewerFormat(_) if view.has_older_program(machine) => Ok(()),
+                    _ => self.check_exit(machine, exit, has_wrong_file),
+                };
                 // `Locked` means that a second process found the data directory locked and exited.
                 // The first process, which holds the lock, keeps running.
                 if !matches!(exit, Exit::Locked) {
