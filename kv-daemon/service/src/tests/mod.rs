@@ -16,6 +16,7 @@ mod moves;
 mod ownership;
 mod query;
 mod quota;
+mod recorded_logs;
 mod retries;
 mod snapshot;
 mod store;
