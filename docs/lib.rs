@@ -73,16 +73,12 @@ pub mod decisions {
     pub mod encryption_at_rest {}
     #[doc = include_str!("decisions/grpc-on-h2.md")]
     pub mod grpc_on_h2 {}
-    #[doc = include_str!("decisions/extra-heartbeat-after-last-commit.md")]
-    pub mod extra_heartbeat_after_last_commit {}
     #[doc = include_str!("decisions/heartbeat-responses-detect-lost-appends.md")]
     pub mod heartbeat_responses_detect_lost_appends {}
     #[doc = include_str!("decisions/http-status-codes.md")]
     pub mod http_status_codes {}
     #[doc = include_str!("decisions/keys-are-copied-values-are-shared.md")]
     pub mod keys_are_copied_values_are_shared {}
-    #[doc = include_str!("decisions/log-thread-renames-new-segments.md")]
-    pub mod log_thread_renames_new_segments {}
     #[doc = include_str!("decisions/node-ids-are-random.md")]
     pub mod node_ids_are_random {}
     #[doc = include_str!("decisions/one-port-for-clients-and-nodes.md")]
@@ -91,12 +87,12 @@ pub mod decisions {
     pub mod shard_map_in_each_log {}
     #[doc = include_str!("decisions/slots-instead-of-the-carp-draft.md")]
     pub mod slots_instead_of_the_carp_draft {}
-    #[doc = include_str!("decisions/snapshots-are-verified-before-use.md")]
-    pub mod snapshots_are_verified_before_use {}
     #[doc = include_str!("decisions/submitted-commands-are-answered-locally.md")]
     pub mod submitted_commands_are_answered_locally {}
     #[doc = include_str!("decisions/the-destination-drives-a-move.md")]
     pub mod the_destination_drives_a_move {}
+    #[doc = include_str!("decisions/the-operator-raises-the-level.md")]
+    pub mod the_operator_raises_the_level {}
     #[doc = include_str!("decisions/the-web-page-samples.md")]
     pub mod the_web_page_samples {}
     #[doc = include_str!("decisions/two-streams-per-peer.md")]

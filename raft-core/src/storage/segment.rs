@@ -5,6 +5,10 @@
 //! let recovery recognize a sector that was never written. Also, the file never grows, so later
 //! syncs do not have to update its length. After its header, a segment holds batches (groups of log
 //! records that were written together). This module does not interpret the batches.
+//!
+//! Another thread prepares the next segment, but only the log's writer gives it its final name. The
+//! writer may meanwhile have created a larger segment for a large batch, which a late rename would
+//! replace.
 
 use std::io;
 use std::sync::Arc;

@@ -7,6 +7,9 @@
 //! name was once intact, and only a fault of the disk can have damaged it since. The file is
 //! checked for damage whenever it is used.
 //!
+//! Reading back finds wrong bytes while the log that the snapshot replaces still exists. It mostly
+//! reads the page cache, so it misses faults of the disk; the previous snapshot is kept for those.
+//!
 //! A snapshot is not valid until the log contains its *mark*, a record that names the snapshot. The
 //! caller writes these marks, and must not remove a snapshot that is still needed.
 
