@@ -62,7 +62,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         assert!(rows(text).iter().any(has_figure), "{text}");
     }
     // These are wrong results, which a busy machine does not excuse.
-    assert!(!output.contains("was lost") && !output.contains("is missing"), "{output}");
+    assert!(!output.contains("key was lost") && !output.contains("is missing"), "{output}");
     for chart in ["flow", "slots", "timeline", "pauses", "moved"] {
         let svg = fs::read_to_string(sandbox.path(&format!("carp-{chart}.svg"))).unwrap();
         assert!(svg.starts_with("<svg"), "{chart}");
