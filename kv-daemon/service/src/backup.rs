@@ -32,13 +32,15 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use crate::store::Store;
+use crate::store::level::LEVEL_MAX;
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::SnapshotEncoder;
 
 const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 
-/// The version of the backup format.
+/// The version of the backup format at level 0. Each level adds 1, so that no program verifies a
+/// backup that it cannot restore.
 const FORMAT_VERSION: u32 = 3;
 
 /// What a backup contains.
@@ -89,7 +91,7 @@ impl BackupInfo {
         last_entry: LogPosition,
     ) -> BackupInfo {
         BackupInfo {
-            format: FORMAT_VERSION,
+            format: FORMAT_VERSION + store.level(),
             cluster,
             created: created_unix_secs,
             revision: store.revision(),
@@ -221,9 +223,10 @@ fn read_backup(
     let info_error = |reason| BackupError { offset, reason };
     let info: BackupInfo =
         serde_json::from_slice(&json).map_err(|why| info_error(why.to_string()))?;
-    if info.format != FORMAT_VERSION {
+    if !(FORMAT_VERSION..=FORMAT_VERSION + LEVEL_MAX).contains(&info.format) {
+        let writer = if info.format < FORMAT_VERSION { "an older" } else { "a newer" };
         let reason =
-            format!("it has format {}; this program needs format {FORMAT_VERSION}", info.format);
+            format!("it has format {}, so {writer} program wrote it: use that one", info.format);
         return Err(info_error(reason));
     }
     let mut snapshot_hasher = XxHash64::with_seed(0);

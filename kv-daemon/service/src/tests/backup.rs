@@ -28,6 +28,16 @@ fn a_backup_has_the_whole_store() {
 }
 
 #[test]
+fn a_backup_of_a_level_that_cannot_be_restored_does_not_verify() {
+    let format_at = |level| {
+        verify(&backup_of(&Store { level, ..Store::default() })[..]).map(|it| it.info.format)
+    };
+    assert_eq!([format_at(0), format_at(1)], [Ok(3), Ok(4)]);
+    let error = format_at(crate::store::level::LEVEL_MAX + 1).unwrap_err();
+    assert!(error.to_string().contains("a newer program"), "{error}");
+}
+
+#[test]
 fn every_flipped_bit_and_every_truncation_is_detected() {
     let mut store = Store::default();
     store.apply(&encode_as_command(&put("a", "1")));
