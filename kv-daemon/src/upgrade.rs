@@ -26,6 +26,8 @@ use crate::node::{KvNode, RunningRaft};
 
 pub const FINISH_PATH: &str = "/cluster/upgrade/finish";
 
+const FLAG_ADVICE: &str = "do not use --max-level";
+
 /// How long a member may take to answer, which can include two syncs of its disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -62,6 +64,7 @@ pub async fn survey(node: &KvNode, raft: &RunningRaft, level_to_prepare: u32) ->
                 node.me.name
             ))
         }
+        UpgradeStep::TooOld(why) => UpgradeStep::TooOld(format!("{why}, and {FLAG_ADVICE}")),
         step => step,
     };
     Survey { level, membership, answers, next_step }
@@ -87,7 +90,10 @@ impl Survey {
         status.max_level =
             status.members.iter().filter_map(|it| it.max_level).fold(self.level, u32::max);
         if let UpgradeStep::TooOld(why) | UpgradeStep::Silent(why) = &self.next_step {
-            status.problem = Some(why.clone());
+            status.problem = Some(match status.describe_prepared_members() {
+                Some(prepared) => format!("{why}; {prepared}"),
+                None => why.clone(),
+            });
         }
         status
     }
@@ -140,9 +146,13 @@ pub async fn prepare_joining_node(
         return Ok(LevelReport::default());
     }
     let levels = ask_node(node, address, joining.node_id, level).await;
-    let report =
-        levels.map_err(|why| format!("{joining} cannot prepare level {level}: {why}"))?.report();
-    report.check_can_join(&joining.to_string(), level).map(|()| report)
+    let report = levels
+        .map_err(|why| format!("node {joining} cannot prepare level {level}: {why}"))?
+        .report();
+    report
+        .check_can_join(&joining.to_string(), level)
+        .map(|()| report)
+        .map_err(|why| format!("{why}, and {FLAG_ADVICE}"))
 }
 
 /// How this process took part in forming its cluster.
@@ -226,7 +236,10 @@ async fn ask_node(
                 hello if hello.identity.node_id == id => {
                     Ok(NodeLevels { version: hello.version, max_level: 0, prepared_level: 0 })
                 }
-                hello => Err(format!("the node at its address is {}", hello.identity)),
+                hello => Err(format!(
+                    "another node, with an older program, is at its address: {}",
+                    hello.identity
+                )),
             }
         }
         _ => Err(unexpected_status_message(status, &problem_detail(&body))),

@@ -102,7 +102,7 @@ impl LevelReport {
             return Ok(());
         }
         Err(format!(
-            "{node} supports levels up to {}, but this cluster needs level {level}: upgrade that node",
+            "node {node} supports levels up to {}, but this cluster needs level {level}: upgrade it",
             self.level_max
         ))
     }
@@ -162,7 +162,7 @@ pub fn next_step(level: u32, membership: &Membership, reports: &LevelReports) ->
                 too_old.push(format!("{name} supports levels up to {level_max}"));
             }
             Some(Ok(_)) => {}
-            Some(Err(why)) => silent.push(format!("{name} does not answer ({why})")),
+            Some(Err(why)) => silent.push(format!("{name} does not confirm ({why})")),
             None => silent.push(format!("{name} has just joined")),
         }
     }
@@ -175,7 +175,7 @@ pub fn next_step(level: u32, membership: &Membership, reports: &LevelReports) ->
         return UpgradeStep::TooOld(explain(problems, "upgrade all members first"));
     }
     if !silent.is_empty() {
-        return UpgradeStep::Silent(explain(silent, "start or remove such members first"));
+        return UpgradeStep::Silent(explain(silent, "start, repair or remove such members first"));
     }
     if answers().any(|report| report.prepared < goal) {
         return UpgradeStep::Prepare(goal);

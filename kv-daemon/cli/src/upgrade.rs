@@ -70,11 +70,11 @@ pub async fn run(session: &Session, command: UpgradeCommand) -> Result<(), CliEr
 /// The level of a cluster, and what remains to be done.
 pub fn summary(status: &UpgradeStatus) -> String {
     let UpgradeStatus { level, max_level, problem, .. } = status;
-    match problem {
+    match problem.clone().or_else(|| status.describe_prepared_members()) {
         Some(why) => format!("at level {level}; {why}"),
         None if level < max_level => format!(
-            "at level {level}; all members support level {max_level}: run kv upgrade finish once you \
-             will not go back to the older program"
+            "at level {level}; all members support level {max_level}: run kv upgrade finish, which \
+             locks older programs out"
         ),
         None => format!("at level {level}, the highest that its members support"),
     }

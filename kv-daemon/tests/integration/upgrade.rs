@@ -115,9 +115,15 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     assert!(findings.text().contains("run kv upgrade finish"), "{findings:?}");
 
     cluster.kill(2);
-    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "node3 does not answer");
+    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "node3 does not confirm");
     assert_eq!(prepared_level(cluster.node_setup_mut(0)), 0);
+    // As if an attempt had been interrupted between its two steps.
+    let node_id = cluster.daemon(1).health().unwrap()["node_id"].clone();
+    let prepare = serde_json::json!({ "node_id": node_id, "level": LEVEL_MAX }).to_string();
+    assert_eq!(cluster.call(1, &Request::post("/raft/level", prepare.as_bytes())).status, 200);
+    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "older programs refuse node2 already");
     cluster.start_node(2);
+    kv_until(&cluster, 0, &["upgrade", "status"], 0, "older programs refuse node2 already");
     kv_until(&cluster, 0, &["upgrade", "finish"], 0, &format!("at level {LEVEL_MAX}"));
     load.wait_for_acknowledged_write();
     check_digests(&cluster);

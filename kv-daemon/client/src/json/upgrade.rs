@@ -16,6 +16,17 @@ pub struct UpgradeStatus {
     pub members: Vec<MemberLevels>,
 }
 
+impl UpgradeStatus {
+    /// Names the members that an interrupted upgrade has left prepared for a higher level.
+    pub fn describe_prepared_members(&self) -> Option<String> {
+        let prepared = self.members.iter().filter(|it| Some(self.level) < it.prepared_level);
+        let names = Vec::from_iter(prepared.map(|it| it.id.as_str())).join(", ");
+        (!names.is_empty()).then(|| {
+            format!("older programs refuse {names} already, so run kv upgrade finish again")
+        })
+    }
+}
+
 /// A member in an [`UpgradeStatus`]. If it does not answer, only `id` and `problem` are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -251,8 +251,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::NoLeader => unavailable(
             "no-leader",
             "no leader was found in time",
-            "A majority of the nodes must be running and connected; see GET /health. If a majority is \
-             lost for good, see kv recover.",
+            "A majority of the nodes must be running and connected; GET /health says what is wrong, \
+             and what to do.",
         ),
         Reason::LeaderLost => unavailable(
             "leader-lost",

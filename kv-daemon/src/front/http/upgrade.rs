@@ -48,15 +48,13 @@ pub async fn finish(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 }
 
 fn refuse_if_blocked(survey: &Survey) -> Result<(), HttpError> {
-    let (kind, why) = match &survey.next_step {
-        UpgradeStep::TooOld(why) => ("member-too-old", why),
-        UpgradeStep::Silent(why) => ("no-answer", why),
-        UpgradeStep::Done | UpgradeStep::Prepare(_) | UpgradeStep::Raise(_) => return Ok(()),
-    };
+    let Some(why) = survey.to_status().problem else { return Ok(()) };
+    let is_too_old = matches!(survey.next_step, UpgradeStep::TooOld(_));
+    let kind = if is_too_old { "member-too-old" } else { "no-answer" };
     Err(Problem::new(
         StatusCode::CONFLICT,
         kind,
         "the level was not raised",
-        reply::to_sentence(why),
+        reply::to_sentence(&why),
     ))
 }
