@@ -22,9 +22,8 @@ use rustix::time::{ClockId, clock_gettime};
 use sim_tests::kv::Kv;
 use sim_tests::observers::report::Report;
 use sim_tests::observers::transcript;
-use sim_tests::plan::{Plan, ShrinkResult, generate, shrink};
+use sim_tests::plan::{Script, ShrunkScript};
 use sim_tests::rules::Violation;
-use sim_tests::run;
 
 /// A fast allocator, because a run makes millions of small allocations; see
 /// `docs/decisions/allocator.md`.
@@ -100,7 +99,7 @@ fn main() -> ExitCode {
         transcript::install_library_logger(runs_one_plan);
     }
     let result = match (&args.seed, &args.plan) {
-        (Some(seed), _) => run_one(&args, &format!("seed {seed}"), generate(*seed)),
+        (Some(seed), _) => run_one(&args, &format!("seed {seed}"), Script::generate(*seed)),
         (None, Some(file)) => match read_plan(file) {
             Ok(plan) => run_one(&args, &file.display().to_string(), plan),
             Err(why) => Err(why.into()),
@@ -117,9 +116,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn read_plan(file: &PathBuf) -> Result<Plan, String> {
+fn read_plan(file: &PathBuf) -> Result<Script, String> {
     let text = fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    let plan: Plan = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
+    let plan: Script = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
     match plan.validation_error() {
         Some(why) => Err(format!("{}: {why}", file.display())),
         None => Ok(plan),
@@ -128,7 +127,7 @@ fn read_plan(file: &PathBuf) -> Result<Plan, String> {
 
 /// Runs one plan, or prints it (`--show`) or shrinks it (`--shrink`). Returns `false` if the run
 /// broke a rule or was not deterministic.
-fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> {
+fn run_one(args: &Args, name: &str, plan: Script) -> Result<bool, Box<dyn Error>> {
     if args.show {
         write!(io::stdout(), "{plan}")?;
         return Ok(true);
@@ -136,15 +135,15 @@ fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> 
     if args.shrink {
         return shrink_plan(args, name, &plan);
     }
-    let second_run = args.twice.then(|| run::run::<Kv>(plan.clone()));
+    let second_run = args.twice.then(|| plan.clone().run::<Kv>());
     let summary = match &args.html {
         Some(file) => {
-            let (summary, page) = run::run_with_html_page::<Kv>(plan, name);
+            let (summary, page) = plan.run_with_html_page::<Kv>(name);
             fs::write(file, page).map_err(|error| format!("{}: {error}", file.display()))?;
             summary
         }
-        None if args.trace => run::run_with_transcript::<Kv>(plan),
-        None => run::run::<Kv>(plan),
+        None if args.trace => plan.run_with_transcript::<Kv>(),
+        None => plan.run::<Kv>(),
     };
     let mut out = io::stdout().lock();
     match &summary.failure {
@@ -169,25 +168,24 @@ const SHRINK_TIME_MAX: Duration = Duration::from_secs(55);
 
 /// Searches for a smaller plan that breaks the same rule, and writes it to a file. Returns `true`
 /// if the original plan breaks no rule, so that there is nothing to shrink.
-fn shrink_plan(args: &Args, name: &str, plan: &Plan) -> Result<bool, Box<dyn Error>> {
+fn shrink_plan(args: &Args, name: &str, plan: &Script) -> Result<bool, Box<dyn Error>> {
     // Silence panics: many of the smaller plans may panic, and only the final violation matters.
     std::panic::set_hook(Box::new(|_| {}));
     let start = Instant::now();
-    let run = |plan: &Plan| {
-        let summary = run::run::<Kv>(plan.clone());
+    let run = |plan: &Script| {
+        let summary = plan.clone().run::<Kv>();
         (summary.failure, Duration::from_nanos(summary.ended_at.0))
     };
-    let shrunk = shrink(plan, run, || SHRINK_TIME_MAX < start.elapsed());
+    let shrunk = plan.shrink(run, || SHRINK_TIME_MAX < start.elapsed());
     let mut out = io::stdout().lock();
-    let Some(ShrinkResult { plan: shrunk_plan, violation, run_count }) = shrunk else {
+    let Some(ShrunkScript { script: shrunk_plan, violation, run_count, .. }) = shrunk else {
         writeln!(out, "{name}: ok, nothing to shrink")?;
         return Ok(true);
     };
-    let file = args.out.join(format!("{}.small.plan", plan.seed));
+    let file = args.out.join(format!("{}.small.plan", plan.seed()));
     fs::create_dir_all(&args.out)?;
     fs::write(&file, shrunk_plan.to_string())?;
-    let (events_before, events_after) =
-        (plan.faults.len() + plan.ops.len(), shrunk_plan.faults.len() + shrunk_plan.ops.len());
+    let (events_before, events_after) = (plan.line_count(), shrunk_plan.line_count());
     let seconds = start.elapsed().as_secs_f64();
     writeln!(
         out,
@@ -225,24 +223,24 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                         return;
                     }
                     let seed = first_seed.wrapping_add(seed_offset);
-                    let plan = generate(seed);
-                    if args.several_clusters && plan.clusters == 1 {
+                    let plan = Script::generate(seed);
+                    if args.several_clusters && plan.cluster_count() == 1 {
                         bar.inc(1);
                         continue;
                     }
                     let cpu_time_before = thread_cpu_time();
                     let run = if args.trace {
-                        run::run_with_silent_tracing::<Kv>
+                        Script::run_with_silent_tracing::<Kv>
                     } else {
-                        run::run::<Kv>
+                        Script::run::<Kv>
                     };
                     let summary = run(plan.clone());
                     let cpu_time = thread_cpu_time() - cpu_time_before;
-                    let is_deterministic = !args.twice || run::run::<Kv>(plan.clone()) == summary;
+                    let is_deterministic = !args.twice || plan.clone().run::<Kv>() == summary;
                     let mut report = report.lock().expect("the report's lock is not poisoned");
-                    report.add(&plan, summary, cpu_time);
+                    report.add_script(&plan, summary, cpu_time);
                     if !is_deterministic {
-                        report.add_nondeterministic(&plan);
+                        report.nondeterministic_seeds.push(seed);
                     }
                     if args.failures <= report.failure_count() {
                         has_enough_failures.store(true, Ordering::Relaxed);
@@ -283,7 +281,7 @@ fn print_report(
     for (seed, Violation { rule, details }, at) in &report.failures {
         let file = args.out.join(format!("{seed}.plan"));
         fs::create_dir_all(&args.out)?;
-        fs::write(&file, generate(*seed).to_string())?;
+        fs::write(&file, Script::generate(*seed).to_string())?;
         let at = at.as_secs_f64();
         writeln!(out, "\nseed {seed}: {rule:?} is broken after {at:.6} s\n{details}")?;
         writeln!(out, "plan {}\nreplay: cargo sim {seed} --trace", file.display())?;

@@ -66,8 +66,8 @@ described_enum! {
     /// a reference state machine that never crashes or restores agrees with all nodes
     I13,
     /// a start finds all synced data; reading the disk again gives the same (checked at one start
-    /// in six); a start refuses a wrong file and does not change it; a restored state equals the
-    /// one from which the snapshot was taken
+    /// in six); a start refuses a wrong file, or a directory that is too new, and does not change
+    /// it; a restored state equals the one from which the snapshot was taken
     I14,
     /// a lease ends only if it was not renewed for its whole time, or if a client ends it
     I15,
@@ -83,7 +83,8 @@ described_enum! {
     /// queues, data in flight, the log in memory and files have bounded size; a snapshot that is
     /// due begins soon
     I19,
-    /// no panic, and a process exits only because of a fault of the plan
+    /// no panic, and a process exits only because of a fault of the plan; no member's state machine
+    /// refuses an entry or a snapshot, or reaches a level that its disk has not prepared
     I20,
     /// nodes that are meant for one cluster never form two
     I21,
@@ -96,9 +97,6 @@ described_enum! {
     I23,
     /// a watch returns every change of its keys once and in order, whichever nodes serve it
     I24,
-    /// no member's state machine refuses an entry or a snapshot, or reaches a level that its disk
-    /// has not prepared; a program that is too old for a directory does not change it
-    I25,
     /// some order of all requests explains all answers
     Linearizable,
     /// once the faults are over, a quorum serves again and all requests end, then every change of

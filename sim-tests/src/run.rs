@@ -7,7 +7,7 @@ use crate::observers::Observer;
 use crate::observers::html::Page;
 use crate::observers::summary::RunSummary;
 use crate::observers::transcript::Transcript;
-use crate::plan::Plan;
+use crate::plan::{Plan, Script};
 use crate::world::World;
 
 /// An application with checkers of its own.
@@ -24,43 +24,65 @@ impl<S: SimpleApp> CheckedApp for S {}
 
 /// Runs the plan.
 pub fn run<A: CheckedApp>(plan: Plan) -> RunSummary {
-    build_world::<A>(plan).run()
+    Script::from(plan).run::<A>()
 }
 
 /// Runs the plan as [`run`] does, but with tracing: every node describes its decisions as text. The
 /// text is not printed. Tracing must not change the result of the run.
 pub fn run_with_silent_tracing<A: CheckedApp>(plan: Plan) -> RunSummary {
-    build_traced_world::<A>(plan).run()
+    Script::from(plan).run_with_silent_tracing::<A>()
 }
 
 /// Runs the plan as [`run`] does, and prints everything that happens.
 pub fn run_with_transcript<A: CheckedApp>(plan: Plan) -> RunSummary {
-    let mut world = build_traced_world::<A>(plan);
-    world.add_observer(Box::new(Transcript::default()));
-    world.run()
+    Script::from(plan).run_with_transcript::<A>()
 }
 
 /// Runs the plan as [`run`] does, and also returns an HTML page that shows the run. `name` is the
 /// page's title.
 pub fn run_with_html_page<A: CheckedApp>(plan: Plan, name: &str) -> (RunSummary, String) {
-    let mut page = Page::new(name, &plan);
-    let mut world = build_traced_world::<A>(plan);
-    world.add_observer(Box::new(page.observer()));
-    let summary = world.run();
-    let html = page.html(&summary);
-    (summary, html)
+    Script::from(plan).run_with_html_page::<A>(name)
+}
+
+impl Script {
+    /// Like [`run`].
+    pub fn run<A: CheckedApp>(self) -> RunSummary {
+        build_world::<A>(self).run()
+    }
+
+    /// Like [`run_with_silent_tracing`].
+    pub fn run_with_silent_tracing<A: CheckedApp>(self) -> RunSummary {
+        build_traced_world::<A>(self).run()
+    }
+
+    /// Like [`run_with_transcript`].
+    pub fn run_with_transcript<A: CheckedApp>(self) -> RunSummary {
+        let mut world = build_traced_world::<A>(self);
+        world.add_observer(Box::new(Transcript::default()));
+        world.run()
+    }
+
+    /// Like [`run_with_html_page`].
+    pub fn run_with_html_page<A: CheckedApp>(self, name: &str) -> (RunSummary, String) {
+        let mut page = Page::new(name, self.clone());
+        let mut world = build_traced_world::<A>(self);
+        world.add_observer(Box::new(page.observer()));
+        let summary = world.run();
+        let html = page.html(&summary);
+        (summary, html)
+    }
 }
 
 /// Builds the simulation of the plan, including the checkers of the application.
-fn build_world<A: CheckedApp>(plan: Plan) -> World<A> {
-    let mut world = World::new(plan);
+fn build_world<A: CheckedApp>(script: Script) -> World<A> {
+    let mut world = World::new(script);
     A::checkers().into_iter().for_each(|checker| world.add_observer(checker));
     world
 }
 
 /// Like `build_world`, but the nodes also describe their decisions as text.
-fn build_traced_world<A: CheckedApp>(plan: Plan) -> World<A> {
-    let mut world = build_world(plan);
+fn build_traced_world<A: CheckedApp>(script: Script) -> World<A> {
+    let mut world = build_world(script);
     world.enable_tracing();
     world
 }

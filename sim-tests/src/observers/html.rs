@@ -16,7 +16,7 @@ use super::summary::RunSummary;
 use super::trace::{DeliveryId, Exit, LossReason, MachineEvent, OpEnd, TraceEvent};
 use super::{Observer, View, transcript};
 use crate::app::App;
-use crate::plan::{MACHINES_MAX, Machine, Plan};
+use crate::plan::{MACHINES_MAX, Machine, Script};
 use crate::rules::{CheckResult, Violation};
 
 /// The page of one run.
@@ -98,15 +98,15 @@ const DRAWING_STYLE: &str = include_str!("../../../kv-daemon/src/front/web/drawi
 
 impl Page {
     /// An empty page for a run of this plan.
-    pub fn new(name: &str, plan: &Plan) -> Page {
-        let machine_count = usize::from(plan.machine_count());
+    pub fn new(name: &str, mut script: Script) -> Page {
+        let machine_count = usize::from(script.plan.machine_count());
         let last_recorded = vec![RecordedState::default(); machine_count];
         let data = PageData { machine_count, last_recorded, ..PageData::default() };
         // The page shows the requests elsewhere, so leave them out of the plan's text.
-        let without_ops = Plan { ops: Vec::new(), ..plan.clone() };
+        script.plan.ops.clear();
         Page {
             name: name.to_owned(),
-            plan_text: without_ops.to_string(),
+            plan_text: script.to_string(),
             data: Rc::new(RefCell::new(data)),
         }
     }
@@ -167,7 +167,7 @@ impl<A: App> Observer<A> for PageObserver {
                 _ => {}
             },
             TraceEvent::InFlight { copy, from, to, arrives_at, message } => {
-                let text = transcript::event_line(event, view).unwrap_or_default();
+                let text = transcript::event_line(event).unwrap_or_default();
                 let (kind, arrives_at) = (message.body.kind(), micros(*arrives_at));
                 let entry = InFlight { from: *from, to: *to, sent_at: at, arrives_at, kind, text };
                 data.in_flight.insert(*copy, entry);
@@ -209,7 +209,7 @@ impl<A: App> Observer<A> for PageObserver {
                 }
                 data.faults.push(json!([at, at, fault.to_string(), target.map(|it| it.0)]));
             }
-            TraceEvent::FaultOver { fault_index } => {
+            TraceEvent::FaultOver { fault_index, .. } => {
                 if let Some(row_index) = data.open_faults.remove(fault_index) {
                     data.faults[row_index][1] = json!(at);
                 }
@@ -223,7 +223,7 @@ impl<A: App> Observer<A> for PageObserver {
             event,
             TraceEvent::InFlight { .. } | TraceEvent::OnMachine(_, MachineEvent::Delivered { .. })
         );
-        if !is_arrow && let Some(line) = transcript::event_line(event, view) {
+        if !is_arrow && let Some(line) = transcript::event_line(event) {
             data.transcript_lines.push_back(json!([at, line, event.machine().map(|it| it.0)]));
             data.is_truncated |= drop_oldest_if_full(&mut data.transcript_lines);
         }
@@ -343,9 +343,9 @@ mod tests {
 
     #[test]
     fn a_violation_is_explained_by_its_rule() {
-        let plan: Plan = r#"{"voters":1,"fault_phase":"1s"}"#.parse().expect("a plan");
-        let mut page = Page::new("test", &plan);
-        let mut summary = run::run::<Kv>(plan);
+        let script: Script = r#"{"voters":1,"fault_phase":"1s"}"#.parse().expect("a plan");
+        let mut page = Page::new("test", script.clone());
+        let mut summary = script.run::<Kv>();
         let details = "n1@2 commits 5@2 by count".to_owned();
         summary.failure = Some(Violation { rule: Rule::I11, details });
         let html = page.html(&summary);

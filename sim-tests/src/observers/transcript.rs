@@ -19,8 +19,8 @@ use crate::rules::CheckResult;
 pub struct Transcript {}
 
 impl<A: App> Observer<A> for Transcript {
-    fn observe(&mut self, now: Time, event: &TraceEvent<'_, A>, view: &dyn View<A>) -> CheckResult {
-        if let Some(line) = event_line(event, view) {
+    fn observe(&mut self, now: Time, event: &TraceEvent<'_, A>, _: &dyn View<A>) -> CheckResult {
+        if let Some(line) = event_line(event) {
             // Ignore write errors, so that the run continues if standard output is a closed pipe.
             let _ = writeln!(io::stdout().lock(), "{:>11} {line}", seconds_text(now));
         }
@@ -59,7 +59,7 @@ impl log::Log for LibraryLogger {
 }
 
 /// The line for an event; `None` if the event needs no line of its own.
-pub(super) fn event_line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Option<String> {
+pub(super) fn event_line<A: App>(event: &TraceEvent<'_, A>) -> Option<String> {
     Some(match event {
         // A note (a replica's diagnostic message) needs no prefix, because its text already begins
         // with the node and its term.
@@ -105,9 +105,7 @@ pub(super) fn event_line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) 
         }
         TraceEvent::Fault { fault, target: Some(on), .. } => format!("FAULT {fault} ({on})"),
         TraceEvent::Fault { fault, target: None, .. } => format!("FAULT {fault}"),
-        TraceEvent::FaultOver { fault_index } => {
-            format!("fault over: {}", view.plan().faults.get(*fault_index)?.what)
-        }
+        TraceEvent::FaultOver { fault, .. } => format!("fault over: {fault}"),
         TraceEvent::LivenessPhase { quorum } => {
             let machines: Vec<String> = quorum.iter().map(|it| it.to_string()).collect();
             format!("the faults are over, and {} have to serve again", machines.join(" "))

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 pub use raft_core::storage::simulated_disk::{BitRot, FileKind};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::text::duration;
-use super::{Cluster, Machine, MachineSet, MapChange, MoveRole, MoveStep, Program};
+use super::{AnyFault, Cluster, Machine, MachineSet, MapChange, MoveRole, MoveStep};
 
 /// The machine that a fault affects: a fixed one, or one that is chosen by its role at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -224,16 +223,6 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
-    /// An operator installs another program, and restarts the process if one runs. If the program
-    /// refuses a directory that is prepared for a higher level, the machine gets the newest one.
-    Program {
-        target: Target,
-        program: Program,
-        #[serde(with = "duration")]
-        down: Duration,
-    },
-    /// An operator asks a node to raise the level of its cluster. The cluster might refuse that.
-    FinishUpgrade { target: Target },
 }
 
 /// A process state so brief that a fault scheduled by time would rarely hit it.
@@ -262,8 +251,6 @@ pub enum Moment {
     Sending,
     /// It is the leader, and has an uncommitted entry that begins or ends a change of the voters.
     ChangingVoters,
-    /// It records in META that it has prepared a level.
-    PreparingLevel,
 }
 
 /// What happens when a [`Fault::Triggered`] or [`Fault::DuringMove`] fires.
@@ -425,38 +412,12 @@ impl Fault {
     /// The machine that the fault affects, if it affects a single one. `None` for
     /// [`Fault::Triggered`], which chooses its machine later, and for faults of links.
     pub fn target(&self) -> Option<Target> {
-        let is_triggered = matches!(self, Fault::Triggered { .. });
-        self.field("target").filter(|_| !is_triggered).and_then(|it| Target::deserialize(it).ok())
+        AnyFault::Basic(*self).target()
     }
 
     /// The duration of the fault; `None` if the fault is never reverted.
     pub fn lasts(&self) -> Option<Duration> {
-        self.field("lasts").and_then(|it| duration::deserialize(it).ok())
-    }
-
-    /// The value of a field in the fault's JSON form, if this kind of fault has the field. This
-    /// method and [`Fault::with_edited_values`] work on JSON so that they need no code for each
-    /// kind of fault.
-    fn field(&self, name: &str) -> Option<Value> {
-        self.to_json().get_mut(name).map(Value::take)
-    }
-
-    /// A copy of the fault in which `edit` has been applied to each leaf value of its JSON form.
-    pub(super) fn with_edited_values(&self, mut edit: impl FnMut(&mut Value)) -> Fault {
-        fn edit_leaves(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-            match value {
-                Value::Object(fields) => fields.values_mut().for_each(|it| edit_leaves(it, edit)),
-                Value::Array(items) => items.iter_mut().for_each(|it| edit_leaves(it, edit)),
-                value => edit(value),
-            }
-        }
-        let mut json = self.to_json();
-        edit_leaves(&mut json, &mut edit);
-        Fault::deserialize(json).expect("the edited JSON is still a valid fault")
-    }
-
-    fn to_json(self) -> Value {
-        serde_json::to_value(self).expect("every fault can be serialized")
+        AnyFault::Basic(*self).lasts()
     }
 }
 

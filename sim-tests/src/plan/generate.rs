@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::generate_levels::add_levels;
 use super::generate_moves::add_moves;
 use super::scenarios::{PlanLines, ScenarioGenerator};
 use super::*;
@@ -114,7 +113,6 @@ pub fn generate(seed: u64) -> Plan {
         spread_leader_faults_over_clusters(&mut plan, &mut cluster_rng);
         add_moves(&mut plan);
     }
-    add_levels(&mut plan);
     plan
 }
 
@@ -122,11 +120,12 @@ pub fn generate(seed: u64) -> Plan {
 fn spread_leader_faults_over_clusters(plan: &mut Plan, rng: &mut Rng) {
     let clusters: Vec<Cluster> = plan.clusters().collect();
     for fault in &mut plan.faults {
-        fault.what = fault.what.with_edited_values(|value| {
+        let edited = AnyFault::Basic(fault.what).with_edited_values(|value| {
             if value == "leader" {
                 *value = json!({ "leader-of": rng.pick(&clusters) });
             }
         });
+        fault.what = *edited.basic().expect("the kind of the fault is the same");
     }
 }
 
@@ -665,13 +664,7 @@ mod tests {
         assert!((20..70).contains(&count_plans(&|it| !it.recoverable)));
         assert!(5 < count_plans(&|it| (it.clusters, it.voters) == (4, 3)));
         let is_membership_change = |it: &Timed<Fault>| matches!(it.what, Fault::Membership { .. });
-        let is_routine = |it: &Timed<Fault>| {
-            is_membership_change(it)
-                || matches!(it.what, Fault::Program { .. } | Fault::FinishUpgrade { .. })
-        };
-        assert!((20..120).contains(&count_plans(&|it| it.faults.iter().all(is_routine))));
-        assert!((160..240).contains(&count_plans(&|it| it.levels.rises_at_once)));
-        assert!((120..200).contains(&count_plans(&|it| it.levels.finishes_at_end)));
+        assert!((20..120).contains(&count_plans(&|it| it.faults.iter().all(is_membership_change))));
         assert_eq!(count_plans(&|it| it.faults.iter().any(is_membership_change)), plans.len());
         let count_plans_with = |predicate: fn(&Fault) -> bool| {
             count_plans(&|it| it.faults.iter().any(|it| predicate(&it.what)))

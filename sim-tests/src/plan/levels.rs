@@ -5,11 +5,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Machine;
 
-/// The programs and upgrades of a plan. By default, all machines run the newest program, and the
+/// The programs and upgrades of a script. By default, all machines run the newest program, and the
 /// clusters stay at level 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct LevelSettings {
     /// The first program of each machine. Machines beyond the end of the list run the newest one.
     pub programs: Vec<Program>,
@@ -22,7 +21,6 @@ pub struct LevelSettings {
 /// A version of the application. A plan does not know how many levels the application has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Program {
     /// Supports all levels.
     #[default]

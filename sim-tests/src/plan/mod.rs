@@ -5,12 +5,15 @@
 //! any line can be removed, and the rest is still a valid plan. [`shrink()`] relies on that when it
 //! minimises a failing plan.
 //!
+//! A [`Script`] is a plan that can also mix old and new programs. `cargo sim` runs scripts.
+//!
 //! A failed run is saved as a plan and not as a seed, because the same seed gives a different plan
 //! once the generator has changed.
 //!
 //! Machines are numbered from 1 in text (`m1`, `m2`). A machine has a disk, a clock and network
 //! links. The node that runs on a machine gets its id from that machine's disk.
 
+mod any_fault;
 mod fault;
 mod generate;
 mod generate_levels;
@@ -19,6 +22,7 @@ mod levels;
 mod machines;
 mod moves;
 mod scenarios;
+mod script;
 mod shrink;
 mod text;
 
@@ -26,12 +30,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use any_fault::{AddedFault, AddedMoment, AnyFault};
 pub use fault::*;
 pub use generate::generate;
-pub use levels::{LevelSettings, Program};
+pub(crate) use levels::{LevelSettings, Program};
 pub use machines::{Cluster, Machine, MachineSet, PerMachine};
 pub use moves::{MapChange, MoveRole, MoveSettings, MoveStep};
-pub use shrink::{ShrinkResult, shrink};
+pub use script::Script;
+pub use shrink::{ShrinkResult, ShrunkScript, shrink};
 use text::duration;
 
 /// The largest number of clusters in a plan.
@@ -81,8 +87,6 @@ pub struct Plan {
     pub disk: DiskLatency,
     /// Whether the nodes encrypt their files.
     pub encrypted: bool,
-    /// Which programs the machines run, and when the level of the clusters rises.
-    pub levels: LevelSettings,
     /// Whether each cluster has to serve requests again after the fault phase. In a recoverable
     /// plan, the faults damage only a minority of each cluster's disks. In other plans, a cluster
     /// is allowed to halt, but must still never give a wrong answer.
@@ -304,11 +308,16 @@ impl Plan {
     /// Returns an error message if a line names a machine or cluster that does not exist, or if a
     /// clock drifts too much.
     pub fn validation_error(&self) -> Option<String> {
-        self.unknown_name_error().or_else(|| self.drift_error())
+        self.validation_error_with(&Vec::from_iter(self.faults.iter().copied().map(Timed::from)))
     }
 
-    fn drift_error(&self) -> Option<String> {
-        let fault_drifts = self.faults.iter().filter_map(|fault| match &fault.what {
+    /// Validates the plan as if it had these faults instead of its own.
+    fn validation_error_with(&self, faults: &[Timed<AnyFault>]) -> Option<String> {
+        self.unknown_name_error(faults).or_else(|| self.drift_error(faults))
+    }
+
+    fn drift_error(&self, faults: &[Timed<AnyFault>]) -> Option<String> {
+        let fault_drifts = faults.iter().filter_map(|fault| match fault.what.basic()? {
             Fault::Drift { ppm, .. } => Some(ppm),
             _ => None,
         });
@@ -320,7 +329,7 @@ impl Plan {
         Some(format!("a drift of {ppm} ppm; -{DRIFT_PPM_MAX} to {DRIFT_PPM_MAX} are allowed"))
     }
 
-    fn unknown_name_error(&self) -> Option<String> {
+    fn unknown_name_error(&self, faults: &[Timed<AnyFault>]) -> Option<String> {
         let unused_machines =
             (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
         let unused_clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());
@@ -329,7 +338,7 @@ impl Plan {
             let mut words = text.split(|it: char| !it.is_alphanumeric());
             words.find_map(|word| unused_names.iter().find(|name| *name == word))
         };
-        let fault_error = self.faults.iter().find_map(|Timed { at, what }| {
+        let fault_error = faults.iter().find_map(|Timed { at, what }| {
             let text = what.to_string();
             Some(format!("there is no {}: {text} at {at:?}", find_unused_name(&text)?))
         });
@@ -359,7 +368,6 @@ impl Default for Plan {
             drift_ppm: Vec::new(),
             disk: DiskLatency::default(),
             encrypted: false,
-            levels: LevelSettings::default(),
             recoverable: true,
             faults: Vec::new(),
             ops: Vec::new(),

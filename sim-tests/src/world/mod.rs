@@ -44,7 +44,9 @@ use crate::observers::mark_detector::MarkDetector;
 use crate::observers::marks::CoverageMarks;
 use crate::observers::summary::{Counts, RunSummary};
 use crate::observers::trace::{DeliveryId, MachineEvent, TraceEvent};
-use crate::plan::{Cluster, Machine, MachineSet, PerMachine, Plan, Start};
+use crate::plan::{
+    AnyFault, Cluster, LevelSettings, Machine, MachineSet, PerMachine, Plan, Script, Start, Timed,
+};
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
 use call::{ActiveCall, CallId};
@@ -62,6 +64,9 @@ use view::WorldView;
 
 pub struct World<A: App> {
     plan: Plan,
+    levels: LevelSettings,
+    /// All faults of the script. `plan.faults` lacks the added ones.
+    faults: Vec<Timed<AnyFault>>,
     /// Whether tracing is on: replicas describe each of their decisions, and `observers` also see
     /// the events that are only details of replication.
     is_traced: bool,
@@ -85,7 +90,7 @@ pub struct World<A: App> {
     free_packet_indexes: Vec<u32>,
     /// For each fault of the plan: the machine that it affects, while it is active.
     active_faults: Vec<Option<Machine>>,
-    /// The indexes in `plan.faults` of the faults that are waiting for their trigger: they strike
+    /// The indexes in `faults` of the faults that are waiting for their trigger: they strike
     /// when a process reaches a certain state.
     waiting_triggers: Vec<usize>,
     /// The machines that have applied commands since `waiting_triggers` was last checked. Some
@@ -149,15 +154,17 @@ impl<A: App> World<A> {
     /// # Panics
     ///
     /// If the plan cannot be run ([`Plan::validation_error`]).
-    pub fn new(plan: Plan) -> World<A> {
-        assert_eq!(plan.validation_error(), None, "the plan is invalid");
+    pub fn new(script: Script) -> World<A> {
+        assert_eq!(script.validation_error(), None, "the plan is invalid");
+        let (levels, faults) = (script.levels.clone(), script.faults.clone());
+        let plan = script.into_plan();
         let rng_stream = |name, number| Rng::stream(plan.seed, name, number);
         let machine_count = plan.machine_count();
         let hosts = plan.machines().map(|machine @ Machine(number)| {
             let disk = MachineDisk::new(rng_stream("disk", number.into()).bits(), plan.encrypted);
             disk.set_latency(plan.disk);
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);
-            let level_max = plan.levels.first_program_of(machine).level_max(A::LEVEL_MAX);
+            let level_max = levels.first_program_of(machine).level_max(A::LEVEL_MAX);
             Host::new(disk, drift_ppm, level_max, rng_stream("machine", number.into()))
         });
         let last_client = plan.ops.iter().map(|op| op.what.client).max().unwrap_or(0);
@@ -176,7 +183,9 @@ impl<A: App> World<A> {
             last_delivery_id: DeliveryId(0),
             packets: Vec::new(),
             free_packet_indexes: Vec::new(),
-            active_faults: vec![None; plan.faults.len()],
+            active_faults: vec![None; faults.len()],
+            faults,
+            levels,
             waiting_triggers: Vec::new(),
             machines_with_new_commands: MachineSet::default(),
             agreed_to_form_at: BTreeMap::new(),
@@ -266,7 +275,7 @@ impl<A: App> World<A> {
             let delay = self.rng.uniform_duration(Duration::ZERO, Duration::from_millis(50));
             self.schedule_for_process(machine, delay, ProcessEvent::Start);
         }
-        let faults = (0..).zip(&self.plan.faults);
+        let faults = (0..).zip(&self.faults);
         self.queue.push_planned(
             faults.map(|(index, fault)| (Time(0) + fault.at, Event::BeginFault(index))),
         );

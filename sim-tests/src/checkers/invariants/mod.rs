@@ -12,7 +12,7 @@
 //! - [`freshness`]: linearizable reads (I12)
 //! - [`state_checker`]: state machines (I5, I13, I14)
 //! - [`snapshots`]: how snapshots are sent (I22)
-//! - [`levels`]: the level of a state and of its disk (I25)
+//! - [`levels`]: the level of a state and of its disk (I20)
 //! - [`process`]: ignored messages, bounded resources, exits, and the forming of clusters (I17,
 //!   I19, I20, I21); [`cluster`] checks I23 itself
 //!

@@ -46,7 +46,7 @@ use self::speed::SpeedChecker;
 use super::app::answer_retention;
 use super::history::History;
 use super::sharding::{cluster_of, initial_shard_map, routing_keys, unserved_key_count};
-use crate::observers::marks::{CoverageMark, CoverageMarks};
+use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
 use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
 
@@ -428,7 +428,9 @@ impl MoveChecker {
                 hit_if(CoverageMark::MoveOutlivedLeader, import_term != term);
                 let level_of =
                     |it| self.clusters[usize::from(cluster_of(it).0)].store.cluster_level();
-                hit_if(CoverageMark::MovedBetweenLevels, level_of(&id.from) != level_of(&id.to));
+                if level_of(&id.from) != level_of(&id.to) {
+                    self.marks.hit_added(AddedMark::MovedBetweenLevels);
+                }
             }
             _ => {}
         }

@@ -11,7 +11,7 @@ use raft_core::types::{Index, Time};
 
 use crate::app::App;
 use crate::observers::marks::CoverageMark;
-use crate::plan::{Cluster, Fault, Machine, MachineSet};
+use crate::plan::{Cluster, Machine, MachineSet};
 use crate::rules::Rule;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};
@@ -87,11 +87,9 @@ impl<A: App> World<A> {
     /// Whether no fault is active, and all `members` are undamaged, not paused, and have been
     /// running without a restart from time `since` on.
     fn is_calm(&self, members: MachineSet, since: Time) -> bool {
-        let mut faults = self.plan.faults.iter().zip(&self.active_faults);
-        let waits_for_trigger =
-            |fault: &Fault| matches!(fault, Fault::Triggered { .. } | Fault::DuringMove { .. });
+        let mut faults = self.faults.iter().zip(&self.active_faults);
         let has_fault =
-            faults.any(|(fault, active_on)| active_on.is_some() && !waits_for_trigger(&fault.what));
+            faults.any(|(fault, active_on)| active_on.is_some() && !fault.what.waits_for_trigger());
         // A slow-disk fault can have an effect after its end, because a disk call that began during
         // the fault stays slow. Calls of normal speed finish by `normal_calls_end_at`. If a disk is
         // busy for longer, it is still working on a slow call, and the cluster is not calm yet.

@@ -1,5 +1,5 @@
 //! Injects each fault of the plan (the script of a run) at its time, and reverts it when its
-//! duration is over. A fault is identified by its index in `plan.faults`.
+//! duration is over. A fault is identified by its index in `World::faults`.
 
 use std::time::Duration;
 
@@ -13,7 +13,10 @@ use crate::checkers::invariants::durability;
 use crate::disk::{Crash, WrongFile};
 use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent, TraceEvent};
-use crate::plan::{BitRot, CrashLoss, Fault, FileKind, Machine, Target, Timed, WrongFileOrigin};
+use crate::plan::{
+    AddedFault, AnyFault, BitRot, CrashLoss, Fault, FileKind, Machine, Target, Timed,
+    WrongFileOrigin,
+};
 use crate::rules::Rule;
 use crate::world::World;
 use crate::world::host::{FaultEffects, Process};
@@ -60,13 +63,13 @@ impl<A: App> World<A> {
     }
 
     pub(in crate::world) fn inject_fault(&mut self, fault_index: usize) {
-        let fault = self.plan.faults[fault_index].what;
+        let fault = self.faults[fault_index].what;
         let target = fault.target();
         let target_machine = target.and_then(|target| self.resolve_target(target));
         // The simulator checks that a cluster has recovered once `counts.faults` has stayed the
         // same for a while (see `checks_between_faults.rs`). A change of the shard map must not
         // postpone that check, so the change is not counted.
-        self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
+        self.counts.faults += u64::from(!matches!(fault.basic(), Some(Fault::ShardMap { .. })));
         self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: target_machine });
         if target.is_some() && target_machine.is_none() {
             return;
@@ -87,7 +90,8 @@ impl<A: App> World<A> {
         if let Some(machine) = self.active_faults[fault_index].take() {
             self.switch_fault(fault_index, machine, Switch::Off);
             self.recompute_fault_effects();
-            self.emit(TraceEvent::FaultOver { fault_index });
+            let fault = self.faults[fault_index].what;
+            self.emit(TraceEvent::FaultOver { fault_index, fault: &fault });
         }
     }
 
@@ -100,10 +104,12 @@ impl<A: App> World<A> {
             }
             host.faults = FaultEffects::default();
         }
-        for (fault, active_on) in self.plan.faults.iter().zip(&self.active_faults) {
-            let Some(machine) = *active_on else { continue };
+        for (fault, active_on) in self.faults.iter().zip(&self.active_faults) {
+            let (Some(machine), AnyFault::Basic(fault)) = (*active_on, fault.what) else {
+                continue;
+            };
             let effects = &mut self.hosts[machine].faults;
-            match fault.what {
+            match fault {
                 Fault::FullDisk { exempt_file_kind, .. } => {
                     // If two full-disk faults overlap, a kind of file has room only if both faults
                     // leave room for that kind.
@@ -135,8 +141,21 @@ impl<A: App> World<A> {
     /// Begins or reverts a fault. Returns false if the fault cannot begin now.
     fn switch_fault(&mut self, fault_index: usize, machine: Machine, switch: Switch) -> bool {
         let is_beginning = switch == Switch::On;
+        let fault = match self.faults[fault_index].what {
+            AnyFault::Basic(fault) => fault,
+            AnyFault::Added(fault) => {
+                match fault {
+                    AddedFault::Program { program, down, .. } => {
+                        self.install_program(machine, program, down)
+                    }
+                    AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
+                    AddedFault::Triggered { .. } => self.switch_trigger(fault_index, switch),
+                }
+                return true;
+            }
+        };
         let host = &mut self.hosts[machine];
-        match self.plan.faults[fault_index].what {
+        match fault {
             Fault::Links { links, quality, .. } if is_beginning => {
                 let links = self.network.select_links(links, |target| self.resolve_target(target));
                 self.network.begin_fault(fault_index, links, LinkEffect::Quality(quality));
@@ -181,11 +200,8 @@ impl<A: App> World<A> {
                 self.send_admin_request(machine, |id| Input::SnapshotNow { id });
             }
             Fault::ShardMap { change } => self.start_operator_task(change),
-            Fault::Triggered { .. } | Fault::DuringMove { .. } if is_beginning => {
-                self.waiting_triggers.push(fault_index)
-            }
             Fault::Triggered { .. } | Fault::DuringMove { .. } => {
-                self.waiting_triggers.retain(|waiting| *waiting != fault_index)
+                self.switch_trigger(fault_index, switch)
             }
             Fault::WrongFile { file, origin, .. } if is_beginning => {
                 return self
@@ -208,17 +224,22 @@ impl<A: App> World<A> {
             Fault::Membership { change, .. } => {
                 return self.inject_membership_change(machine, change);
             }
-            Fault::Program { program, down, .. } => self.install_program(machine, program, down),
-            Fault::FinishUpgrade { .. } => self.survey_members(machine, 0),
         }
         true
+    }
+
+    fn switch_trigger(&mut self, fault_index: usize, switch: Switch) {
+        match switch {
+            Switch::On => self.waiting_triggers.push(fault_index),
+            Switch::Off => self.waiting_triggers.retain(|waiting| *waiting != fault_index),
+        }
     }
 
     /// Toggles a flapping `Fault::Cut`: restores its links if they are cut, or else cuts them.
     /// Schedules the next toggle after the interval `flap_interval`.
     pub(in crate::world) fn toggle_cut(&mut self, fault_index: usize) {
-        let Timed { at, what } = self.plan.faults[fault_index];
-        if let Fault::Cut { lasts, flap_interval, .. } = what
+        let Timed { at, what } = self.faults[fault_index];
+        if let AnyFault::Basic(Fault::Cut { lasts, flap_interval, .. }) = what
             && self.active_faults[fault_index].is_some()
         {
             self.network.toggle_cut(fault_index);
@@ -265,8 +286,10 @@ impl<A: App> World<A> {
 
     /// Whether this machine has another machine's disk, because of an active `Fault::Swap`.
     pub(super) fn has_swapped_disk(&self, machine: Machine) -> bool {
-        self.plan.faults.iter().zip(&self.active_faults).any(|(fault, active)| match fault.what {
-            Fault::Swap { one, other, .. } => active.is_some() && [one, other].contains(&machine),
+        self.faults.iter().zip(&self.active_faults).any(|(fault, active)| match fault.what {
+            AnyFault::Basic(Fault::Swap { one, other, .. }) => {
+                active.is_some() && [one, other].contains(&machine)
+            }
             _ => false,
         })
     }
@@ -417,7 +440,7 @@ mod tests {
             r#""fault":"wrong-peer-list","error":"alias""#,
         ] {
             let line = format!(r#"{{"at":"1s","target":"m1","lasts":"2s",{fault}}}"#);
-            let mut world = World::<Kv>::new(plan(&format!("{line}\n{line}")));
+            let mut world = World::<Kv>::new(plan(&format!("{line}\n{line}")).into());
             let m1 = Machine(0);
             world.inject_fault(0);
             let effects_during_fault = world.hosts[m1].faults;

@@ -1,7 +1,7 @@
 //! Old and new programs, and the rise of a cluster's level. The rules are those of
 //! [`raft_core::level`]; as in the daemon, the leader asks the nodes over the network.
 //!
-//! Calls of `marks.hit` only record that a rare situation occurred, to measure coverage.
+//! Calls of `marks.hit_added` only record that a rare situation occurred, to measure coverage.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use raft_core::types::{AdminRequestId, NodeId, ProposalId, Time};
 use super::membership::CHANGE_TIMEOUT;
 use crate::app::App;
 use crate::checkers::invariants::levels::{NodeLevels, check_levels};
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::AddedMark;
 use crate::observers::trace::Exit;
 use crate::plan::{CrashLoss, Machine, MachineSet, Program};
 use crate::rules::Rule;
@@ -62,13 +62,13 @@ impl<A: App> World<A> {
         let disk = &self.hosts[machine].disk;
         if disk.contents(META_FILE) != meta_before {
             let what = format!("{machine} changed a directory that it refused: {error}");
-            return self.record_violation(Rule::I25, what);
+            return self.record_violation(Rule::I14, what);
         }
         if disk.wrong_file().is_none() {
-            self.marks.hit(CoverageMark::PreparedDirectoryRefused);
+            self.marks.hit_added(AddedMark::PreparedDirectoryRefused);
             let state = self.newest_state(self.plan.cluster_of(machine));
             if state.is_some_and(|it| it.cluster_level() <= self.hosts[machine].level_max) {
-                self.marks.hit(CoverageMark::DowngradedBetweenSteps);
+                self.marks.hit_added(AddedMark::DowngradedBetweenSteps);
             }
         }
         self.exit_process(machine, Exit::from_storage_error(error));
@@ -78,7 +78,7 @@ impl<A: App> World<A> {
 
     /// Lets a leader try to raise the level, if its cluster is new or the faults are over.
     pub(super) fn finish_upgrade_if_due(&mut self, machine: Machine) {
-        let levels = &self.plan.levels;
+        let levels = &self.levels;
         let is_due = match &self.phase {
             Phase::Faults => levels.rises_at_once && self.now < Time(0) + RISE_TIMEOUT,
             Phase::Recovery(checks) => {
@@ -97,7 +97,7 @@ impl<A: App> World<A> {
 
     /// Whether these machines are at the level that the plan requires after the faults.
     pub(super) fn is_upgrade_finished(&self, machines: MachineSet) -> bool {
-        !self.plan.levels.finishes_at_end || machines.iter().all(|it| self.has_highest_level(it))
+        !self.levels.finishes_at_end || machines.iter().all(|it| self.has_highest_level(it))
     }
 
     fn has_highest_level(&self, machine: Machine) -> bool {
@@ -211,8 +211,8 @@ impl<A: App> World<A> {
             },
             SurveyPurpose::Upgrade(members) => match next_step(level, &members, &reports) {
                 UpgradeStep::Done => return,
-                UpgradeStep::TooOld(_) => return self.marks.hit(CoverageMark::MemberTooOld),
-                UpgradeStep::Silent(_) => return self.marks.hit(CoverageMark::MemberSilent),
+                UpgradeStep::TooOld(_) => return self.marks.hit_added(AddedMark::MemberTooOld),
+                UpgradeStep::Silent(_) => return self.marks.hit_added(AddedMark::MemberSilent),
                 UpgradeStep::Prepare(level) => return self.survey_members(machine, level),
                 UpgradeStep::Raise(confirmation) => SurveyResult::Raise(confirmation, members),
             },
@@ -234,7 +234,7 @@ impl<A: App> World<A> {
             match result {
                 SurveyResult::Raise(confirmation, asked) => {
                     if membership.members().any(|(node, _)| !asked.contains(node)) {
-                        self.marks.hit(CoverageMark::JoinedDuringSurvey);
+                        self.marks.hit_added(AddedMark::JoinedDuringSurvey);
                     }
                     let command =
                         replica.state().inner().cluster_level_command(confirmation.level());
@@ -245,9 +245,9 @@ impl<A: App> World<A> {
                     let level = running.dir.level_mark().report().prepared();
                     if matches!(change, MembershipChange::Add { id, .. } if !membership.contains(id))
                     {
-                        self.marks.hit(match report.prepared() < level {
-                            true => CoverageMark::JoiningNodeTooOld,
-                            false => CoverageMark::JoiningNodePrepared,
+                        self.marks.hit_added(match report.prepared() < level {
+                            true => AddedMark::JoiningNodeTooOld,
+                            false => AddedMark::JoiningNodePrepared,
                         });
                     }
                     replica.admit(now, AdminRequestId(id), (change, report), deadline);
@@ -256,7 +256,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Checks rule I25 after a pass. Returns whether the process still runs.
+    /// Checks the levels (rule I20) after a pass. Returns whether the process still runs.
     pub(super) fn check_level(&mut self, machine: Machine) -> bool {
         let host = &self.hosts[machine];
         let Some(running) = host.running() else { return false };

@@ -14,7 +14,7 @@ use raft_core::types::{NodeId, ProposalId, ReadId, Time};
 
 use crate::app::App;
 use crate::disk::Crash;
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{CrashLoss, Machine, WrongFileOrigin};
 use crate::world::World;
@@ -220,7 +220,7 @@ impl<A: App> World<A> {
         if let Some((mark, question)) = host.level_mark().zip(host.levels_to_prepare.front()) {
             let _ = mark.prepare(question.level);
             if host.disk.has_stopped() {
-                self.marks.hit(CoverageMark::CrashInPreparingLevel);
+                self.marks.hit_added(AddedMark::CrashInPreparingLevel);
             }
         }
         match &mut host.process {

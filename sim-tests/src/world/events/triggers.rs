@@ -10,7 +10,8 @@ use crate::app::App;
 use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{
-    Fault, FileKind, Machine, MachineSet, Moment, MoveRole, MoveStep, Target, TriggeredFault,
+    AddedFault, AddedMoment, AnyFault, Fault, FileKind, Machine, MachineSet, Moment, MoveRole,
+    MoveStep, Target, TriggeredFault,
 };
 use crate::world::World;
 use crate::world::host::{Host, Process, ReadJob, RunningNode};
@@ -22,19 +23,24 @@ impl<A: App> World<A> {
         let mut next_trigger = 0;
         while let Some(&fault_index) = self.waiting_triggers.get(next_trigger) {
             next_trigger += 1;
-            let (victim, effect) = match self.plan.faults[fault_index].what {
-                Fault::Triggered { target, moment, effect, .. } => (
+            let (victim, effect) = match self.faults[fault_index].what {
+                AnyFault::Basic(Fault::Triggered { target, moment, effect, .. }) => (
                     self.resolve_target(target).filter(|it| self.hosts[*it].is_at_moment(moment)),
                     effect,
                 ),
-                Fault::DuringMove { step, role, effect, .. } => {
+                AnyFault::Added(AddedFault::Triggered { target, moment, effect, .. }) => (
+                    self.resolve_target(target)
+                        .filter(|it| self.hosts[*it].is_at_added_moment(moment)),
+                    effect,
+                ),
+                AnyFault::Basic(Fault::DuringMove { step, role, effect, .. }) => {
                     (self.victim_during_move(machines_with_new_commands, step, role), effect)
                 }
                 _ => continue,
             };
             let Some(machine) = victim else { continue };
-            let fault = self.plan.faults[fault_index].what;
-            if matches!(fault, Fault::DuringMove { .. }) {
+            let fault = self.faults[fault_index].what;
+            if matches!(fault.basic(), Some(Fault::DuringMove { .. })) {
                 self.marks.hit(CoverageMark::FaultDuringMove);
             }
             next_trigger -= 1;
@@ -80,10 +86,13 @@ impl<A: App> World<A> {
 }
 
 impl<A: App> Host<A> {
-    fn is_at_moment(&self, moment: Moment) -> bool {
-        if moment == Moment::PreparingLevel {
-            return !self.levels_to_prepare.is_empty();
+    fn is_at_added_moment(&self, moment: AddedMoment) -> bool {
+        match moment {
+            AddedMoment::PreparingLevel => !self.levels_to_prepare.is_empty(),
         }
+    }
+
+    fn is_at_moment(&self, moment: Moment) -> bool {
         match &self.process {
             Process::Opening => moment == Moment::Recovering,
             Process::Forming(process) => moment == Moment::Forming && process.decision.is_some(),
@@ -98,7 +107,7 @@ impl<A: App> RunningNode<A> {
         let raft = self.replica.raft();
         let (log, is_leader) = (raft.log(), raft.role_name() == RoleName::Leader);
         match moment {
-            Moment::Recovering | Moment::Forming | Moment::PreparingLevel => false,
+            Moment::Recovering | Moment::Forming => false,
             Moment::Campaigning => raft.role_name() == RoleName::Candidate,
             Moment::JustElected => is_leader && log.term_at(log.durable()) != Some(raft.term()),
             Moment::Synced => {

@@ -27,7 +27,8 @@ use crate::app::{App, OpId};
 use crate::observers::View;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{
-    CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine, TriggeredFault,
+    AddedFault, AnyFault, CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine,
+    TriggeredFault,
 };
 use crate::rules::CheckResult;
 
@@ -284,24 +285,33 @@ impl<A: App> ClusterRules<A> {
 
     /// Records that a fault has damaged a disk or made it fail. If the process on that machine
     /// later exits with a storage error, `check_exit` can then accept the exit as expected.
-    pub(super) fn record_disk_fault(&mut self, fault: &Fault, hit_machine: Option<Machine>) {
+    pub(super) fn record_disk_fault(&mut self, fault: &AnyFault, hit_machine: Option<Machine>) {
+        use AnyFault::{Added, Basic};
         match (fault, hit_machine) {
-            (Fault::Swap { one, other, .. }, _) => {
+            (Basic(Fault::Swap { one, other, .. }), _) => {
                 self.damaged_disks.insert(*one);
                 self.damaged_disks.insert(*other);
             }
             (
-                Fault::Wipe { .. }
-                | Fault::Crash { loss: CrashLoss::Garbage, .. }
-                | Fault::Triggered {
-                    effect:
-                        TriggeredFault::Rot(_) | TriggeredFault::Crash { loss: CrashLoss::Garbage, .. },
-                    ..
-                }
-                | Fault::Rot { .. },
+                Basic(
+                    Fault::Wipe { .. }
+                    | Fault::Crash { loss: CrashLoss::Garbage, .. }
+                    | Fault::Rot { .. },
+                ),
                 Some(machine),
             ) => self.damaged_disks.insert(machine),
-            (Fault::DiskError { .. } | Fault::FullDisk { .. }, Some(machine)) => {
+            (
+                Basic(Fault::Triggered { effect, .. })
+                | Added(AddedFault::Triggered { effect, .. }),
+                Some(machine),
+            ) => {
+                if let TriggeredFault::Rot(_)
+                | TriggeredFault::Crash { loss: CrashLoss::Garbage, .. } = effect
+                {
+                    self.damaged_disks.insert(machine);
+                }
+            }
+            (Basic(Fault::DiskError { .. } | Fault::FullDisk { .. }), Some(machine)) => {
                 self.failing_disks.insert(machine);
             }
             _ => {}
@@ -407,7 +417,7 @@ mod tests {
             exempt_file_kind: None,
             lasts: Duration::from_secs(1),
         };
-        rules.record_disk_fault(&fault, Some(one));
+        rules.record_disk_fault(&fault.into(), Some(one));
         assert!(rules.check_exit(one, &exit, false).is_ok());
         assert!(rules.check_exit(other, &exit, false).is_err());
     }

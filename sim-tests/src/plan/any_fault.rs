@@ -1,0 +1,136 @@
+//! The faults of a [`Script`](super::Script): those of a plan, and the added ones. New kinds of
+//! faults belong into [`AddedFault`].
+
+use std::time::Duration;
+
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+
+use super::text::duration;
+use super::{Fault, Program, Target, TriggeredFault};
+
+/// A fault of a script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum AnyFault {
+    Basic(Fault),
+    Added(AddedFault),
+}
+
+/// A fault that only a script can contain. The fields mean the same as in [`Fault`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "fault", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum AddedFault {
+    /// An operator installs another program, and restarts the process if one runs. If the program
+    /// refuses a directory that is prepared for a higher level, the machine gets the newest one.
+    Program {
+        target: Target,
+        program: Program,
+        #[serde(with = "duration")]
+        down: Duration,
+    },
+    /// An operator asks a node to raise the level of its cluster. The cluster might refuse that.
+    FinishUpgrade { target: Target },
+    /// As [`Fault::Triggered`].
+    Triggered {
+        target: Target,
+        moment: AddedMoment,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        effect: TriggeredFault,
+    },
+}
+
+/// A [`Moment`](super::Moment) that only a script can wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AddedMoment {
+    /// The process records in META that it has prepared a level.
+    PreparingLevel,
+}
+
+impl AnyFault {
+    pub(crate) fn basic(&self) -> Option<&Fault> {
+        match self {
+            AnyFault::Basic(fault) => Some(fault),
+            AnyFault::Added(_) => None,
+        }
+    }
+
+    /// Whether the fault waits for its moment, instead of striking at its time.
+    pub(crate) fn waits_for_trigger(&self) -> bool {
+        matches!(
+            self,
+            AnyFault::Basic(Fault::Triggered { .. } | Fault::DuringMove { .. })
+                | AnyFault::Added(AddedFault::Triggered { .. })
+        )
+    }
+
+    /// See [`Fault::target`].
+    pub(crate) fn target(&self) -> Option<Target> {
+        let target = self.field("target").filter(|_| !self.waits_for_trigger());
+        target.and_then(|it| Target::deserialize(it).ok())
+    }
+
+    /// See [`Fault::lasts`].
+    pub(crate) fn lasts(&self) -> Option<Duration> {
+        self.field("lasts").and_then(|it| duration::deserialize(it).ok())
+    }
+
+    /// The value of a field in the fault's JSON form, if this kind of fault has the field. This
+    /// method and [`AnyFault::with_edited_values`] work on JSON so that they need no code for each
+    /// kind of fault.
+    fn field(&self, name: &str) -> Option<Value> {
+        self.to_json().get_mut(name).map(Value::take)
+    }
+
+    /// A copy of the fault in which `edit` has been applied to each leaf value of its JSON form.
+    pub(super) fn with_edited_values(&self, mut edit: impl FnMut(&mut Value)) -> AnyFault {
+        fn edit_leaves(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
+            match value {
+                Value::Object(fields) => fields.values_mut().for_each(|it| edit_leaves(it, edit)),
+                Value::Array(items) => items.iter_mut().for_each(|it| edit_leaves(it, edit)),
+                value => edit(value),
+            }
+        }
+        let mut json = self.to_json();
+        edit_leaves(&mut json, &mut edit);
+        AnyFault::deserialize(json).expect("the edited JSON is still a valid fault")
+    }
+
+    fn to_json(self) -> Value {
+        serde_json::to_value(self).expect("every fault can be serialized")
+    }
+}
+
+impl From<Fault> for AnyFault {
+    fn from(fault: Fault) -> AnyFault {
+        AnyFault::Basic(fault)
+    }
+}
+
+impl From<AddedFault> for AnyFault {
+    fn from(fault: AddedFault) -> AnyFault {
+        AnyFault::Added(fault)
+    }
+}
+
+/// Not derived, because the error would not say what is wrong.
+impl<'de> Deserialize<'de> for AnyFault {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<AnyFault, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        let basic_error = match Fault::deserialize(&json) {
+            Ok(fault) => return Ok(fault.into()),
+            Err(why) => why.to_string(),
+        };
+        AddedFault::deserialize(&json).map(AnyFault::Added).map_err(|added_error| {
+            let unknown_kind =
+                format!("unknown variant `{}`", json["fault"].as_str().unwrap_or(""));
+            let added_error = added_error.to_string();
+            let is_added_kind =
+                basic_error.starts_with(&unknown_kind) && !added_error.starts_with(&unknown_kind);
+            D::Error::custom(if is_added_kind { added_error } else { basic_error })
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! A [`Plan`], together with the settings and faults for which it has no room: `Plan`, [`Fault`]
+//! and [`Moment`](super::Moment) are exhaustive, so they cannot grow without breaking programs.
+
+use super::generate_levels::add_levels;
+use super::{AnyFault, Fault, LevelSettings, Plan, Timed, generate};
+
+/// A [`Plan`] that can also mix old and new programs, and raise the level of its clusters. Its text
+/// is that of a plan, with more settings and more kinds of faults.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Script {
+    /// Has no faults: they are all in `faults`, because their order matters.
+    pub(crate) plan: Plan,
+    pub(crate) levels: LevelSettings,
+    pub(crate) faults: Vec<Timed<AnyFault>>,
+}
+
+impl Script {
+    /// The plan of [`generate()`] for `seed`, with programs and upgrades.
+    pub fn generate(seed: u64) -> Script {
+        let mut script = Script::from(generate(seed));
+        add_levels(&mut script);
+        script
+    }
+
+    /// See [`Plan::seed`].
+    pub fn seed(&self) -> u64 {
+        self.plan.seed
+    }
+
+    /// How many clusters there are.
+    pub fn cluster_count(&self) -> u8 {
+        self.plan.clusters
+    }
+
+    /// How many faults and requests there are.
+    pub fn line_count(&self) -> usize {
+        self.faults.len() + self.plan.ops.len()
+    }
+
+    /// See [`Plan::validation_error`].
+    pub fn validation_error(&self) -> Option<String> {
+        self.plan.validation_error_with(&self.faults)
+    }
+
+    /// The part of the script that a plan can hold.
+    pub(crate) fn into_plan(self) -> Plan {
+        let basic = |it: &Timed<AnyFault>| Some(Timed { at: it.at, what: *it.what.basic()? });
+        Plan { faults: self.faults.iter().filter_map(basic).collect(), ..self.plan }
+    }
+}
+
+/// All machines run the newest program, and the clusters stay at level 0.
+impl From<Plan> for Script {
+    fn from(mut plan: Plan) -> Script {
+        let faults = std::mem::take(&mut plan.faults).into_iter().map(Timed::from).collect();
+        Script { plan, levels: LevelSettings::default(), faults }
+    }
+}
+
+impl From<Timed<Fault>> for Timed<AnyFault> {
+    fn from(Timed { at, what }: Timed<Fault>) -> Timed<AnyFault> {
+        Timed { at, what: what.into() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_scripts_mix_the_kinds_of_upgrades() {
+        let levels = Vec::from_iter((0..400).map(|seed| Script::generate(seed).levels));
+        assert!((160..240).contains(&levels.iter().filter(|it| it.rises_at_once).count()));
+        assert!((120..200).contains(&levels.iter().filter(|it| it.finishes_at_end).count()));
+    }
+
+    #[test]
+    fn a_script_keeps_the_whole_plan() {
+        assert!(Script::from(generate(3)).into_plan() == generate(3));
+    }
+}
