@@ -9,7 +9,7 @@
 //! - Only slots without keys changed their owner; see `map`.
 //!
 //! Two states of a shard map do not fit into today's [`carp::Ownership`]. While one of them lasts,
-//! the store has an [`OldMap`], and writes its snapshots in the old format.
+//! the store has an `OldMap`, and writes its snapshots in the old format.
 //!
 //! **Slots are arriving.** The next entries of the log usually end that state. If the log ends
 //! first, only ac9c422 can finish the change, and the node must not start.
