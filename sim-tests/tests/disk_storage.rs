@@ -431,7 +431,12 @@ fn wrong_files_are_refused_and_not_changed() {
                         WrongFileOrigin::NewerProgram => {
                             matches!(error, StorageError::NewerFormat { .. })
                         }
-                        WrongFileOrigin::BuggyProgram => error.is_damage(),
+                        // An entry with valid checksums that cannot be decoded counts as newer.
+                        WrongFileOrigin::BuggyProgram => {
+                            error.is_damage()
+                                || matches!(error, StorageError::NewerFormat { .. })
+                                    && path.starts_with("wal/")
+                        }
                     };
                     assert!(is_right_error, "seed {seed}: {path} of {origin:?}: {error}");
                     refused_count += 1;
