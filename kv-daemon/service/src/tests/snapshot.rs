@@ -164,7 +164,7 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
         ("nothing", vec![], "it ends after 0 of 0 records"),
         ("an empty piece", vec![Bytes::new()], "invalid piece size: 0 bytes"),
         ("a piece too large", vec![too_large], "invalid piece size: 1048577 bytes"),
-        ("another version", with_byte(0, 3), "version 3, only 5 is known"),
+        ("another version", with_byte(0, 3), "version 3 is unknown. An older program"),
         ("an impossible revision", with_byte(8, 0xff), "revision 18374686479671623"),
         (
             "an impossible version",

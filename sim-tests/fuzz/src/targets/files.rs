@@ -6,7 +6,6 @@ use bytes::{Buf, Bytes};
 use kv_service::backup;
 use kv_service::store::moves::{ExportStep, MoveCommand};
 use kv_service::store::shared::SharedStore;
-use raft_core::membership::NAME_BYTES_MAX;
 use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
 use raft_core::storage::format::{
     PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, encode_batch,
@@ -42,11 +41,17 @@ pub fn meta(input: &[u8]) -> bool {
 }
 
 fn load_meta(file: &[u8]) -> bool {
+    /// Release ac9c422 allowed longer names than a new node gets.
+    const STORED_NAME_BYTES_MAX: usize = 255;
     let disk = SimulatedDisk::default();
     disk.put_file(META_FILE, file);
     let disk = disk.start_process();
     let Ok(Some(meta)) = Meta::load(&*disk) else { return false };
-    assert!((1..=NAME_BYTES_MAX).contains(&meta.name.len()), "name length {}", meta.name.len());
+    assert!(
+        (1..=STORED_NAME_BYTES_MAX).contains(&meta.name.len()),
+        "name length {}",
+        meta.name.len()
+    );
     meta.store(&*disk).expect("the disk works");
     assert_eq!(Meta::load(&*disk).expect("the disk works"), Some(meta));
     true
