@@ -22,12 +22,15 @@ pub(super) fn config_mistake(bootstrap: &Bootstrap) -> Option<String> {
 pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
     let cluster_reason = peer_has_a_cluster(bootstrap);
     if let Some(damaged_dir) = &bootstrap.damaged_dir {
-        let reason = cluster_reason.or_else(|| config_mistake(bootstrap)).unwrap_or_else(|| {
+        let advice = format!(
+            "if a majority has permanently lost its data, see {}",
+            bootstrap.option_names.recover_command
+        );
+        let reason = cluster_reason.map(|reason| format!("{reason} ({advice})"));
+        let reason = reason.or_else(|| config_mistake(bootstrap)).unwrap_or_else(|| {
             format!(
-                "no member that has its data answers at {}: start the other members, or, if a \
-                 majority has permanently lost its data, see {}",
-                peer_addresses(bootstrap),
-                bootstrap.option_names.recover_command
+                "no member that has its data answers at {}: start the other members, or, {advice}",
+                peer_addresses(bootstrap)
             )
         });
         return format!(
