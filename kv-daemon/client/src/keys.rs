@@ -72,6 +72,9 @@ pub struct DeleteResult {
 /// covers this many pages of a listing.
 const DELETE_STEP_PAGES: usize = 5;
 
+/// A request of etcd's API has at most 10 MiB, so a larger value is sent over HTTP.
+const GRPC_VALUE_BYTES_MAX: usize = (10 << 20) - (32 << 10);
+
 impl Client {
     /// Sets `key` (1 to 4096 bytes) to `value`.
     ///
@@ -84,12 +87,13 @@ impl Client {
         value: impl Into<Bytes>,
         options: impl Into<PutOptions>,
     ) -> Result<PutResult, Error> {
-        if self.uses_grpc() {
-            return grpc::keys::put(self, key, value.into(), options.into()).await;
+        let value: Bytes = value.into();
+        if self.uses_grpc() && value.len() <= GRPC_VALUE_BYTES_MAX {
+            return grpc::keys::put(self, key, value, options.into()).await;
         }
         let PutOptions { precondition, expiry } = options.into();
         let mut request = HttpRequest::new(Method::PUT, key_path(key));
-        request.body = value.into();
+        request.body = value;
         match expiry {
             Expiry::Never => {}
             Expiry::After { ttl_ms } => {

@@ -31,13 +31,24 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn grant_lease(&self, key: &[u8], ttl: Duration) -> Result<u64, Error> {
+        self.grant_lease_with_id(key, ttl, 0).await
+    }
+
+    /// Like [`Client::grant_lease`], with a chosen id; 0 lets the server choose.
+    #[doc(hidden)]
+    pub async fn grant_lease_with_id(
+        &self,
+        key: &[u8],
+        ttl: Duration,
+        id: u64,
+    ) -> Result<u64, Error> {
         #[derive(Deserialize)]
         struct GrantResponse {
             id: u64,
         }
         let mut call = lease_request(Method::POST, "/leases", key);
         let ttl = format!("{}ms", ttl.as_millis());
-        call.body = json!(GrantRequest { ttl, id: 0 }).to_string().into();
+        call.body = json!(GrantRequest { ttl, id }).to_string().into();
         self.add_idempotency_key(&mut call);
         let response: GrantResponse =
             parse_json(&self.request(non_empty(key), RequestKind::Write, call).await?)?;

@@ -10,7 +10,7 @@ use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use crate::keys::{parse_json, push_read_level};
 use crate::pool::HttpRequest;
 use crate::url::push_param;
-use crate::{Client, grpc};
+use crate::{Client, KeyRange, grpc};
 use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
 
 /// Which keys to list, and how.
@@ -29,7 +29,8 @@ pub struct ListOptions {
     /// How fresh each page has to be.
     pub level: ReadLevel,
     /// Read all pages at the revision of the first page. Has no effect if several clusters share a
-    /// shard map, because each cluster has its own revisions.
+    /// shard map, because each cluster has its own revisions. If the map appears during the
+    /// listing, the later pages are current ones, and have no [`ListPage::revision`].
     pub same_revision: bool,
 }
 
@@ -80,10 +81,24 @@ impl Listing {
     /// The page or the shard map could not be read. Call `next_page` again to retry the same page.
     pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
         if self.client.uses_grpc() {
-            return self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await;
+            match self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await {
+                // etcd's API refuses a page of many large values. Over HTTP, the page ends earlier.
+                Err(Error::NotApplied(_)) => {}
+                result => return result,
+            }
         }
         let mut is_sharded = self.client.spans_clusters().await?;
-        let mut page = self.fetch_page(limit, is_sharded).await?;
+        let mut page = match self.fetch_page(limit, is_sharded).await {
+            // A cluster cannot read a revision from before a move. It has got a shard map since
+            // the first page.
+            Err(Error::InvalidRequest(problem))
+                if problem.kind == "compacted" && self.client.inner.routes.knows_map_exists() =>
+            {
+                is_sharded = true;
+                self.fetch_page(limit, is_sharded).await?
+            }
+            result => result?,
+        };
         let has_missed_map = !is_sharded
             && self.client.settings().use_shard_map
             && self.client.inner.routes.knows_map_exists();
@@ -123,10 +138,15 @@ impl Listing {
     async fn fetch_page(&self, limit: u32, is_sharded: bool) -> Result<ReceivedPage, Error> {
         let limit = limit.clamp(1, LIST_ITEMS_MAX);
         let mut target = format!("/kv?limit={limit}");
-        let ListOptions { prefix, start, end, .. } = &self.options;
+        let ListOptions { mut prefix, mut start, mut end, .. } = self.options.clone();
+        // Three long keys would not fit into the head of a request.
+        if !start.is_empty() && !end.is_empty() {
+            let prefix_range = KeyRange::with_prefix(&std::mem::take(&mut prefix));
+            KeyRange { start, end } = KeyRange { start, end }.intersection(prefix_range);
+        }
         for (name, key) in [("prefix", prefix), ("start", start), ("end", end)] {
             if !key.is_empty() {
-                push_param(&mut target, name, key);
+                push_param(&mut target, name, &key);
             }
         }
         if self.options.reverse {

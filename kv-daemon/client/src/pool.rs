@@ -32,7 +32,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(45);
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// The longest body that is read: the largest possible value, with room for its JSON encoding.
-const BODY_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX as usize;
+const BODY_BYTES_MAX: usize = (VALUE_BYTES_MAX as usize).saturating_mul(7);
 
 /// An HTTP request.
 #[derive(Clone, Debug)]

@@ -25,7 +25,7 @@ use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use super::{ValueEncoding, decode_cursor, encode_cursor, insert_bytes};
+use super::{ValueEncoding, decode_cursor, encode_cursor};
 
 /// Parses a transaction whose values are text. The error says what is wrong and where.
 pub fn parse(json: &[u8]) -> Result<Command, String> {
@@ -317,7 +317,7 @@ impl<'a> Fields<'a> {
         let start = decode_field("start", self.start.take(), self.start_b64.take())?;
         let end = decode_field("end", self.end.take(), self.end_b64.take())?;
         let given_bounds = [&prefix, &start, &end].into_iter().flatten();
-        if given_bounds.clone().any(|bound| KEY_BYTES_MAX < bound.len()) {
+        if given_bounds.clone().any(|bound| !is_valid_bound(bound)) {
             return Err(format!("a range bound must be at most {KEY_BYTES_MAX} bytes long"));
         }
         if given_bounds.count() == 0 {
@@ -361,6 +361,12 @@ impl<'a> Fields<'a> {
             None => Ok(()),
         }
     }
+}
+
+/// Whether the bytes are short enough to bound a range. The range of a single key ends at that key
+/// followed by a zero byte, also if the key has the maximum length.
+pub fn is_valid_bound(bound: &[u8]) -> bool {
+    bound.strip_suffix(b"\0").unwrap_or(bound).len() <= KEY_BYTES_MAX
 }
 
 /// The default `limit` of a list operation.
@@ -504,6 +510,21 @@ fn operation_json(operation: &Operation) -> Option<Value> {
         Operation::Transaction(inner) => json!({ "transaction": to_json(inner)? }),
         Operation::Query(_) | Operation::PutKeepingExpiry { .. } => return None,
     })
+}
+
+/// Adds a field as text, or as base64 if escapes would make the text much longer. A control
+/// character takes six bytes, and a server allows only for a body of twice a transaction's size.
+fn insert_bytes(fields: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    let added_bytes = |byte: &u8| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 1,
+        ..0x20 => 5,
+        _ => 0,
+    };
+    if bytes.iter().map(added_bytes).sum::<u64>() <= bytes.len() as u64 / 2 {
+        super::insert_bytes(fields, name, bytes);
+    } else {
+        fields.insert(format!("{name}_b64"), STANDARD.encode(bytes).into());
+    }
 }
 
 fn key_selector_fields(keys: &KeyOrRange) -> Map<String, Value> {

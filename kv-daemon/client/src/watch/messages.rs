@@ -8,10 +8,10 @@ use hyper::body::Incoming;
 use super::EndReason;
 use crate::error::{Error, Problem};
 
-/// The size limit for one event: 1 GiB. A larger event ends the watch with an error. This can
-/// happen if the server is configured to allow values of about 1 GiB, because an event is larger
-/// than the value that it carries.
-const EVENT_BYTES_MAX: usize = 1 << 30;
+/// The size limit for one event: the largest value and the one before it, in JSON, where a byte
+/// takes up to six. Unit tests cannot allocate that much.
+const EVENT_BYTES_MAX: usize =
+    (crate::VALUE_BYTES_MAX as usize).saturating_mul(if cfg!(test) { 1 } else { 13 });
 
 /// A server-sent event.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::node::KvNode;
 use crate::sharding::scatter;
 use kv_client::headers::{CLUSTER, REVISION};
-use kv_client::json::transaction::LIST_ITEMS_DEFAULT;
+use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{ItemJson, PageJson, decode_cursor, encode_cursor, insert_bytes};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
@@ -211,7 +211,7 @@ fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
 /// Takes the parameters `prefix`, `start` and `end`, and returns the keys that satisfy all three.
 pub fn take_key_range(context: &mut RequestContext<'_>) -> Result<KeyRange, HttpError> {
     let mut take_bound = |name: &str| match context.params.take(name) {
-        Some(key) if KEY_BYTES_MAX < key.len() => {
+        Some(key) if !is_valid_bound(&key) => {
             Err(bad_param(format!("`{name}` exceeds the key limit of {KEY_BYTES_MAX} bytes")))
         }
         key => Ok(Bytes::from(key.unwrap_or_default().into_owned())),
