@@ -30,6 +30,8 @@ pub mod metrics {}
 pub mod limits {}
 #[doc = include_str!("kv.md")]
 pub mod kv {}
+#[doc = include_str!("copy.md")]
+pub mod copy {}
 #[doc = include_str!("operations.md")]
 pub mod operations {}
 #[doc = include_str!("upgrades.md")]
@@ -79,6 +81,8 @@ pub mod decisions {
     pub mod http_status_codes {}
     #[doc = include_str!("decisions/keys-are-copied-values-are-shared.md")]
     pub mod keys_are_copied_values_are_shared {}
+    #[doc = include_str!("decisions/mirrors-keep-one-mark.md")]
+    pub mod mirrors_keep_one_mark {}
     #[doc = include_str!("decisions/node-ids-are-random.md")]
     pub mod node_ids_are_random {}
     #[doc = include_str!("decisions/one-port-for-clients-and-nodes.md")]

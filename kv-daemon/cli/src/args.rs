@@ -81,6 +81,7 @@ pub struct GlobalArgs {
     /// The token that says who you are, if the servers require one. Prefer KV_TOKEN, because other
     /// users of this machine can see the arguments
     #[arg(long, env = "KV_TOKEN", hide_env_values = true, value_name = "TOKEN", global = true)]
+    #[arg(allow_hyphen_values = true)]
     pub token: Option<String>,
 
     /// The CA that signed the servers' certificates [default: the CAs that this machine trusts]
@@ -110,6 +111,10 @@ pub struct GlobalArgs {
     /// Whether reads may return outdated data
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable, global = true)]
     pub consistency: Consistency,
+
+    /// Keys and values in the arguments have escapes, as `kv list` prints them: \x00, \n, \\
+    #[arg(long, global = true)]
+    pub escaped: bool,
 
     /// Print only data and errors
     #[arg(short, long, conflicts_with = "verbose", global = true)]

@@ -1,12 +1,12 @@
 //! The commands for keys: `kv put`, `get`, `delete` and `list`.
 
-use std::fs;
+use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 
 use bytes::Bytes;
 use kv_client::json::insert_bytes;
 use kv_client::{Item, ListOptions, Precondition, PutOptions};
-use kv_service::request::{Expiry, Record};
+use kv_service::request::{Expiry, Record, VALUE_BYTES_MAX};
 use serde_json::{Map, Value, json};
 
 use crate::args::{DeleteArgs, Format, GetArgs, ListArgs, PutArgs};
@@ -16,13 +16,18 @@ use crate::session::Session;
 
 /// The maximum number of keys to request at a time.
 const PAGE_KEYS_MAX: u64 = 1000;
+/// A longer list is printed as several tables.
+const TABLE_ROWS_MAX: u64 = 10_000;
 
 pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
     let value = match (&args.file, args.value.as_deref()) {
-        (Some(path), _) => fs::read(path).map_err(|error| CliError::file(path, error))?,
-        (None, Some("-")) => read_stdin()?,
-        (None, value) => value.unwrap_or_default().as_bytes().to_vec(),
+        (Some(path), _) => {
+            File::open(path).and_then(read_value).map_err(|error| CliError::file(path, error))?
+        }
+        (None, Some(value)) if value == "-" => read_value(io::stdin()).map_err(stdin_error)?,
+        (None, value) => session.bytes(value.unwrap_or_default())?,
     };
+    let key = session.bytes(&args.key)?;
     let precondition =
         if args.create { Precondition::Absent } else { precondition_of(args.if_rev) };
     let expiry = match (args.ttl, args.lease) {
@@ -33,13 +38,15 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
         (None, None) => Expiry::Never,
     };
     let options = PutOptions { precondition, expiry };
-    let response = session.client.put(args.key.as_bytes(), value, options).await?;
+    let response = session.client.put(&key, value, options).await?;
     match session.format {
         Format::Json => {
-            let key = args.key;
-            output::print_json(&json!({
-                "key": key, "revision": response.revision, "version": response.version, "created": response.created,
-            }))?;
+            let mut fields = Map::new();
+            insert_bytes(&mut fields, "key", &key);
+            fields.insert("revision".to_owned(), response.revision.into());
+            fields.insert("version".to_owned(), response.version.into());
+            fields.insert("created".to_owned(), response.created.into());
+            output::print_json(&fields)?;
         }
         Format::Plain | Format::Table => {
             let outcome = if response.created { "created" } else { "replaced" };
@@ -50,7 +57,7 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
 }
 
 pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
-    let key = args.key.as_bytes();
+    let key = &session.bytes(&args.key)?[..];
     let Some(record) = session.client.get(key, session.read_level).await? else {
         return Err(CliError::new(
             KEY_NOT_FOUND,
@@ -84,7 +91,7 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
 }
 
 pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {
-    let key = args.key.as_bytes();
+    let key = &session.bytes(&args.key)?[..];
     let response = match args.prefix {
         true if key.is_empty() => return Err(CliError::usage("--prefix needs a prefix")),
         true => session.client.delete_prefix(key).await?,
@@ -110,9 +117,9 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
 /// is buffered, because the column widths depend on all rows.
 pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let mut listing = session.client.list(ListOptions {
-        prefix: Bytes::from(args.prefix.into_bytes()),
-        start: Bytes::from(args.start.into_bytes()),
-        end: Bytes::from(args.end.into_bytes()),
+        prefix: session.bytes(&args.prefix)?,
+        start: session.bytes(&args.start)?,
+        end: session.bytes(&args.end)?,
         reverse: args.reverse,
         keys_only: args.keys,
         level: session.read_level,
@@ -151,7 +158,13 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
                 Format::Plain => {
                     writeln!(out, "{}\t{}", escaped(&item.key), escaped(&item.record.value))?;
                 }
-                Format::Table => table.add_row(table_row(&item, args.keys)),
+                Format::Table => {
+                    if count != 0 && count % TABLE_ROWS_MAX == 0 {
+                        std::mem::replace(&mut table, Table::new(headings))
+                            .write_columns(&mut out)?;
+                    }
+                    table.add_row(table_row(&item, args.keys));
+                }
             }
             count += 1;
             keys_left -= 1;
@@ -175,9 +188,21 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
 /// All of standard input.
 pub fn read_stdin() -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
-    let result = io::stdin().read_to_end(&mut bytes);
-    result.map_err(|error| CliError::other(format!("cannot read standard input: {error}")))?;
+    io::stdin().read_to_end(&mut bytes).map_err(stdin_error)?;
     Ok(bytes)
+}
+
+/// Reads a value, but no more than any server could take.
+fn read_value(input: impl Read) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    match input.take(VALUE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
+        ..=VALUE_BYTES_MAX => Ok(bytes.into()),
+        _ => Err(io::Error::other("a value can have at most 1 GiB")),
+    }
+}
+
+fn stdin_error(error: io::Error) -> CliError {
+    CliError::other(format!("cannot read standard input: {error}"))
 }
 
 /// Converts the flag `--if-rev`. Revision 0 means that the key must not exist.
@@ -193,7 +218,8 @@ fn table_row(item: &Item, keys_only: bool) -> Vec<String> {
     const VALUE_CHARS_MAX: usize = 60;
     let mut cells = vec![escaped(&item.key)];
     if !keys_only {
-        let value = escaped(&item.record.value);
+        let shown_bytes = item.record.value.len().min(4 * (VALUE_CHARS_MAX + 1));
+        let value = escaped(&item.record.value[..shown_bytes]);
         cells.push(match value.char_indices().nth(VALUE_CHARS_MAX) {
             Some((at, _)) => format!("{}... ({} bytes)", &value[..at], item.record.value.len()),
             None => value,

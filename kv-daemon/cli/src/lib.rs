@@ -3,8 +3,8 @@
 //!
 //! `args` parses the command line. Then the command's own module runs the command:
 //!
-//! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `import_export`,
-//!   `backup`;
+//! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `export`,
+//!   `import/`, `mirror/`, `backup`;
 //! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
 //! - measurements: `bench/`, `distribution/`;
 //! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
@@ -18,6 +18,7 @@
 mod aliases;
 mod args;
 mod backup;
+mod batch;
 mod bench;
 mod check;
 mod cluster;
@@ -26,13 +27,16 @@ mod data;
 mod dev;
 mod distribution;
 mod exit;
+mod export;
 #[doc(hidden)]
 pub mod hints;
-mod import_export;
+mod import;
 mod lease;
 mod lock;
+mod lock_key;
 mod manual;
 mod member;
+mod mirror;
 mod output;
 pub mod recover;
 mod serve;
@@ -43,7 +47,9 @@ mod shell;
 pub mod svg;
 mod token;
 mod transaction;
+mod unescape;
 mod upgrade;
+mod user_keys;
 #[doc(hidden)]
 pub mod version;
 mod watch;
@@ -134,7 +140,7 @@ fn run(arguments: &[OsString], args: Args, server_hooks: ServerHooks) -> Result<
             // Each input line runs as a command, with the options that `kv shell` was given.
             let options = without_shell_command(arguments)?;
             shell::run(|words| {
-                let words = options.iter().cloned().chain(words.into_iter().map(OsString::from));
+                let words = options.iter().cloned().chain(words);
                 let words: Vec<OsString> = words.collect();
                 match parse_args(&words) {
                     Ok(Args { command: Command::Shell, .. }) => Ok(()),
@@ -197,9 +203,9 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             Command::Lock(args) => lock::lock(&session, args).await,
             Command::Incr(incr) => transaction::incr(&session, incr).await,
             Command::Backup(args) => backup::run(&session, args).await,
-            Command::Export(args) => import_export::export(&session, args).await,
-            Command::Import(args) => import_export::import(&session, args).await,
-            Command::Mirror(args) => import_export::mirror(&session, args).await,
+            Command::Export(args) => export::export(&session, args).await,
+            Command::Import(args) => import::import(&session, args).await,
+            Command::Mirror(args) => mirror::mirror(&session, args).await,
             Command::Bench(bench) => bench::bench(&session, bench).await,
             Command::Health => cluster::health(&session).await,
             Command::ClusterStatus => cluster::status(&session).await,

@@ -37,14 +37,6 @@ struct QueueEntry {
     create_revision: u64,
 }
 
-/// Whether this is the key of a lock. Such a key must not be copied to another cluster: the copy
-/// would have no lease, so it would never expire and would block the lock forever.
-pub fn is_lock_key(key: &[u8]) -> bool {
-    let lease_id =
-        key.strip_prefix(b"locks/").and_then(|rest| rest.rsplit(|byte| *byte == b'/').next());
-    lease_id.is_some_and(|id| id.len() == 16 && id.iter().all(u8::is_ascii_hexdigit))
-}
-
 pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     // The braces make a hash tag: all keys with the same `{tag}` belong to one cluster.
     let prefix = match args.name.contains('{') {

@@ -1,9 +1,11 @@
 //! The state that all commands share: the client and the output options.
 
+use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kv_client::headers::IDEMPOTENCY_KEY;
 use kv_client::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
@@ -13,6 +15,7 @@ use kv_service::request::ReadLevel;
 use crate::args::{Consistency, Format, FormatArg, GlobalArgs, Protocol};
 use crate::dev;
 use crate::exit::CliError;
+use crate::unescape::unescape;
 
 /// The client and the options of one run of `kv`.
 pub struct Session {
@@ -24,6 +27,8 @@ pub struct Session {
     /// Whether reads may return outdated data.
     pub read_level: ReadLevel,
     pub quiet: bool,
+    /// Whether keys and values in the arguments have escapes.
+    has_escapes: bool,
 }
 
 impl Session {
@@ -72,7 +77,16 @@ impl Session {
                 Consistency::Stale => ReadLevel::Stale { max_stale: None },
             },
             quiet: global.quiet,
+            has_escapes: global.escaped,
         })
+    }
+
+    /// The key or value that an argument stands for.
+    pub fn bytes(&self, argument: &OsStr) -> Result<Bytes, CliError> {
+        let bytes = argument.as_encoded_bytes();
+        let bytes = if self.has_escapes { unescape(bytes) } else { Some(bytes.to_vec()) };
+        let why = r"with --escaped, a backslash must begin \\, \t, \n, \r, \xFF or \u{FF}";
+        bytes.map(Bytes::from).ok_or_else(|| CliError::usage(why))
     }
 
     /// Shows progress on stderr, in a line that the next call replaces. An empty text clears the

@@ -1,6 +1,8 @@
 //! `kv shell`: runs commands line by line, with history and completion on a terminal.
 
-use std::io::{self, IsTerminal};
+use std::ffi::OsString;
+use std::io::{self, BufRead, IsTerminal};
+use std::os::unix::ffi::OsStringExt;
 
 use clap::CommandFactory;
 use rustyline::completion::Completer;
@@ -32,13 +34,13 @@ impl Completer for CommandCompleter {
 
 /// Reads lines from standard input, and calls `execute` with the words of each line. If `execute`
 /// fails, the shell prints the error and continues with the next line.
-pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), CliError> {
-    let execute_line = |line: &str| {
-        if line.trim().is_empty() || line.trim_start().starts_with('#') {
+pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<(), CliError> {
+    let execute_line = |line: &[u8]| {
+        if matches!(line.trim_ascii(), [] | [b'#', ..]) {
             return;
         }
-        let result = match shlex::split(line) {
-            Some(words) => execute(words),
+        let result = match shlex::bytes::split(line.strip_suffix(b"\r").unwrap_or(line)) {
+            Some(words) => execute(words.into_iter().map(OsString::from_vec).collect()),
             None => Err(CliError::usage("missing closing quote")),
         };
         if let Err(error) = result {
@@ -46,7 +48,7 @@ pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), 
         }
     };
     if !io::stdin().is_terminal() {
-        for line in io::stdin().lines() {
+        for line in io::stdin().lock().split(b'\n') {
             let stdin_error =
                 |error| CliError::other(format!("cannot read standard input: {error}"));
             execute_line(&line.map_err(stdin_error)?);
@@ -64,7 +66,7 @@ pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), 
             Ok(line) if matches!(line.trim(), "exit" | "quit") => return Ok(()),
             Ok(line) => {
                 let _ = editor.add_history_entry(&line);
-                execute_line(&line);
+                execute_line(line.as_bytes());
             }
             Err(ReadlineError::Interrupted) => {}
             Err(ReadlineError::Eof) => return Ok(()),

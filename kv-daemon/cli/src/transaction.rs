@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 
-use bytes::Bytes;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse;
 use kv_client::json::transaction_result::TransactionResultJson;
@@ -37,11 +36,11 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
 
 /// `kv cas`: replaces a value if the key still has the expected one.
 pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
-    let key = Bytes::from(args.key);
-    let predicate = Predicate::Value(Relation::Equal, args.old.into());
+    let key = session.bytes(&args.key)?;
+    let predicate = Predicate::Value(Relation::Equal, session.bytes(&args.old)?);
     let command = Command {
         compares: vec![Compare { keys: KeyOrRange::One(key.clone()), predicate }],
-        then: vec![Operation::Put { key: key.clone(), value: args.new.into() }],
+        then: vec![Operation::Put { key: key.clone(), value: session.bytes(&args.new)? }],
         otherwise: vec![Operation::Get(key.clone())],
     };
     let TransactionResult { succeeded, revision, operations } =
@@ -62,7 +61,7 @@ pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
 
 /// `kv incr`: adds to a number, and prints the sum. A key that does not exist counts as 0.
 pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
-    let key = args.key.as_bytes();
+    let key = &session.bytes(&args.key)?[..];
     loop {
         let record = session.client.get(key, Default::default()).await?;
         let (old_number, precondition) = match &record {

@@ -1,20 +1,26 @@
 //! `kv watch`: prints changes as they happen, or runs a command for each.
 
+use std::ffi::OsString;
 use std::io::Write;
+use std::os::unix::ffi::OsStringExt;
 use std::process::Command;
 
 use kv_client::WatchOptions;
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
+use tempfile::NamedTempFile;
 
 use crate::args::{Format, WatchArgs};
 use crate::exit::CliError;
 use crate::output::{self, escaped};
 use crate::session::Session;
 
+/// Linux starts no program that has a longer environment variable.
+const VARIABLE_BYTES_MAX: usize = (128 << 10) - "KV_VALUE=\0".len();
+
 pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
-    let key = args.key.as_bytes();
+    let key = &session.bytes(&args.key)?[..];
     let range = match args.prefix || key.is_empty() {
         true => KeyRange::with_prefix(key),
         false => KeyRange::of_key(key),
@@ -71,13 +77,28 @@ fn run_command(program: &str, arguments: &[String], event: &Event) -> Result<(),
     let mut command = Command::new(program);
     command.args(arguments);
     command.env("KV_EVENT", if event.record.is_some() { "put" } else { "delete" });
-    // An environment variable cannot contain a NUL byte.
-    command.env("KV_KEY", String::from_utf8_lossy(&event.key).replace('\0', "\u{fffd}"));
+    command.env("KV_KEY", variable_value(&event.key));
     command.env("KV_REVISION", event.id.revision.to_string());
-    if let Some(record) = &event.record {
-        command.env("KV_VALUE", String::from_utf8_lossy(&record.value).replace('\0', "\u{fffd}"));
+    command.env_remove("KV_VALUE").env_remove("KV_VALUE_FILE");
+    // The file is deleted when the command has ended.
+    let mut value_file = None;
+    if let Some(value) = event.record.as_ref().map(|record| &record.value) {
+        let variable = (value.len() <= VARIABLE_BYTES_MAX).then(|| variable_value(value));
+        let variable = variable.filter(|it| it.len() <= VARIABLE_BYTES_MAX);
+        if variable.is_none() || value.contains(&0) {
+            let file = NamedTempFile::new().and_then(|mut it| it.write_all(value).map(|()| it));
+            let file = file.map_err(|error| CliError::file(&std::env::temp_dir(), error))?;
+            command.env("KV_VALUE_FILE", value_file.insert(file).path());
+        }
+        command.envs(variable.map(|it| ("KV_VALUE", it)));
     }
     let status = command.status();
     status.map_err(|error| CliError::other(format!("cannot run {program}: {error}")))?;
     Ok(())
+}
+
+/// An environment variable can contain any byte but zero.
+fn variable_value(bytes: &[u8]) -> OsString {
+    let parts: Vec<&[u8]> = bytes.split(|byte| *byte == 0).collect();
+    OsString::from_vec(parts.join("\u{fffd}".as_bytes()))
 }

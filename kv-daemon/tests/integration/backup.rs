@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::daemon::Setup;
-use crate::support::fake_server::{FakeServer, Reaction, answer, error_answer};
 use crate::support::http::{Connection, Request};
 use crate::support::kv::{kv, kv_command, kv_with_stdin};
 use crate::support::one_node::OneNode;
@@ -177,7 +176,6 @@ fn keys_are_exported_imported_and_mirrored() {
     );
 
     source.put("/kv/app/size", b"xl");
-    source.put("/kv/locks/%7Ba%7D/0000000000000001", b"process 1");
     let destination_url = format!("http://127.0.0.1:{}", ports[1]);
     let mut mirror = kv_command(&["-p", &ports[0], "mirror", &destination_url, "--prefix", "app/"]);
     let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
@@ -190,10 +188,6 @@ fn keys_are_exported_imported_and_mirrored() {
         destination.get("/kv/app/color").text() == "red"
             && destination.get("/kv/app/size").status == 404
     });
-    assert!(
-        !kv(&["-p", &ports[0], "export"]).text().contains("locks"),
-        "a lock must not be exported"
-    );
     mirror.kill().unwrap();
     mirror.wait().unwrap();
     let self_mirror_output = kv(&["-p", &ports[1], "mirror", &destination_url]);
@@ -201,53 +195,6 @@ fn keys_are_exported_imported_and_mirrored() {
         self_mirror_output.code == Some(2) && self_mirror_output.stderr.contains("same cluster"),
         "{self_mirror_output:?}"
     );
-}
-
-/// If the source has discarded (compacted) changes before a mirror saw them, the mirror copies all
-/// keys again, and deletes its copies of the keys that are gone. The destination may also hold keys
-/// that other clients wrote. The mirror deletes those only if it runs with `--delete`. It never
-/// deletes a lock.
-#[test]
-fn a_mirror_deletes_keys_of_others_only_with_the_delete_flag() {
-    for has_delete_flag in [false, true] {
-        let source = FakeServer::start(|request, earlier_request_count| match request.path() {
-            "/cluster/status" => answer(200, r#"{"cluster":"source"}"#),
-            "/kv" => {
-                let item = |key| json!({"key": key, "value": "1", "revision": 1, "create_revision": 1, "version": 1});
-                // The key "old" is deleted between the mirror's first and second copy.
-                let keys =
-                    if earlier_request_count == 0 { &["kept", "old"][..] } else { &["kept"] };
-                let items: Vec<Value> = keys.iter().map(item).collect();
-                answer(
-                    200,
-                    json!({"items": items, "count": items.len(), "revision": 9}).to_string(),
-                )
-            }
-            "/watch" if earlier_request_count == 0 => error_answer(410, "compacted", None),
-            "/watch" => Reaction::Silence,
-            _ => error_answer(404, "no-map", None),
-        });
-        let destination = OneNode::start("");
-        destination.put("/kv/own", b"1");
-        destination.put("/kv/locks/%7Ba%7D/0000000000000001", b"process 1");
-        let destination_url = format!("http://127.0.0.1:{}", destination.port());
-        let flags: &[&str] = if has_delete_flag { &["--delete"] } else { &[] };
-        let source_url = source.url();
-        let mut mirror =
-            kv_command(&[&["-s", &source_url, "mirror", &destination_url], flags].concat());
-        let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-        wait_until("the mirror has copied all keys again", || {
-            source.requests_to("/watch").len() == 2
-        });
-        let remaining_keys = kv(&["-s", &destination_url, "list", "--keys"]);
-        let own_key_line = if has_delete_flag { "" } else { "own\n" };
-        assert_eq!(
-            remaining_keys.text(),
-            format!("kept\nlocks/{{a}}/0000000000000001\n{own_key_line}")
-        );
-        mirror.kill().unwrap();
-        mirror.wait().unwrap();
-    }
 }
 
 #[test]

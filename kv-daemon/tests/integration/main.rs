@@ -41,6 +41,7 @@ mod http_limits;
 mod http_txn;
 mod http_ui;
 mod identity;
+mod import_export;
 mod join_with_data;
 mod kill_all;
 mod kill_leader;
@@ -48,6 +49,7 @@ mod load_check;
 mod locks;
 mod membership;
 mod membership_load;
+mod mirror;
 mod no_space;
 #[cfg(target_os = "linux")]
 mod partial_partition;

@@ -1,6 +1,7 @@
 //! The arguments of the commands for administrators: backups, export, import, mirroring, checks,
 //! tokens, members and recovery.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ pub enum BackupCommand {
 pub struct ExportArgs {
     /// Only keys that start with this prefix
     #[arg(default_value = "")]
-    pub prefix: String,
+    pub prefix: OsString,
 }
 
 /// `kv import`.
@@ -65,7 +66,7 @@ pub struct ImportArgs {
     pub file: String,
     /// After the import, delete all keys that start with PREFIX and are not in the file
     #[arg(long, value_name = "PREFIX")]
-    pub replace: Option<String>,
+    pub replace: Option<OsString>,
 }
 
 /// `kv check`.
@@ -121,6 +122,8 @@ impl KeyFileArg {
 #[command(after_help = "\
 The options --token, --ca, --cert and --cert-key apply only to the source.
 
+Two clusters can mirror each other: run one mirror in each direction, with the same --prefix.
+
 Examples:
     kv -p 8001 mirror http://backup.example:8001 --prefix app/
     KV_DEST_TOKEN=$(cat backup.token) kv mirror https://backup.example:8001 --dest-ca ca.pem")]
@@ -130,7 +133,7 @@ pub struct MirrorArgs {
     pub to: Vec<ServerUrl>,
     /// Only keys that start with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
-    pub prefix: String,
+    pub prefix: OsString,
     /// At the start, delete each key in the destination that the source does not have. With
     /// --prefix, keys outside the prefix are kept
     #[arg(long)]
@@ -138,6 +141,7 @@ pub struct MirrorArgs {
     /// The token for the other cluster, if it requires one. Prefer KV_DEST_TOKEN, because other
     /// users of this machine can see the arguments
     #[arg(long, env = "KV_DEST_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    #[arg(allow_hyphen_values = true)]
     pub dest_token: Option<String>,
     /// The CA that signed the other cluster's certificates [default: the CAs that this machine
     /// trusts]

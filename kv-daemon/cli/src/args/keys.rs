@@ -1,5 +1,6 @@
 //! The arguments of the commands for keys, leases and locks.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,10 +11,10 @@ use kv_service::units::parse_duration;
 #[derive(Debug, Parser)]
 pub struct PutArgs {
     /// The key
-    pub key: String,
+    pub key: OsString,
     /// The value; - reads it from standard input
     #[arg(required_unless_present = "file", conflicts_with = "file")]
-    pub value: Option<String>,
+    pub value: Option<OsString>,
     /// Read the value from this file
     #[arg(long)]
     pub file: Option<PathBuf>,
@@ -35,7 +36,7 @@ pub struct PutArgs {
 #[derive(Debug, Parser)]
 pub struct GetArgs {
     /// The key
-    pub key: String,
+    pub key: OsString,
     /// Print exactly the bytes of the value, even on a terminal or with --format json
     #[arg(long)]
     pub raw: bool,
@@ -51,7 +52,7 @@ pub struct GetArgs {
 #[derive(Debug, Parser)]
 pub struct DeleteArgs {
     /// The key
-    pub key: String,
+    pub key: OsString,
     /// Delete only if the key is at this revision
     #[arg(long, value_name = "REV")]
     pub if_rev: Option<u64>,
@@ -69,7 +70,7 @@ Examples:
 pub struct WatchArgs {
     /// The key [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
-    pub key: String,
+    pub key: OsString,
     /// Watch all keys that start with KEY
     #[arg(long)]
     pub prefix: bool,
@@ -83,7 +84,8 @@ pub struct WatchArgs {
     #[arg(long, value_name = "N")]
     pub count: Option<u64>,
     /// Run this command for each change, with the environment variables KV_EVENT (put or delete),
-    /// KV_KEY, KV_VALUE and KV_REVISION
+    /// KV_KEY, KV_VALUE and KV_REVISION. A value that is too long for a variable, or has a zero
+    /// byte, is in the file KV_VALUE_FILE
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
@@ -179,18 +181,18 @@ pub struct TxnArgs {
 #[derive(Debug, Parser)]
 pub struct CasArgs {
     /// The key
-    pub key: String,
+    pub key: OsString,
     /// The expected value
-    pub old: String,
+    pub old: OsString,
     /// The new value
-    pub new: String,
+    pub new: OsString,
 }
 
 /// `kv incr`.
 #[derive(Debug, Parser)]
 pub struct IncrArgs {
     /// The key; it counts as 0 if it does not exist
-    pub key: String,
+    pub key: OsString,
     /// How much to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
@@ -201,13 +203,13 @@ pub struct IncrArgs {
 pub struct ListArgs {
     /// List only keys that start with this prefix
     #[arg(default_value = "")]
-    pub prefix: String,
+    pub prefix: OsString,
     /// List only keys at or after this one
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
-    pub start: String,
+    pub start: OsString,
     /// List only keys before this one
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
-    pub end: String,
+    pub end: OsString,
     /// List in descending order
     #[arg(long)]
     pub reverse: bool,

@@ -1,0 +1,117 @@
+//! Reads and writes many keys in few transactions, whatever their sizes and whichever clusters own
+//! them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use carp::ShardMap;
+use kv_client::transaction::{
+    Command, Compare, KeyOrRange, Operation, OperationResult, Predicate, RecordField, Relation,
+};
+use kv_client::{Client, Error};
+
+pub const BATCH_KEYS_MAX: usize = 1000;
+/// Half of what a transaction may have besides its largest value. So a batch that is not full has
+/// room for one more value of any size.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// The last change of each of some keys: as many as fit into one transaction.
+pub struct Batch<T> {
+    pub changes: BTreeMap<Bytes, T>,
+    /// Replaced changes count too, so that a busy key cannot keep a batch open for ever.
+    added_count: usize,
+    added_bytes: usize,
+}
+
+impl<T> Default for Batch<T> {
+    fn default() -> Self {
+        Batch { changes: BTreeMap::new(), added_count: 0, added_bytes: 0 }
+    }
+}
+
+impl<T> Batch<T> {
+    pub fn add(&mut self, key: Bytes, value_bytes: usize, change: T) {
+        self.added_count += 1;
+        // The key can also occur in two conditions.
+        self.added_bytes += 3 * key.len() + value_bytes;
+        self.changes.insert(key, change);
+    }
+
+    pub fn is_full(&self) -> bool {
+        BATCH_KEYS_MAX <= self.added_count || BATCH_BYTES_MAX <= self.added_bytes
+    }
+
+    pub fn take(&mut self) -> BTreeMap<Bytes, T> {
+        std::mem::take(self).changes
+    }
+}
+
+/// Puts the value, or deletes the key if there is none, provided that the conditions hold.
+pub fn write_if(compares: Vec<Compare>, key: Bytes, value: Option<Bytes>) -> Operation {
+    let write = match value {
+        Some(value) => Operation::Put { key, value },
+        None => Operation::Delete(KeyOrRange::One(key)),
+    };
+    if compares.is_empty() {
+        return write;
+    }
+    Operation::Transaction(Box::new(Command { compares, then: vec![write], otherwise: Vec::new() }))
+}
+
+pub fn compare(key: &Bytes, field: RecordField, relation: Relation, number: u64) -> Compare {
+    let predicate = Predicate::Number(field, relation, number);
+    Compare { keys: KeyOrRange::One(key.clone()), predicate }
+}
+
+/// Executes one operation for each key, in any order, and passes on each result. A transaction is
+/// split if the server refuses it, for example because its keys have moved apart or its results are
+/// too large. `map` caches the shard map between calls, and may be outdated.
+pub async fn execute(
+    client: &Client,
+    map: &mut Option<ShardMap>,
+    operations: Vec<(Bytes, Operation)>,
+    mut on_result: impl FnMut(Bytes, OperationResult),
+) -> Result<(), Error> {
+    let mut groups = group_by_owner(map.as_ref(), operations);
+    while let Some(mut group) = groups.pop() {
+        let then = group.iter().map(|(_, operation)| operation.clone()).collect();
+        match client.transaction(&Command { then, ..Command::default() }).await {
+            Ok(result) => {
+                let mut results = result.operations.into_iter();
+                for (key, _) in group {
+                    let missing = || Error::InvalidAnswer("a result is missing".to_owned());
+                    let result = results.next().ok_or_else(missing)?;
+                    if let OperationResult::Transaction { result_count, .. } = result {
+                        results.by_ref().take(result_count as usize).for_each(drop);
+                    }
+                    on_result(key, result);
+                }
+            }
+            Err(Error::InvalidRequest(problem) | Error::TooLarge(problem))
+                if 1 < group.len()
+                    && ["invalid", "keys-apart", "too-large"].contains(&&*problem.kind) =>
+            {
+                if problem.kind == "keys-apart" {
+                    *map = client.shard_map().await?;
+                }
+                groups.extend(group_by_owner(map.as_ref(), group.split_off(group.len() / 2)));
+                groups.extend(group_by_owner(map.as_ref(), group));
+            }
+            Err(Error::TooLarge(mut problem)) => {
+                problem.title = format!("`{}`: {}", group[0].0.escape_ascii(), problem.title);
+                return Err(Error::TooLarge(problem));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn group_by_owner<T>(map: Option<&ShardMap>, items: Vec<(Bytes, T)>) -> Vec<Vec<(Bytes, T)>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for item in items {
+        let owner = map.and_then(|map| map.owner(map.slot(&item.0)));
+        groups.entry(owner.map(|it| &it.id)).or_default().push(item);
+    }
+    groups.into_values().collect()
+}

@@ -1,0 +1,60 @@
+//! `kv export`: prints each key as a line of JSON.
+
+use std::io::Write as _;
+
+use kv_client::{Error, Item, ListOptions};
+use serde_json::Value;
+
+use crate::args::ExportArgs;
+use crate::batch::BATCH_KEYS_MAX;
+use crate::data::record_fields;
+use crate::exit::CliError;
+use crate::output::{self, count_with_noun};
+use crate::session::Session;
+use crate::user_keys::KeyCounts;
+
+pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError> {
+    let mut listing = session.client.list(ListOptions {
+        prefix: session.bytes(&args.prefix)?,
+        same_revision: true,
+        ..ListOptions::default()
+    });
+    let (mut out, mut counts) = (output::stdout(), KeyCounts::default());
+    let revision = loop {
+        let page = listing.next_page(BATCH_KEYS_MAX as u32).await.map_err(incomplete)?;
+        for Item { key, record } in page.items {
+            if counts.admit(&key, &record) {
+                let mut fields = record_fields(&key, &record, true);
+                if record.lease != 0 {
+                    fields.insert("lease".to_owned(), record.lease.into());
+                }
+                writeln!(out, "{}", Value::Object(fields))?;
+            }
+        }
+        session.show_progress(&format!("{} keys", counts.user_keys));
+        if !page.has_more || out.get_ref().is_closed {
+            break page.revision;
+        }
+    };
+    session.show_progress("");
+    out.flush()?;
+    if !out.get_ref().is_closed {
+        let moment = match revision {
+            Some(revision) => format!("as of revision {revision}"),
+            None => "of several clusters, each as it was when it was read".to_owned(),
+        };
+        let (keys, remarks) = (count_with_noun(counts.user_keys, "key"), counts.remarks());
+        session.print_note(format!("exported {keys} {moment}, without times to live{remarks}"));
+    }
+    Ok(())
+}
+
+fn incomplete(error: Error) -> CliError {
+    let error = match error {
+        Error::InvalidRequest(problem) if problem.kind == "compacted" => CliError::other(
+            "the history no longer reaches back to its start; try again, or use kv backup",
+        ),
+        error => error.into(),
+    };
+    CliError::new(error.code, format!("the export is incomplete: {}", error.message))
+}

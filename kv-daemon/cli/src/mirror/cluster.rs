@@ -1,0 +1,178 @@
+//! The source or the target of a mirror: who it is, and which of its errors pass.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kv_client::transaction::{Command, Operation, OperationResult, TransactionResult};
+use kv_client::{
+    Client, Error, Event, EventId, KeyRange, Protocol, Record, Settings, WatchOptions, Watcher,
+};
+
+use super::{RETRY_PAUSE, Stop};
+use crate::cluster::get_json;
+use crate::exit::CliError;
+
+/// All that a pair of mirrors needs from outside.
+pub trait Cluster {
+    type Watch;
+
+    fn id(&self) -> &str;
+    /// Fails if another cluster answers now.
+    async fn check_id(&self) -> Result<(), Stop>;
+    async fn execute(&self, command: Command) -> Result<TransactionResult, Stop>;
+    async fn watch(&self, prefix: &[u8], from: EventId) -> Self::Watch;
+    /// Loses no event if it is cancelled.
+    async fn next_event(&self, watch: &mut Self::Watch) -> Result<Event, Stop>;
+    async fn sleep(&self, duration: Duration);
+}
+
+/// The record of a key, and the revision of the store.
+pub async fn read(cluster: &impl Cluster, key: Bytes) -> Result<(Option<Record>, u64), Stop> {
+    let command = Command { then: vec![Operation::Get(key)], ..Command::default() };
+    let mut result = cluster.execute(command).await?;
+    match result.operations.pop() {
+        Some(OperationResult::Got(record)) => Ok((record, result.revision)),
+        _ => Err(CliError::from(Error::InvalidAnswer("a result is missing".to_owned())).into()),
+    }
+}
+
+/// A real cluster.
+pub struct Remote {
+    pub client: Client,
+    pub is_sharded: bool,
+    id: String,
+    is_target: bool,
+}
+
+impl Remote {
+    pub async fn connect(settings: Settings, is_target: bool) -> Result<Remote, CliError> {
+        // The writes have conditions, so they need none of the room for idempotency keys.
+        let settings = Settings { idempotent_writes: false, protocol: Protocol::Http, ..settings };
+        let client = Client::new(settings);
+        let map = client.shard_map().await;
+        let map = map.map_err(|it| if is_target { with_target_hint(it) } else { it.into() })?;
+        let mut remote = Remote { client, is_sharded: map.is_some(), id: String::new(), is_target };
+        remote.id = remote.fetch_id().await?;
+        Ok(remote)
+    }
+
+    /// Asks again who answers at the addresses. Returns whether that is another cluster.
+    pub async fn reconnect(&mut self) -> Result<bool, Stop> {
+        let id = self.fetch_id().await.map_err(|error| self.stop(error))?;
+        let is_replaced = id != self.id;
+        let client = match is_replaced {
+            true => Client::new(self.client.settings().clone()),
+            false => self.client.clone(),
+        };
+        self.is_sharded = client.shard_map().await.map_err(|error| self.stop(error))?.is_some();
+        (self.client, self.id) = (client, id);
+        Ok(is_replaced)
+    }
+
+    /// Whether the cluster is known to have been replaced, or to have got a shard map.
+    pub async fn has_changed(&self) -> bool {
+        self.fetch_id().await.is_ok_and(|id| id != self.id)
+            || (!self.is_sharded && matches!(self.client.shard_map().await, Ok(Some(_))))
+    }
+
+    /// Repeats a request for as long as its errors can pass.
+    pub async fn retry<T>(
+        &self,
+        mut request: impl AsyncFnMut() -> Result<T, Error>,
+    ) -> Result<T, Stop> {
+        loop {
+            match request().await.map_err(|error| self.stop(error)) {
+                Err(Stop::Restart) => tokio::time::sleep(RETRY_PAUSE).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// What an error means for the mirror. Prints it if it can pass.
+    pub fn stop(&self, error: Error) -> Stop {
+        let side = if self.is_target { "the other cluster" } else { "the source" };
+        let why = match &error {
+            Error::Compacted => return Stop::Gap,
+            Error::Unavailable(_) | Error::NotApplied(_) => error.to_string(),
+            Error::OutcomeUnknown(why) | Error::Timeout(why) => {
+                format!("no answer: {why} (large values may need a longer --timeout)")
+            }
+            _ => {
+                let CliError { code, message } = error.into();
+                return CliError::new(code, format!("{side}: {message}")).into();
+            }
+        };
+        CliError::other(format!("{side}: {why}; trying again")).print();
+        Stop::Restart
+    }
+
+    /// The known id if any server still has it. All are asked at once, since one may hang.
+    async fn fetch_id(&self) -> Result<String, Error> {
+        // A client that has not met the servers accepts any cluster.
+        let client = Client::new(self.client.settings().clone());
+        let servers = client.settings().servers.iter();
+        let mut answers: FuturesUnordered<_> =
+            servers.map(|server| get_json(&client, server, "/cluster/status")).collect();
+        let (mut other_id, mut last_error) = (None, "no server names its cluster".to_owned());
+        while let Some(answer) = answers.next().await {
+            match answer.map(|status| status["cluster"].as_str().map(str::to_owned)) {
+                Ok(Some(id)) if self.id.is_empty() || id == self.id => return Ok(id),
+                Ok(id) => other_id = other_id.or(id),
+                Err(why) => last_error = why,
+            }
+        }
+        // The given servers may be gone for good, while the client goes on with others.
+        let known_id = || Some(self.id.clone()).filter(|id| !id.is_empty());
+        other_id.or_else(known_id).ok_or(Error::Unavailable(last_error))
+    }
+}
+
+impl Cluster for Remote {
+    type Watch = Watcher;
+
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    async fn check_id(&self) -> Result<(), Stop> {
+        let id = self.fetch_id().await.map_err(|error| self.stop(error))?;
+        if id == self.id { Ok(()) } else { Err(Stop::Restart) }
+    }
+
+    async fn execute(&self, command: Command) -> Result<TransactionResult, Stop> {
+        self.client.transaction(&command).await.map_err(|error| self.stop(error))
+    }
+
+    async fn watch(&self, prefix: &[u8], from: EventId) -> Watcher {
+        let range = KeyRange::with_prefix(prefix);
+        self.client.watch(WatchOptions { range, from: Some(from), with_previous: false }).await
+    }
+
+    async fn next_event(&self, watch: &mut Watcher) -> Result<Event, Stop> {
+        loop {
+            match watch.next().await.ok_or(Stop::Gap)? {
+                // The watch keeps trying.
+                Err(error @ Error::Unavailable(_)) => drop(self.stop(error)),
+                result => return result.map_err(|error| self.stop(error)),
+            }
+        }
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+}
+
+/// Adds a hint about the `--dest-*` options to the error of the first request to the target. The
+/// usual hints of `CliError` would mislead, because they name the options for the source.
+fn with_target_hint(error: Error) -> CliError {
+    let message = match &error {
+        Error::Denied(_) => {
+            format!("the other cluster: {error} (set its token with KV_DEST_TOKEN or --dest-token)")
+        }
+        _ => format!("the other cluster: {error} (for TLS, see --dest-ca and --dest-cert)"),
+    };
+    CliError::new(CliError::from(error).code, message)
+}

@@ -1,0 +1,208 @@
+//! `kv mirror`: copies all keys to another cluster, then every change as it happens.
+//!
+//! A mirror runs alone (`one_way`) until it finds one in the opposite direction (`discovery`). From
+//! then on the two are a `pair`. This file chooses between the two ways, and starts over whenever
+//! something has happened to a cluster. See `docs/decisions/mirrors-keep-one-mark.md`.
+
+mod changes;
+mod cluster;
+mod discovery;
+mod mark;
+mod merge;
+mod one_way;
+mod pair;
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::transaction::Command;
+use kv_client::{EventId, KEY_BYTES_MAX, Settings};
+use tokio::time::sleep;
+
+use self::cluster::{Cluster, Remote, read};
+use self::mark::Mark;
+pub use self::mark::{has_mark_name, is_mark};
+use self::merge::Hints;
+use self::one_way::OneWay;
+use self::pair::Pair;
+use crate::args::MirrorArgs;
+use crate::batch::write_if;
+use crate::exit::CliError;
+use crate::session::{Session, read_tls};
+
+/// The pause before a failed request is repeated, and between two checks of the clusters.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_PAUSE: Duration = Duration::from_millis(100);
+/// A batch is written when no event has come for this long.
+const BATCH_PAUSE: Duration = Duration::from_millis(1);
+/// A restored or recovered cluster begins above this revision.
+const RESTORED_REVISION_MIN: u64 = 1 << 32;
+
+/// Why a mirror cannot go on as it is.
+#[derive(Debug)]
+enum Stop {
+    /// Look at both clusters again, and continue.
+    Restart,
+    /// Changes were missed: look at both clusters again, and compare all keys.
+    Gap,
+    Fatal(CliError),
+}
+
+impl From<CliError> for Stop {
+    fn from(error: CliError) -> Stop {
+        Stop::Fatal(error)
+    }
+}
+
+struct Mirror<'a> {
+    session: &'a Session,
+    source: Remote,
+    target: Remote,
+    prefix: Bytes,
+    /// Whether `--delete` was given.
+    deletes: bool,
+    one_way: OneWay,
+    hints: Hints,
+    is_paired: Cell<bool>,
+    is_source_replaced: bool,
+}
+
+pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError> {
+    let mut settings = Settings::new(args.to);
+    settings.timeout = session.client.settings().timeout;
+    // The source's token is never used here, because the target could use that token to access the
+    // source.
+    settings.token = args.dest_token;
+    settings.tls = read_tls(args.dest_ca, args.dest_cert, args.dest_cert_key)?;
+    let mut mirror = Mirror {
+        session,
+        prefix: session.bytes(&args.prefix)?,
+        target: Remote::connect(settings, true).await?,
+        source: Remote::connect(session.client.settings().clone(), false).await?,
+        deletes: args.delete,
+        one_way: OneWay { adopts_keys: args.delete, ..OneWay::default() },
+        hints: Hints::default(),
+        is_paired: Cell::new(false),
+        is_source_replaced: false,
+    };
+    mirror.check_clusters()?;
+    session.print_note("copies have no time to live: they expire only while the mirror runs");
+    loop {
+        let Err(stop) = mirror.run().await;
+        match stop {
+            Stop::Restart => {}
+            Stop::Gap => mirror.hints.has_gap = true,
+            Stop::Fatal(_) if have_changed(&mirror.source, &mirror.target).await => {}
+            Stop::Fatal(error) => return Err(error),
+        }
+        sleep(RESTART_PAUSE).await;
+        while let Err(stop) = mirror.reconnect().await {
+            match stop {
+                Stop::Fatal(error) => return Err(error),
+                Stop::Restart | Stop::Gap => sleep(RETRY_PAUSE).await,
+            }
+        }
+        mirror.check_clusters()?;
+    }
+}
+
+impl Mirror<'_> {
+    fn check_clusters(&self) -> Result<(), CliError> {
+        Err(CliError::usage(if self.source.id() == self.target.id() {
+            "the source and the target are the same cluster"
+        } else if self.source.is_sharded {
+            "the source has several clusters: use kv export and import"
+        } else if self.target.is_sharded && self.is_paired.get() {
+            "the destination has several clusters now, so it can no longer be mirrored back"
+        } else {
+            return Ok(());
+        }))
+    }
+
+    async fn run(&mut self) -> Result<Infallible, Stop> {
+        let Mirror { session, source, target, prefix, one_way, hints, is_paired, .. } = self;
+        let note = &|text| session.print_note(text);
+        let ends = &Pair { source, target, prefix, is_paired, note };
+        let can_pair = !target.is_sharded && ends.own_key().len() <= KEY_BYTES_MAX;
+        let revision = source.execute(Command::default()).await?.revision;
+        if can_pair {
+            discovery::announce(ends).await.map_err(|error| target.stop(error))?;
+        }
+        let runs_as_pair = can_pair && should_pair(ends).await?;
+        if self.is_source_replaced && !runs_as_pair && revision < RESTORED_REVISION_MIN {
+            let why = "the source is a new cluster now, not a restored one; the destination keeps \
+                its keys. Start the mirror again to copy from it";
+            return Err(CliError::other(why).into());
+        }
+        if runs_as_pair && self.deletes {
+            session.print_note("--delete has no effect while the clusters mirror each other");
+        }
+        let supervise = async {
+            loop {
+                sleep(RETRY_PAUSE).await;
+                if have_changed(source, target).await
+                    || (runs_as_pair && !should_pair(ends).await?)
+                {
+                    return Err(Stop::Restart);
+                }
+            }
+        };
+        let copy = async {
+            if runs_as_pair {
+                return ends.run(hints).await;
+            }
+            one_way.run(session, ends, hints, revision).await
+        };
+        tokio::select! {
+            stop = copy => stop,
+            stop = supervise => stop,
+            stop = discovery::stay_announced(ends), if can_pair => stop,
+            stop = discovery::refuse_overlap(ends), if can_pair => stop,
+            stop = discovery::refuse_ring(ends, revision), if can_pair => stop,
+        }
+    }
+
+    async fn reconnect(&mut self) -> Result<(), Stop> {
+        if self.source.reconnect().await? {
+            self.session.print_note("the source is another cluster now");
+            (self.hints, self.is_source_replaced) = (Hints::default(), true);
+        }
+        if self.target.reconnect().await? {
+            self.session.print_note("the destination is another cluster now");
+            self.hints = Hints { has_unmarked_copies: true, ..Hints::default() };
+            (self.one_way.adopts_keys, self.one_way.target_map) = (self.deletes, None);
+        }
+        Ok(())
+    }
+}
+
+async fn have_changed(source: &Remote, target: &Remote) -> bool {
+    source.has_changed().await || target.has_changed().await
+}
+
+/// Whether the mirror has a partner, or expects one. If an expected partner has ended without an
+/// answer, this takes the mark back.
+async fn should_pair(ends: &Pair<'_, Remote>) -> Result<bool, Stop> {
+    if ends.is_paired.get() {
+        return Ok(true);
+    }
+    let (other, _) = read(ends.source, ends.other_key()).await?;
+    let (own, _) = read(ends.target, ends.own_key()).await?;
+    let [own, other] = [own, other].map(|it| it.as_ref().and_then(Mark::from_record));
+    if other.is_some() || own.as_ref().is_some_and(|own| own.next != EventId::default()) {
+        ends.is_paired.set(true);
+    }
+    let has_partner = discovery::has_partner(ends, ends.prefix);
+    if ends.is_paired.get() || has_partner.await.map_err(|error| ends.source.stop(error))? {
+        return Ok(true);
+    }
+    if own.is_some() {
+        let then = vec![write_if(Vec::new(), ends.own_key(), None)];
+        ends.target.execute(Command { then, ..Command::default() }).await?;
+    }
+    Ok(false)
+}

@@ -1,0 +1,177 @@
+//! A mirror without a partner: copies all keys, then every change. The source always wins, and the
+//! target gets no mark, so it can have a shard map.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use carp::ShardMap;
+use kv_client::transaction::{Operation, OperationResult, RecordField, Relation};
+use kv_client::{Client, Error, Event, EventId, Item, ListOptions};
+
+use super::cluster::{Cluster, Remote};
+use super::mark::after;
+use super::merge::Hints;
+use super::pair::Pair;
+use super::{BATCH_PAUSE, Stop};
+use crate::batch::{self, BATCH_KEYS_MAX, Batch, compare, write_if};
+use crate::lock_key::lease_in_name;
+use crate::output::count_with_noun;
+use crate::session::Session;
+use crate::user_keys::{KeyCounts, is_user_key, list_user_keys};
+
+/// What the mirror remembers from one connection to the next.
+#[derive(Default)]
+pub struct OneWay {
+    /// Whether all keys that the target has now are to count as copied (`--delete`).
+    pub adopts_keys: bool,
+    /// The keys of the target that are deleted when the source no longer has them.
+    pub copied_keys: BTreeSet<Bytes>,
+    pub target_map: Option<ShardMap>,
+}
+
+impl OneWay {
+    /// Runs until the mark of a mirror in the other direction appears. The source had none at
+    /// `revision`.
+    pub async fn run(
+        &mut self,
+        session: &Session,
+        ends: &Pair<'_, Remote>,
+        hints: &mut Hints,
+        revision: u64,
+    ) -> Result<Infallible, Stop> {
+        let Pair { source, target, prefix, .. } = *ends;
+        hints.has_unmarked_copies = true;
+        if std::mem::take(&mut hints.has_gap) || hints.next.is_none() {
+            hints.next = None;
+            self.copy_all(session, ends).await?;
+        }
+        // The copy may contain some of the changes already, but applying them twice is harmless.
+        let mut next = *hints.next.get_or_insert(after(revision));
+        let mut watch = source.watch(prefix, next).await;
+        let (mut batch, other_key, mut has_partner) = (Batch::default(), ends.other_key(), false);
+        while !has_partner {
+            let mut event = source.next_event(&mut watch).await?;
+            loop {
+                let Event { id, key, record, .. } = event;
+                next = EventId { number: id.number + 1, ..id };
+                has_partner = key == other_key;
+                match record {
+                    Some(record) if !is_user_key(&key, &record) => {}
+                    Some(record) => batch.add(key, record.value.len(), Some(record.value)),
+                    // The event of a delete does not say whether the key was a lock.
+                    None if lease_in_name(&key).is_some()
+                        && !self.copied_keys.contains(&key)
+                        && !batch.changes.contains_key(&key) => {}
+                    None => batch.add(key, 0, None),
+                }
+                if has_partner || batch.is_full() {
+                    break;
+                }
+                match tokio::time::timeout(BATCH_PAUSE, source.next_event(&mut watch)).await {
+                    Ok(result) => event = result?,
+                    Err(_) => break,
+                }
+            }
+            // Changes from several clusters have no common order.
+            if source.client.is_sharded().await {
+                break;
+            }
+            self.write(target, &mut batch).await?;
+            hints.next = Some(next);
+        }
+        Err(Stop::Restart)
+    }
+
+    async fn copy_all(&mut self, session: &Session, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+        let Pair { source, target, prefix, .. } = *ends;
+        if self.adopts_keys {
+            self.copied_keys =
+                target.retry(async || list_user_keys(&target.client, prefix).await).await?;
+            self.adopts_keys = false;
+        }
+        let mut to_delete = self.copied_keys.clone();
+        let options = ListOptions { prefix: prefix.clone(), ..Default::default() };
+        let mut listing = source.client.list(options);
+        let (mut batch, mut counts, mut has_more) = (Batch::default(), KeyCounts::default(), true);
+        while has_more {
+            let page =
+                source.retry(async || listing.next_page(BATCH_KEYS_MAX as u32).await).await?;
+            has_more = page.has_more;
+            for Item { key, record } in page.items {
+                if counts.admit(&key, &record) {
+                    to_delete.remove(&key);
+                    batch.add(key, record.value.len(), Some(record.value));
+                }
+                if batch.is_full() {
+                    self.write(target, &mut batch).await?;
+                }
+            }
+            session.show_progress(&format!("{} keys", counts.user_keys));
+        }
+        source.check_id().await?;
+        for key in to_delete {
+            batch.add(key, 0, None);
+            if batch.is_full() {
+                self.write(target, &mut batch).await?;
+            }
+        }
+        self.write(target, &mut batch).await?;
+        session.show_progress("");
+        let (keys, remarks) = (count_with_noun(counts.user_keys, "key"), counts.remarks());
+        session.print_note(format!("copied {keys}{remarks}; following the changes"));
+        Ok(())
+    }
+
+    async fn write(
+        &mut self,
+        target: &Remote,
+        batch: &mut Batch<Option<Bytes>>,
+    ) -> Result<(), Stop> {
+        let mut values = batch.take();
+        let deletes = values.iter().filter(|(_, value)| value.is_none());
+        let deleted_keys: Vec<Bytes> = deletes.map(|(key, _)| key.clone()).collect();
+        self.copied_keys.extend(values.keys().cloned());
+        let map = &mut self.target_map;
+        while !values.is_empty() {
+            target
+                .retry(async || write_differences(&target.client, map, &mut values).await)
+                .await?;
+        }
+        for key in deleted_keys {
+            self.copied_keys.remove(&key);
+        }
+        Ok(())
+    }
+}
+
+/// Writes the values that differ, and removes those that are done. Each write names the revision
+/// that it replaces, so that an attempt that arrives late cannot overwrite a newer value.
+async fn write_differences(
+    client: &Client,
+    map: &mut Option<ShardMap>,
+    values: &mut BTreeMap<Bytes, Option<Bytes>>,
+) -> Result<(), Error> {
+    let reads = values.keys().map(|key| (key.clone(), Operation::Get(key.clone()))).collect();
+    let mut writes = Vec::new();
+    let on_read = |key: Bytes, result| {
+        let record = if let OperationResult::Got(record) = result { record } else { None };
+        let (record, value) = (record.as_ref(), values[&key].clone());
+        if record.map(|it| &it.value) == value.as_ref()
+            || record.is_some_and(|it| !is_user_key(&key, it))
+        {
+            values.remove(&key);
+            return;
+        }
+        let revision = record.map_or(0, |it| it.mod_revision);
+        let is_unchanged = compare(&key, RecordField::ModRevision, Relation::Equal, revision);
+        writes.push((key.clone(), write_if(vec![is_unchanged], key, value)));
+    };
+    batch::execute(client, map, reads, on_read).await?;
+    let on_written = |key: Bytes, result| {
+        if matches!(result, OperationResult::Transaction { succeeded: true, .. }) {
+            values.remove(&key);
+        }
+    };
+    batch::execute(client, map, writes, on_written).await
+}

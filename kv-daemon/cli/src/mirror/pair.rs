@@ -1,0 +1,306 @@
+//! One mirror of a pair: carries out the rules of `merge` and `changes`. All IO goes through
+//! [`Cluster`], so that the tests run this code in random interleavings.
+//!
+//! Each write requires that the mark is unchanged. So after an unknown outcome the mirror starts
+//! again from the stored mark, and a write that arrives late has no effect.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::transaction::RecordField::{CreateRevision, Lease, ModRevision};
+use kv_client::transaction::Relation::{Equal, Less, NotEqual};
+use kv_client::transaction::{Command, Compare, ListQuery, Operation, OperationResult};
+use kv_client::{EventId, KeyRange, Record};
+
+use super::changes::{SourceChanges, TargetChanges, Verdict};
+use super::cluster::{Cluster, read};
+use super::mark::{self, Mark, after, mark_key};
+use super::merge::{self, Hints};
+use super::{BATCH_PAUSE, Stop};
+use crate::batch::{BATCH_KEYS_MAX, Batch, compare, write_if};
+use crate::lock_key::lease_in_name;
+use crate::output::{count_with_noun, escaped};
+use crate::user_keys::KeyCounts;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After this many polls, the user is told what the mirror waits for.
+const SILENT_POLLS: u64 = 20;
+
+/// The two ends of a mirror.
+pub struct Pair<'a, C> {
+    pub source: &'a C,
+    pub target: &'a C,
+    pub prefix: &'a Bytes,
+    /// Set once the other mirror has answered. It stays set even if a cluster is replaced by one
+    /// without a mark.
+    pub is_paired: &'a Cell<bool>,
+    /// Tells the user something.
+    pub note: &'a dyn Fn(String),
+}
+
+impl<C: Cluster> Pair<'_, C> {
+    /// The key of this mirror's mark, in the target.
+    pub fn own_key(&self) -> Bytes {
+        mark_key(self.prefix, self.source.id())
+    }
+
+    /// The key of the other mirror's mark, in the source.
+    pub fn other_key(&self) -> Bytes {
+        mark_key(self.prefix, self.target.id())
+    }
+
+    /// Whether the source wins conflicts.
+    fn is_primary(&self) -> bool {
+        self.target.id() < self.source.id()
+    }
+
+    pub async fn run(&self, hints: &mut Hints) -> Result<Infallible, Stop> {
+        let (own, revision, other) = self.agree_on_round(hints).await?;
+        self.is_paired.set(true);
+        let mut writer = Writer {
+            cluster: self.target,
+            watch: self.watch(self.target, own.seen.max(after(own.cut))).await,
+            changes: TargetChanges::new(self.own_key(), self.is_primary()),
+            key: self.own_key(),
+            mark: own,
+            revision,
+        };
+        if !writer.mark.is_merged {
+            self.merge(&mut writer, &other).await?;
+        }
+        let winner = if self.is_primary() { "source" } else { "destination" };
+        (self.note)(format!(
+            "the clusters mirror each other, and the {winner} wins conflicts; following the changes"
+        ));
+        self.follow(writer).await
+    }
+
+    /// Returns the own mark, its revision, and the other mirror's mark.
+    async fn agree_on_round(&self, hints: &mut Hints) -> Result<(Mark, u64, Mark), Stop> {
+        let mut poll_count = 0;
+        loop {
+            let (own, _) = read(self.target, self.own_key()).await?;
+            let (other, _) = read(self.source, self.other_key()).await?;
+            let revision = own.as_ref().map_or(0, |it| it.mod_revision);
+            let [own, other] = [own, other].map(|it| it.as_ref().and_then(Mark::from_record));
+            let other = other.filter(|other| other.target == self.source.id());
+            // The marks describe certain clusters, not whichever have the addresses now.
+            self.source.check_id().await?;
+            self.target.check_id().await?;
+            let id = self.target.id();
+            if let Some(mark) = merge::new_round(own.as_ref(), other.as_ref(), id, hints) {
+                write_marked(self.target, &self.own_key(), &mark, revision, Vec::new()).await?;
+                *hints = Hints::default();
+                continue;
+            }
+            if let Some((own, other)) = own.zip(other)
+                && !merge::must_wait(&own, &other, self.is_primary())
+            {
+                return Ok((own, revision, other));
+            }
+            poll_count += 1;
+            if poll_count == SILENT_POLLS {
+                let (own, other) = (escaped(&self.own_key()), escaped(&self.other_key()));
+                (self.note)(format!(
+                    "waiting for the mirror in the other direction. If there will be none, stop \
+                     this one, and delete `{other}` in the source and `{own}` in the destination"
+                ));
+            }
+            self.source.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn merge(&self, writer: &mut Writer<'_, C>, other: &Mark) -> Result<(), Stop> {
+        let own = writer.mark.clone();
+        let mut sources = Records::new(self.source, self.prefix, &self.other_key(), other);
+        let mut targets = Records::new(self.target, self.prefix, &self.own_key(), &own);
+        let (mut batch, mut count) = (Batch::default(), 0);
+        while !writer.mark.is_merged {
+            let next_key = sources.peek().await?.into_iter().chain(targets.peek().await?).min();
+            if let Some(key) = &next_key {
+                let (source, target) = (sources.take(key), targets.take(key));
+                let is_primary = self.is_primary();
+                if merge::source_wins(&own, other, is_primary, source.as_ref(), target.as_ref()) {
+                    let value = source.map(|it| it.value);
+                    let revision = target.map_or(0, |it| it.mod_revision);
+                    batch.add(key.clone(), value.as_ref().map_or(0, Bytes::len), (value, revision));
+                }
+                if !batch.is_full() {
+                    continue;
+                }
+            }
+            writer.catch_up().await?;
+            let mut writes = Vec::new();
+            for (key, (value, revision)) in batch.take() {
+                if !writer.changes.contains(&key) {
+                    let is_unchanged = compare(&key, ModRevision, Equal, revision);
+                    writes.push(write_if(vec![is_unchanged], key, value));
+                }
+            }
+            count += writes.len();
+            if next_key.is_none() {
+                let old_mark = other.former_target.as_ref().map(|id| mark_key(self.prefix, id));
+                writes.extend(old_mark.map(|key| write_if(Vec::new(), key, None)));
+                (writer.mark.is_merged, writer.mark.next) = (true, after(other.cut));
+            }
+            writer.write(writes).await?;
+        }
+        let (changes, remarks) = (count_with_noun(count, "change"), sources.counts.remarks());
+        (self.note)(format!("compared all keys, and copied {changes}{remarks}"));
+        Ok(())
+    }
+
+    async fn follow(&self, mut writer: Writer<'_, C>) -> Result<Infallible, Stop> {
+        let mut watch = self.watch(self.source, writer.mark.next).await;
+        let mut changes = SourceChanges::new(self.other_key(), &writer.mark);
+        while !changes.has_round_ended {
+            tokio::select! {
+                biased;
+                event = self.source.next_event(&mut watch) => changes.push(event?),
+                event = self.target.next_event(&mut writer.watch) => writer.changes.push(event?)?,
+            }
+            if !changes.is_due(&writer.mark) {
+                writer.changes.forget_before(changes.seen);
+                continue;
+            }
+            while !changes.batch.is_full() && !changes.has_round_ended {
+                tokio::select! {
+                    biased;
+                    event = self.source.next_event(&mut watch) => changes.push(event?),
+                    () = self.source.sleep(BATCH_PAUSE) => break,
+                }
+            }
+            self.copy(&mut changes, &mut writer).await?;
+            writer.changes.forget_before(changes.seen);
+        }
+        Err(Stop::Gap)
+    }
+
+    async fn copy(
+        &self,
+        changes: &mut SourceChanges,
+        writer: &mut Writer<'_, C>,
+    ) -> Result<(), Stop> {
+        let batch = changes.batch.take();
+        if batch.values().any(|change| writer.changes.affect(change)) {
+            writer.catch_up().await?;
+        }
+        let mut writes = Vec::new();
+        for (key, change) in batch {
+            let mut compares = match writer.changes.verdict(&key, &change) {
+                Verdict::Write => Vec::new(),
+                Verdict::WriteIfUnchanged => {
+                    vec![compare(&key, ModRevision, Less, writer.revision)]
+                }
+                Verdict::Conflict => {
+                    let key = escaped(&key);
+                    (self.note)(format!("both clusters changed `{key}`; the destination wins"));
+                    continue;
+                }
+                Verdict::Echo => continue,
+            };
+            // The target can have a lock of the same name as a key that was deleted.
+            compares.extend(lease_in_name(&key).map(|lease| compare(&key, Lease, NotEqual, lease)));
+            if key != writer.key {
+                writes.push(write_if(compares, key, change.value));
+            }
+        }
+        (writer.mark.next, writer.mark.seen) = (changes.next, changes.seen);
+        writer.write(writes).await
+    }
+
+    /// Begins with the whole revision of `from`, whose first event may be a mark.
+    async fn watch(&self, cluster: &C, from: EventId) -> C::Watch {
+        cluster.watch(self.prefix, EventId { number: 0, ..from }).await
+    }
+}
+
+/// Writes to the target, and follows its changes.
+struct Writer<'a, C: Cluster> {
+    cluster: &'a C,
+    watch: C::Watch,
+    changes: TargetChanges,
+    key: Bytes,
+    mark: Mark,
+    /// The revision of the stored mark.
+    revision: u64,
+}
+
+impl<C: Cluster> Writer<'_, C> {
+    /// Learns all changes that the target has made so far. A watch does not say when it has
+    /// delivered them all, so this writes the mark and waits for its event.
+    async fn catch_up(&mut self) -> Result<(), Stop> {
+        self.write(Vec::new()).await
+    }
+
+    async fn write(&mut self, writes: Vec<Operation>) -> Result<(), Stop> {
+        let previous = self.revision;
+        self.revision = write_marked(self.cluster, &self.key, &self.mark, previous, writes).await?;
+        while self.changes.marked_revision < self.revision {
+            self.changes.push(self.cluster.next_event(&mut self.watch).await?)?;
+        }
+        self.mark.add_copies(self.revision, self.changes.changed_revision < previous);
+        Ok(())
+    }
+}
+
+/// Writes the mark and `writes`, if the stored mark is at `revision`. Returns the new revision.
+async fn write_marked(
+    cluster: &impl Cluster,
+    key: &Bytes,
+    mark: &Mark,
+    revision: u64,
+    mut writes: Vec<Operation>,
+) -> Result<u64, Stop> {
+    writes.insert(0, Operation::Put { key: key.clone(), value: mark::encode(mark) });
+    let compares = vec![compare(key, ModRevision, Equal, revision)];
+    let result = cluster.execute(Command { compares, then: writes, otherwise: Vec::new() }).await?;
+    if result.succeeded { Ok(result.revision) } else { Err(Stop::Restart) }
+}
+
+/// The user keys of a cluster, in order.
+struct Records<'a, C> {
+    cluster: &'a C,
+    /// A key that is missing from a page counts as deleted. With this condition, neither another
+    /// cluster at the same address nor a single shard can answer.
+    has_mark: Compare,
+    next_page: Option<ListQuery>,
+    items: VecDeque<(Bytes, Record)>,
+    counts: KeyCounts,
+}
+
+impl<'a, C: Cluster> Records<'a, C> {
+    fn new(cluster: &'a C, prefix: &[u8], mark_key: &Bytes, mark: &Mark) -> Self {
+        let (range, limit) = (KeyRange::with_prefix(prefix), BATCH_KEYS_MAX as u32);
+        Records {
+            cluster,
+            has_mark: compare(mark_key, CreateRevision, Equal, mark.created),
+            next_page: Some(ListQuery { range, limit, ..ListQuery::default() }),
+            items: VecDeque::new(),
+            counts: KeyCounts::default(),
+        }
+    }
+
+    async fn peek(&mut self) -> Result<Option<Bytes>, Stop> {
+        while let Some(query) = self.next_page.take_if(|_| self.items.is_empty()) {
+            let compares = vec![self.has_mark.clone()];
+            let then = vec![Operation::List(Box::new(query.clone()))];
+            let list = self.cluster.execute(Command { compares, then, otherwise: Vec::new() });
+            let Some(OperationResult::Listed(page)) = list.await?.operations.pop() else {
+                return Err(Stop::Restart);
+            };
+            self.next_page = page.next.map(|last| ListQuery { after: Some(last), ..query });
+            self.items = page.items.into();
+            self.items.retain(|(key, record)| self.counts.admit(key, record));
+        }
+        Ok(self.items.front().map(|(key, _)| key.clone()))
+    }
+
+    fn take(&mut self, key: &Bytes) -> Option<Record> {
+        self.items.front().filter(|(first, _)| first == key)?;
+        self.items.pop_front().map(|(_, record)| record)
+    }
+}

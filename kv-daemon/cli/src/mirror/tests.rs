@@ -1,0 +1,320 @@
+//! Runs a pair of mirrors between two real stores, in random interleavings with clients and faults.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::transaction::{Command, ListQuery, Operation, TransactionResult};
+use kv_client::{Event, EventId, KeyRange};
+use kv_service::store::Store;
+use kv_service::store::command::Reply;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::cluster::Cluster;
+use super::merge::Hints;
+use super::pair::Pair;
+use super::{Stop, is_mark};
+use crate::batch::write_if;
+
+const KEY_COUNT: usize = 4;
+type Contents = BTreeMap<Bytes, Bytes>;
+
+#[derive(Default)]
+struct FakeCluster {
+    id: String,
+    store: RefCell<Store>,
+    /// Whether the next write times out. It is then in `late_writes`, and may still arrive.
+    delays_write: Cell<bool>,
+    late_writes: RefCell<Vec<Command>>,
+    /// Whether watches deliver nothing for now.
+    is_lagging: Cell<bool>,
+}
+
+impl FakeCluster {
+    fn apply(&self, command: &Command) -> TransactionResult {
+        command.validate(command.encode().len()).unwrap();
+        match self.store.borrow_mut().apply(&command.encode()) {
+            Reply::Transaction(result) => result,
+            reply => panic!("{reply:?}"),
+        }
+    }
+
+    fn contents(&self) -> Contents {
+        let page = self.store.borrow().list(&ListQuery { limit: 100, ..ListQuery::default() });
+        let items = page.items.into_iter().map(|(key, record)| (key, record.value));
+        items.filter(|(key, value)| !is_mark(key, value)).collect()
+    }
+}
+
+/// Ends the mirror's step.
+async fn pause() {
+    let mut poll = Poll::Pending;
+    std::future::poll_fn(|_| std::mem::replace(&mut poll, Poll::Ready(()))).await;
+}
+
+impl Cluster for FakeCluster {
+    type Watch = EventId;
+
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    async fn check_id(&self) -> Result<(), Stop> {
+        Ok(())
+    }
+
+    async fn execute(&self, mut command: Command) -> Result<TransactionResult, Stop> {
+        pause().await;
+        if !command.only_reads() && self.delays_write.take() {
+            self.late_writes.borrow_mut().push(command);
+            return Err(Stop::Restart);
+        }
+        if let [Operation::List(query)] = &mut command.then[..] {
+            query.limit = 2;
+        }
+        Ok(self.apply(&command))
+    }
+
+    async fn watch(&self, _: &[u8], from: EventId) -> EventId {
+        from
+    }
+
+    async fn next_event(&self, position: &mut EventId) -> Result<Event, Stop> {
+        loop {
+            pause().await;
+            if !self.is_lagging.get() {
+                let changes = self.store.borrow().changes(&KeyRange::default(), *position, 1, 0);
+                let (mut events, next) = changes.map_err(|_| Stop::Gap)?;
+                *position = next;
+                if let Some(event) = events.pop() {
+                    return Ok(event);
+                }
+            }
+        }
+    }
+
+    async fn sleep(&self, _: Duration) {
+        pause().await;
+    }
+}
+
+/// What happens to one cluster, or to the mirror from it.
+#[derive(Clone, Debug)]
+enum Action {
+    /// One transaction, which puts (true) or deletes each of these keys.
+    Write(BTreeMap<usize, bool>),
+    Run {
+        steps: usize,
+    },
+    Restart,
+    DelayWrite,
+    DeliverLateWrite,
+    Lag(bool),
+    Compact,
+    Backup,
+    Restore,
+    DeleteMark,
+}
+
+const RESTARTS: &[Action] = &[Action::Restart];
+const GAPS: &[Action] = &[Action::Restart, Action::Compact];
+const DISASTERS: &[Action] =
+    &[Action::Compact, Action::Backup, Action::Restore, Action::DeleteMark];
+
+fn actions(faults: &'static [Action]) -> impl Strategy<Value = Vec<(usize, Action)>> {
+    let writes = prop::collection::btree_map(0..KEY_COUNT, any::<bool>(), 1..3);
+    let action = prop_oneof![
+        60 => (1..12usize).prop_map(|steps| Action::Run { steps }),
+        30 => writes.prop_map(Action::Write),
+        3 => Just(Action::Restart),
+        3 => Just(Action::DelayWrite),
+        3 => Just(Action::DeliverLateWrite),
+        12 => prop::bool::weighted(0.2).prop_map(Action::Lag),
+        5 => prop::sample::select(faults),
+    ];
+    vec((0..2usize, action), 0..150)
+}
+
+struct World {
+    /// The second one is the primary.
+    clusters: [Rc<FakeCluster>; 2],
+    mirrors: [Option<Pin<Box<dyn Future<Output = ()>>>>; 2],
+    backups: [Store; 2],
+    /// The last write of each key, on either side.
+    expected: Contents,
+    counter: u64,
+}
+
+fn key_name(key: usize) -> Bytes {
+    format!("k{key}").into()
+}
+
+async fn run_mirror(source: Rc<FakeCluster>, target: Rc<FakeCluster>) {
+    let (prefix, is_paired, mut hints) = (&Bytes::new(), &Cell::new(true), Hints::default());
+    let pair = Pair { source: &*source, target: &*target, prefix, is_paired, note: &drop };
+    loop {
+        let Err(stop) = pair.run(&mut hints).await;
+        assert!(!matches!(stop, Stop::Fatal(_)), "{stop:?}");
+        hints.has_gap |= matches!(stop, Stop::Gap);
+    }
+}
+
+impl World {
+    fn paired() -> World {
+        let cluster = |id: &str| Rc::new(FakeCluster { id: id.into(), ..Default::default() });
+        let mut world = World {
+            clusters: ["a", "b"].map(cluster),
+            mirrors: [None, None],
+            backups: Default::default(),
+            expected: Contents::new(),
+            counter: 0,
+        };
+        world.settle();
+        world
+    }
+
+    fn act(&mut self, side: usize, action: Action) {
+        let [cluster, other] = [side, 1 - side].map(|side| Rc::clone(&self.clusters[side]));
+        self.counter += 1;
+        match action {
+            Action::Write(writes) => {
+                let write = |(key, is_put): (usize, bool)| {
+                    let value = is_put.then(|| Bytes::from(self.counter.to_string()));
+                    self.expected.remove(&key_name(key));
+                    self.expected.extend(value.clone().map(|value| (key_name(key), value)));
+                    write_if(Vec::new(), key_name(key), value)
+                };
+                let then = writes.into_iter().map(write).collect();
+                cluster.apply(&Command { then, ..Command::default() });
+            }
+            Action::Run { steps } => {
+                let mirror =
+                    self.mirrors[side].get_or_insert_with(|| Box::pin(run_mirror(cluster, other)));
+                for _ in 0..steps {
+                    let _ = mirror.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                }
+            }
+            Action::Restart => self.mirrors[side] = None,
+            Action::DelayWrite => cluster.delays_write.set(true),
+            Action::DeliverLateWrite => {
+                if let Some(command) = cluster.late_writes.borrow_mut().pop() {
+                    cluster.apply(&command);
+                }
+            }
+            Action::Lag(is_lagging) => cluster.is_lagging.set(is_lagging),
+            Action::Compact => {
+                cluster.store.replace_with(|store| store.with_revisions_raised(0));
+            }
+            Action::Backup => self.backups[side] = cluster.store.borrow().clone(),
+            Action::Restore => {
+                let store = self.backups[side].with_revisions_raised(self.counter << 32).into();
+                let id = format!("{}{}", ["0", "z"][self.counter as usize % 2], self.counter);
+                self.clusters[side] = Rc::new(FakeCluster { id, store, ..Default::default() });
+                self.mirrors = [None, None];
+            }
+            Action::DeleteMark => {
+                let then = vec![write_if(Vec::new(), super::mark::mark_key(b"", &other.id), None)];
+                cluster.apply(&Command { then, ..Command::default() });
+            }
+        }
+    }
+
+    /// Runs the mirrors until they write no more, and returns what both clusters have then.
+    fn settle(&mut self) -> Contents {
+        let revisions = |it: &World| it.clusters.each_ref().map(|it| it.store.borrow().revision());
+        let is_quiet = (0..30).any(|_| {
+            let before = revisions(self);
+            (0..2).for_each(|side| self.act(side, Action::Lag(false)));
+            (0..2).for_each(|side| self.act(side, Action::Run { steps: 400 }));
+            (0..2).for_each(|side| self.act(side, Action::DeliverLateWrite));
+            revisions(self) == before
+        });
+        assert!(is_quiet, "the mirrors keep writing");
+        assert_eq!(self.clusters[0].contents(), self.clusters[1].contents());
+        self.clusters[0].contents()
+    }
+
+    /// Acts, but lets each side write only its half of the keys.
+    fn act_on_own_keys(&mut self, actions: Vec<(usize, Action)>) {
+        for (side, mut action) in actions {
+            if let Action::Write(writes) = &mut action {
+                writes.retain(|key, _| key % 2 == side);
+            }
+            self.act(side, action);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_clusters_become_equal_whatever_happens(
+        actions in prop_oneof![actions(RESTARTS), actions(GAPS), actions(DISASTERS)],
+    ) {
+        let mut world = World::paired();
+        for (side, action) in actions {
+            world.act(side, action);
+        }
+        world.settle();
+    }
+
+    /// A side writes a key if it has written it last, or once it has read the last value.
+    #[test]
+    fn the_last_write_stays(actions in actions(RESTARTS)) {
+        let (mut world, mut writers) = (World::paired(), [0, 1, 0, 1]);
+        for (side, mut action) in actions {
+            if let Action::Write(writes) = &mut action {
+                let contents = world.clusters[side].contents();
+                writes.retain(|key, _| {
+                    let value = contents.get(&key_name(*key));
+                    if value.is_some() && value == world.expected.get(&key_name(*key)) {
+                        writers[*key] = side;
+                    }
+                    writers[*key] == side
+                });
+            }
+            world.act(side, action);
+        }
+        prop_assert_eq!(world.settle(), world.expected);
+    }
+
+    #[test]
+    fn the_last_write_stays_without_a_history(actions in actions(GAPS)) {
+        let mut world = World::paired();
+        world.act_on_own_keys(actions);
+        prop_assert_eq!(world.settle(), world.expected);
+    }
+
+    #[test]
+    fn the_primary_wins_a_conflict(is_put: [bool; 2], actions in actions(RESTARTS)) {
+        let mut world = World::paired();
+        world.act(0, Action::Write([(KEY_COUNT, true)].into()));
+        world.settle();
+        for (side, is_put) in is_put.into_iter().enumerate() {
+            world.act(side, Action::Write([(KEY_COUNT, is_put)].into()));
+        }
+        world.act_on_own_keys(actions);
+        prop_assert_eq!(world.settle(), world.expected);
+    }
+
+    #[test]
+    fn a_restored_cluster_catches_up(
+        side in 0..2usize,
+        before in actions(GAPS),
+        after in actions(GAPS),
+    ) {
+        let mut world = World::paired();
+        for (actions, then) in [(before, Action::Backup), (after, Action::Restore)] {
+            world.act_on_own_keys(actions);
+            world.settle();
+            world.act(side, then);
+        }
+        prop_assert_eq!(&world.settle(), &world.expected);
+        let key_count = world.clusters[1 - side].store.borrow().key_count();
+        prop_assert_eq!(key_count, world.expected.len() as u64 + 1, "the old mark is left");
+    }
+}

@@ -1,0 +1,76 @@
+//! Which keys `kv export`, `import` and `mirror` copy or delete: all but locks and the marks of
+//! mirrors. Those mean something only in their own cluster.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kv_client::{Client, Error, Item, ListOptions, ReadLevel, Record};
+
+use crate::batch::BATCH_KEYS_MAX;
+use crate::lock_key::is_lock;
+use crate::mirror::{has_mark_name, is_mark};
+use crate::output::count_with_noun;
+
+pub fn is_user_key(key: &[u8], record: &Record) -> bool {
+    !is_lock(key, record) && !is_mark(key, &record.value)
+}
+
+/// The names of all user keys with this prefix.
+pub async fn list_user_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<Bytes>, Error> {
+    let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
+    let (mut listing, mut keys, mut has_more) = (client.list(options), BTreeSet::new(), true);
+    while has_more {
+        let page = listing.next_page(BATCH_KEYS_MAX as u32).await?;
+        has_more = page.has_more;
+        for Item { key, record } in page.items {
+            let record = match has_mark_name(&key) {
+                true => client.get(&key, ReadLevel::Linearizable).await?,
+                false => Some(record),
+            };
+            if record.is_some_and(|record| is_user_key(&key, &record)) {
+                keys.insert(key);
+            }
+        }
+    }
+    Ok(keys)
+}
+
+/// Counts what a copy takes and what it lacks, so that the user can be told.
+#[derive(Default)]
+pub struct KeyCounts {
+    pub user_keys: u64,
+    with_lease: u64,
+    locks: u64,
+    marks: u64,
+}
+
+impl KeyCounts {
+    /// Counts a key, and returns whether it is to be copied.
+    pub fn admit(&mut self, key: &[u8], record: &Record) -> bool {
+        let is_admitted = is_user_key(key, record);
+        if is_admitted {
+            self.user_keys += 1;
+            self.with_lease += u64::from(record.lease != 0);
+        } else if is_lock(key, record) {
+            self.locks += 1;
+        } else {
+            self.marks += 1;
+        }
+        is_admitted
+    }
+
+    /// The end of a message such as "wrote 7 keys"; empty if the copy lacks nothing.
+    pub fn remarks(&self) -> String {
+        let mut text = String::new();
+        for (count, noun) in [(self.locks, "lock"), (self.marks, "mirror mark")] {
+            if count != 0 {
+                text += &format!("; left out {}", count_with_noun(count, noun));
+            }
+        }
+        if self.with_lease != 0 {
+            let keys = count_with_noun(self.with_lease, "key");
+            text += &format!("; {keys} had a lease, which is not copied");
+        }
+        text
+    }
+}

@@ -1,0 +1,269 @@
+//! `kv mirror` between real servers. The interleavings of a pair are tested in `kv-cli`.
+
+use std::fs::{self, File};
+use std::process::Child;
+
+use carp::Change;
+use kv_client::MapChange;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::support::cluster::Cluster;
+use crate::support::http::{Request, send_once};
+use crate::support::kv::{kv, kv_command, kv_with_stdin, new_token};
+use crate::support::one_node::OneNode;
+use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
+use crate::support::{poll, print_end_of_log, wait_for, wait_until};
+
+/// A running `kv mirror`, which is killed on drop.
+pub struct Mirror {
+    process: Child,
+    log: NamedTempFile,
+}
+
+impl Mirror {
+    pub fn start(source: u16, target: u16, flags: &[&str]) -> Mirror {
+        let (source, target) = (source.to_string(), format!("127.0.0.1:{target}"));
+        let log = NamedTempFile::new().unwrap();
+        let mut command = kv_command(&[&["-p", &source, "mirror", &target], flags].concat());
+        Mirror { process: command.stderr(File::create(&log).unwrap()).spawn().unwrap(), log }
+    }
+
+    fn pair([a, b]: [u16; 2], flags: &[&str]) -> [Mirror; 2] {
+        let mut mirrors = [Mirror::start(a, b, flags), Mirror::start(b, a, flags)];
+        mirrors.iter_mut().for_each(|mirror| mirror.wait_for_text("wins conflicts"));
+        mirrors
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    pub fn wait_for_text(&mut self, text: &str) {
+        wait_until(text, || self.log().contains(text) || self.exit_code().is_some());
+        assert!(self.log().contains(text));
+    }
+
+    fn exit_code(&mut self) -> Option<i32> {
+        self.process.try_wait().unwrap()?.code()
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+    }
+}
+
+impl Drop for Mirror {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        print_end_of_log("kv mirror", || self.log());
+    }
+}
+
+/// Applies changes such as `a=1 b`, which puts `a` and deletes `b`.
+fn change(port: u16, changes: &str) {
+    for change in changes.split(' ') {
+        let (method, key, value) =
+            change.split_once('=').map_or(("DELETE", change, ""), |(key, it)| ("PUT", key, it));
+        let (target, body) = (&format!("/kv/{key}?timeout=100s"), value.as_bytes());
+        let response = send_once(port, &Request { method, target, headers: &[], body }).unwrap();
+        assert!(response.status < 300, "{}", response.text());
+    }
+}
+
+/// Waits until each cluster exports exactly these keys, written as for [`change`].
+fn expect(ports: &[u16], expected: &str) {
+    for port in ports {
+        let mut actual = String::new();
+        poll(|| {
+            let export = kv(&["-p", &port.to_string(), "export"]);
+            let items = export.text().lines().map(|line| {
+                let (key, value) = kv_client::json::parse_item(line).unwrap();
+                format!("{}={}", key.escape_ascii(), value.escape_ascii())
+            });
+            actual = items.collect::<Vec<_>>().join(" ");
+            (actual == expected).then_some(())
+        });
+        assert_eq!(actual, expected);
+    }
+}
+
+/// Discards all changes so far.
+fn compact(port: u16) {
+    change(port, "filler=1 filler");
+    let revision = send_once(port, &Request::get("/kv?count")).unwrap().json()["revision"].clone();
+    let body = json!({ "revision": revision }).to_string();
+    let response = send_once(port, &Request::post("/v3/kv/compaction", body.as_bytes())).unwrap();
+    assert_eq!(response.status, 200, "{}", response.text());
+}
+
+/// Starts another cluster at the same address.
+fn replace(cluster: &mut Cluster, flags: &[&str]) {
+    cluster.kill(0);
+    let setup = cluster.node_setup_mut(0);
+    fs::remove_dir_all(&setup.data_dir).unwrap();
+    setup.flags.extend(flags.iter().map(|flag| flag.to_string()));
+    cluster.start_node(0);
+    cluster.daemon(0).wait_ready();
+}
+
+fn numbered_keys(count: usize, value: usize) -> String {
+    (0..count).map(|key| format!("k{key:04}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+/// Regression: the echo of an old change overwrote newer ones, and brought deleted keys back.
+#[test]
+fn the_last_write_stays_in_a_pair_and_reaches_a_third_cluster() {
+    let nodes = [(); 3].map(|()| OneNode::start(""));
+    let [a, b, c] = nodes.each_ref().map(OneNode::port);
+    let _mirrors = (Mirror::pair([a, b], &[]), Mirror::start(b, c, &[]));
+    for (port, last) in [(a, 5), (b, 10)] {
+        for key in 0..30 {
+            (last - 4..=last).for_each(|value| change(port, &format!("k{key:04}={value}")));
+            change(port, &format!("gone{last}=1 gone{last}"));
+        }
+        expect(&[a, b, c], &numbered_keys(30, last));
+    }
+    let counts = nodes.each_ref().map(|node| node.get("/kv?count").json()["count"].clone());
+    assert_eq!(counts, [31, 31, 30]);
+}
+
+#[test]
+fn a_pair_resolves_what_happened_while_it_was_stopped() {
+    let nodes = [(); 2].map(|()| OneNode::start(""));
+    let mut ports = nodes.each_ref().map(OneNode::port);
+    change(ports[0], "a=0 b=0 c=0 d=0");
+    change(ports[1], "e=0 f=0 g=0");
+    let mirrors = Mirror::pair(ports, &[]);
+    expect(&ports, "a=0 b=0 c=0 d=0 e=0 f=0 g=0");
+    if mirrors[1].log().contains("the source wins") {
+        ports.reverse();
+    }
+    drop(mirrors);
+    change(ports[0], "a=p b c=p d=p");
+    change(ports[1], "a=s b=s c e=s");
+    let mut mirrors = Mirror::pair(ports, &["--delete"]);
+    expect(&ports, "a=p c=p d=p e=s f=0 g=0");
+    mirrors[1].wait_for_text("both clusters changed `a`");
+
+    drop(mirrors);
+    change(ports[0], "a=P e=P f");
+    change(ports[1], "a=S d=S g");
+    ports.into_iter().for_each(compact);
+    let _mirrors = Mirror::pair(ports, &[]);
+    expect(&ports, "a=P c=p d=S e=P");
+}
+
+#[test]
+fn a_restored_cluster_of_a_pair_catches_up() {
+    let (node, mut cluster) = (OneNode::start(""), Cluster::start(1, &[]));
+    let ports = [node.port(), cluster.ports()[0]];
+    change(ports[0], "a=1 b=1 c=1");
+    let _mirrors = Mirror::pair(ports, &[]);
+    expect(&ports, "a=1 b=1 c=1");
+    let file = cluster.sandbox.path("backup").display().to_string();
+    assert_eq!(kv(&["-p", &ports[1].to_string(), "backup", &file]).code, Some(0));
+    change(ports[0], "a=2 b");
+    change(ports[1], "c=2 d=2");
+    expect(&ports, "a=2 c=2 d=2");
+    replace(&mut cluster, &["--restore", &file]);
+    change(ports[1], "e=3");
+    expect(&ports, "a=2 c=2 d=2 e=3");
+}
+
+#[test]
+fn a_pair_needs_only_tokens_for_its_prefix() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("tokens").display().to_string();
+    let [read, write] =
+        ["read", "write"].map(|role| new_token(&file, role, &["--role", role, "--prefix", "app/"]));
+    let nodes = [(); 2].map(|()| OneNode::start(&format!("--auth-file {file}")));
+    let flags = ["--prefix", "app/", "--token", &read, "--dest-token", &write];
+    let _mirrors = Mirror::pair(nodes.each_ref().map(OneNode::port), &flags);
+    let bearer = format!("Authorization: Bearer {write}");
+    for side in [0, 1] {
+        nodes[side].request("PUT", "/kv/app/k", &[&bearer], &[side as u8]);
+        wait_until("the key is copied", || {
+            nodes[1 - side].request("GET", "/kv/app/k", &[&bearer], b"").body == [side as u8]
+        });
+    }
+}
+
+#[test]
+fn a_ring_and_overlapping_prefixes_are_refused() {
+    let nodes = [(); 3].map(|()| OneNode::start(""));
+    let [a, b, c] = nodes.each_ref().map(OneNode::port);
+    let chain = [Mirror::start(a, b, &[]), Mirror::start(b, c, &[])];
+    change(a, "k=1");
+    expect(&[c], "k=1");
+    Mirror::start(b, a, &["--prefix", "app/"]).wait_for_text("the same --prefix");
+    let mut ring: Vec<Mirror> = chain.into();
+    ring.push(Mirror::start(c, a, &[]));
+    let code = wait_for("a mirror ends", || ring.iter_mut().find_map(Mirror::exit_code));
+    assert!(code == 2 && ring.iter().any(|it| it.log().contains("closes a ring")));
+}
+
+/// After a gap in the history, the mirror deletes its copies of the keys that are gone.
+#[test]
+fn a_mirror_deletes_keys_of_others_only_with_the_delete_flag() {
+    for (flags, own) in [(&[][..], " own=1"), (&["--delete"], "")] {
+        let (mut source, target) = (Cluster::start(1, &[]), OneNode::start(""));
+        let port = source.ports()[0];
+        change(port, "kept=1 old=1");
+        change(target.port(), "own=1");
+        let lock = "/kv/locks/%7Ba%7D/0000000000000007";
+        target.request("POST", "/leases", &[], br#"{"ttl":"1h","id":7}"#);
+        target.put(&format!("{lock}?lease=7"), b"process 1");
+        let mut mirror = Mirror::start(port, target.port(), flags);
+        mirror.wait_for_text("following");
+        mirror.signal(Signal::STOP);
+        source.kill(0);
+        source.start_node(0);
+        source.wait_leader();
+        change(port, "old kept=2");
+        compact(port);
+        mirror.signal(Signal::CONT);
+        expect(&[target.port()], &format!("kept=2{own}"));
+        assert_eq!(target.get(lock).status, 200);
+    }
+}
+
+#[test]
+fn an_empty_target_is_filled_again_but_an_empty_source_deletes_nothing() {
+    let [mut source, mut target] = [(); 2].map(|()| Cluster::start(1, &[]));
+    change(source.ports()[0], "a=1");
+    let mut mirror = Mirror::start(source.ports()[0], target.ports()[0], &[]);
+    expect(&target.ports(), "a=1");
+    replace(&mut target, &[]);
+    expect(&target.ports(), "a=1");
+    replace(&mut source, &[]);
+    assert_eq!(wait_for("the mirror ends", || mirror.exit_code()), 1);
+    expect(&target.ports(), "a=1");
+}
+
+/// Regression: the mirror asked only at its start whether the target had several clusters.
+#[test]
+fn a_target_can_get_more_clusters_but_a_source_cannot() {
+    let layout =
+        ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 8 };
+    let (first, middle, last) =
+        (OneNode::start(""), ShardedClusters::start(layout), OneNode::start(""));
+    let import = |value| {
+        let lines = numbered_keys(300, value).replace('=', "\t").replace(' ', "\n");
+        let arguments = ["-p", &first.port().to_string(), "import", "-"];
+        assert_eq!(kv_with_stdin(&arguments, lines.as_bytes()).code, Some(0));
+    };
+    let _into = Mirror::start(first.port(), middle.port(0), &[]);
+    let mut out_of = Mirror::start(middle.port(0), last.port(), &[]);
+    import(0);
+    expect(&[last.port()], &numbered_keys(300, 0));
+    let epoch = middle.start_change(MapChange::Members(Change::Add(middle.member(1))));
+    (1..10).for_each(import);
+    middle.wait_for_moves(epoch);
+    import(10);
+    change(first.port(), "k0298 k0299");
+    expect(&[middle.port(0)], &numbered_keys(298, 10));
+    assert_eq!(wait_for("the mirror ends", || out_of.exit_code()), 2);
+}
