@@ -34,6 +34,8 @@ pub mod kv {}
 pub mod copy {}
 #[doc = include_str!("operations.md")]
 pub mod operations {}
+#[doc = include_str!("backups.md")]
+pub mod backups {}
 #[doc = include_str!("upgrades.md")]
 pub mod upgrades {}
 #[doc = include_str!("web.md")]
@@ -95,6 +97,8 @@ pub mod decisions {
     pub mod submitted_commands_are_answered_locally {}
     #[doc = include_str!("decisions/the-destination-drives-a-move.md")]
     pub mod the_destination_drives_a_move {}
+    #[doc = include_str!("decisions/a-backup-pauses-all-clusters.md")]
+    pub mod a_backup_pauses_all_clusters {}
     #[doc = include_str!("decisions/the-operator-raises-the-level.md")]
     pub mod the_operator_raises_the_level {}
     #[doc = include_str!("decisions/the-web-page-samples.md")]

@@ -14,6 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
 
 use crate::json::ShardMapError;
 use crate::moves::{CancelReason, Export, ExportState, Import};
@@ -239,6 +240,28 @@ impl Ownership {
         }
         next.recompute_slot_states();
         next
+    }
+
+    /// The same ownership for a copy of all clusters at other URLs. Its map has a name that is
+    /// derived from those URLs, so the copies take each other's maps, and none of the originals'.
+    ///
+    /// # Errors
+    /// Returns a sentence if a member has no URLs in `urls`, or invalid ones.
+    #[doc(hidden)]
+    pub fn relocated(
+        &self,
+        urls: &BTreeMap<ClusterName, Vec<String>>,
+    ) -> Result<Ownership, String> {
+        let mut map = ShardMap::clone(&self.map);
+        for member in &mut map.members {
+            let no_url = || format!("cluster {} has no URL", member.id);
+            member.urls = urls.get(&member.id).ok_or_else(no_url)?.clone();
+        }
+        let digest =
+            XxHash64::oneshot(0, serde_json::json!([map.name, urls]).to_string().as_bytes());
+        map.name = format!("{:.100}-{:08x}", map.name, digest >> 32);
+        map.validate().map_err(|error| error.to_string())?;
+        Ok(Ownership { map: Arc::new(map), ..self.clone() })
     }
 
     /// The name of this cluster.

@@ -6,6 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::request::ListQuery;
+use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LogCommand, legacy};
@@ -94,8 +95,11 @@ fn open_stopped_node(
 }
 
 fn describe_command(command: &Bytes) -> String {
-    if let Some(Ok(level)) = decode_raise(command) {
+    if let Some(Ok((level, _))) = decode_raise(command) {
         return format!("raise the level to {level}");
+    }
+    if let Some(Ok(control)) = Control::decode(command) {
+        return format!("{control:?}");
     }
     let text = match LogCommand::decode(command) {
         Ok(LogCommand::Transaction(command, _)) => format!("{command:?}"),

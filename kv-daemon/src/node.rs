@@ -26,9 +26,11 @@ use crate::quota::Quota;
 use crate::sharding::ShardingState;
 use crate::watches::{self, Watches};
 use kv_client::tls::ClientTls;
-use kv_service::call::{Call, ForwardResult, Input, Limits, LocalView, Phase, Step};
+use kv_service::call::{
+    Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
+};
 use kv_service::quota::{needs_more_memory, written_bytes_max};
-use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
+use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{
     BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec, identities_of,
@@ -188,6 +190,11 @@ impl KvNode {
     pub fn require_serving(&self) -> Result<&RunningRaft, Reason> {
         let raft = self.require_raft()?;
         self.refusal_reason(raft, &raft.handle.status()).map_or(Ok(raft), Err)
+    }
+
+    /// See [`ClusterIdentity::require_original`](crate::sharding::identity::ClusterIdentity).
+    pub fn require_original(&self) -> Result<(), Reason> {
+        self.sharding.identity.require_original(&self.require_raft()?.store)
     }
 
     /// Whether requests are refused until a shard map of release ac9c422 is in force.
@@ -407,6 +414,8 @@ impl KvNode {
             input = match step {
                 Step::Answer(result) => {
                     if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
+                        self.require_original()
+                            .map_err(|it| not_applied_failure(call.request(), it))?;
                         self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
                     }
                     self.count_if_delayed_by_move(&call);
@@ -431,6 +440,11 @@ impl KvNode {
                             Reason::MapRefused { why },
                         ));
                     }
+                    // A new cluster moves its lease ids when it rises.
+                    if let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request()
+                    {
+                        Box::pin(wait_while(|| self.is_raising_level(), deadline)).await;
+                    }
                     Input::Proposed(
                         with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
                     )
@@ -445,6 +459,8 @@ impl KvNode {
                     Input::Forwarded(Box::pin(forwarding).await)
                 }
                 Step::ForwardToCluster { cluster, urls, hops } => {
+                    self.require_original()
+                        .map_err(|it| not_applied_failure(call.request(), it))?;
                     self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
                     let (request, give_up_at) = (call.request(), deadline + FORWARD_GRACE);
                     let remote = &self.sharding.remote_clusters;
@@ -460,6 +476,11 @@ impl KvNode {
                     }
                     let time_left = until.since(raft.handle.now());
                     Box::pin(self.wait_for_leader_change(raft, leader, time_left)).await;
+                    // Each attempt during the pause of a backup would only lengthen the log.
+                    if call.has_waited_for_move() && call.request().is_write() {
+                        let limit = deadline.min(Instant::now() + LEADER_WAIT_MAX);
+                        Box::pin(wait_while(|| raft.store.paused_at().is_some(), limit)).await;
+                    }
                     Input::Waited
                 }
             };
@@ -667,6 +688,13 @@ impl RunningRaft {
     }
 }
 
+/// Waits for the end of a state that lasts for a few commits.
+async fn wait_while(condition: impl Fn() -> bool, deadline: Instant) {
+    while condition() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
 /// The failure for a request that had no effect. Only the failure of a write has an outcome.
 fn not_applied_failure(request: &Request, reason: Reason) -> Failure {
     Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
@@ -704,6 +732,8 @@ async fn handle_raft_events(
             }
             NodeEvent::MembershipChanged(membership) => {
                 node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
+                let addresses = membership.members().map(|(_, member)| &member.address);
+                node.sharding.identity.record_addresses(addresses);
                 log::info!("members: {membership}");
             }
             NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),

@@ -25,10 +25,7 @@ use crate::cluster::discovery;
 use crate::data_dir_opener::DataDirOpener;
 use crate::legacy;
 
-/// How much recovery adds to all revisions. The lost nodes might have had writes that the surviving
-/// nodes lack, but far fewer than this number. So the new cluster never reuses a revision that a
-/// client saw in the old cluster.
-pub const REVISION_BUMP: u64 = 1 << 32;
+pub use crate::sharding::identity::REVISION_BUMP;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -159,6 +156,7 @@ impl StoppedCluster for StoppedNodes {
             .map_err(|error| error_message(&self.newest_directory().path, &error))?;
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
+        store.move_lease_ids(random_bits());
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
         write_result.map_err(|error| {

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::{HeaderMap, Method, StatusCode};
 use kv_client::json::upgrade::{MemberLevels, UpgradeStatus};
-use kv_service::store::level::{LEVEL_MAX, encode_raise};
+use kv_service::store::level::{LEVEL_MAX, encode_raise_with_random_bits};
 use raft_core::bootstrap::{BootstrapDecision, Identity};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::level::{LevelReport, UpgradeStep, next_step};
 use raft_core::membership::Membership;
+use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
@@ -116,11 +117,8 @@ pub async fn finish(
             UpgradeStep::Prepare(level) => level_to_prepare = level,
             UpgradeStep::Raise(confirmation) => {
                 let level = confirmation.level();
-                match raft
-                    .handle
-                    .raise_level(confirmation, encode_raise(level), Some(deadline))
-                    .await
-                {
+                let command = encode_raise_with_random_bits(level, random_bits());
+                match raft.handle.raise_level(confirmation, command, Some(deadline)).await {
                     Outcome::Applied { .. } => log::info!("the cluster is at level {level}"),
                     // A member has joined meanwhile.
                     Outcome::Refused(ProposalRefusal::Busy) => {

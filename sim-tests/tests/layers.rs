@@ -71,6 +71,7 @@ const LAYERS: [Layers; 3] = [
             ("sharding::clusters", 5),
             ("sharding::import", 5),
             ("sharding::map_sync", 5),
+            ("sharding::own_urls", 5),
             ("sharding::scatter", 5),
             ("observe", 5),
             ("front", 6),

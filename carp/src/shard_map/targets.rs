@@ -100,6 +100,22 @@ impl ShardMap {
         }
     }
 
+    /// Sets the URLs of a member. Increments the epoch if they change.
+    ///
+    /// # Errors
+    /// Fails if there is no such member, or if the URLs are invalid.
+    pub fn set_urls(&mut self, id: &ClusterName, urls: Vec<String>) -> Result<(), PlanError> {
+        let index = self.index_of(id).ok_or_else(|| PlanError::UnknownMember(id.clone()))?;
+        let member = &mut self.members[usize::from(index)];
+        let changed = Member { urls, ..member.clone() };
+        changed.validate().map_err(PlanError::InvalidMember)?;
+        if changed != *member {
+            *member = changed;
+            self.increment_epoch();
+        }
+        Ok(())
+    }
+
     /// Cancels all planned moves: each slot stays with its current owner. Increments the epoch if
     /// any moves were planned. If a slot has just moved and that move is not published yet, the
     /// slot will move back.

@@ -1,20 +1,28 @@
 //! Downloads a backup from a server as a stream.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
+use tokio::time::{timeout, timeout_at};
 
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
+use crate::headers::PAUSED_AT;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
+use crate::url::ServerUrl;
+
+const PROBLEM_BYTES_MAX: usize = 64 << 10;
 
 /// A backup that is being downloaded.
 #[derive(Debug)]
 pub struct BackupStream {
     body: Incoming,
+    server: ServerUrl,
+    silence_max: Duration,
+    paused_at: Option<u64>,
 }
 
 impl Client {
@@ -37,11 +45,19 @@ impl Client {
                 .await;
             last_error = match response {
                 Ok(response) if response.status().is_success() => {
-                    return Ok(BackupStream { body: response.into_body() });
+                    let paused_at = response.headers().get(&PAUSED_AT);
+                    return Ok(BackupStream {
+                        paused_at: paused_at.and_then(|it| it.to_str().ok()?.parse().ok()),
+                        body: response.into_body(),
+                        server: server.clone(),
+                        silence_max: self.settings().timeout,
+                    });
                 }
                 Ok(response) => {
                     let (head, body) = response.into_parts();
-                    let body = body.collect().await.map(|it| it.to_bytes()).unwrap_or_default();
+                    let body = Limited::new(body, PROBLEM_BYTES_MAX).collect();
+                    let body = timeout_at(deadline.into(), body).await.ok().and_then(Result::ok);
+                    let body = body.map(|it| it.to_bytes()).unwrap_or_default();
                     let problem = problem_from_response(&HttpResponse {
                         status: head.status,
                         headers: head.headers,
@@ -65,18 +81,23 @@ impl BackupStream {
     /// The next bytes; `None` at the end.
     ///
     /// # Errors
-    /// The connection broke.
+    /// The connection broke, or nothing arrived within [`Settings::timeout`](crate::Settings).
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
-        loop {
-            match self.body.frame().await {
-                None => return Ok(None),
-                Some(Err(error)) => return Err(Error::Unavailable(error.to_string())),
-                Some(Ok(frame)) => {
-                    if let Ok(bytes) = frame.into_data() {
-                        return Ok(Some(bytes));
-                    }
-                }
+        let why = loop {
+            match timeout(self.silence_max, self.body.frame()).await {
+                Ok(None) => return Ok(None),
+                Ok(Some(Ok(frame))) if frame.is_data() => return Ok(frame.into_data().ok()),
+                Ok(Some(Ok(_))) => {}
+                Ok(Some(Err(error))) => break error.to_string(),
+                Err(_) => break format!("it has sent nothing for {:?}", self.silence_max),
             }
-        }
+        };
+        Err(Error::Unavailable(format!("{}: {why}", self.server)))
+    }
+
+    /// The index of the pause during which the backup was taken.
+    #[doc(hidden)]
+    pub fn paused_at(&self) -> Option<u64> {
+        self.paused_at
     }
 }

@@ -24,6 +24,8 @@ pub static FORWARDED: HeaderName = HeaderName::from_static("kv-forwarded");
 pub static TIME_LEFT: HeaderName = HeaderName::from_static("kv-time-left-ms");
 /// The epoch (version) of the sender's shard map, in requests and responses.
 pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
+/// On a backup: the index of the pause during which it was taken.
+pub static PAUSED_AT: HeaderName = HeaderName::from_static("kv-paused-at");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 

@@ -94,6 +94,16 @@ impl Client {
         parse_json(&self.request(None, RequestKind::Write, request).await?)
     }
 
+    /// Puts the nodes of the cluster of `server` into the shard map. A restored cluster thereby takes
+    /// the place of the lost one.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] if the original still answers.
+    pub async fn attach_cluster(&self, server: &ServerUrl) -> Result<InstalledMap, Error> {
+        let request = HttpRequest::new(Method::POST, "/carp/attach");
+        parse_json(&self.write_to_server(server, request).await?)
+    }
+
     /// The progress of the planned moves, with a report from each cluster.
     ///
     /// # Errors

@@ -21,11 +21,16 @@
 //! Numbers are little-endian. Each CRC covers the block's offset, so a reader detects a missing or
 //! misplaced block as well as a damaged one. The last two blocks show that the file is complete.
 
+#[doc(hidden)]
+pub mod set;
+
 use std::fmt;
 use std::hash::Hasher;
 use std::io::{ErrorKind, Read};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use carp::Ownership;
 use raft_core::state_machine::{RestoreStep, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 use serde::{Deserialize, Serialize};
@@ -34,7 +39,7 @@ use twox_hash::XxHash64;
 use crate::store::Store;
 use crate::store::level::LEVEL_MAX;
 use crate::store::shared::SharedStore;
-use crate::store::snapshot::SnapshotEncoder;
+use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
 
 const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
@@ -127,7 +132,7 @@ impl BackupEncoder {
     /// Begins a backup of `store`. The backup leaves out the store's history of changes.
     pub fn new(store: &Store, info: BackupInfo) -> BackupEncoder {
         BackupEncoder {
-            snapshot: SnapshotEncoder::new(store.without_history()),
+            snapshot: SnapshotEncoder::new(Store { paused_at: None, ..store.without_history() }),
             snapshot_hasher: XxHash64::with_seed(0),
             offset: 0,
             next_part: NextPart::Info(Box::new(info)),
@@ -209,6 +214,23 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
     Ok((info, store))
 }
 
+/// Reads only as much of a backup as it takes to know which slots its cluster served.
+#[doc(hidden)]
+pub fn read_ownership(file: impl Read) -> Result<Option<Arc<Ownership>>, BackupError> {
+    let mut reader = BlockReader { file, offset: 0 };
+    reader.read_info()?;
+    let mut decoder = SnapshotDecoder::up_to_level(LEVEL_MAX);
+    loop {
+        let (offset, piece) = reader.read_block()?;
+        decoder
+            .read_piece(&piece)
+            .map_err(|why| BackupError { offset, reason: why.to_string() })?;
+        if let Some(head) = decoder.head() {
+            return Ok(head.ownership().cloned());
+        }
+    }
+}
+
 /// Reads a backup. Passes each piece of the snapshot to `on_step`, and then, if the whole file is
 /// valid, [`RestoreStep::End`].
 fn read_backup(
@@ -216,19 +238,7 @@ fn read_backup(
     mut on_step: impl FnMut(RestoreStep) -> Result<(), String>,
 ) -> Result<VerifiedBackup, BackupError> {
     let mut reader = BlockReader { file, offset: 0 };
-    if reader.read_bytes(MAGIC.len())? != MAGIC[..] {
-        return Err(BackupError { offset: 0, reason: "this is not a kv backup".to_owned() });
-    }
-    let (offset, json) = reader.read_block()?;
-    let info_error = |reason| BackupError { offset, reason };
-    let info: BackupInfo =
-        serde_json::from_slice(&json).map_err(|why| info_error(why.to_string()))?;
-    if !(FORMAT_VERSION..=FORMAT_VERSION + LEVEL_MAX).contains(&info.format) {
-        let writer = if info.format < FORMAT_VERSION { "an older" } else { "a newer" };
-        let reason =
-            format!("it has format {}, so {writer} program wrote it: use that one", info.format);
-        return Err(info_error(reason));
-    }
+    let info = reader.read_info()?;
     let mut snapshot_hasher = XxHash64::with_seed(0);
     let snapshot_end = loop {
         let (offset, piece) = reader.read_block()?;
@@ -258,6 +268,30 @@ struct BlockReader<R> {
 }
 
 impl<R: Read> BlockReader<R> {
+    fn read_info(&mut self) -> Result<BackupInfo, BackupError> {
+        let magic = self.read_bytes(MAGIC.len())?;
+        if magic != MAGIC[..] {
+            let reason = match set::MANIFEST_START.as_bytes().starts_with(&magic) {
+                true => "this is the manifest of a set: give each cluster the file that it names",
+                false => "this is not a kv backup",
+            };
+            return Err(BackupError { offset: 0, reason: reason.to_owned() });
+        }
+        let (offset, json) = self.read_block()?;
+        let info_error = |reason| BackupError { offset, reason };
+        let info: BackupInfo =
+            serde_json::from_slice(&json).map_err(|why| info_error(why.to_string()))?;
+        if !(FORMAT_VERSION..=FORMAT_VERSION + LEVEL_MAX).contains(&info.format) {
+            let writer = if info.format < FORMAT_VERSION { "an older" } else { "a newer" };
+            let reason = format!(
+                "it has format {}, so {writer} program wrote it: use that one",
+                info.format
+            );
+            return Err(info_error(reason));
+        }
+        Ok(info)
+    }
+
     /// Returns the file offset of the next block, and the block's content.
     fn read_block(&mut self) -> Result<(u64, Bytes), BackupError> {
         let offset = self.offset;

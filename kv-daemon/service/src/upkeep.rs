@@ -5,7 +5,8 @@
 //! - forget the answers that were saved for retried writes;
 //! - drop the keys of slots that have moved away (a slot is a group of keys that moves between
 //!   clusters as a unit);
-//! - cancel moves whose slots have been frozen (closed to writes) for too long.
+//! - cancel moves whose slots have been frozen (closed to writes) for too long;
+//! - end the pause of a backup that has not ended it in time.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
 //! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
@@ -36,6 +37,7 @@ use crate::request::LeaseInfo;
 use crate::store::Store;
 use crate::store::answers::encode_forget_answers;
 use crate::store::command::encode_compact;
+use crate::store::control::Control;
 use crate::store::leases::LeaseCommand;
 use crate::store::moves::MoveCommand;
 use crate::store::shared::SharedStore;
@@ -79,7 +81,7 @@ pub struct Upkeep {
     pub history_bytes_max: u64,
     /// How long answers are kept for retries.
     pub answers_kept_for: Duration,
-    /// How long slots may be frozen; see [`FREEZE_TIMEOUT`].
+    /// How long slots may be frozen, or the store paused; see [`FREEZE_TIMEOUT`].
     pub freeze_timeout: Duration,
 }
 
@@ -102,6 +104,8 @@ pub(crate) struct LeaderTimers {
     applied_samples: VecDeque<(Time, Index)>,
     /// The moves whose slots are frozen, each with the time at which this leader first saw that.
     frozen_since: BTreeMap<MoveId, Time>,
+    /// The last pause for a backup, and the time at which this leader first saw it.
+    paused_since: (Index, Time),
 }
 
 impl Upkeep {
@@ -121,6 +125,13 @@ impl Upkeep {
         let store_view = store.view();
         // Read the clock after the store, so that no lease's timer starts before its grant.
         let now = clock();
+        if let Some(paused_at) = store_view.paused_at() {
+            if timers.paused_since.0 != paused_at {
+                timers.paused_since = (paused_at, now);
+            }
+            let is_overdue = timers.paused_since.1 + self.freeze_timeout <= now;
+            return Vec::from_iter(is_overdue.then(|| Control::Resume(paused_at).encode()));
+        }
         let (expired_lease_numbers, oldest_answer_index) =
             (timers.take_expired_leases(&store_view, now), store_view.saved_answers.oldest_index());
         let overdue_moves = timers.overdue_moves(&store_view, now, self.freeze_timeout);

@@ -7,7 +7,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use raft_core::types::LogPosition;
+use raft_core::types::{Index, LogPosition};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -99,11 +99,12 @@ impl Shared {
         Ok(self.node.require_serving().map_err(Failure::from_reason)?.store.view())
     }
 
-    /// Begins a backup. Returns its revision, and the backup file as a stream of chunks.
+    /// Begins a backup. Returns its revision, the pause that it was taken in, and the file as a stream
+    /// of chunks.
     pub async fn backup(
         &self,
         deadline: Instant,
-    ) -> Result<(u64, impl Stream<Item = Bytes> + use<>), Failure> {
+    ) -> Result<(u64, Option<Index>, impl Stream<Item = Bytes> + use<>), Failure> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
@@ -118,7 +119,7 @@ impl Shared {
             tokio::task::yield_now().await;
             Some((encoder.next_piece()?, (encoder, permit)))
         });
-        Ok((store.revision(), chunks))
+        Ok((store.revision(), store.paused_at(), chunks))
     }
 
     /// Runs slow work on a thread that serves no connections.

@@ -2,6 +2,7 @@
 //! the checks of `/readyz`. These functions only read the current state, and wait for nothing.
 
 use carp::ClusterName;
+use kv_service::request::Reason;
 use raft_core::consensus::event::RoleName;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
@@ -153,6 +154,9 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         )),
         (false, true) if node.is_raising_level() => {
             Some("raising the level of the new cluster".to_owned())
+        }
+        (false, true) if node.require_original() == Err(Reason::Restoring) => {
+            Some("checking this cluster's URLs in the shard map".to_owned())
         }
         (false, true) => None,
     };

@@ -13,17 +13,20 @@ use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap};
 use futures_util::future::join_all;
 
 use super::clusters;
+use super::identity::COPY_ADVICE;
+use super::own_urls::{find_targets, wanted_urls};
 use crate::node::{KvNode, RunningRaft};
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::sharding::Report;
+use kv_service::sharding::own_urls::{Standing, Target};
 
 /// The name that a cluster without `--cluster-name` gets when a second cluster is added.
 const DEFAULT_CLUSTER_NAME: &str = "cluster-1";
 
 /// How long to wait for each of the other clusters to install a new map. A slower cluster gets the
 /// map later, when it polls the others for their status reports.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+pub const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pause before a cluster is asked for a status report again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -42,6 +45,10 @@ pub enum MapChange {
     LimitCopyRate(u64),
     /// Replace the map with this JSON, which lists the members and the planned owner of each slot.
     Replace(Bytes),
+    /// Give this cluster the URLs of its present nodes.
+    FollowNodes,
+    /// The same, also for a copy, and drop the URLs that lead nowhere.
+    Attach,
 }
 
 /// The map after a successful change.
@@ -61,6 +68,8 @@ impl MapChange {
                     .map_err(|it| it.to_string())?;
             }
             MapChange::Forget(id) => map.forget_member(&id).map_err(|it| it.to_string())?,
+            // `try_change_map` has set the URLs, because it takes requests to find them.
+            MapChange::FollowNodes | MapChange::Attach => {}
             MapChange::CancelMoves => map.cancel_moves(),
             MapChange::SetPaused(paused) => map.set_pace(Pace { paused, ..map.pace() }),
             MapChange::LimitCopyRate(limit_bytes_per_s) => {
@@ -102,21 +111,11 @@ pub async fn change_map(
     change: MapChange,
     deadline: Instant,
 ) -> Result<ChangedMap, Failure> {
+    if !matches!(change, MapChange::Replace(_) | MapChange::Attach) {
+        node.require_original().map_err(Failure::from_reason)?;
+    }
     let mut current = match raft.store.ownership() {
-        Some(ownership) => {
-            // Refuse the change if this cluster is only a copy of a member, for example one
-            // restored from a backup. Otherwise the copy and the original could each create a
-            // different map for the next epoch. To detect a copy, ask the URLs that the map lists
-            // for this cluster: the original answers there, with a different Raft cluster id.
-            if let Some(own_member) = ownership.shard_map().member(ownership.cluster())
-                && clusters::fetch_raft_cluster_id(node, own_member)
-                    .await
-                    .is_some_and(|it| it != raft.cluster)
-            {
-                clusters::check_own_urls(node, own_member).await.map_err(map_refused_failure)?;
-            }
-            fetch_newest_map(node, ownership.shard_map().clone()).await
-        }
+        Some(ownership) => fetch_newest_map(node, ownership.shard_map().clone()).await,
         None => {
             let first = first_map(node, raft)?;
             // Check the change before installing the first map, so that a refused change has no
@@ -134,7 +133,7 @@ pub async fn change_map(
         }
     };
     loop {
-        let failure = match try_change_map(node, &current, &change, deadline).await {
+        let failure = match try_change_map(node, raft, &current, &change, deadline).await {
             Ok(map) => return Ok(ChangedMap { is_new: map != current, map }),
             Err(failure) => failure,
         };
@@ -169,6 +168,7 @@ pub fn newest_map_of<'a>(
 /// clusters.
 async fn try_change_map(
     node: &KvNode,
+    raft: &RunningRaft,
     current: &ShardMap,
     change: &MapChange,
     deadline: Instant,
@@ -177,11 +177,37 @@ async fn try_change_map(
     if let MapChange::Forget(lost_id) = change {
         record_completed_moves(node, &mut base_map, lost_id).await?;
     }
+    if let MapChange::FollowNodes | MapChange::Attach = change {
+        let own = own_member(node, current)?;
+        let mut targets = find_targets(node, raft, own).await;
+        if !targets.iter().any(|it| it.leads_here()) {
+            refuse_rival(own, &targets)?;
+        }
+        if let MapChange::Attach = change {
+            targets
+                .iter_mut()
+                .filter(|it| !it.leads_here())
+                .for_each(|it| *it = Target::FormerNode);
+        }
+        let result = base_map.set_urls(&own.id, wanted_urls(node, raft, own, targets));
+        result.map_err(|error| map_refused_failure(error.to_string()))?;
+    }
     // Assigning slots to many members is slow, so that work runs on a thread for blocking tasks.
     let next = tokio::task::spawn_blocking(move || owned_change.apply(base_map)).await;
     let next = next
         .map_err(|error| map_refused_failure(error.to_string()))?
         .map_err(map_refused_failure)?;
+    // The only change that a copy may make is to take the place of an original that is gone.
+    let is_copy = matches!(change, MapChange::Replace(_) | MapChange::Attach)
+        && node.require_original().is_err();
+    if is_copy {
+        let own = own_member(node, current)?;
+        refuse_rival(own, &find_targets(node, raft, own).await)?;
+        let targets = find_targets(node, raft, own_member(node, &next)?).await;
+        if !targets.into_iter().any(Target::leads_here) {
+            return Err(map_refused_failure(COPY_ADVICE.to_owned()));
+        }
+    }
     let is_forgotten =
         |member: &Member| matches!(change, MapChange::Forget(id) if *id == member.id);
     for member in next.members().iter().filter(|it| current.member(&it.id).is_none()) {
@@ -198,7 +224,25 @@ async fn try_change_map(
     let announce_deadline = Instant::now() + ANNOUNCE_TIMEOUT;
     join_all(Vec::from_iter(others.map(|member| send_map(node, member, &next, announce_deadline))))
         .await;
+    if is_copy {
+        node.sharding.identity.set_standing(Standing::Original);
+    }
     Ok(next)
+}
+
+fn own_member<'a>(node: &KvNode, map: &'a ShardMap) -> Result<&'a Member, Failure> {
+    let member = node.cluster_name().and_then(|name| map.member(&name));
+    member.ok_or_else(|| map_refused_failure("this cluster is not in the shard map".to_owned()))
+}
+
+fn refuse_rival(own: &Member, targets: &[Target]) -> Result<(), Failure> {
+    match own.urls.iter().zip(targets).find(|(_, target)| **target == Target::Rival) {
+        Some((url, _)) => Err(map_refused_failure(format!(
+            "a different Raft cluster serves as {} at {url}; to replace it, stop it first",
+            own.id
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Gives a cluster that is about to be added the current map, in which it owns nothing. The new
@@ -341,7 +385,7 @@ async fn check_removal(
     Err(map_refused_failure(why))
 }
 
-async fn send_map(
+pub async fn send_map(
     node: &KvNode,
     member: &Member,
     map: &ShardMap,

@@ -72,17 +72,17 @@ pub async fn check_own_urls(node: &KvNode, own_member: &Member) -> Result<(), St
         Some(answering_cluster) if Some(answering_cluster) == node.cluster() => Ok(()),
         Some(_) => Err(format!(
             "the URLs of {id} in the shard map point to a different Raft cluster; to replace that \
-             cluster, stop it and set this cluster's URLs with PUT /carp"
+             cluster, stop it and run kv carp attach here"
         )),
         None => Err(format!(
             "it cannot reach itself at its URLs in the shard map, {urls:?}; if they have changed, \
-             set the new ones with PUT /carp"
+             run kv carp attach here"
         )),
     }
 }
 
 /// The id of the Raft cluster that answers at the URLs of a member; `None` if no node answers.
-pub async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<ClusterId> {
+async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<ClusterId> {
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
     let request = ShardRequest::Report { known_epoch: Epoch(u64::MAX) }.into();
     for _ in urls {

@@ -16,6 +16,7 @@ use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
 use kv_service::store::Store;
+use kv_service::store::command::Reply;
 use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
 
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
@@ -40,7 +41,11 @@ pub async fn run(node: Arc<KvNode>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (mut importer, mut input) = (Importer::new(BatchSizes::default()), Input::Done);
         let mut last_error = None;
-        while !node.is_stopping() && raft.store.map_epoch().is_some() && is_ready_leader(raft) {
+        while !node.is_stopping()
+            && raft.store.map_epoch().is_some()
+            && is_ready_leader(raft)
+            && node.require_original().is_ok()
+        {
             let store = raft.store.view();
             let step = importer.step(raft.handle.now(), &store, input);
             log_new_import_error(&store, &mut last_error);
@@ -93,6 +98,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
         _ => {}
     }
     match raft.handle.propose(command, Some(Instant::now() + timeout)).await {
+        Outcome::Applied { reply: Reply::WrongCluster(_), .. } => Input::Failed,
         Outcome::Applied { .. } => Input::Done,
         Outcome::Refused(ProposalRefusal::TooLarge { .. }) => Input::Refused(ImportError::TooLarge),
         _ => Input::Failed,

@@ -9,11 +9,13 @@
 //! One cluster, the *coordinator*, decides the order of all map changes. When slots have finished
 //! moving, the coordinator's leader proposes a map that records the move; see `Report::next_map`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMapError};
 
+use super::change::{ANNOUNCE_TIMEOUT, send_map};
 use super::clusters;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_service::request::{Failure, Reason, Request};
@@ -44,14 +46,15 @@ pub async fn run(node: Arc<KvNode>) {
         is_due
     };
     let mut proposer = MapProposer { node: &node, raft, last_refusal: None, refused_epoch: None };
-    let mut is_initial_map_done = false;
+    let (mut is_initial_map_done, mut announced) = (false, BTreeMap::new());
     while !node.is_stopping() {
         let has_map = raft.store.map_epoch().is_some();
         tokio::time::sleep(if has_map { MAP_CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
         if let Some(ownership) = raft.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
-        if !raft.handle.status().is_leader()
+        if node.require_original().is_err()
+            || !raft.handle.status().is_leader()
             || !restart_timer_if_due(&mut polled_at, MOVING_POLL_INTERVAL)
         {
             continue;
@@ -72,6 +75,9 @@ pub async fn run(node: Arc<KvNode>) {
         // Read this cluster's map and slots again, because they might have changed while the
         // clusters were asked.
         let ownership = raft.store.ownership().unwrap_or(ownership);
+        if should_poll_all {
+            announce_map(&node, ownership.shard_map(), &reports, &mut announced).await;
+        }
         let Some(map) = Report::next_map(&ownership, &reports) else { continue };
         // If the new map adds a member with our name, check that this member really is our cluster.
         // Otherwise we would take over keys that are meant for another cluster.
@@ -82,6 +88,26 @@ pub async fn run(node: Arc<KvNode>) {
             continue;
         }
         proposer.propose(ownership.cluster(), map, "the other clusters").await;
+    }
+}
+
+/// Sends the map to the clusters that have an older one, whose URLs may all be outdated. `announced`
+/// has the last epoch that each cluster has answered to.
+async fn announce_map(
+    node: &KvNode,
+    map: &ShardMap,
+    reports: &[Report],
+    announced: &mut BTreeMap<ClusterName, Epoch>,
+) {
+    announced.retain(|_, epoch| *epoch == map.epoch());
+    let behind = reports.iter().filter(|report| report.epoch < map.epoch());
+    for member in Vec::from_iter(behind.filter_map(|report| map.member(&report.cluster))) {
+        if !announced.contains_key(&member.id)
+            && let Ok(()) | Err(Failure { reason: Reason::MapRefused { .. }, .. }) =
+                send_map(node, member, map, Instant::now() + ANNOUNCE_TIMEOUT).await
+        {
+            announced.insert(member.id.clone(), map.epoch());
+        }
     }
 }
 

@@ -12,6 +12,8 @@
 //! - [`change`] changes the map at an operator's request.
 //! - [`map_sync`] notices new maps in the log. If another cluster has a newer map, the leader
 //!   writes that map to the log. The leader also records completed slot moves in the map.
+//! - [`own_urls`] keeps this cluster's URLs in the map current, and finds out whether the cluster
+//!   is only a copy ([`identity`]).
 //! - [`import`] moves slots to this cluster.
 //! - [`clusters`] sends requests to any cluster in the map, including this one. For the other
 //!   clusters, it uses [`remote`].
@@ -20,9 +22,11 @@
 pub mod acceptance;
 pub mod change;
 pub mod clusters;
+pub mod identity;
 pub mod import;
 pub mod initial_map;
 pub mod map_sync;
+pub mod own_urls;
 pub mod remote;
 pub mod scatter;
 
@@ -35,6 +39,7 @@ use tokio::sync::{Semaphore, watch};
 
 use kv_client::tls::ClientTls;
 
+use self::identity::ClusterIdentity;
 use self::initial_map::InitialMap;
 use self::remote::RemoteClusters;
 use crate::observe::prometheus::Histogram;
@@ -53,6 +58,7 @@ pub struct ShardingState {
     /// The name of this node's cluster, from `--cluster-name`.
     pub cluster_name: Option<ClusterName>,
     pub initial_map: Option<InitialMap>,
+    pub identity: ClusterIdentity,
     pub remote_clusters: RemoteClusters,
     /// Counts requests forwarded to other clusters.
     pub forwarded_requests: AtomicU64,
@@ -82,6 +88,7 @@ impl ShardingState {
         ShardingState {
             cluster_name,
             initial_map,
+            identity: ClusterIdentity::default(),
             remote_clusters: RemoteClusters::new(tls, remote_requests_max),
             forwarded_requests: AtomicU64::new(0),
             redirected_requests: AtomicU64::new(0),
@@ -111,6 +118,7 @@ impl ShardingState {
         let mut maps = self.recent_maps.lock().unwrap_or_else(PoisonError::into_inner);
         if maps.back().is_none_or(|last| last.shard_map().epoch() < ownership.shard_map().epoch()) {
             maps.push_back(Arc::clone(ownership));
+            self.remote_clusters.set_map(ownership);
         }
         while RECENT_MAPS_MAX < maps.len() {
             maps.pop_front();

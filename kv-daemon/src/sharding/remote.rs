@@ -5,14 +5,15 @@
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
 //! little-endian. The header `KV-Forwarded` counts how many times the request was forwarded, and
 //! `KV-Time-Left-Ms` is the time that is left until the request's deadline. The response header
-//! `KV-Raft-Cluster` has the id of the Raft cluster that answered.
+//! `KV-Raft-Cluster` has the id of the Raft cluster that answered. A request to a member of the map
+//! names that map in `KV-Shard-Map`, in case another cluster has taken the address.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use carp::ClusterName;
+use carp::{ClusterName, Ownership};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use tokio::sync::Semaphore;
@@ -24,12 +25,14 @@ use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use kv_client::tls::ClientTls;
 use kv_service::call::ForwardResult;
 use kv_service::codec::{EncodedMessage, decode_result, encode_request};
-use kv_service::request::Request;
+use kv_service::request::{Failure, Reason, Request};
 
 /// The HTTP path that receives requests from other clusters.
 const ASK_PATH: &str = "/carp/ask";
 
 pub static RAFT_CLUSTER_HEADER: HeaderName = HeaderName::from_static("kv-raft-cluster");
+
+pub static SHARD_MAP_HEADER: HeaderName = HeaderName::from_static("kv-shard-map");
 
 /// The result of a request to another cluster.
 #[derive(Debug)]
@@ -50,6 +53,7 @@ pub struct RemoteClusters {
     /// For each cluster, the index of the URL to try first. It points to the URL that answered
     /// last, and moves on to the next URL after a failure.
     preferred_url_indexes: Mutex<BTreeMap<ClusterName, usize>>,
+    ownership: Mutex<Option<Arc<Ownership>>>,
 }
 
 impl RemoteClusters {
@@ -61,7 +65,20 @@ impl RemoteClusters {
             pool: Pool::new(tls, None),
             permits,
             preferred_url_indexes: Mutex::default(),
+            ownership: Mutex::default(),
         }
+    }
+
+    pub fn set_map(&self, ownership: &Arc<Ownership>) {
+        *self.ownership.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Arc::clone(ownership));
+    }
+
+    /// The name of the shard map, if `cluster` is its member.
+    fn map_name_for(&self, cluster: &ClusterName) -> Option<HeaderValue> {
+        let ownership = self.ownership.lock().unwrap_or_else(PoisonError::into_inner);
+        let map = ownership.as_ref()?.shard_map();
+        map.member(cluster).and(HeaderValue::from_str(map.name()).ok())
     }
 
     /// Forwards a request to a node of `cluster`. That node is told to answer by `deadline`, and
@@ -82,8 +99,10 @@ impl RemoteClusters {
         let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
         call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
+        call.headers.extend(self.map_name_for(cluster).map(|it| (SHARD_MAP_HEADER.clone(), it)));
+        let mut raft_cluster = None;
         for (position, url) in self.urls_in_order(cluster, urls) {
-            let (mut epoch, mut raft_cluster) = (None, None);
+            let mut epoch = None;
             let result = match self.exchange(&url, &call, give_up_at).await {
                 Ok(reply) => {
                     (epoch, raft_cluster) =
@@ -106,12 +125,17 @@ impl RemoteClusters {
                     self.prefer_url(cluster, position + 1);
                 }
                 ForwardResult::NothingSent => continue,
+                ForwardResult::Answered(Err(Failure {
+                    reason: Reason::Removed { .. }, ..
+                })) if 1 < urls.len() => {
+                    continue;
+                }
                 ForwardResult::Answered(_) => self.prefer_url(cluster, position),
                 ForwardResult::Unanswered => self.prefer_url(cluster, position + 1),
             }
             return RemoteAnswer { result, epoch, raft_cluster };
         }
-        RemoteAnswer { result: ForwardResult::NothingSent, epoch: None, raft_cluster: None }
+        RemoteAnswer { result: ForwardResult::NothingSent, epoch: None, raft_cluster }
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call
@@ -214,7 +238,7 @@ pub fn remove_checksum(mut body: Bytes) -> Option<Bytes> {
 mod tests {
     use super::*;
     use kv_service::codec::decode_request;
-    use kv_service::request::{Condition, Failure, Outcome, Reason};
+    use kv_service::request::{Condition, Outcome};
 
     fn reply(status: StatusCode, body: Bytes, is_from_node: bool) -> HttpResponse {
         let mut headers = hyper::HeaderMap::new();

@@ -45,6 +45,7 @@ pub async fn list(
     origin: RequestOrigin,
 ) -> Result<ListResult, Failure> {
     let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
+    node.require_original().map_err(Failure::from_reason)?;
     let Ok(_permit) = node.sharding.scatter_permits.try_acquire() else {
         return Err(Failure::from_reason(Reason::Busy));
     };
@@ -91,6 +92,7 @@ pub async fn delete(
 ) -> Result<(u64, u64), Failure> {
     let with_outcome = |outcome| move |failure| Failure { outcome: Some(outcome), ..failure };
     let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
+    node.require_original().map_err(Failure::from_reason)?;
     // To notice slots that move during the delete, compare which slots each cluster serves before
     // and after it. A minimal list request reveals these slots; the listed keys are ignored.
     let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };

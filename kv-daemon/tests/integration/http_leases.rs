@@ -8,7 +8,7 @@ use serde_json::json;
 #[test]
 fn a_lease_that_nobody_renews_ends_with_its_keys() {
     let node = OneNode::start("");
-    let granted = node.request("POST", "/leases", &[], br#"{"ttl":"1s"}"#);
+    let granted = node.request("POST", "/leases", &[], br#"{"ttl":"1s","id":1}"#);
     assert_eq!((granted.status, granted.json()), (201, json!({"id": 1, "ttl_ms": 1000})));
     assert_eq!(node.put("/kv/web-1?lease=1", b"10.0.0.1").json()["revision"], 2);
     assert_eq!(node.put("/kv/web-2?lease=1", b"10.0.0.2").json()["revision"], 3);

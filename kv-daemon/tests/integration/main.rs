@@ -5,10 +5,13 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "long runs print what they measure")]
 
 mod backup;
+mod backup_periodic;
+mod backup_sets;
 mod benchmark;
 mod big_values;
 mod bootstrap_network;
 mod carp_cluster;
+mod carp_identity;
 mod carp_kills;
 mod carp_moves;
 mod carp_rebalance;

@@ -87,6 +87,9 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("POST", "/carp/moves/resume", "a"),
     ("POST", "/carp/moves/cancel", "a"),
     ("PUT", "/carp/limit", "a"),
+    ("POST", "/carp/attach", "a"),
+    ("POST", "/backup/pause?unknown", "a"),
+    ("DELETE", "/backup/pause/1", "a"),
     ("POST", "/carp/ask", "n"),
 ];
 
@@ -176,7 +179,7 @@ fn every_endpoint_enforces_its_required_role() {
     });
     let tested_endpoints: BTreeSet<_> = tested_endpoints
         .map(|(method, path)| {
-            let path = path.replace("main.js", "{file}");
+            let path = path.replace("main.js", "{file}").replace("pause/1", "pause/{index}");
             (method, path.replace("app/a", "{key}").replace("slots/1", "slots/{n}"))
         })
         .collect();

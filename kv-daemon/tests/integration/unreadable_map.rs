@@ -61,7 +61,9 @@ fn every_command_for_all_clusters_fails() {
         assert_ne!(output.code, Some(0), "{command:?}: {output:?}");
         assert!(text.contains("format 3 is not supported"), "{command:?}: {output:?}");
     }
-    assert!(server.requests_to("/kv").is_empty() && server.requests_to("/backup").is_empty());
+    // `kv backup` lists one key to see whether a node works.
+    assert!(server.requests_to("/kv").iter().all(|it| it.target.starts_with("/kv?limit=1&keys")));
+    assert!(server.requests_to("/backup").is_empty());
     // A server forwards the request for a single key, so that needs no map.
     assert_eq!(kv(&["-s", &url, "get", "here"]).code, Some(0));
 }

@@ -150,6 +150,11 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn operator_task(_plan: &Plan, _change: MapChange) -> Option<Box<dyn Task<Self>>> {
         None
     }
+    /// A command that an operator sends to a leader in this round of upkeep. All clusters count the
+    /// same rounds.
+    fn operator_command(_state: &Self::State, _plan: &Plan, _round: u64) -> Option<Bytes> {
+        None
+    }
     /// Looks in `state` for a move of keys between clusters that is at `step`. Returns the cluster
     /// that has `role` in that move, or `None` if there is no such move.
     fn cluster_in_move(_state: &Self::State, _step: MoveStep, _role: MoveRole) -> Option<Cluster> {

@@ -229,6 +229,10 @@ impl App for Kv {
         Some(tasks::operator_task(plan, change))
     }
 
+    fn operator_command(state: &SharedStore, plan: &Plan, round: u64) -> Option<Bytes> {
+        super::moves::backups::due_command(state, plan, round)
+    }
+
     fn cluster_in_move(state: &SharedStore, step: MoveStep, role: MoveRole) -> Option<Cluster> {
         sharding::cluster_in_move(&state.view(), step, role)
     }

@@ -26,6 +26,7 @@ use kv_service::request::{
     TransactionResult,
 };
 use kv_service::store::command::{self, Command, KeyOrRange, RecordField, Relation};
+use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
 use kv_service::store::{LeaseCommand, LogCommand};
 
@@ -57,7 +58,7 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
     let mut origins = EntryOrigins::of(history)?;
     let mut reads = reads_by_index(history);
     let mut references = ReferenceStores::default();
-    let mut operation_order = Vec::new();
+    let (mut operation_order, mut pauses) = (Vec::new(), BTreeMap::new());
     for entry in history.log() {
         let (cluster, reads) =
             (entry.log_index.cluster, reads.entry(entry.log_index.cluster).or_default());
@@ -70,7 +71,17 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
         if matches!(decode_raise(&entry.command), Some(Ok(_))) {
             continue;
         }
+        if let Some(Ok(control)) = Control::decode(&entry.command) {
+            match control {
+                Control::Resume(index) => pauses.retain(|it, at| (*it, *at) != (cluster, index)),
+                _ => _ = pauses.entry(cluster).or_insert(entry.log_index.index),
+            }
+            continue;
+        }
         let command = decode(entry)?;
+        if pauses.contains_key(&cluster) && !matches!(command, LogCommand::Compact(_)) {
+            continue;
+        }
         let (answer, is_first_execution) = match references.apply(entry, &command)? {
             Effect::CarriedOut(answer) => (answer, true),
             Effect::Duplicate(answer) => (answer, false),

@@ -317,6 +317,12 @@ described_enum! {
     DowngradedBetweenSteps,
     /// slots moved between clusters at different levels
     MovedBetweenLevels,
+
+    // The marks below are about backups of several clusters.
+    /// a set of backups was taken while slots were being copied
+    BackupDuringMove,
+    /// a set of backups was refused, because a cluster had resumed too early
+    BackupResumedEarly,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -45,6 +45,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("carp limit", "kv carp limit 64MiB"),
     ("carp pause", "kv carp pause"),
     ("carp resume", "kv carp resume"),
+    ("carp attach", "kv -p 8041 carp attach"),
     ("carp cancel", "kv carp cancel"),
     ("carp plan", "kv carp plan drain c --out carp.json"),
     ("carp plan add", "kv carp plan add c --url http://c1.example:8001"),

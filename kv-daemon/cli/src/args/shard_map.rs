@@ -70,6 +70,8 @@ pub enum CarpCommand {
     Pause,
     /// Continue the moves after `pause`
     Resume,
+    /// Put the nodes of the given server's cluster into the map, in place of a lost cluster
+    Attach,
     /// Give up the remaining moves; slots that have moved stay where they are now
     Cancel(ChangeOptions),
     /// Show which slots a change would move, also for a map in a file; changes nothing

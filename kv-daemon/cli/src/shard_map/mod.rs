@@ -49,6 +49,7 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
         CarpCommand::Limit { bytes_per_s } => change::set_speed_limit(session, bytes_per_s).await,
         CarpCommand::Pause => change::pause(session).await,
         CarpCommand::Resume => change::resume(session).await,
+        CarpCommand::Attach => change::attach(session).await,
         CarpCommand::Cancel(options) => change::cancel(session, &options).await,
         CarpCommand::Stats(args) => stats::stats(session, &args).await,
         CarpCommand::Check => check::check(session).await,

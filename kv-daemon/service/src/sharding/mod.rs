@@ -11,6 +11,8 @@
 //! destination of a move talk directly, so the move completes even if the coordinator is down.
 
 pub mod importer;
+#[doc(hidden)]
+pub mod own_urls;
 
 use std::time::Duration;
 

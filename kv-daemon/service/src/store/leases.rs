@@ -294,6 +294,12 @@ impl Leases {
         self.last_generated_id
     }
 
+    /// Continues the ids at a random place: above those that `generate_id` derives from names, and
+    /// with room for 2^51 ids below 2^53.
+    pub fn move_ids(&mut self, random_bits: u64) {
+        self.last_generated_id = (1 << 52) + (random_bits >> 13);
+    }
+
     /// Detaches a key from its lease, because the key was written or deleted, or gets another
     /// lease. A private lease is removed when its key is detached.
     pub fn detach(&mut self, key: &[u8]) {

@@ -6,17 +6,20 @@
 //! |---|---|
 //! | 0 | the behaviour of release 21019b6f |
 //! | 1 | snapshots have format 6, which holds the level |
+//! | 2 | the commands of [`super::control`]; snapshots hold the pause; lease ids begin at a random place |
 //!
-//! The command that raises the level is the byte 12, followed by the level in LEB128.
+//! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
+//! on, random bits for the lease ids may follow, also in LEB128.
 
 use bytes::Bytes;
 use raft_core::state_machine::Malformed;
 
 use super::Store;
+use super::control::CONTROL_LEVEL;
 use crate::reader::{Reader, put_varint};
 
 /// The highest level that this program supports.
-pub const LEVEL_MAX: u32 = 1;
+pub const LEVEL_MAX: u32 = 2;
 
 pub(super) const RAISE_TAG: u8 = 12;
 
@@ -27,14 +30,28 @@ pub fn encode_raise(level: u32) -> Bytes {
     out.into()
 }
 
-/// The level that a command raises the store to; `None` for a command of another kind.
-pub fn decode_raise(bytes: &Bytes) -> Option<Result<u32, Malformed>> {
+/// Like [`encode_raise`]. A store that reaches level 2 by this command also moves its lease ids, so
+/// that they differ from those of any cluster that ran at the same address before.
+#[doc(hidden)]
+pub fn encode_raise_with_random_bits(level: u32, random_bits: u64) -> Bytes {
+    let mut out = encode_raise(level).to_vec();
+    if CONTROL_LEVEL <= level {
+        put_varint(&mut out, random_bits);
+    }
+    out.into()
+}
+
+/// The level that a command raises the store to, and its random bits; `None` for a command of
+/// another kind.
+pub fn decode_raise(bytes: &Bytes) -> Option<Result<(u32, Option<u64>), Malformed>> {
     (bytes.first() == Some(&RAISE_TAG)).then(|| {
         let mut reader = Reader::new("command to raise the level", bytes);
         reader.u8("kind")?;
         let level = reader.varint("level")?;
         let level = u32::try_from(level).map_err(|_| reader.malformed("level too high"))?;
-        reader.finish().map(|()| level)
+        let has_bits = CONTROL_LEVEL <= level && *bytes != encode_raise(level);
+        let random_bits = has_bits.then(|| reader.varint("random bits")).transpose()?;
+        reader.finish().map(|()| (level, random_bits))
     })
 }
 
@@ -54,7 +71,10 @@ impl Store {
         self.level
     }
 
-    pub(super) fn raise_level(&mut self, level: u32) {
+    pub(super) fn raise_level(&mut self, level: u32, random_bits: Option<u64>) {
+        if let Some(random_bits) = random_bits.filter(|_| self.level < CONTROL_LEVEL) {
+            self.leases.move_ids(random_bits);
+        }
         self.old_map = None;
         self.level = self.level.max(level);
     }

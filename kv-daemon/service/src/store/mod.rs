@@ -26,6 +26,8 @@
 pub(crate) mod answers;
 mod codec;
 pub mod command;
+#[doc(hidden)]
+pub mod control;
 pub mod folders;
 mod history;
 pub(crate) mod leases;
@@ -38,6 +40,7 @@ mod other_versions;
 pub mod ownership;
 pub mod query;
 pub(crate) mod record;
+mod restored;
 pub mod shared;
 pub(crate) mod snapshot;
 mod transaction;
@@ -95,6 +98,8 @@ pub struct Store {
     pub(crate) old_map: Option<Arc<legacy::OldMap>>,
     /// See [`level`].
     pub(crate) level: u32,
+    /// See [`Store::paused_at`].
+    pub(crate) paused_at: Option<Index>,
 }
 
 impl Default for Store {
@@ -110,6 +115,7 @@ impl Default for Store {
             moves: Moves::default(),
             old_map: None,
             level: 0,
+            paused_at: None,
         }
     }
 }
@@ -194,7 +200,8 @@ impl LogCommand {
         command.first().is_none_or(|kind| {
             matches!(
                 *kind,
-                SET_MAP_TAG | COMPACT_TAG..=TRANSACTION_TAG | MOVE_TAG | level::RAISE_TAG
+                SET_MAP_TAG | COMPACT_TAG
+                    ..=TRANSACTION_TAG | MOVE_TAG | level::RAISE_TAG | control::CONTROL_TAG
             )
         })
     }
@@ -245,6 +252,9 @@ impl Store {
     /// Applies the command of the log entry at `position`.
     pub(crate) fn apply_at(&mut self, position: LogPosition, command: LogCommand) -> Reply {
         self.old_map = None;
+        if self.holds_back(&command) {
+            return Reply::WrongCluster(WrongCluster::Frozen);
+        }
         let (command, length) = match command {
             LogCommand::Transaction(command, length) => (command, length),
             LogCommand::SetMap(command) => return self.set_map(command),
@@ -386,7 +396,7 @@ impl Store {
         // be higher than this store's. The new revision must be above those too.
         let revision = self.revision.max(self.moves.source_revision_max) + amount + 1;
         let history = History::starting_at(revision);
-        Store { map: map.finish(), revision, history, ..self.clone() }
+        Store { map: map.finish(), revision, history, paused_at: None, ..self.clone() }
     }
 
     /// The current revision; see the rules at the top of this file. The revision also jumps

@@ -13,6 +13,7 @@ use raft_core::types::{Index, LogPosition, Term, Time};
 
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
+use crate::store::control::{CONTROL_LEVEL, Control};
 use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
@@ -207,6 +208,12 @@ impl SharedStore {
         self.read().used_bytes()
     }
 
+    /// See [`Store::paused_at`].
+    #[doc(hidden)]
+    pub fn paused_at(&self) -> Option<Index> {
+        self.read().paused_at
+    }
+
     /// See [`Store::revision`].
     pub fn revision(&self) -> u64 {
         self.read().revision()
@@ -226,13 +233,27 @@ impl SharedStore {
             self.notify(StoreNotice::Changed);
             return result;
         }
-        if let Some(level) = level::decode_raise(command) {
-            let level = level::check_supported(level?, self.level_max)?;
-            self.store.write().unwrap_or_else(PoisonError::into_inner).raise_level(level);
-            let (succeeded, revision, operations) = (true, self.revision(), Vec::new());
-            return Ok(Reply::Transaction(TransactionResult { succeeded, revision, operations }));
+        if let Some((level, random_bits)) = level::decode_raise(command).transpose()? {
+            let level = level::check_supported(level, self.level_max)?;
+            self.store
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .raise_level(level, random_bits);
+            return Ok(self.empty_reply(true));
+        }
+        if let Some(control) = Control::decode(command) {
+            level::check_supported(CONTROL_LEVEL, self.level_max)?;
+            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
+            let took_effect = store.apply_control(position.index, control?);
+            drop(store);
+            return Ok(self.empty_reply(took_effect));
         }
         Ok(self.apply_decoded(position, LogCommand::decode(command)?))
+    }
+
+    fn empty_reply(&self, succeeded: bool) -> Reply {
+        let (revision, operations) = (self.revision(), Vec::new());
+        Reply::Transaction(TransactionResult { succeeded, revision, operations })
     }
 
     fn apply_decoded(&mut self, position: LogPosition, command: LogCommand) -> Reply {
@@ -265,7 +286,7 @@ impl SharedStore {
         self.store.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn replace(&mut self, store: Store) {
+    pub(super) fn replace(&mut self, store: Store) {
         let old = {
             let mut guard = self.store.write().unwrap_or_else(PoisonError::into_inner);
             std::mem::replace(&mut *guard, store)

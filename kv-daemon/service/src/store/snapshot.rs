@@ -16,6 +16,7 @@
 //! |---|---|
 //! | 1 | version of the format: 5 at level 0, and 6 above |
 //! | 4 | the level; only in version 6 |
+//! | 8 | the index of the pause that is in force, or 0; only from level 2 on |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -64,12 +65,14 @@ use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
 use raft_core::buffer;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
+use raft_core::types::Index;
 use raft_core::yielding::yield_if_due;
 use serde::Deserialize;
 use twox_hash::XxHash64;
 
 use crate::request::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::store::answers::{AnswerList, SavedAnswers};
+use crate::store::control::CONTROL_LEVEL;
 use crate::store::history::{Change, History};
 use crate::store::leases::{Leases, StoredLeases};
 use crate::store::moves::Moves;
@@ -154,7 +157,7 @@ impl SnapshotEncoder {
         // typical answer is less than half as large when encoded as it is in memory.
         let estimated_bytes = 1024 + store.answer_count_and_bytes().1 / 2;
         let mut out = Vec::with_capacity(self.piece_capacity(estimated_bytes));
-        put_version(&mut out, store.level);
+        put_version(&mut out, store);
         let header = out.len()..out.len() + HEADER_BYTES;
         out.resize(header.end, 0);
         put_ownership(&mut out, store);
@@ -260,12 +263,15 @@ impl SnapshotEncoder {
     }
 }
 
-fn put_version(out: &mut Vec<u8>, level: u32) {
+fn put_version(out: &mut Vec<u8>, &Store { level, paused_at, .. }: &Store) {
     if level == 0 {
         return out.put_u8(VERSION_WITHOUT_LEVEL);
     }
     out.put_u8(VERSION_WITH_LEVEL);
     out.put_u32_le(level);
+    if CONTROL_LEVEL <= level {
+        out.put_u64_le(paused_at.map_or(0, |index| index.0));
+    }
 }
 
 fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, extras_length: usize) {
@@ -341,7 +347,8 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         ownership: _,
         moves,
         old_map: _,
-        level,
+        level: _,
+        paused_at: _,
     } = store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
     let sizes = (store.history_size(), store.answer_count_and_bytes());
@@ -349,7 +356,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         &(revision, history.oldest_revision(), sizes, leases.to_stored(), moves),
         &mut out,
     );
-    put_version(&mut out, *level);
+    put_version(&mut out, store);
     put_ownership(&mut out, store);
     for (key, stored) in map {
         out.extend_from_slice(&encode_record_head(key, Some(stored)));
@@ -391,6 +398,7 @@ pub(crate) struct SnapshotDecoder {
 enum Field {
     Version,
     Level,
+    Pause,
     Header,
     Ownership,
     Extras,
@@ -478,6 +486,14 @@ impl SnapshotDecoder {
         }
     }
 
+    /// The store without its keys, as soon as its ownership has been read.
+    pub fn head(&self) -> Option<&Store> {
+        use Field::{Header, Invalid, Level, Ownership, Pause, Version};
+        let is_unread =
+            matches!(self.next_field, Version | Level | Pause | Header | Ownership | Invalid);
+        (!is_unread).then_some(&self.store)
+    }
+
     /// Returns the store if the snapshot was complete.
     pub fn finish(self) -> Result<Store, Malformed> {
         if let Some(legacy) = self.legacy.filter(|_| !matches!(self.next_field, Field::Invalid)) {
@@ -491,6 +507,7 @@ impl SnapshotDecoder {
             Field::Invalid => Err(malformed(format_args!("one of the pieces was refused"))),
             Field::Version
             | Field::Level
+            | Field::Pause
             | Field::Header
             | Field::Ownership
             | Field::Extras
@@ -529,6 +546,13 @@ impl SnapshotDecoder {
                 if self.store.level == 0 {
                     return Err(malformed(format_args!("version 6 at level 0")));
                 }
+                match CONTROL_LEVEL <= self.store.level {
+                    true => self.expect_field(Field::Pause, 8),
+                    false => self.expect_field(Field::Header, HEADER_BYTES),
+                }
+            }
+            Field::Pause => {
+                self.store.paused_at = Some(Index((&*field).get_u64_le())).filter(|it| it.0 != 0);
                 self.expect_field(Field::Header, HEADER_BYTES);
             }
             Field::Header => {

@@ -18,8 +18,11 @@ use crate::store::shared::SharedStore;
 const NO_DIGEST: &str = "?";
 
 /// The log of each level.
-const RECORDINGS: &[&str] =
-    &[include_str!("recorded_logs/level-0.txt"), include_str!("recorded_logs/level-1.txt")];
+const RECORDINGS: &[&str] = &[
+    include_str!("recorded_logs/level-0.txt"),
+    include_str!("recorded_logs/level-1.txt"),
+    include_str!("recorded_logs/level-2.txt"),
+];
 
 fn recording_of(level: u32) -> &'static str {
     RECORDINGS.get(level as usize).unwrap_or_else(|| {

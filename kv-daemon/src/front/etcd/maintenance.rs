@@ -126,7 +126,7 @@ async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
 /// returns.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     let backup = call.context.shared.backup(Instant::now() + REQUEST_TIMEOUT).await;
-    let (revision, pieces) = backup.map_err(status_from_failure)?;
+    let (revision, _, pieces) = backup.map_err(status_from_failure)?;
     let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
     while let Some(piece) = pieces.next().await {
         for blob in piece.chunks(BLOB_BYTES_MAX) {

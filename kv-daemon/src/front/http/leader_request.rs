@@ -15,6 +15,19 @@ use kv_client::headers::FORWARDED;
 use kv_client::tls::ClientTls;
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::request::{Failure, Outcome, Reason};
+use raft_core::consensus::event::ProposalRefusal;
+use raft_core::proposals;
+
+/// The error for a proposal that was not applied, or not as expected.
+pub fn proposal_error<R>(outcome: &proposals::Outcome<R>) -> HttpError {
+    use proposals::Outcome::{Applied, NotApplied, Refused, Unknown};
+    match outcome {
+        Refused(ProposalRefusal::NoSpace) => not_applied(Reason::NoSpace),
+        Refused(ProposalRefusal::Deadline) => not_applied(Reason::Deadline),
+        Refused(_) | NotApplied => leader_lost(Outcome::NotApplied),
+        Unknown(_) | Applied { .. } => leader_lost(Outcome::Unknown),
+    }
+}
 
 /// A request that only the leader can carry out.
 pub struct LeaderRequest<'a> {

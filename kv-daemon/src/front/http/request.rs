@@ -159,11 +159,22 @@ impl<'a> RequestContext<'a> {
         if self.can_skip_header_lookups {
             return Ok(RequestOrigin::default());
         }
+        let epoch: Option<u64> = self.parse_number_header(&EPOCH, "Carp-Epoch")?;
+        // The client has this address from a shard map, but another cluster may have taken it.
+        if epoch.is_some_and(|epoch| 0 < epoch)
+            && let Some(raft) = self.node.raft()
+            && (raft.store.map_epoch().is_none() || self.node.require_original().is_err())
+        {
+            return Err(Problem::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "not-in-map",
+                "this cluster is not the one in the client's shard map",
+                "It has no map, or is only a copy. Ask another node, or fetch the map again.",
+            ));
+        }
         Ok(RequestOrigin {
             hops: self.parse_number_header(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
-            map_epoch: self
-                .parse_number_header(&EPOCH, "Carp-Epoch")?
-                .map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
+            map_epoch: epoch.map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
         })
     }
 

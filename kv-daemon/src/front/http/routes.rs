@@ -212,6 +212,16 @@ pub static ROUTES: &[Route] = &[
     .accesses_keys()
     .allowed_users(AllowedUsers::Admins),
     Route::new(
+        "/backup/pause",
+        "holds writes for a moment, for a backup of several clusters",
+        &[("POST", |it| Box::pin(backup::pause(it)))],
+    ),
+    Route::new(
+        "/backup/pause/{index}",
+        "ends that pause",
+        &[("DELETE", |it| Box::pin(backup::resume(it)))],
+    ),
+    Route::new(
         "/carp",
         "the shard map",
         &[("GET", |it| Box::pin(show::get_map(it))), ("PUT", |it| Box::pin(change::put(it)))],
@@ -266,6 +276,12 @@ pub static ROUTES: &[Route] = &[
         "cancels the remaining slot moves",
         &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::CancelMoves)))],
     ),
+    Route::new(
+        "/carp/attach",
+        "puts a restored cluster in the place of the lost one",
+        &[("POST", |it| Box::pin(moves::attach(it)))],
+    )
+    .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/carp/limit",
         "limits the move rate",

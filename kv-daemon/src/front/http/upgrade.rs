@@ -2,13 +2,11 @@
 //! levels that its members support.
 
 use bytes::Bytes;
-use kv_service::request::{self, Failure, Reason};
-use raft_core::consensus::event::ProposalRefusal;
+use kv_service::request::{Failure, Reason};
 use raft_core::level::UpgradeStep;
-use raft_core::proposals::Outcome;
 use warp::http::{Method, StatusCode};
 
-use super::leader_request::{LeaderRequest, leader_lost, not_applied};
+use super::leader_request::{LeaderRequest, proposal_error};
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext};
 use crate::upgrade::{self, FINISH_PATH, Survey};
@@ -37,12 +35,7 @@ pub async fn finish(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     if let Some(response) = request_to_leader.forward(node, raft, context.headers).await? {
         return Ok(response);
     }
-    let survey = upgrade::finish(node, raft, deadline).await.map_err(|outcome| match outcome {
-        Outcome::Refused(ProposalRefusal::NoSpace) => not_applied(Reason::NoSpace),
-        Outcome::Refused(ProposalRefusal::Deadline) => not_applied(Reason::Deadline),
-        Outcome::Refused(_) | Outcome::NotApplied => leader_lost(request::Outcome::NotApplied),
-        Outcome::Unknown(_) | Outcome::Applied { .. } => leader_lost(request::Outcome::Unknown),
-    })?;
+    let survey = upgrade::finish(node, raft, deadline).await.map_err(|it| proposal_error(&it))?;
     refuse_if_blocked(&survey)?;
     Ok(reply::json(StatusCode::OK, &survey.to_status(), context.pretty))
 }

@@ -22,7 +22,7 @@ use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::ReservedMemory;
 use crate::front::access::Access;
-use crate::node::RunningRaft;
+use crate::node::{KvNode, RunningRaft};
 use crate::watches::WatchRegistration;
 use kv_client::headers::{REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
@@ -86,7 +86,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
             return Err(Failure::from_reason(Reason::Compacted { oldest: oldest_revision }).into());
         }
         Err(Interruption::Moved) if watch.next_id() == start => {
-            return Err(moved_error(raft, watch.range()));
+            return Err(moved_error(context.node, raft, watch.range()));
         }
         // The read has advanced the watch's position before it found that the keys have moved.
         // The client needs the new position to continue at the other cluster. So open the stream
@@ -131,7 +131,7 @@ pub async fn wait_for_change(
     let raft = context.require_serving()?;
     // `store.get` fails if this cluster does not serve the key.
     if raft.store.get(key).is_err() {
-        return Err(moved_error(raft, &range));
+        return Err(moved_error(context.node, raft, &range));
     }
     let registration = WatchRegistration::new(Arc::clone(&context.api.shared.node), range.clone());
     let (record, current_revision) = raft.store.get(key).unwrap_or_default();
@@ -171,10 +171,10 @@ fn redirect_to_owner(raft: &RunningRaft, range: &KeyRange) -> Option<Moved> {
 
 /// The error for a watch whose keys this cluster does not serve. Watches are long-lived, so they
 /// are not forwarded to the other cluster.
-fn moved_error(raft: &RunningRaft, range: &KeyRange) -> Box<Problem> {
+fn moved_error(node: &KvNode, raft: &RunningRaft, range: &KeyRange) -> Box<Problem> {
     let reason =
         redirect_to_owner(raft, range).map_or(Reason::Moving, |it| Reason::Moved(Box::new(it)));
-    Failure::from_reason(reason).into()
+    Failure::from_reason(node.require_original().err().unwrap_or(reason)).into()
 }
 
 /// The state of one watch's event stream.

@@ -11,6 +11,7 @@
 //!   leases with what the source had when it froze the slots (stopped writes to them). The checker
 //!   also repeats each write that has an idempotency key on the source and on the
 //!   destination. Both must give the same answer.
+//! - `backups.rs` takes a step of a backup of all clusters.
 //! - `speed.rs` checks that the destination obeys the speed limit for copying.
 //! - A slot is *writable* in a cluster if the cluster serves the slot and has not frozen it. A
 //!   cluster may carry out a write only if every key of the write is in a writable slot. It may
@@ -19,6 +20,7 @@
 //!
 //! `sharding::check_moves_ended` checks that all moves end once the faults are over.
 
+pub(super) mod backups;
 mod contents;
 mod events;
 mod ownership_tracker;
@@ -32,6 +34,7 @@ use carp::moves::{CancelReason, MoveId};
 use carp::{Ownership, ShardMap, Slot};
 use kv_service::request::{Expiry, LeaseAction, Request};
 use kv_service::store::command::{Command, Operation, Reply};
+use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
 use kv_service::store::moves::MoveCommand;
 use kv_service::store::shared::SharedStore;
@@ -39,6 +42,7 @@ use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
+use self::backups::BackupChecker;
 use self::contents::{Contents, was_carried_out};
 pub use self::events::{ImportedPiece, MoveEvent};
 use self::ownership_tracker::OwnershipTracker;
@@ -54,6 +58,7 @@ pub(super) struct MoveChecker {
     /// The first shard map of the run. All maps of a run have the same slots.
     initial_map: ShardMap,
     tracker: OwnershipTracker,
+    backups: BackupChecker,
     clusters: Vec<ClusterState>,
     /// The moves whose slots the source has frozen, and perhaps already released (given up).
     frozen_moves: BTreeMap<MoveId, FrozenSlots>,
@@ -74,6 +79,8 @@ struct ClusterState {
     lease_slots: BTreeMap<u64, Slot>,
     /// The ranges of log entries during which requests may have had to wait for a move.
     blocking_periods: Vec<BlockingPeriod>,
+    /// The last entry that was applied during a pause, or began one.
+    last_paused_entry: Option<Index>,
     /// The term of the entry that began the last import.
     import_term: Term,
 }
@@ -108,6 +115,7 @@ impl MoveChecker {
         let initial_map = initial_shard_map(plan);
         MoveChecker {
             tracker: OwnershipTracker::new(&initial_map),
+            backups: BackupChecker::default(),
             initial_map,
             clusters: plan.clusters().map(|_| ClusterState::default()).collect(),
             frozen_moves: BTreeMap::new(),
@@ -119,11 +127,28 @@ impl MoveChecker {
 
     /// Checks the entry that was just added to the history, and records its effects in the history.
     pub fn check_last_entry(&mut self, history: &mut History) -> CheckResult {
+        let at = history.log().last().expect("an entry was just added").log_index;
+        let cluster = usize::from(at.cluster.0);
+        let pause_before = self.clusters[cluster].store.paused_at();
+        self.apply_last_entry(history)?;
+        let has_paused = self.clusters[cluster].store.paused_at() == Some(at.index);
+        if has_paused || pause_before.is_some() {
+            self.clusters[cluster].last_paused_entry = Some(at.index);
+        }
+        let stores = Vec::from_iter(self.clusters.iter().map(|it| &it.store));
+        self.backups.step(&stores, has_paused.then_some(cluster), &mut self.marks)
+    }
+
+    fn apply_last_entry(&mut self, history: &mut History) -> CheckResult {
         let entry = history.log().last().expect("an entry was just added").clone();
         let (cluster, now) = (entry.log_index.cluster, entry.first_applied_at.time);
         let position = LogPosition::new(entry.log_index.index, entry.term);
         let store = &mut self.clusters[usize::from(cluster.0)].store;
-        if decode_raise(&entry.command).is_some() {
+        // `backups.rs` and `white_box.rs` check that nothing changes during a pause.
+        if decode_raise(&entry.command).is_some()
+            || Control::decode(&entry.command).is_some()
+            || store.paused_at().is_some()
+        {
             store.apply(position, &entry.command);
             return Ok(());
         }
@@ -207,10 +232,13 @@ impl MoveChecker {
             (period.begin <= until && period.end.is_none_or(|end| since <= end))
                 && (uses_lease || slots.iter().any(|slot| period.slots.contains(slot)))
         };
-        let periods = &self.clusters[usize::from(cluster.0)].blocking_periods;
-        ensure(periods.iter().rev().any(explains_wait), Rule::I18, || {
-            format!("{cluster} delays {request:?} at {until}, but its slots are not moving")
-        })
+        let state = &self.clusters[usize::from(cluster.0)];
+        let was_paused = Some(since) <= state.last_paused_entry;
+        ensure(
+            was_paused || state.blocking_periods.iter().rev().any(explains_wait),
+            Rule::I18,
+            || format!("{cluster} delays {request:?} at {until}, but its slots are not moving"),
+        )
     }
 
     /// Checks the reply to a client's command. The cluster may carry out the command only if all

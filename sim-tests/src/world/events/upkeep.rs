@@ -7,8 +7,8 @@ use raft_core::replica::Input;
 use raft_core::types::ProposalId;
 
 use crate::app::App;
-use crate::world::World;
 use crate::world::queue::Event;
+use crate::world::{Phase, World};
 
 /// How often each leader checks whether any maintenance is due.
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +32,12 @@ impl<A: App> World<A> {
                 continue;
             }
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
-            let commands = A::due_maintenance_commands(state, &self.plan, local_now, term, applied);
+            let mut commands =
+                A::due_maintenance_commands(state, &self.plan, local_now, term, applied);
+            if matches!(self.phase, Phase::Faults) {
+                let round = self.now.0 / UPKEEP_INTERVAL.as_nanos() as u64;
+                commands.extend(A::operator_command(state, &self.plan, round));
+            }
             if commands.is_empty() {
                 continue;
             }

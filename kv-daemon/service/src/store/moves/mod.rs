@@ -264,7 +264,7 @@ impl Store {
     }
 
     /// Removes a key that this cluster does not serve. The history does not record the removal.
-    fn remove_hidden_key(&mut self, key: &[u8]) {
+    pub(super) fn remove_hidden_key(&mut self, key: &[u8]) {
         self.leases.detach(key);
         if let Some(stored) = self.map.remove(key) {
             self.bytes -= (key.len() + stored.value.len()) as u64;

@@ -92,6 +92,7 @@ impl Watcher {
         context.check_range_access(&range)?;
         let ownership = context.require_serving()?.store.ownership();
         if let Some(moved) = ownership.and_then(|it| it.redirect(routing_key(&range)?)) {
+            context.shared.node.require_original().map_err(status_from_reason)?;
             return Err(status_from_reason(Reason::Moved(Box::new(moved))));
         }
         if context.allowance.is_almost_full() {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use carp::MapRefused;
+use carp::{MapRefused, ShardMap};
 use warp::http::StatusCode;
 
 use crate::front::http::reply::{self, Problem, Response};
@@ -15,7 +15,9 @@ use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use crate::sharding::change::map_refused_failure;
-use crate::sharding::remote::{RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
+use crate::sharding::remote::{
+    RAFT_CLUSTER_HEADER, SHARD_MAP_HEADER, add_checksum, remove_checksum,
+};
 use kv_client::headers::TIME_LEFT;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
@@ -45,19 +47,45 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
     let request = decode_request(&request).map_err(|error| invalid_body(error.0))?;
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
-    let serve_and_encode = async move {
-        let result = serve(&shared, request, deadline, origin).await;
-        add_checksum(&encode_result(&result))
+    let mut response = if is_meant_for_this_cluster(&context, &request) {
+        let serve_and_encode = async move {
+            let result = serve(&shared, request, deadline, origin).await;
+            add_checksum(&encode_result(&result))
+        };
+        // The answer may be a long list that is slow to build and encode. Use a background thread,
+        // so that the other connections of the current thread do not have to wait.
+        let encoded_result = context.api.shared.run_in_background(serve_and_encode).await;
+        reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, encoded_result)
+    } else {
+        reply::empty(StatusCode::MISDIRECTED_REQUEST)
     };
-    // The answer may be a long list that is slow to build and encode. Use a background thread, so
-    // that the other connections of the current thread do not have to wait.
-    let encoded_result = context.api.shared.run_in_background(serve_and_encode).await;
-    let mut response =
-        reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, encoded_result);
     if let Some(cluster) = context.node.cluster() {
         response.headers_mut().insert(&RAFT_CLUSTER_HEADER, cluster.0.into());
     }
     Ok(response)
+}
+
+/// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
+fn is_meant_for_this_cluster(context: &RequestContext<'_>, request: &Request) -> bool {
+    let map_name = context.headers.get(&SHARD_MAP_HEADER);
+    let Some(ownership) = context.node.raft().and_then(|raft| raft.store.ownership()) else {
+        // The senders of these notice by themselves that this cluster has no map.
+        return map_name.is_none()
+            || matches!(
+                request,
+                Request::SetMap { .. } | Request::Shard(_) | Request::List { .. }
+            );
+    };
+    let own_urls = |map: &ShardMap| Some(map.member(ownership.cluster())?.urls.clone());
+    match request {
+        _ if map_name.is_some_and(|name| name != ownership.shard_map().name()) => false,
+        _ if context.node.require_original().is_ok() => true,
+        // This is how a copy learns that an operator has put it in the place of the original.
+        Request::SetMap { map_json, .. } => ShardMap::from_json(map_json).is_ok_and(|map| {
+            own_urls(&map).is_some_and(|urls| Some(urls) != own_urls(ownership.shard_map()))
+        }),
+        _ => false,
+    }
 }
 
 async fn serve(

@@ -14,6 +14,7 @@ pub mod show;
 use std::sync::Arc;
 
 use carp::Ownership;
+use kv_service::request::Failure;
 use warp::http::StatusCode;
 
 use crate::front::http::reply::Problem;
@@ -21,6 +22,13 @@ use crate::front::http::request::{HttpError, RequestContext};
 
 /// The shard map and the slots of this cluster; refuses the request if there is no map.
 fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
+    let ownership = require_ownership(context)?;
+    context.node.require_original().map_err(Failure::from_reason)?;
+    Ok(ownership)
+}
+
+/// Like [`require_shard_map`], but also in a copy, whose map leads to the original clusters.
+fn require_ownership(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
     let raft = context.require_serving()?;
     raft.store.ownership().ok_or_else(|| {
         Problem::new(

@@ -77,6 +77,13 @@ pub async fn control_moves(
     change_map_and_respond(context, change).await
 }
 
+/// `POST /carp/attach`: puts the nodes of this cluster into the shard map, under its name.
+pub async fn attach(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    super::require_ownership(&context)?;
+    change_map_and_respond(context, MapChange::Attach).await
+}
+
 /// `PUT /carp/limit`: sets how many bytes per second each cluster may send when slots move.
 pub async fn set_rate_limit(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     #[derive(Deserialize)]

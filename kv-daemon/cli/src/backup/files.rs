@@ -1,0 +1,179 @@
+//! A backup on disk: one file, or for several clusters a file for each and a manifest that lists
+//! them. Files get their names only when all are complete, and only their owner can read them.
+
+use std::cell::Cell;
+use std::fs::{DirBuilder, File};
+use std::io::{self, BufRead, BufReader, Read, Write as _};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Component, Path, PathBuf};
+
+use futures_util::future::try_join_all;
+use kv_service::backup::set::check_slots;
+use kv_service::backup::{self, VerifiedBackup, read_ownership};
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+
+use super::moment::BegunBackup;
+use crate::exit::CliError;
+use crate::session::Session;
+
+/// How the name of an unfinished file begins.
+pub const UNFINISHED_PREFIX: &str = ".kv-backup-";
+
+const MANIFEST_FORMAT: u32 = 1;
+const MANIFEST_BYTES_MAX: u64 = 4 << 20;
+
+/// A verified backup of all clusters.
+pub struct Backup {
+    pub files: Vec<(PathBuf, VerifiedBackup)>,
+    pub pause_ms: Option<u64>,
+}
+
+/// The verified backup of one cluster, in a file that is removed on drop.
+pub struct Download {
+    pub cluster: String,
+    pub verified: VerifiedBackup,
+    pause_ms: Option<u64>,
+    file: NamedTempFile,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Manifest {
+    kv_backup_set: u32,
+    /// `None` if the files do not show the same moment.
+    pause_ms: Option<u64>,
+    files: Vec<ListedFile>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ListedFile {
+    cluster: String,
+    /// Relative to the manifest's directory.
+    file: PathBuf,
+    digest: String,
+}
+
+/// Downloads all backups at once, because a node gives up on a client that does not read.
+pub async fn download(
+    session: &Session,
+    begun: Vec<BegunBackup>,
+    dir: &Path,
+) -> Result<Vec<Download>, CliError> {
+    let total_bytes = Cell::new(0);
+    let receive = async |mut backup: BegunBackup| {
+        let mut file = create_unfinished(dir)?;
+        while let Some(bytes) = backup.next_chunk().await? {
+            file.write_all(&bytes).map_err(|error| CliError::file(dir, error))?;
+            total_bytes.set(total_bytes.get() + bytes.len() as u64);
+            session.show_progress(&format!("{} MiB", total_bytes.get() >> 20));
+        }
+        Ok::<_, CliError>((backup, file))
+    };
+    let received = try_join_all(begun.into_iter().map(receive)).await;
+    session.show_progress("");
+    let check = |(backup, file): (BegunBackup, NamedTempFile)| {
+        file.as_file().sync_all().map_err(|error| CliError::file(dir, error))?;
+        let pause_ms = backup.pause.map(|pause| pause.as_millis() as u64 + 1);
+        Ok(Download {
+            cluster: backup.cluster,
+            verified: verify_file(file.path())?,
+            pause_ms,
+            file,
+        })
+    };
+    received?.into_iter().map(check).collect()
+}
+
+/// Stores a single backup at `path`. For several, `path` gets the manifest, and `name_of` says
+/// where below its directory each file goes.
+pub fn store(
+    mut downloads: Vec<Download>,
+    path: &Path,
+    name_of: impl Fn(&Download) -> String,
+) -> Result<Backup, CliError> {
+    let pause_ms = downloads[0].pause_ms;
+    if downloads.len() == 1 {
+        let Download { file, verified, .. } = downloads.remove(0);
+        rename_durably(file, path)?;
+        return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms });
+    }
+    let list = |it: &Download| ListedFile {
+        cluster: it.cluster.clone(),
+        file: name_of(it).into(),
+        digest: format!("{:016x}", it.verified.digest),
+    };
+    let files = downloads.iter().map(list).collect();
+    let manifest = Manifest { kv_backup_set: MANIFEST_FORMAT, pause_ms, files };
+    // A full disk must show before the first file of an older set is replaced.
+    let mut manifest_file = create_unfinished(dir_of(path))?;
+    let text = serde_json::to_string_pretty(&manifest).map_err(|it| CliError::file(path, it))?;
+    let written =
+        writeln!(manifest_file, "{text}").and_then(|()| manifest_file.as_file().sync_all());
+    written.map_err(|error| CliError::file(path, error))?;
+    let mut files = Vec::new();
+    for (download, listed) in downloads.into_iter().zip(manifest.files) {
+        let path = path.with_file_name(listed.file);
+        create_dir(dir_of(&path))?;
+        rename_durably(download.file, &path)?;
+        files.push((path, download.verified));
+    }
+    rename_durably(manifest_file, path)?;
+    Ok(Backup { files, pause_ms })
+}
+
+/// Checks a single backup, or a manifest and all its files.
+pub fn verify(path: &Path) -> Result<Backup, CliError> {
+    let error = |why: String| CliError::file(path, why);
+    let mut file = open(path)?;
+    if !file.fill_buf().is_ok_and(|start| start.starts_with(b"{")) {
+        let verified = backup::verify(file).map_err(|why| error(why.to_string()))?;
+        return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms: None });
+    }
+    let manifest: Manifest = serde_json::from_reader(file.take(MANIFEST_BYTES_MAX))
+        .map_err(|why| error(format!("this is not a kv backup, nor a manifest of one: {why}")))?;
+    if manifest.kv_backup_set != MANIFEST_FORMAT {
+        return Err(error("a newer program wrote this manifest: use that one".to_owned()));
+    }
+    let (mut files, mut ownerships) = (Vec::new(), Vec::new());
+    for ListedFile { file, digest, .. } in manifest.files {
+        if !file.components().all(|it| matches!(it, Component::Normal(_))) {
+            return Err(error(format!("{} is not below this file's directory", file.display())));
+        }
+        let file = path.with_file_name(file);
+        let verified = verify_file(&file)?;
+        if format!("{:016x}", verified.digest) != digest {
+            return Err(error(format!("{} belongs to another backup", file.display())));
+        }
+        ownerships.push(read_ownership(open(&file)?).map_err(|why| CliError::file(&file, why))?);
+        files.push((file, verified));
+    }
+    check_slots(&ownerships).map_err(|why| error(format!("the set is not whole: {why}")))?;
+    Ok(Backup { files, pause_ms: manifest.pause_ms })
+}
+
+pub fn create_dir(dir: &Path) -> Result<(), CliError> {
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    result.map_err(|error| CliError::file(dir, error))
+}
+
+pub fn dir_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn verify_file(path: &Path) -> Result<VerifiedBackup, CliError> {
+    backup::verify(open(path)?).map_err(|error| CliError::file(path, error))
+}
+
+fn open(path: &Path) -> Result<BufReader<File>, CliError> {
+    File::open(path).map(BufReader::new).map_err(|error| CliError::file(path, error))
+}
+
+fn create_unfinished(dir: &Path) -> Result<NamedTempFile, CliError> {
+    NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, dir).map_err(|it| CliError::file(dir, it))
+}
+
+/// Renames a file and syncs its directory, so that the new name survives a power loss.
+fn rename_durably(file: NamedTempFile, to: &Path) -> Result<(), CliError> {
+    let renamed = file.persist(to).map_err(io::Error::from);
+    renamed.and_then(|_| File::open(dir_of(to))?.sync_all()).map_err(|it| CliError::file(to, it))
+}

@@ -1,0 +1,147 @@
+//! `kv backup`: writes backups and checks them. `source` chooses a node of each cluster, `moment`
+//! begins their backups together, `files` stores and verifies them, and `periodic` repeats that.
+
+mod files;
+mod moment;
+mod periodic;
+mod source;
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use kv_service::backup::BackupInfo;
+use serde_json::json;
+
+use self::files::{Backup, Download};
+use self::source::Sources;
+use crate::args::{BackupArgs, BackupCommand, Format};
+use crate::exit::{CliError, NO_SERVER};
+use crate::output;
+use crate::session::Session;
+
+/// How many times a backup begins, if nodes fail while they send it.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The minimum for `--every`. A shorter interval is rejected as a likely mistake.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
+    if let Some(BackupCommand::Verify { file }) = args.command {
+        return print_summary(session, &file, &files::verify(&file)?);
+    }
+    let destination =
+        args.file.ok_or_else(|| CliError::usage("specify a file, or - for standard output"))?;
+    if args.every.is_some_and(|every| every < INTERVAL_MIN) {
+        return Err(CliError::usage(format!("--every must be at least {INTERVAL_MIN:?}")));
+    }
+    let metadata = fs::metadata(&destination).ok();
+    if args.every.is_some()
+        && (destination.as_os_str() == "-" || metadata.as_ref().is_some_and(|it| !it.is_dir()))
+    {
+        return Err(CliError::usage("--every needs a directory"));
+    }
+    if args.every.is_none() && metadata.as_ref().is_some_and(|it| it.is_dir()) {
+        return Err(CliError::usage("the path is a directory: specify a file, or add --every"));
+    }
+    // Resolve symlinks, so that the backup replaces the link's target and not the link itself.
+    let path = fs::canonicalize(&destination).unwrap_or_else(|_| destination.clone());
+    if let Some(interval) = args.every {
+        return periodic::run(session, &path, interval, args.keep.into()).await;
+    }
+    if destination.as_os_str() == "-" {
+        return stream(session, output::stdout()).await;
+    }
+    // A device or a pipe is written directly, because renaming a temporary file would replace it.
+    if metadata.is_some_and(|it| !it.is_file()) {
+        let out = File::options().write(true).open(&destination);
+        return stream(session, out.map_err(|error| CliError::file(&destination, error))?).await;
+    }
+    let name = path.file_name().ok_or_else(|| CliError::usage("specify a file"))?.to_string_lossy();
+    let downloads = download(session, &mut Sources::default(), files::dir_of(&path)).await?;
+    let backup = files::store(downloads, &path, |it| format!("{name}.{}", it.cluster))?;
+    print_summary(session, &path, &backup)
+}
+
+/// Downloads a backup of every cluster into temporary files in `dir`.
+async fn download(
+    session: &Session,
+    sources: &mut Sources,
+    dir: &Path,
+) -> Result<Vec<Download>, CliError> {
+    for _ in 1..ATTEMPTS_MAX {
+        match files::download(session, moment::begin(session, sources).await?, dir).await {
+            Err(error) if error.code == NO_SERVER => {
+                session.print_note(format!("{}; starting over", error.message));
+                sources.prefer_other_nodes();
+            }
+            result => return result,
+        }
+    }
+    files::download(session, moment::begin(session, sources).await?, dir).await
+}
+
+async fn stream(session: &Session, mut out: impl Write) -> Result<(), CliError> {
+    let mut begun = moment::begin(session, &mut Sources::default()).await?;
+    let [backup] = &mut begun[..] else {
+        let count = begun.len();
+        return Err(CliError::usage(format!(
+            "there are {count} clusters, and each needs its own backup: specify a regular file"
+        )));
+    };
+    while let Some(bytes) = backup.next_chunk().await? {
+        out.write_all(&bytes)?;
+    }
+    Ok(out.flush()?)
+}
+
+fn print_summary(session: &Session, path: &Path, backup: &Backup) -> Result<(), CliError> {
+    for (path, verified) in &backup.files {
+        let (info, digest) = (&verified.info, format!("{:016x}", verified.digest));
+        let BackupInfo { revision, keys, bytes, .. } = info;
+        match session.format {
+            Format::Json => {
+                output::print_json(&json!({ "file": path, "backup": info, "digest": digest }))?
+            }
+            Format::Plain | Format::Table => session.print_note(format!(
+                "{}: revision {revision}, {keys} keys, {bytes} bytes, digest {digest}",
+                path.display()
+            )),
+        }
+    }
+    let (path, count) = (path.display(), backup.files.len());
+    if 1 < count {
+        let moment = match backup.pause_ms {
+            Some(ms) => format!("they show one moment, for which writes paused {ms} ms"),
+            None => {
+                "they are moments apart, because a cluster has a full disk or needs kv upgrade \
+                     finish"
+                    .to_owned()
+            }
+        };
+        session.print_note(format!("{path}: {count} files hold every slot once; {moment}"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::args::{Args, Command};
+    use crate::exit::USAGE;
+
+    #[test]
+    fn repeated_backups_need_a_directory() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        for file in ["-", "/dev/null", "Cargo.toml"] {
+            let args = Args::parse_from(["kv", "backup", file, "--every", "1h"]);
+            let session = Session::new(&args.global, 1).unwrap();
+            let Command::Backup(args) = args.command else { unreachable!("parsed `kv backup`") };
+            let error = runtime.block_on(run(&session, args)).unwrap_err();
+            assert_eq!(error.code, USAGE, "{file}: {error:?}");
+        }
+    }
+}

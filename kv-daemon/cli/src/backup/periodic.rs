@@ -1,0 +1,135 @@
+//! `kv backup --every`: adds backups to a directory, and removes old ones.
+//!
+//! A name says only that a file may be removed. Whether it counts as a backup, and how old it is,
+//! follows from its contents. Nothing is removed until a new backup is complete.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kv_service::backup::BackupInfo;
+
+use super::files::{self, Backup, Download, UNFINISHED_PREFIX};
+use super::source::Sources;
+use super::{download, print_summary};
+use crate::exit::CliError;
+use crate::session::Session;
+
+/// An unfinished file that has not grown for this long was left by a process that was killed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+
+struct Archive<'a> {
+    dir: &'a Path,
+    /// The good backups, the oldest first.
+    good: Vec<(PathBuf, Backup)>,
+    /// The files that have been verified, whatever the result.
+    examined: BTreeSet<PathBuf>,
+}
+
+/// Keeps going after an error, because the next backup may succeed.
+pub async fn run(
+    session: &Session,
+    dir: &Path,
+    interval: Duration,
+    keep_count: usize,
+) -> Result<(), CliError> {
+    let mut archive = Archive { dir, good: Vec::new(), examined: BTreeSet::new() };
+    let mut sources = Sources::default();
+    loop {
+        let started_at = tokio::time::Instant::now();
+        let result = archive.add_backup(session, &mut sources).await;
+        if let Err(error) = result.and_then(|()| archive.prune(keep_count)) {
+            error.print();
+        }
+        tokio::time::sleep_until(started_at + interval).await;
+    }
+}
+
+impl Archive<'_> {
+    async fn add_backup(
+        &mut self,
+        session: &Session,
+        sources: &mut Sources,
+    ) -> Result<(), CliError> {
+        files::create_dir(self.dir)?;
+        let downloads = download(session, sources, self.dir).await?;
+        let stem = |it: &Download| {
+            let BackupInfo { created, revision, .. } = it.verified.info;
+            format!("{created:010}-{revision}")
+        };
+        let extension = if downloads.len() == 1 { "backup" } else { "set" };
+        let path = self.dir.join(format!("{}.{extension}", stem(&downloads[0])));
+        let backup = files::store(downloads, &path, |it| {
+            let escape = if matches!(&*it.cluster, "." | "..") { "%" } else { "" };
+            format!("{escape}{}/{}.backup", it.cluster, stem(it))
+        })?;
+        print_summary(session, &path, &backup)?;
+        self.examined.insert(path.clone());
+        self.good.retain(|(other, _)| *other != path);
+        self.good.push((path, backup));
+        Ok(())
+    }
+
+    /// Removes all but the newest `keep_count` good backups of the clusters that were just backed
+    /// up. If one of them was emptied or restored, its earlier backups may be all that is left.
+    fn prune(&mut self, keep_count: usize) -> Result<(), CliError> {
+        self.scan()?;
+        let Some((_, newest)) = self.good.last() else { return Ok(()) };
+        let clusters_of = |backup: &Backup| {
+            BTreeSet::from_iter(backup.files.iter().map(|(_, it)| it.info.cluster.clone()))
+        };
+        let clusters = clusters_of(newest);
+        let is_ours = |index: &usize| clusters_of(&self.good[*index].1).is_subset(&clusters);
+        for index in Vec::from_iter((0..self.good.len()).rev().filter(is_ours).skip(keep_count)) {
+            let (path, backup) = self.good.remove(index);
+            // Two sets of the same second share the file of a cluster that has not changed.
+            let kept_files = || self.good.iter().flat_map(|(_, kept)| &kept.files);
+            let files = backup.files.iter().map(|(file, _)| file);
+            let files = files.filter(|file| kept_files().all(|(kept, _)| kept != *file));
+            [&path].into_iter().chain(files).try_for_each(|file| remove(file))?;
+        }
+        Ok(())
+    }
+
+    /// Takes note of what others have added to the directory, or removed from it.
+    fn scan(&mut self) -> Result<(), CliError> {
+        self.examined.retain(|path| path.exists());
+        self.good.retain(|(path, it)| path.exists() && it.files.iter().all(|it| it.0.exists()));
+        let mut found = Vec::new();
+        for entry in fs::read_dir(self.dir).map_err(|it| CliError::file(self.dir, it))?.flatten() {
+            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+            let age = entry.metadata().ok().and_then(|it| it.modified().ok()?.elapsed().ok());
+            if name.starts_with(UNFINISHED_PREFIX) && Some(ABANDONED_AFTER) < age {
+                remove(&path)?;
+            } else if is_periodic_name(&name) && self.examined.insert(path.clone()) {
+                match files::verify(&path) {
+                    Ok(backup) => found.push((path, backup)),
+                    Err(it) => CliError::other(format!("{}; it is left alone", it.message)).print(),
+                }
+            }
+        }
+        // Revisions only rise, whatever the clocks do.
+        found.sort_by_key(|(_, backup)| {
+            backup.files.iter().map(|(_, it)| (it.info.revision, it.info.created)).max()
+        });
+        self.good.splice(..0, found);
+        Ok(())
+    }
+}
+
+fn remove(path: &Path) -> Result<(), CliError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(CliError::file(path, error)),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a name has the form `TIME-REVISION.backup` or `TIME-REVISION.set`.
+fn is_periodic_name(name: &str) -> bool {
+    let stem = name.strip_suffix(".backup").or(name.strip_suffix(".set"));
+    stem.and_then(|stem| stem.split_once('-')).is_some_and(|(time, revision)| {
+        time.len() == 10 && [time, revision].iter().all(|it| it.parse::<u64>().is_ok())
+    })
+}

@@ -1,0 +1,123 @@
+//! Finds the clusters to back up, and in each a node that works. Both are looked up for every
+//! backup, because clusters and nodes come and go.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::{select_ok, try_join_all};
+use kv_client::{Client, Error, HttpRequest, ServerUrl, Settings, problem_from_response};
+use kv_service::store::control::CONTROL_LEVEL;
+
+use crate::cluster::{get_json, member_url};
+use crate::exit::CliError;
+use crate::output::field_text;
+use crate::session::Session;
+use crate::shard_map::server_urls;
+
+/// How long a node may take to answer before the next one is asked as well.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The node that sends the backup of a cluster.
+#[derive(Clone)]
+pub struct Source {
+    /// The cluster's name in the shard map; empty without a map.
+    pub cluster: String,
+    pub server: ServerUrl,
+    /// A client that asks no other node.
+    pub client: Client,
+    pub can_pause: bool,
+    cluster_id: String,
+    members: Vec<ServerUrl>,
+}
+
+/// What one backup passes on to the next.
+#[derive(Default)]
+pub struct Sources {
+    last: Vec<Source>,
+    rotation: usize,
+}
+
+impl Sources {
+    pub async fn find(&mut self, session: &Session) -> Result<Vec<Source>, CliError> {
+        let given = &session.client.settings().servers;
+        let mut servers = given.clone();
+        let members = self.last.iter().flat_map(|source| &source.members);
+        servers.extend(members.filter(|it| !given.contains(it)).cloned());
+        // The address of a former member may belong to any cluster by now.
+        let known_ids = BTreeSet::from_iter(self.last.iter().map(|it| &it.cluster_id));
+        let is_wanted =
+            |it: &Source| given.contains(&it.server) || known_ids.contains(&it.cluster_id);
+        let first = self.first_to_answer(session, servers, "", &is_wanted).await?;
+        let sources = match first.client.shard_map().await? {
+            Some(map) => {
+                let find = async |it: &carp::Member| {
+                    self.first_to_answer(session, server_urls(it), it.id.as_str(), &|_| true).await
+                };
+                try_join_all(map.members().iter().map(find)).await?
+            }
+            None => vec![first],
+        };
+        for Source { cluster, cluster_id, server, .. } in &sources {
+            if self.last.iter().any(|it| it.cluster == *cluster && it.cluster_id != *cluster_id) {
+                CliError::other(format!(
+                    "{server} belongs to another cluster now, {cluster_id}; the backups of the \
+                     former one are kept"
+                ))
+                .print();
+            }
+        }
+        self.last.clone_from(&sources);
+        Ok(sources)
+    }
+
+    /// Lets other nodes go first, after one has answered and then failed.
+    pub fn prefer_other_nodes(&mut self) {
+        self.rotation += 1;
+    }
+
+    async fn first_to_answer(
+        &self,
+        session: &Session,
+        servers: Vec<ServerUrl>,
+        cluster: &str,
+        is_wanted: &dyn Fn(&Source) -> bool,
+    ) -> Result<Source, Error> {
+        if servers.is_empty() {
+            return Err(Error::Unavailable(format!("cluster {cluster} has no URL")));
+        }
+        let in_order = servers.iter().cycle().skip(self.rotation % servers.len());
+        let ask = async |(position, server): (u32, &ServerUrl)| {
+            tokio::time::sleep(HEAD_START * position).await;
+            match probe(session, server, cluster).await {
+                Ok(source) if is_wanted(&source) => Ok(Ok(source)),
+                Ok(_) => Err(Error::Unavailable(format!("{server} belongs to another cluster"))),
+                Err(error @ Error::Denied(_)) => Ok(Err(error)),
+                Err(error) => Err(error),
+            }
+        };
+        select_ok((0..servers.len() as u32).zip(in_order).map(|it| Box::pin(ask(it)))).await?.0
+    }
+}
+
+async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<Source, Error> {
+    let servers = vec![server.clone()];
+    let client = Client::new(Settings { servers, ..session.client.settings().clone() });
+    // A linearizable read shows that the node has a leader, and is not far behind.
+    let reply = client.request_to_server(server, HttpRequest::get("/kv?limit=1&keys")).await?;
+    let problem = problem_from_response(&reply);
+    match problem.status {
+        200 => {}
+        401 | 403 => return Err(Error::Denied(problem)),
+        _ => return Err(Error::Unavailable(format!("{server}: {problem}"))),
+    }
+    let status = get_json(&client, server, "/cluster/status").await.map_err(Error::Unavailable)?;
+    let members = status["members"].as_array().into_iter().flatten();
+    Ok(Source {
+        cluster: cluster.to_owned(),
+        server: server.clone(),
+        client,
+        can_pause: Some(u64::from(CONTROL_LEVEL)) <= status["level"].as_u64(),
+        cluster_id: field_text(&status["cluster"]),
+        members: members.filter_map(|member| member_url(member).ok()).collect(),
+    })
+}

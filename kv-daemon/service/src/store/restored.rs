@@ -1,0 +1,40 @@
+//! Prepares a store that was read from a backup or an old directory for its new cluster. None of
+//! this is a command: it happens before that cluster has a log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use carp::ClusterName;
+
+use super::moves::Moves;
+use super::shared::SharedStore;
+
+#[doc(hidden)]
+impl SharedStore {
+    /// Continues the ids of leases at a random place, since clients may remember ids that the old
+    /// cluster granted later.
+    pub fn move_lease_ids(&mut self, random_bits: u64) {
+        let mut store = self.view();
+        store.leases.move_ids(random_bits);
+        self.replace(store);
+    }
+
+    /// Drops the shard map and the keys that this cluster does not serve.
+    pub fn drop_shard_map(&mut self) {
+        let (old, mut store) = (self.view(), self.view());
+        for key in old.map.keys().filter(|key| !old.serves(key.as_bytes())) {
+            store.remove_hidden_key(key.as_bytes());
+        }
+        (store.ownership, store.moves) = (None, Moves::default());
+        self.replace(store);
+    }
+
+    /// See [`carp::Ownership::relocated`]. The error is a message for the operator.
+    pub fn relocate(&mut self, urls: &BTreeMap<ClusterName, Vec<String>>) -> Result<(), String> {
+        let mut store = self.view();
+        let ownership = store.ownership.ok_or("the backup has no shard map")?;
+        store.ownership = Some(Arc::new(ownership.relocated(urls)?));
+        self.replace(store);
+        Ok(())
+    }
+}

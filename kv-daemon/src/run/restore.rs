@@ -1,0 +1,59 @@
+//! `--restore`: creates a single-node cluster in a new data directory, and fills it from a backup.
+//! An invalid backup changes nothing.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use raft_core::bootstrap::{Identity, cluster_formed_by};
+use raft_core::node::{form_with_state, random_bits};
+use raft_core::storage::StorageOptions;
+use raft_core::storage::meta::DataDir;
+
+use super::exit::{Exit, open_error_exit};
+use crate::config::added::AddedFlags;
+use crate::sharding::identity::REVISION_BUMP;
+
+pub fn restore(
+    mut dir: DataDir,
+    me: Identity,
+    backup: &Path,
+    flags: &AddedFlags,
+    options: &StorageOptions,
+) -> Result<DataDir, Exit> {
+    let backup_error =
+        |why: String| Exit { code: 2, message: format!("--restore {}: {why}", backup.display()) };
+    let file = File::open(backup).map_err(|error| backup_error(error.to_string()))?;
+    let (info, mut store) = kv_service::backup::restore(BufReader::new(file))
+        .map_err(|error| backup_error(error.to_string()))?;
+    let digest = store.view().digest();
+    // Clients might remember revisions of the old cluster, or of another cluster restored from the
+    // same backup. Start at the Unix time in seconds times 2^20 (about a million), so that a later
+    // restore gets higher revisions than an earlier one.
+    let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let clock_based_offset = (unix_time.as_secs() << 20).saturating_sub(info.revision);
+    store.raise_revisions(clock_based_offset.max(REVISION_BUMP));
+    store.move_lease_ids(random_bits());
+    if flags.restore_alone {
+        store.drop_shard_map();
+    } else if !flags.restore_urls.is_empty() {
+        let mut urls: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        for (cluster, url) in flags.restore_urls.iter().cloned() {
+            urls.entry(cluster).or_default().push(url);
+        }
+        store.relocate(&urls).map_err(|why| backup_error(format!("--restore-urls: {why}")))?;
+    }
+    let membership = cluster_formed_by(&[me]).membership;
+    form_with_state(&mut dir, &membership, info.last_entry(), &store, options)
+        .map_err(|error| open_error_exit(&error))?;
+    log::info!(
+        "restored {} keys from {}: revision {} of cluster {}, digest {digest:016x}",
+        info.keys,
+        backup.display(),
+        info.revision,
+        info.cluster
+    );
+    Ok(dir)
+}

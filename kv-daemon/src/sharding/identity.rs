@@ -1,0 +1,90 @@
+//! Whether this cluster may act as the member of the shard map whose name it has. A copy, such as a
+//! backup that was restored for a look, has the same name and the same map. It serves its own keys,
+//! but neither sends anybody to the other clusters, nor answers them.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use kv_service::request::Reason;
+use kv_service::sharding::own_urls::Standing;
+use kv_service::store::shared::SharedStore;
+
+/// How much a restore or a recovery adds to all revisions, at least. The old cluster might have had
+/// later writes, but far fewer than this number. So the new cluster never reuses a revision that a
+/// client saw in the old cluster.
+pub const REVISION_BUMP: u64 = 1 << 32;
+
+pub const COPY_ADVICE: &str = "This cluster is a copy: the shard map has its name at other \
+    addresses, so it serves only its own keys. If the original is lost, run kv carp attach here. To \
+    use a backup without the other clusters, restore it with --restore-alone";
+
+const ADDRESSES_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub struct ClusterIdentity(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    standing: Standing,
+    has_new_address: bool,
+    /// The addresses that nodes have had since this process started, the latest last.
+    addresses: VecDeque<String>,
+}
+
+impl ClusterIdentity {
+    /// Refuses whatever involves other clusters, unless this cluster is the original.
+    pub fn require_original(&self, store: &SharedStore) -> Result<(), Reason> {
+        let mut state = self.lock();
+        match state.standing {
+            Standing::Original => Ok(()),
+            Standing::Unlisted | Standing::Copy => {
+                Err(Reason::Invalid { why: COPY_ADVICE.to_owned() })
+            }
+            Standing::Unknown => match (self.may_be_restored(store), store.map_epoch()) {
+                // The old data had no map, so any later one is meant for this cluster.
+                (true, None) => {
+                    state.standing = Standing::Original;
+                    Ok(())
+                }
+                (is_restored, Some(_)) if is_restored || state.has_new_address => {
+                    Err(Reason::Restoring)
+                }
+                _ => Ok(()),
+            },
+        }
+    }
+
+    pub fn may_be_restored(&self, store: &SharedStore) -> bool {
+        REVISION_BUMP <= store.revision()
+    }
+
+    pub fn standing(&self) -> Standing {
+        self.lock().standing
+    }
+
+    pub fn set_standing(&self, standing: Standing) {
+        self.lock().standing = standing;
+    }
+
+    /// Records that the only node has started at another address, perhaps on a copy of its directory.
+    pub fn set_has_new_address(&self) {
+        self.lock().has_new_address = true;
+    }
+
+    pub fn record_addresses<'a>(&self, addresses: impl Iterator<Item = &'a String>) {
+        let known = &mut self.lock().addresses;
+        for address in addresses {
+            known.retain(|it| it != address);
+            known.push_back(address.clone());
+        }
+        known.drain(..known.len().saturating_sub(ADDRESSES_MAX));
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = String> + use<> {
+        self.lock().addresses.clone().into_iter()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
