@@ -25,6 +25,7 @@ mod cli_tools;
 mod client_library;
 mod cluster;
 mod damage;
+mod data_files;
 mod debug_log;
 mod deploy;
 mod docs;

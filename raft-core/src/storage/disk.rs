@@ -4,9 +4,9 @@
 //! durable only after `sync` has returned, and file names only after `sync_dir`. Tests use a
 //! simulated disk, which in a crash may lose anything that was not synced in this way.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::error::StorageError;
@@ -17,6 +17,10 @@ use super::error::StorageError;
 /// other files, and 2 MiB delay it by only about a millisecond at 2 GB/s. Smaller steps would need
 /// more syncs, each of which may take milliseconds on a spinning disk.
 pub(crate) const BYTES_PER_SYNC: u64 = 2 << 20;
+
+/// New files and directories are for their owner only.
+const FILE_MODE: u32 = 0o600;
+const DIR_MODE: u32 = 0o700;
 
 /// The buffer from which `write_zeroes` writes.
 static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
@@ -135,7 +139,8 @@ pub trait DiskFile: Send {
     }
 }
 
-/// A data directory on a real file system.
+/// A data directory on a real file system. Only the owner may use the files and directories that
+/// it creates; those that exist keep their permissions.
 ///
 /// `sync` is `fdatasync` on Linux. That is sufficient: the call may skip the file's timestamps, but
 /// it makes the contents and the length durable. On macOS the standard library uses `F_FULLFSYNC`,
@@ -179,7 +184,7 @@ impl FileDisk {
     fn open_lock_file(&self, path: &str) -> io::Result<Option<File>> {
         if !self.read_only {
             let mut options = OpenOptions::new();
-            options.read(true).write(true).create(true).truncate(false);
+            options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
             return options.open(self.full_path(path)).map(Some);
         }
         match File::open(self.full_path(path)) {
@@ -193,7 +198,8 @@ impl Disk for FileDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         self.check_writable()?;
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create_new(true).open(self.full_path(path))?;
+        options.read(true).write(true).create_new(true).mode(FILE_MODE);
+        let file = options.open(self.full_path(path))?;
         Ok(Box::new(OpenFile(file)))
     }
 
@@ -211,11 +217,12 @@ impl Disk for FileDisk {
     /// A large file is truncated step by step before it is removed: freeing hundreds of megabytes
     /// at once blocks a file system, and every sync on it, for tens of milliseconds. First the file
     /// is renamed to a temporary name, and the rename is synced. So after a crash, a partly
-    /// truncated file is not mistaken for a complete file.
+    /// truncated file is not mistaken for a complete file. A file that has another name, such as an
+    /// operator's hard link, is not truncated.
     fn remove(&self, path: &str) -> io::Result<()> {
         self.check_writable()?;
         let full_path = self.full_path(path);
-        let mut bytes_left = fs::metadata(&full_path)?.len();
+        let mut bytes_left = fs::symlink_metadata(&full_path)?.len();
         if bytes_left <= BYTES_PER_SYNC {
             return fs::remove_file(full_path);
         }
@@ -223,7 +230,7 @@ impl Disk for FileDisk {
         fs::rename(full_path, &temporary)?;
         self.sync_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
         let file = OpenOptions::new().write(true).open(&temporary)?;
-        while BYTES_PER_SYNC < bytes_left {
+        while BYTES_PER_SYNC < bytes_left && file.metadata()?.nlink() == 1 {
             bytes_left -= BYTES_PER_SYNC;
             file.set_len(bytes_left)?;
             file.sync_data()?;
@@ -248,7 +255,7 @@ impl Disk for FileDisk {
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
         self.check_writable()?;
-        match fs::create_dir(self.full_path(dir)) {
+        match DirBuilder::new().mode(DIR_MODE).create(self.full_path(dir)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             result => result,
         }
@@ -317,7 +324,7 @@ fn create_dir_durably(dir: &Path) -> io::Result<()> {
         _ => Path::new("."),
     };
     create_dir_durably(parent)?;
-    match fs::create_dir(dir) {
+    match DirBuilder::new().mode(DIR_MODE).create(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }

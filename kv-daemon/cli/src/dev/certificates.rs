@@ -16,6 +16,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
+use super::private_files;
 use crate::args::CertsArgs;
 use crate::exit::CliError;
 use crate::session::Session;
@@ -27,7 +28,7 @@ const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// client certificates. Creates a CA only if its key is missing.
 pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     let dir = &args.dir;
-    fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
+    private_files::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
     let hosts = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).chain(args.hosts.clone());
     // A node also needs `ClientAuth`, because it is the TLS client when it connects to a peer.
     let node_usages =

@@ -10,6 +10,7 @@
 mod certificates;
 mod down;
 mod layout;
+mod private_files;
 mod process;
 mod state;
 mod status;

@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
+use super::private_files;
 use super::process::Process;
 use crate::exit::CliError;
 
@@ -46,7 +47,8 @@ impl State {
     pub fn save(&self, dir: &Path) -> Result<(), CliError> {
         let (path, temp_path) = (dir.join(FILE_NAME), dir.join("dev.json.new"));
         let text = serde_json::to_vec_pretty(self).expect("strings and numbers always serialize");
-        let result = fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path));
+        let result =
+            private_files::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path));
         result.map_err(|error| CliError::file(&path, error))
     }
 

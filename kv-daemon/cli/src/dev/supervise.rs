@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::layout::{Cluster, Layout, Node};
+use super::private_files;
 use super::process::Process;
 use crate::exit::CliError;
 use crate::serve::STOP_AT_EOF_VARIABLE;
@@ -30,7 +31,7 @@ impl Log {
     /// Creates the log file, replacing an old one.
     pub fn new(dir: &Path, also_to_stderr: bool) -> Result<Log, CliError> {
         let path = dir.join("log");
-        let file = File::create(&path).map_err(|error| CliError::file(&path, error))?;
+        let file = private_files::create(&path).map_err(|error| CliError::file(&path, error))?;
         Ok(Log { file: Arc::new(Mutex::new(file)), also_to_stderr })
     }
 

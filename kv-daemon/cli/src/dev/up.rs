@@ -1,7 +1,7 @@
 //! `kv dev up`: chooses ports, starts the nodes, waits until they are ready, and keeps running
 //! until it is stopped.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use kv_client::pool::HttpRequest;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::layout::{Layout, SHARD_MAP_FILE};
+use super::private_files;
 use super::process::Process;
 use super::state::State;
 use super::status;
@@ -24,7 +25,8 @@ use crate::shard_map;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn up(session: &Session, args: &UpArgs) -> Result<(), CliError> {
-    let canonical_dir = fs::create_dir_all(&args.dir).and_then(|()| args.dir.canonicalize());
+    let canonical_dir =
+        private_files::create_dir_all(&args.dir).and_then(|()| args.dir.canonicalize());
     let dir = canonical_dir.map_err(|error| CliError::file(&args.dir, error))?;
     let state = State::new(choose_layout(args, &dir)?);
     if args.detach {
@@ -92,7 +94,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
     }
     let map_file = dir.join(SHARD_MAP_FILE);
     if let Some(map) = state.layout.shard_map().filter(|_| !map_file.exists()) {
-        fs::write(&map_file, shard_map::pretty_json(&map))
+        private_files::write(&map_file, shard_map::pretty_json(&map))
             .map_err(|error| CliError::file(&map_file, error))?;
     }
     let mut signals = StopSignals::new()?;
@@ -190,7 +192,7 @@ async fn start_detached(
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(File::create(&error_file).map_err(start_error)?)
+        .stderr(private_files::create(&error_file).map_err(start_error)?)
         .process_group(0);
     let mut child = command.spawn().map_err(start_error)?;
     loop {
