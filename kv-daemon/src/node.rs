@@ -24,6 +24,7 @@ use crate::observe::prometheus::Histogram;
 use crate::observe::role_history::RoleHistory;
 use crate::quota::Quota;
 use crate::sharding::ShardingState;
+use crate::sharding::read_details::ReadDetails;
 use crate::watches::{self, Watches};
 use kv_client::tls::ClientTls;
 use kv_service::call::{
@@ -387,11 +388,22 @@ impl KvNode {
 
     /// Serves a request of a client or of another node, and answers by `deadline`, or up to
     /// [`FORWARD_GRACE`] later if this node forwards the request.
-    pub async fn serve_request(
+    pub fn serve_request(
         &self,
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
+    ) -> impl Future<Output = Result<Answer, Failure>> {
+        self.serve_with_details(request, deadline, origin, drop)
+    }
+
+    /// Like [`serve_request`](KvNode::serve_request). Calls `on_details` if another cluster answers.
+    pub async fn serve_with_details(
+        &self,
+        request: Request,
+        deadline: Instant,
+        origin: RequestOrigin,
+        mut on_details: impl FnMut(ReadDetails),
     ) -> Result<Answer, Failure> {
         let Some(raft) = self.raft() else {
             return self.serve_when_started(request, deadline, origin).await;
@@ -466,7 +478,11 @@ impl KvNode {
                     let remote = &self.sharding.remote_clusters;
                     let forwarding =
                         remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
-                    Input::Forwarded(Box::pin(forwarding).await.result)
+                    let answer = Box::pin(forwarding).await;
+                    if let ForwardResult::Answered(Ok(_)) = answer.result {
+                        on_details(answer.details);
+                    }
+                    Input::Forwarded(answer.result)
                 }
                 Step::WaitToRetry { until } => {
                     // A removed node will never learn of a leader, so fail now. No proposal or

@@ -27,6 +27,7 @@ pub mod import;
 pub mod initial_map;
 pub mod map_sync;
 pub mod own_urls;
+pub mod read_details;
 pub mod remote;
 pub mod scatter;
 

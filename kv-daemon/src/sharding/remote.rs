@@ -19,6 +19,7 @@ use hyper::{Method, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
+use super::read_details::ReadDetails;
 use kv_client::ServerUrl;
 use kv_client::headers::{EPOCH, FORWARDED, SERVED_BY, TIME_LEFT};
 use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
@@ -43,6 +44,7 @@ pub struct RemoteAnswer {
     pub epoch: Option<u64>,
     /// The id of that Raft cluster, if it answered.
     pub raft_cluster: Option<u64>,
+    pub details: ReadDetails,
 }
 
 #[derive(Debug)]
@@ -93,6 +95,7 @@ impl RemoteClusters {
         give_up_at: Instant,
         hops: u8,
     ) -> RemoteAnswer {
+        let mut details = ReadDetails::default();
         let mut call = HttpRequest::new(Method::POST, ASK_PATH);
         call.body = add_checksum(&encode_request(request));
         call.headers.insert(&FORWARDED, HeaderValue::from(u16::from(hops)));
@@ -107,6 +110,7 @@ impl RemoteClusters {
                 Ok(reply) => {
                     (epoch, raft_cluster) =
                         (reply.numeric_header(&EPOCH), reply.numeric_header(&RAFT_CLUSTER_HEADER));
+                    details = ReadDetails::of(&reply);
                     decode_reply(reply)
                 }
                 Err(ExchangeError::NothingSent(why)) => {
@@ -133,9 +137,9 @@ impl RemoteClusters {
                 ForwardResult::Answered(_) => self.prefer_url(cluster, position),
                 ForwardResult::Unanswered => self.prefer_url(cluster, position + 1),
             }
-            return RemoteAnswer { result, epoch, raft_cluster };
+            return RemoteAnswer { result, epoch, raft_cluster, details };
         }
-        RemoteAnswer { result: ForwardResult::NothingSent, epoch: None, raft_cluster }
+        RemoteAnswer { result: ForwardResult::NothingSent, epoch: None, raft_cluster, details }
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call

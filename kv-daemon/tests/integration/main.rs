@@ -39,6 +39,7 @@ mod etcd_watch;
 mod http_admin;
 mod http_api_v1;
 mod http_events;
+mod http_forwarded;
 mod http_kv;
 mod http_leases;
 mod http_limits;

@@ -19,6 +19,7 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::watch;
 use crate::node::{KvNode, RequestOrigin};
+use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::{ItemJson, ValueEncoding, insert_bytes};
 use kv_service::params::BadParam;
@@ -35,9 +36,7 @@ pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 static PREFER: HeaderName = HeaderName::from_static("prefer");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
-static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
-static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
 
 /// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or uses the `/api/v1` prefix.
 pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
@@ -47,6 +46,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let wait_index = context.params.take_number("index")?;
     context.refuse_unknown_params()?;
     let Condition { if_match, if_none_match, .. } = condition::from_headers(context.headers)?;
+    // Conditions are rare, and boxed to keep the future small.
+    let (if_match, if_none_match) = (if_match.map(Box::new), if_none_match.map(Box::new));
     let origin = context.origin()?;
     let key = context.key()?;
     context.check_key_access(&key, Role::Read)?;
@@ -59,8 +60,12 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     }
     let has_revision = revision.is_some();
     let request = Request::Get { key: key.clone(), revision, level };
+    let mut details = None;
+    let on_details = |it| details = Some(Box::new(it));
     let answer = match has_revision {
-        false => context.node.serve_request(request, context.deadline, origin).await?,
+        false => {
+            context.node.serve_with_details(request, context.deadline, origin, on_details).await?
+        }
         true => serve_in_background(&context, request, origin).await?,
     };
     let Answer::Got { record, revision } = answer else { return Err(internal_error()) };
@@ -94,14 +99,15 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     headers.insert(ETAG, etag);
     headers.insert(&CREATE_REVISION, HeaderValue::from(create_revision));
     headers.insert(&VERSION, HeaderValue::from(version));
-    // A read at an old revision gets no TTL header, because the store knows only the current TTL.
-    if !has_revision && let Some((_, ttl_ms)) = context.require_serving()?.store.lease_of(&key) {
-        headers.insert(&TTL, HeaderValue::from(ttl_ms));
-    }
     if lease != 0 {
         headers.insert(&LEASE, HeaderValue::from(lease));
     }
-    add_freshness_headers(context.node, headers, level, revision);
+    // A read at an old revision gets no TTL header, because the store knows only the current TTL.
+    let current_key = (!has_revision).then_some(&key[..]);
+    details
+        .map_or_else(|| local_details(context.node, current_key, level), |it| *it)
+        .add_to(headers);
+    add_consistency_headers(headers, level, revision);
     Ok(response)
 }
 
@@ -338,18 +344,30 @@ pub fn add_freshness_headers(
     level: ReadLevel,
     revision: u64,
 ) {
+    local_details(node, None, level).add_to(headers);
+    add_consistency_headers(headers, level, revision);
+}
+
+fn add_consistency_headers(headers: &mut HeaderMap, level: ReadLevel, revision: u64) {
     headers.insert(&REVISION, HeaderValue::from(revision));
     let name = match level {
         ReadLevel::Linearizable => "linearizable",
         ReadLevel::Stale { .. } => "stale",
     };
     headers.insert(&CONSISTENCY, HeaderValue::from_static(name));
-    if let (ReadLevel::Stale { .. }, Some(raft)) = (level, node.raft())
-        && let Some(last_contact) = raft.last_leader_contact(&raft.handle.status())
-    {
-        let since_contact = raft.handle.now().since(last_contact);
-        let millis = u64::try_from(since_contact.as_millis()).unwrap_or(u64::MAX);
-        headers.insert(&LAST_CONTACT, HeaderValue::from(millis));
+}
+
+/// The details of a read that this node has answered from its own store.
+pub fn local_details(node: &KvNode, key: Option<&[u8]>, level: ReadLevel) -> ReadDetails {
+    let Some(raft) = node.raft() else { return ReadDetails::default() };
+    let last_contact = match level {
+        ReadLevel::Linearizable => None,
+        ReadLevel::Stale { .. } => raft.last_leader_contact(&raft.handle.status()),
+    };
+    let millis_since = |at| raft.handle.now().since(at).as_millis().try_into().unwrap_or(u64::MAX);
+    ReadDetails {
+        ttl_ms: key.and_then(|key| raft.store.lease_of(key)).map(|(_, ttl_ms)| ttl_ms),
+        last_contact_ms: last_contact.map(millis_since),
     }
 }
 

@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 use carp::{MapRefused, ShardMap};
 use warp::http::StatusCode;
 
+use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use crate::sharding::change::map_refused_failure;
+use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
     RAFT_CLUSTER_HEADER, SHARD_MAP_HEADER, add_checksum, remove_checksum,
 };
@@ -49,13 +51,16 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
     let mut response = if is_meant_for_this_cluster(&context, &request) {
         let serve_and_encode = async move {
-            let result = serve(&shared, request, deadline, origin).await;
-            add_checksum(&encode_result(&result))
+            let mut details = ReadDetails::default();
+            let result = serve(&shared, request, deadline, origin, &mut details).await;
+            let body = add_checksum(&encode_result(&result));
+            let mut response = reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, body);
+            details.add_to(response.headers_mut());
+            response
         };
         // The answer may be a long list that is slow to build and encode. Use a background thread,
         // so that the other connections of the current thread do not have to wait.
-        let encoded_result = context.api.shared.run_in_background(serve_and_encode).await;
-        reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, encoded_result)
+        context.api.shared.run_in_background(serve_and_encode).await
     } else {
         reply::empty(StatusCode::MISDIRECTED_REQUEST)
     };
@@ -93,6 +98,7 @@ async fn serve(
     request: Request,
     deadline: Instant,
     origin: RequestOrigin,
+    details: &mut ReadDetails,
 ) -> Result<Answer, Failure> {
     match (request, shared.node.cluster_name()) {
         (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
@@ -106,6 +112,14 @@ async fn serve(
             let answer = tokio::task::spawn_blocking(move || request.read(&store)).await;
             let answer = answer.unwrap_or(Err(Reason::ShuttingDown));
             answer.map(Answer::Shard).map_err(Failure::from_reason)
+        }
+        (Request::Get { key, revision: None, level }, _) => {
+            let (node, mut remote) = (&shared.node, None);
+            let request = Request::Get { key: key.clone(), revision: None, level };
+            let result =
+                node.serve_with_details(request, deadline, origin, |it| remote = Some(it)).await;
+            *details = remote.unwrap_or_else(|| local_details(node, Some(&key), level));
+            result
         }
         (request, _) => shared.node.serve_request(request, deadline, origin).await,
     }
