@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,8 +24,8 @@ use crate::{bench, upgrade};
 /// this limit.
 const P99_LATENCY_MAX: Duration = Duration::from_millis(50);
 
-/// The keys that `kv check perf` writes begin with this prefix. The command deletes every key with
-/// the prefix afterwards, so applications must not use it.
+/// The keys that `kv check perf` writes begin with this prefix and a random number, so that the
+/// command overwrites and deletes nobody else's.
 const PERF_KEY_PREFIX: &str = "kv-check-perf/";
 
 pub async fn run(session: &Session, command: CheckCommand) -> Result<(), CliError> {
@@ -128,14 +129,19 @@ async fn check_performance(session: &Session) -> Result<(), CliError> {
         clients: 64,
         size: 256,
         keys: 10_000,
+        prefix: format!("{PERF_KEY_PREFIX}{:016x}/", RandomState::new().hash_one(())),
+        overwrite: true,
         read_ratio: 0.0,
         seconds: 5.0,
         rate: None,
         no_fill: true,
         json: false,
     };
-    let measurement = bench::measure_writes(session, &args, PERF_KEY_PREFIX).await;
-    let cleanup_result = session.client.delete_prefix(PERF_KEY_PREFIX.as_bytes()).await;
+    let measurement = bench::measure_writes(session, &args).await;
+    let cleanup_result = session.client.delete_prefix(args.prefix.as_bytes()).await;
+    if cleanup_result.is_err() {
+        session.print_note(format!("test keys may be left: kv delete {} --prefix", args.prefix));
+    }
     let (writes_per_second, p99) = measurement?;
     cleanup_result?;
     let is_fast = p99 <= P99_LATENCY_MAX;

@@ -76,6 +76,30 @@ fn bench_counts_what_the_server_did() {
 }
 
 #[test]
+fn bench_overwrites_only_its_own_keys_and_says_that_they_stay() {
+    let sandbox = Sandbox::new();
+    let daemon = start_server(&sandbox, &[]);
+    let url = daemon.setup().address();
+    let args = ["-s", &url, "bench", "--seconds", "0.3", "--clients", "1", "--keys", "20"];
+    let bench = |flags: &[&str]| kv(&[&args[..], &["--read-ratio", "1"], flags].concat());
+    daemon.put("/kv/bench/0000000003/note", b"mine");
+    for size in ["3", "300", "30"] {
+        let output = bench(&["--size", size]);
+        assert!(output.stderr.contains("wrote 20 keys"), "{output:?}");
+        assert!(output.stderr.contains("kv delete bench/00000000 --prefix"), "{output:?}");
+    }
+    daemon.put("/kv/bench/0000000019", b"abc");
+    let output = bench(&[]);
+    assert!(output.code == Some(1) && output.stderr.contains("bench/0000000019"), "{output:?}");
+    assert_ne!(bench(&["--no-fill"]).code, Some(1), "this run only reads");
+    bench(&["--prefix", "other/"]);
+    assert_eq!(count_keys_with_prefix(&daemon, "other/"), 20);
+    assert_eq!(daemon.read_value("/kv/bench/0000000019").unwrap(), b"abc");
+    bench(&["--overwrite"]);
+    assert_eq!(daemon.read_value("/kv/bench/0000000019").unwrap().len(), 256);
+}
+
+#[test]
 fn bench_reports_errors_by_kind() {
     let sandbox = Sandbox::new();
     let daemon = start_server(&sandbox, &["--max-value-size", "1KiB"]);
@@ -136,6 +160,7 @@ fn bench_reports_no_server_time_if_metrics_are_missing() {
                     line("count") + &line("sum"),
                 )
             }
+            "/kv" => answer(200, r#"{"items":[],"count":0,"revision":1}"#),
             "/carp" => error_answer(404, "no-map", None),
             _ => put_succeeded(),
         });
@@ -154,6 +179,7 @@ fn the_time_to_fetch_metrics_is_not_part_of_the_run() {
             std::thread::sleep(Duration::from_millis(200));
             answer(200, "")
         }
+        "/kv" => answer(200, r#"{"items":[],"count":0,"revision":1}"#),
         "/carp" => error_answer(404, "no-map", None),
         _ => put_succeeded(),
     });

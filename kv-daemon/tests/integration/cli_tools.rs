@@ -68,11 +68,12 @@ fn check_doctor_and_debug_report_the_state_of_a_cluster() {
 fn check_perf_does_not_delete_other_keys() {
     let node = OneNode::start("");
     node.put("/kv/bench/0000000007", b"1");
+    node.put("/kv/kv-check-perf/0000000007", b"1");
     let check_output = kv(&["-p", &node.port().to_string(), "check", "perf", "--format", "json"]);
     // Exit code 8 (the speed check failed) is accepted, because the test machine might be slow.
     assert!([Some(0), Some(8)].contains(&check_output.code), "{check_output:?}");
     let remaining_keys = kv(&["-p", &node.port().to_string(), "list", "--keys"]);
-    assert_eq!(remaining_keys.text(), "bench/0000000007\n");
+    assert_eq!(remaining_keys.text(), "bench/0000000007\nkv-check-perf/0000000007\n");
 }
 
 #[test]

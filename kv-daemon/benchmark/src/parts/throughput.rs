@@ -164,7 +164,7 @@ async fn http_loop(
     };
     let mut kv = command(&run.programs.kv);
     kv.args(["-s", &leader.url.to_string(), "--timeout", &format!("{:?}", load::REQUEST_TIMEOUT)]);
-    kv.args(["bench", "--json", "--no-fill", "--read-ratio", read_ratio]);
+    kv.args(["bench", "--json", "--no-fill", "--overwrite", "--read-ratio", read_ratio]);
     kv.args(["--clients", &case.clients.to_string(), "--size", &VALUE_BYTES.to_string()]);
     kv.args(["--keys", &run.sizes.hot_keys.to_string()]);
     kv.args(["--seconds", &span.as_secs_f64().to_string()]);

@@ -17,6 +17,12 @@ pub struct BenchArgs {
     /// Number of different keys; the first is bench/0000000000
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..10_000_000_000))]
     pub keys: u64,
+    /// The keys begin with this. They stay in the store after the run
+    #[arg(long, default_value = "bench/", value_parser = parse_prefix)]
+    pub prefix: String,
+    /// Do not check whether the keys have values that `kv bench` has not written
+    #[arg(long)]
+    pub overwrite: bool,
     /// Share of requests that are reads, from 0 to 1; the others are writes
     #[arg(long, default_value_t = 0.0, value_parser = parse_ratio)]
     pub read_ratio: f64,
@@ -91,6 +97,11 @@ pub enum Chart {
     Bits,
     /// Load of the busiest cluster, for shard maps of 3 to 64 clusters
     Sizes,
+}
+
+fn parse_prefix(text: &str) -> Result<String, String> {
+    let is_plain = text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.:/".contains(&it));
+    is_plain.then(|| text.to_owned()).ok_or_else(|| "use letters, digits and -_.:/".to_owned())
 }
 
 fn parse_ratio(text: &str) -> Result<f64, String> {

@@ -8,6 +8,7 @@
 mod connection;
 mod results;
 mod schedule;
+mod test_data;
 mod workload;
 
 use std::io::Write;
@@ -34,9 +35,6 @@ use crate::session::Session;
 /// so that the benchmark can start soon.
 const FILL_CLIENTS_MIN: usize = 64;
 
-/// All keys that `kv bench` uses begin with this prefix.
-const KEY_PREFIX: &str = "bench/";
-
 /// How often the progress line is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -47,6 +45,12 @@ const MAP_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     let targets = Arc::new(fetch_targets(session).await?);
     let client_count = args.clients as usize;
+    if args.read_ratio < 1.0 || !args.no_fill {
+        if !args.overwrite {
+            test_data::refuse_to_overwrite(&session.client, &args).await?;
+        }
+        session.print_note(test_data::cleanup_advice(&args));
+    }
     if 0.0 < args.read_ratio && !args.no_fill {
         let workload =
             workload_of(session, &args, &targets, Schedule::once_per_key(args.keys), 0.0);
@@ -97,17 +101,15 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes keys that begin with `key_prefix` as fast as possible. Returns the writes per second, and
-/// the 99th percentile of their latency.
+/// Writes keys as fast as possible. Returns the writes per second, and the 99th percentile of their
+/// latency.
 pub async fn measure_writes(
     session: &Session,
     args: &BenchArgs,
-    key_prefix: &'static str,
 ) -> Result<(f64, Duration), CliError> {
     let targets = Arc::new(fetch_targets(session).await?);
     let schedule = Schedule::closed_loop(Duration::from_secs_f64(args.seconds));
     let workload = workload_of(session, args, &targets, schedule, 0.0);
-    let workload = Workload { key_prefix, ..workload };
     let FinishedRun { results, elapsed, .. } =
         run_workload(session, workload, args.clients as usize).await?;
     require_success(&results)?;
@@ -185,11 +187,10 @@ fn workload_of(
         client: session.client.clone(),
         targets: watch::Sender::new(Arc::clone(targets)),
         schedule,
-        key_prefix: KEY_PREFIX,
+        key_prefix: args.prefix.clone(),
         key_count: args.keys,
         read_ratio,
-        // Printable characters, so that people can look at a value.
-        value: (0..args.size).map(|index| b'a' + (index % 26) as u8).collect(),
+        value: test_data::value(args.size as usize).collect(),
         read_query: match session.read_level {
             ReadLevel::Linearizable => "",
             ReadLevel::Stale { .. } => "?consistency=stale",

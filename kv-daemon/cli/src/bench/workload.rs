@@ -29,7 +29,7 @@ pub struct Workload {
     /// Decides when requests start.
     pub schedule: Schedule,
     /// All keys begin with this.
-    pub key_prefix: &'static str,
+    pub key_prefix: String,
     /// The number of different keys. Each request uses a random key, unless the schedule names one.
     pub key_count: u64,
     /// The share of requests that are reads, 0 to 1; the others are writes.
@@ -114,7 +114,7 @@ pub async fn run_client(workload: Arc<Workload>, client_number: usize) -> Result
         }
         let key_number = permit.key_number.unwrap_or_else(|| random.below(workload.key_count));
         let is_read = random.fraction() < workload.read_ratio;
-        let connection = &mut connections[targets.cluster_of(workload.key_prefix, key_number)];
+        let connection = &mut connections[targets.cluster_of(&workload.key_prefix, key_number)];
         match connection.request(&workload, is_read, key_number).await {
             Ok(key_exists) => {
                 let latencies = if is_read { &mut results.reads } else { &mut results.writes };
@@ -225,9 +225,10 @@ impl ClusterConnection {
                     return Err("cannot connect".to_owned());
                 };
                 let token = workload.client.settings().token.as_deref();
-                let put = PreparedRequest::put(server, token, workload.key_prefix, &workload.value);
+                let put =
+                    PreparedRequest::put(server, token, &workload.key_prefix, &workload.value);
                 let get =
-                    PreparedRequest::get(server, token, workload.key_prefix, workload.read_query);
+                    PreparedRequest::get(server, token, &workload.key_prefix, workload.read_query);
                 self.open_connection.insert(OpenConnection { connection, put, get })
             }
         };
