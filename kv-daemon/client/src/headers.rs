@@ -1,7 +1,7 @@
 //! The names of the HTTP headers that both clients and servers use. `docs/http-api.md` describes
 //! them.
 
-use hyper::header::HeaderName;
+use hyper::header::{HeaderName, HeaderValue};
 use kv_service::request::EventId;
 
 /// The revision of the store that a response reflects, or that a write created.
@@ -15,6 +15,13 @@ pub static LEASE: HeaderName = HeaderName::from_static("kv-lease");
 /// The name of the node that answers. A response without this header comes from something else,
 /// such as a proxy.
 pub static SERVED_BY: HeaderName = HeaderName::from_static("kv-served-by");
+/// In a request: the id of the Raft cluster that it is meant for, or [`ANY_CLUSTER`]. In the
+/// response to such a request: the id of the cluster that answers.
+pub static CLUSTER_ID: HeaderName = HeaderName::from_static("kv-cluster-id");
+/// The value of [`CLUSTER_ID`] that only asks for the id.
+pub const ANY_CLUSTER: &str = "any";
+/// The kind of problem with which a node refuses a request that is meant for another cluster.
+pub const ANOTHER_CLUSTER: &str = "another-cluster";
 /// A unique id that the client gives to a write. A write that is resent with the same id is applied
 /// only once.
 pub static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -28,6 +35,19 @@ pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
 pub static PAUSED_AT: HeaderName = HeaderName::from_static("kv-paused-at");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
+
+/// Parses the hexadecimal id in a [`CLUSTER_ID`] header.
+pub fn parse_cluster_id(value: &HeaderValue) -> Option<u64> {
+    u64::from_str_radix(value.to_str().ok()?, 16).ok()
+}
+
+/// The value of a [`CLUSTER_ID`] header.
+pub fn cluster_id_value(id: Option<u64>) -> HeaderValue {
+    match id {
+        Some(id) => HeaderValue::try_from(format!("{id:016x}")).expect("digits are visible ASCII"),
+        None => HeaderValue::from_static(ANY_CLUSTER),
+    }
+}
 
 /// Parses the revisions in an `If-Match` or `If-None-Match` header, such as `"7", W/"9"`. `None` if
 /// the header is not a list of ETags. Weak tags (`W/`) are skipped unless `accepts_weak` is set.

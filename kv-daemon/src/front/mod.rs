@@ -4,6 +4,7 @@
 //! HTTP API.
 
 pub mod access;
+mod cluster_id;
 pub mod etcd;
 pub mod http;
 pub mod shared;

@@ -35,7 +35,7 @@ static HAS_LEADER_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metada
 
 /// What all calls of one connection share.
 pub struct Connection {
-    shared: Arc<Shared>,
+    pub shared: Arc<Shared>,
     caller: Caller,
     allowance: Arc<ConnectionAllowance>,
     /// Separate limits for requests that are being received, so that half-sent requests cannot use

@@ -13,7 +13,7 @@ use h2::{RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 use warp::http::header::CONTENT_TYPE;
-use warp::http::{HeaderMap, Request, Response, StatusCode};
+use warp::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 
 use super::call::{Call, Transport};
 use super::context::{Connection, Context};
@@ -23,7 +23,9 @@ use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyError, time_allowed};
 use crate::connection::http2::StreamHandlerFactory;
 use crate::connection::workers::spawn_on;
+use crate::front::cluster_id::{self, Refusal};
 use crate::front::shared::Shared;
+use crate::node::KvNode;
 use kv_client::grpc::{GRPC_CONTENT_TYPE, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
@@ -69,9 +71,16 @@ async fn serve_call(
         let _ = responder.send_response(response, true);
         return;
     }
-    let mut response_sender = ResponseSender { responder, body: None };
+    let (node, expected) = (&connection.shared.node, cluster_id::expected(&head.headers));
+    let cluster_check = cluster_id::check(node, expected);
+    let expected_cluster = expected.map(|id| Box::new((Arc::clone(node), id.clone())));
+    let mut response_sender = ResponseSender { responder, body: None, expected_cluster };
     let run_call = async {
         let method = method?;
+        cluster_check.map_err(|refusal| match refusal {
+            Refusal::Forming => Status::NO_LEADER,
+            Refusal::AnotherCluster(detail) => Status::new(Code::FailedPrecondition, detail),
+        })?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
         let _call_memory = context.reserve(CALL_OVERHEAD_BYTES)?;
@@ -189,14 +198,24 @@ struct ResponseSender {
     responder: SendResponse<Bytes>,
     /// `None` until the headers are sent.
     body: Option<SendStream<Bytes>>,
+    /// Set if the request has the header `KV-Cluster-Id`.
+    expected_cluster: Option<Box<(Arc<KvNode>, HeaderValue)>>,
 }
 
 impl ResponseSender {
+    fn head(&self) -> Response<()> {
+        let mut response = response_head();
+        if let Some((node, expected)) = self.expected_cluster.as_deref() {
+            cluster_id::add_headers(node, Some(expected), response.headers_mut());
+        }
+        response
+    }
+
     /// Returns the response body. The first call sends the response headers.
     fn open_body(&mut self) -> Result<&mut SendStream<Bytes>, Status> {
         let body = match self.body.take() {
             Some(body) => body,
-            None => self.responder.send_response(response_head(), false).map_err(|_| canceled())?,
+            None => self.responder.send_response(self.head(), false).map_err(|_| canceled())?,
         };
         Ok(self.body.insert(body))
     }
@@ -229,7 +248,7 @@ impl ResponseSender {
             insert_status(&mut trailers, result);
             let _ = body.send_trailers(trailers);
         } else {
-            let mut response = response_head();
+            let mut response = self.head();
             insert_status(response.headers_mut(), result);
             let _ = self.responder.send_response(response, true);
         }

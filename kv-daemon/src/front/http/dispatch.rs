@@ -18,7 +18,8 @@ use super::routes::{self, Permission, Route};
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::access::{Access, Role, write_audit_log};
-use kv_client::headers::{EPOCH, REVISION, SERVED_BY};
+use crate::front::cluster_id::{self, Refusal};
+use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
@@ -103,6 +104,11 @@ async fn handle_request<'a>(
         received_at.elapsed(),
     );
     add_common_headers(api, response.headers_mut());
+    cluster_id::add_headers(
+        &api.shared.node,
+        cluster_id::expected(headers),
+        response.headers_mut(),
+    );
     response
 }
 
@@ -132,6 +138,10 @@ fn dispatch<'a>(
 ) -> Result<routes::ResponseFuture<'a>, HttpError> {
     let IncomingRequest { route_match, path, query, headers, caller, body, received_at } = request;
     let (route, path_param) = route_match.ok_or_else(|| Problem::no_route(path))?;
+    let can_skip_header_lookups = has_only_basic_headers(headers);
+    if !can_skip_header_lookups {
+        check_cluster_id(api, headers)?;
+    }
     if let Some(caller) = caller {
         authorize(api, route.required_permission(method.as_str()), caller, headers, access)?;
     }
@@ -153,7 +163,6 @@ fn dispatch<'a>(
     let deadline = received_at + take_timeout(route, &mut params)?;
     let node = &*api.shared.node;
     let pretty = *pretty;
-    let can_skip_header_lookups = has_only_basic_headers(headers);
     let encoding = match path.starts_with(routes::API_V1) {
         true => ValueEncoding::Base64,
         false => ValueEncoding::Text,
@@ -179,6 +188,20 @@ fn dispatch<'a>(
         return Ok(Box::pin(std::future::ready(Ok(response))));
     }
     Ok(handler(context))
+}
+
+/// Refuses a request that is meant for another cluster.
+fn check_cluster_id(api: &HttpApi, headers: &HeaderMap) -> Result<(), HttpError> {
+    let mut problem = match cluster_id::check(&api.shared.node, cluster_id::expected(headers)) {
+        Ok(()) => return Ok(()),
+        Err(Refusal::Forming) => Failure::from_reason(Reason::Forming).into(),
+        Err(Refusal::AnotherCluster(detail)) => {
+            let title = "another cluster answers at this address";
+            Problem::new(StatusCode::CONFLICT, ANOTHER_CLUSTER, title, detail)
+        }
+    };
+    problem.outcome = Some(Outcome::NotApplied);
+    Err(problem)
 }
 
 /// Refuses the request if the caller lacks the `required` permission. If the request needs a token,
