@@ -1,7 +1,10 @@
 //! `kv health` and `kv cluster-status`: the health of each node, and the members of each cluster as
 //! reported by its leader.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::headers::EPOCH;
 use kv_client::pool::{HttpRequest, HttpResponse};
 use kv_client::{Client, Error, ServerUrl, problem_from_response};
@@ -11,6 +14,9 @@ use crate::exit::{CliError, UNHEALTHY, require_all_answers};
 use crate::output::{self, Table, field_text};
 use crate::session::Session;
 use crate::shard_map;
+
+/// If a server has not answered a question after this time, the next one is asked as well.
+const ASK_NEXT_AFTER: Duration = Duration::from_secs(1);
 
 /// A cluster. It has a name only if it is listed in a shard map, which divides the keys among
 /// several clusters.
@@ -237,13 +243,40 @@ async fn has_no_map(session: &Session) -> bool {
 /// The status reported by the leader of a cluster, or by another node if the leader does not
 /// answer.
 pub async fn leader_status(session: &Session, servers: &[ServerUrl]) -> Result<Value, String> {
-    let fetch_status =
-        async |server: &ServerUrl| get_json(&session.client, server, "/cluster/status").await;
-    let first_status = ask_until_success(servers, &fetch_status).await?;
-    let leader_url = first_status["leader_url"].as_str().and_then(|url| url.parse().ok());
-    match leader_url.filter(|_| first_status["leader"] != first_status["id"]) {
-        Some(leader_url) => Ok(fetch_status(&leader_url).await.unwrap_or(first_status)),
-        None => Ok(first_status),
+    let (client, path) = (&session.client, "/cluster/status");
+    let mut status = get_json_from_any(client, servers, path).await?;
+    // While a leader does not answer, the others elect a new one. So ask a second time.
+    for _ in 0..2 {
+        let leader_url = status["leader_url"].as_str().and_then(|url| url.parse().ok());
+        let Some(url) = leader_url.filter(|_| status["leader"] != status["id"]) else { break };
+        if let Ok(of_leader) = get_json(client, &url, path).await {
+            return Ok(of_leader);
+        }
+        match get_json_from_any(client, servers, path).await {
+            Ok(newer) if newer["leader"] != status["leader"] => status = newer,
+            _ => break,
+        }
+    }
+    Ok(status)
+}
+
+/// Like [`get_json`], from the first of `servers` that answers. A server that hangs does not hold
+/// up the others.
+pub async fn get_json_from_any(
+    client: &Client,
+    servers: &[ServerUrl],
+    path_and_query: &str,
+) -> Result<Value, String> {
+    let mut last_error = "no node URL is known for the cluster".to_owned();
+    let (mut unasked, mut pending) = (servers.iter(), FuturesUnordered::new());
+    loop {
+        pending.extend(unasked.next().map(|server| get_json(client, server, path_and_query)));
+        match tokio::time::timeout(ASK_NEXT_AFTER, pending.next()).await {
+            Ok(Some(Ok(json))) => return Ok(json),
+            Ok(Some(Err(why))) => last_error = why,
+            Ok(None) => return Err(last_error),
+            Err(_) => {}
+        }
     }
 }
 

@@ -33,7 +33,9 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
                 Ok(_) if once => return Ok(()),
                 Ok(lease) => Duration::from_millis(lease.ttl_ms / 3),
                 // Keep trying: the lease may still exist when a server becomes available again.
-                Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) if !once => {
+                Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_)))
+                    if !once =>
+                {
                     session.print_note(format!("{error}; trying again"));
                     RETRY_PAUSE
                 }

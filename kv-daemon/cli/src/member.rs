@@ -1,11 +1,11 @@
 //! `kv member`, `kv leader` and `kv snapshot`: manage the members and the leader of one cluster,
 //! and make a member take a snapshot.
 
-use kv_client::{Error, ServerUrl};
+use kv_client::Error;
 use serde_json::{Value, json};
 
 use crate::args::{LeaderCommand, MemberCommand};
-use crate::cluster::{ask_until_success, get_json, leader_status, require_healthy};
+use crate::cluster::{get_json_from_any, leader_status, require_healthy};
 use crate::exit::{CliError, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::output::{self, Table, field_text};
 use crate::session::Session;
@@ -72,9 +72,7 @@ pub async fn run_snapshot(session: &Session) -> Result<(), CliError> {
 
 async fn show_leader(session: &Session) -> Result<(), CliError> {
     let client = &session.client;
-    let ask_for_leader =
-        async |server: &ServerUrl| get_json(client, server, "/cluster/leader").await;
-    let leader = ask_until_success(&client.settings().servers, ask_for_leader)
+    let leader = get_json_from_any(client, &client.settings().servers, "/cluster/leader")
         .await
         .map_err(CliError::no_server)?;
     let mut table = Table::new(&["leader", "url", ">term"]);

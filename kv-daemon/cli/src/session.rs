@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::headers::IDEMPOTENCY_KEY;
+use kv_client::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
 use kv_client::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{Client, Exchange, ServerUrl, Settings};
@@ -62,6 +62,9 @@ impl Session {
         if global.verbose {
             settings.observer = Some(Arc::new(print_exchange));
         }
+        if !global.quiet && log::set_logger(&ClusterWarnings).is_ok() {
+            log::set_max_level(log::LevelFilter::Warn);
+        }
         let format = match global.format {
             Some(FormatArg::Json | FormatArg::Ndjson) => Format::Json,
             Some(FormatArg::Table) => Format::Table,
@@ -111,6 +114,24 @@ impl Session {
     }
 }
 
+/// Prints the client's warning that another cluster answers at an address. No request fails as long
+/// as other nodes answer.
+struct ClusterWarnings;
+
+impl log::Log for ClusterWarnings {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.target() == "kv_client::cluster_ids"
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if self.enabled(record.metadata()) {
+            let _ = writeln!(io::stderr(), "{}", record.args());
+        }
+    }
+
+    fn flush(&self) {}
+}
+
 /// Reads the files that a client needs for TLS: the certificates of the trusted certificate
 /// authorities, and the client's own certificate and key. Returns `None` if no file is given.
 pub fn read_tls(
@@ -139,8 +160,10 @@ fn print_exchange(exchange: &Exchange<'_>) {
         line += &format!(" -X {}", request.method);
     }
     // Omit `Idempotency-Key`. If a user ran the curl command with the same key, the server would
-    // treat the write as a retry and skip it.
-    for (name, value) in request.headers.iter().filter(|(name, _)| *name != IDEMPOTENCY_KEY) {
+    // treat the write as a retry and skip it. `KV-Cluster-Id` would only lengthen the line.
+    for (name, value) in
+        request.headers.iter().filter(|(name, _)| ![&IDEMPOTENCY_KEY, &CLUSTER_ID].contains(name))
+    {
         line += &format!(" -H '{name}: {}'", String::from_utf8_lossy(value.as_bytes()));
     }
     if !request.body.is_empty() {

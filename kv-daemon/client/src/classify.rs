@@ -9,6 +9,7 @@ use carp::Moved;
 use serde::Deserialize;
 
 use crate::error::{Error, Problem};
+use crate::headers::ANOTHER_CLUSTER;
 use crate::pool::{ExchangeError, HttpResponse};
 
 /// Whether a request changes something.
@@ -65,6 +66,9 @@ pub(super) fn classify(
     }
     let may_send_again = request_kind == RequestKind::Read || outcome == Outcome::NotApplied;
     match problem.status {
+        409 if may_send_again && problem.kind == ANOTHER_CLUSTER => {
+            NextStep::Retry { delay: None, error: Error::Unavailable(problem.to_string()) }
+        }
         412 => NextStep::Fail(Error::ConditionFailed { current_revision }),
         413 | 414 => NextStep::Fail(Error::TooLarge(problem)),
         401 | 403 => NextStep::Fail(Error::Denied(problem)),

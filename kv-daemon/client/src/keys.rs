@@ -87,11 +87,12 @@ impl Client {
         value: impl Into<Bytes>,
         options: impl Into<PutOptions>,
     ) -> Result<PutResult, Error> {
+        let options @ PutOptions { precondition, expiry } = options.into();
+        self.check_lease(key, expiry)?;
         let value: Bytes = value.into();
         if self.uses_grpc() && value.len() <= GRPC_VALUE_BYTES_MAX {
-            return grpc::keys::put(self, key, value, options.into()).await;
+            return grpc::keys::put(self, key, value, options).await;
         }
-        let PutOptions { precondition, expiry } = options.into();
         let mut request = HttpRequest::new(Method::PUT, key_path(key));
         request.body = value;
         match expiry {
@@ -253,6 +254,7 @@ impl Client {
                 "`POST /txn` does not support queries, rewrites or lists of revisions".to_owned();
             Error::InvalidRequest(Problem { title, ..Problem::default() })
         })?;
+        self.check_leases_in(command)?;
         request.body = json.to_string().into();
         let request_kind =
             if command.only_reads() { RequestKind::Read } else { RequestKind::Write };

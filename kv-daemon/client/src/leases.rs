@@ -1,7 +1,8 @@
 //! The client's methods to grant, renew, look up and revoke leases.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::json;
@@ -9,11 +10,18 @@ use serde_json::json;
 use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
+use crate::headers::{CLUSTER_ID, parse_cluster_id};
 use crate::json::lease::{GrantRequest, LeaseJson};
 use crate::keys::{DeleteResult, parse_json};
-use crate::pool::HttpRequest;
+use crate::pool::{HttpRequest, HttpResponse};
+use crate::retry::Target;
 use crate::url::push_param;
-use kv_service::request::LeaseInfo;
+use kv_service::request::{Expiry, LeaseInfo};
+use kv_service::store::command::{Command, Operation};
+
+/// A renewal that has no answer after each of these further delays is also sent to the next server.
+/// The first delays fit the shortest time to live, and the last ones outlast an election.
+const RENEWAL_DELAYS_MS: [u64; 5] = [150, 250, 400, 600, 1000];
 
 impl Client {
     /// Grants a lease: a time to live (1 second to 10 years) that several keys can share. Returns
@@ -50,19 +58,33 @@ impl Client {
         let ttl = format!("{}ms", ttl.as_millis());
         call.body = json!(GrantRequest { ttl, id }).to_string().into();
         self.add_idempotency_key(&mut call);
-        let response: GrantResponse =
-            parse_json(&self.request(non_empty(key), RequestKind::Write, call).await?)?;
+        let reply = self.request_for(lease_target(key, 0), RequestKind::Write, call).await?;
+        let response: GrantResponse = parse_json(&reply)?;
+        self.remember_cluster(key, response.id, &reply);
         Ok(response.id)
     }
 
     /// Restarts a lease's time to live. `key` is the key that was passed to
-    /// [`Client::grant_lease`].
+    /// [`Client::grant_lease`]. If a server is slow to answer, others are asked as well, so that
+    /// the lease does not expire meanwhile.
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if there is no such lease (any more).
     pub async fn renew_lease(&self, key: &[u8], id: u64) -> Result<LeaseInfo, Error> {
         let call = lease_request(Method::POST, &format!("/leases/{id}/keepalive"), key);
-        self.request_lease_info(call, key).await
+        let renew = |skip_count| {
+            self.request_lease_info(call.clone(), Target { skip_count, ..lease_target(key, id) })
+        };
+        let mut renewals = FuturesUnordered::from_iter([renew(0)]);
+        for delay in RENEWAL_DELAYS_MS.map(Duration::from_millis) {
+            if let Ok(Some(result)) = tokio::time::timeout(delay, renewals.next()).await {
+                return result;
+            }
+            if 1 < self.inner.routes.all_servers().list().len() {
+                renewals.push(renew(renewals.len()));
+            }
+        }
+        renewals.next().await.expect("no renewal has ended yet")
     }
 
     /// Returns a lease with its keys and its remaining time to live.
@@ -70,8 +92,8 @@ impl Client {
     /// # Errors
     /// As [`Client::renew_lease`].
     pub async fn lease(&self, key: &[u8], id: u64) -> Result<LeaseInfo, Error> {
-        self.request_lease_info(lease_request(Method::GET, &format!("/leases/{id}"), key), key)
-            .await
+        let call = lease_request(Method::GET, &format!("/leases/{id}"), key);
+        self.request_lease_info(call, lease_target(key, id)).await
     }
 
     /// Ends a lease and deletes its keys.
@@ -81,7 +103,7 @@ impl Client {
     pub async fn revoke_lease(&self, key: &[u8], id: u64) -> Result<DeleteResult, Error> {
         let mut call = lease_request(Method::DELETE, &format!("/leases/{id}"), key);
         self.add_idempotency_key(&mut call);
-        parse_json(&self.request(non_empty(key), RequestKind::Write, call).await?)
+        parse_json(&self.request_for(lease_target(key, id), RequestKind::Write, call).await?)
     }
 
     /// The ids of all leases of the cluster that owns `key`.
@@ -98,8 +120,9 @@ impl Client {
         while let Some(last_id) = cursor {
             let mut call = lease_request(Method::GET, "/leases", key);
             push_param(&mut call.path_and_query, "after", last_id.to_string().as_bytes());
-            let page: Page =
-                parse_json(&self.request(non_empty(key), RequestKind::Read, call).await?)?;
+            let page: Page = parse_json(
+                &self.request_for(lease_target(key, 0), RequestKind::Read, call).await?,
+            )?;
             ids.extend(page.leases);
             cursor = page.next;
         }
@@ -108,9 +131,35 @@ impl Client {
 
     /// Sends a request that looks up or renews a lease. A renewal is as safe to retry as a read, so
     /// both use `RequestKind::Read`.
-    async fn request_lease_info(&self, call: HttpRequest, key: &[u8]) -> Result<LeaseInfo, Error> {
-        let reply = self.request(non_empty(key), RequestKind::Read, call).await?;
-        LeaseJson::parse(&reply.body).map_err(Error::InvalidAnswer)
+    async fn request_lease_info(
+        &self,
+        call: HttpRequest,
+        target: Target<'_>,
+    ) -> Result<LeaseInfo, Error> {
+        let reply = self.request_for(target, RequestKind::Read, call).await?;
+        let lease = LeaseJson::parse(&reply.body).map_err(Error::InvalidAnswer)?;
+        self.remember_cluster(target.key.unwrap_or_default(), lease.id, &reply);
+        Ok(lease)
+    }
+
+    fn remember_cluster(&self, key: &[u8], id: u64, reply: &HttpResponse) {
+        if let Some(cluster) = reply.headers.get(&CLUSTER_ID).and_then(parse_cluster_id) {
+            self.cluster_ids().on_lease_confirmed(id, key, cluster, Instant::now());
+        }
+    }
+
+    /// Refuses to attach a key to a lease of a cluster that was replaced.
+    pub(super) fn check_lease(&self, key: &[u8], expiry: Expiry) -> Result<(), Error> {
+        let Expiry::WithLease { id } = expiry else { return Ok(()) };
+        self.cluster_ids().cluster_of_lease(id, key).map(drop)
+    }
+
+    pub(super) fn check_leases_in(&self, command: &Command) -> Result<(), Error> {
+        command.then.iter().chain(&command.otherwise).try_for_each(|operation| match operation {
+            Operation::Expire { key, expiry } => self.check_lease(key, *expiry),
+            Operation::Transaction(nested) => self.check_leases_in(nested),
+            _ => Ok(()),
+        })
     }
 }
 
@@ -122,6 +171,6 @@ fn lease_request(method: Method, path: &str, key: &[u8]) -> HttpRequest {
     call
 }
 
-fn non_empty(key: &[u8]) -> Option<&[u8]> {
-    Some(key).filter(|key| !key.is_empty())
+fn lease_target(key: &[u8], id: u64) -> Target<'_> {
+    Target { key: Some(key).filter(|key| !key.is_empty()), lease: Some(id), skip_count: 0 }
 }

@@ -42,22 +42,32 @@
 //!   and asks that owner. A lagging node can send a redirect that the client knows to be outdated.
 //!   The client then asks the next node instead. In this way a request reaches the right cluster
 //!   even while keys move between clusters.
-//! - Servers are tried in the order given, starting with the one that answered most recently.
+//! - Servers are tried in the order given; those that have failed lately come last. A client that
+//!   lives longer than a second also learns the other members of their cluster, and asks those
+//!   while all given servers fail.
+//! - Each request names the Raft cluster that it is meant for. If another cluster has taken that
+//!   one's place, as after a restore, the next request of each clone of the client fails with
+//!   [`Error::InvalidRequest`] of the kind `another-cluster`. Later requests go to the new cluster,
+//!   but the watches and leases of the old one end with the same error.
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
-//! (attempts, timeout), `route_cache` (which servers), `pool` (one exchange, idle connections) and
-//! `classify` (what the answer means). A watch (`watch`) and a backup (`backup`) have connections
-//! of their own.
+//! (attempts, timeout), `route_cache` and `failover` (which server), `pool` (one exchange, idle
+//! connections) and `classify` (what the answer means). A watch (`watch`) and a backup (`backup`)
+//! have connections of their own. `discovery` keeps the addresses up to date.
 
 mod backup;
 mod classify;
+mod cluster_ids;
 mod compat;
 #[doc(hidden)]
 pub mod connect;
+mod discovery;
 mod error;
+mod failover;
 pub mod grpc;
 #[doc(hidden)]
 pub mod headers;
+mod health;
 #[doc(hidden)]
 pub mod json;
 mod keys;
@@ -83,8 +93,8 @@ mod watch;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub use backup::BackupStream;
@@ -135,7 +145,7 @@ pub struct Settings {
     /// error.
     pub timeout: Duration,
     /// Whether to fetch the shard map and ask the owner of a key directly. If false, the servers
-    /// forward requests.
+    /// forward requests, and the client does not look for other members of their cluster.
     pub use_shard_map: bool,
     /// Whether to give each write an `Idempotency-Key` and retry the write if its outcome is
     /// unknown, so that [`Error::OutcomeUnknown`] is rare.
@@ -149,7 +159,8 @@ pub struct Settings {
     pub tls: Option<Arc<ClientTls>>,
     /// The token that is sent with every request, for servers that need one (`docs/secure.md`).
     pub token: Option<String>,
-    /// Called after every exchange (one request to one server) over HTTP.
+    /// Called after every exchange (one request to one server) over HTTP, except for probes and
+    /// the search for members.
     pub observer: Option<Observer>,
     /// The protocol for putting, reading, deleting and listing keys. All other requests use HTTP.
     pub protocol: Protocol,
@@ -210,9 +221,19 @@ impl fmt::Debug for Settings {
 }
 
 /// A client of the store. Clones share connections and the shard map. Needs a tokio runtime.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// How many replaced clusters this clone has reported. Clones count separately, because the
+    /// user of each may remember revisions.
+    reported_count: AtomicU64,
+}
+
+impl Clone for Client {
+    fn clone(&self) -> Client {
+        let reported_count = self.inner.reported_count.load(Ordering::Relaxed).into();
+        Client { inner: Arc::clone(&self.inner), reported_count }
+    }
 }
 
 #[derive(Debug)]
@@ -224,6 +245,11 @@ struct Inner {
     routes: RouteCache,
     /// Whether a task is fetching the shard map in the background.
     is_fetching_map: AtomicBool,
+    is_discovering: AtomicBool,
+    health: Mutex<health::Health>,
+    cluster_ids: Mutex<cluster_ids::ClusterIds>,
+    /// The highest count of all clones, with which a new clone begins.
+    reported_count: AtomicU64,
 }
 
 impl Client {
@@ -234,9 +260,18 @@ impl Client {
     pub fn new(settings: Settings) -> Client {
         let routes = RouteCache::new(settings.servers.clone());
         let pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
-        let grpc_channels = Default::default();
-        let is_fetching_map = AtomicBool::new(false);
-        Client { inner: Arc::new(Inner { settings, pool, grpc_channels, routes, is_fetching_map }) }
+        let inner = Inner {
+            settings,
+            pool,
+            routes,
+            grpc_channels: Default::default(),
+            is_fetching_map: false.into(),
+            is_discovering: false.into(),
+            health: Mutex::default(),
+            cluster_ids: Mutex::default(),
+            reported_count: 0.into(),
+        };
+        Client { inner: Arc::new(inner), reported_count: 0.into() }
     }
 
     /// Opens a dedicated connection to a server, for programs that speak HTTP themselves.

@@ -89,7 +89,7 @@ impl Client {
         parse_json(&self.send_to_first_reachable(Method::POST, "/cluster/snapshot", None).await?)
     }
 
-    /// Sends the request to the first configured server that can be reached.
+    /// Sends the request to the first server of the configured cluster that can be reached.
     async fn send_to_first_reachable(
         &self,
         method: Method,
@@ -99,7 +99,14 @@ impl Client {
         let mut request = HttpRequest::new(method, path_and_query);
         request.body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
         let mut last_error = Error::Unavailable("no server is configured".to_owned());
-        for server in &self.settings().servers {
+        let servers = self.inner.routes.home_servers();
+        for server in servers.list() {
+            // A server that hangs would accept the request, which then could not be sent to another.
+            if 1 < servers.list().len() && self.ask(server, "/livez").await.is_none() {
+                last_error =
+                    Error::Unavailable(format!("{server}: no node of the cluster answers"));
+                continue;
+            }
             match self.write_to_server(server, request.clone()).await {
                 Err(error @ Error::Unavailable(_)) => last_error = error,
                 result => return result,

@@ -11,6 +11,7 @@ use hyper::header::{HeaderValue, IF_NONE_MATCH};
 use crate::classify::{NextStep, RequestKind, classify, problem_from_response};
 use crate::error::Error;
 use crate::headers::{EPOCH, IDEMPOTENCY_KEY};
+use crate::health::Round;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::route_cache::{MapFetch, Route};
 use crate::url::{ServerUrl, push_param};
@@ -29,6 +30,17 @@ const MAP_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// What a request is about, which decides where it goes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Target<'a> {
+    pub key: Option<&'a [u8]>,
+    /// For a request about leases: the id, or 0. Without a key, such a request stays with the cluster
+    /// of the given servers, because another cluster may have a lease with the same id.
+    pub lease: Option<u64>,
+    /// How many servers to pass over, because copies of the request are waiting for them.
+    pub skip_count: usize,
+}
+
 impl Client {
     /// Sends a request, with retries, until it is answered or its timeout has passed. `key` is the
     /// key that the request reads or writes, or `None` if the request is not about a single key.
@@ -36,12 +48,33 @@ impl Client {
         &self,
         key: Option<&[u8]>,
         request_kind: RequestKind,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, Error> {
+        self.request_for(Target { key, ..Target::default() }, request_kind, request).await
+    }
+
+    /// Like [`Client::request`], for any target.
+    pub(super) async fn request_for(
+        &self,
+        target: Target<'_>,
+        request_kind: RequestKind,
         mut request: HttpRequest,
     ) -> Result<HttpResponse, Error> {
+        let Target { key, lease, skip_count } = target;
+        // A known lease depends only on its own cluster.
+        let reported_count = self.reported_count();
+        let check_cluster = || {
+            let cluster =
+                lease.map(|id| self.cluster_ids().cluster_of_lease(id, key.unwrap_or_default()));
+            match cluster.unwrap_or(Ok(None)) {
+                Ok(Some(cluster)) => Ok(Some(cluster)),
+                other => self.report_replacement(reported_count).and(other),
+            }
+        };
         let routes = &self.inner.routes;
         let deadline = Instant::now() + self.settings().timeout;
-        self.refresh_map(deadline).await;
-        let (mut attempt, mut backoff_count) = (0, 0);
+        self.refresh_map(deadline, skip_count).await;
+        let (mut round, mut backoff_count) = (Round::skipping(skip_count), 0);
         // A write with an idempotency key is safe to resend. `may_be_applied` is set
         // once the outcome of an attempt is unknown.
         let (mut has_idempotency_key, mut may_be_applied) =
@@ -49,25 +82,42 @@ impl Client {
         loop {
             let route = match key {
                 Some(key) => routes.route(key),
+                None if lease.is_some() => Route { servers: routes.home_servers(), epoch: None },
                 None => Route { servers: routes.all_servers(), epoch: None },
             };
-            let server_count = route.servers.list().len();
-            let server_index = route.servers.index_for_attempt(attempt);
-            let server = &route.servers.list()[server_index];
+            let servers = route.servers.list();
+            let server = &self.next_server(&mut round, servers);
+            // Read this before the check, so that no replacement can slip in between.
+            let expected_cluster = self.expected_cluster(server);
+            let lease_cluster =
+                check_cluster().map_err(|it| error_to_report(it, may_be_applied))?;
+            // With a key, a lease follows its slot to other clusters.
+            let cluster = lease_cluster.filter(|_| key.is_none()).or(expected_cluster);
             let time_left = deadline.saturating_duration_since(Instant::now());
             let is_unsafe_to_resend = request_kind == RequestKind::Write && !has_idempotency_key;
-            let timeout = attempt_timeout(is_unsafe_to_resend, time_left, server_count);
-            let attempt_request = with_timeout_and_epoch(&request, timeout, route.epoch);
-            let attempt_deadline = Instant::now() + timeout + ANSWER_GRACE_PERIOD;
-            let result = self.exchange(server, &attempt_request, attempt_deadline).await;
+            let timeout = attempt_timeout(is_unsafe_to_resend, time_left, servers.len());
+            let mut attempt_request = with_timeout_and_epoch(&request, timeout, route.epoch);
+            self.address_to_cluster(&mut attempt_request.headers, server, cluster);
+            let can_fail_over = !is_unsafe_to_resend && 1 < servers.len();
+            // The grace period must not use up the time of servers that were not asked yet.
+            let grace = match can_fail_over && backoff_count == 0 && !round.is_complete(servers) {
+                true => ANSWER_GRACE_PERIOD.min(timeout / 4),
+                false => ANSWER_GRACE_PERIOD,
+            };
+            let result = self
+                .send(server, &attempt_request, Instant::now() + timeout + grace, can_fail_over)
+                .await;
             let next_step = classify(request_kind, result);
             let is_outcome_unknown = matches!(next_step, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_outcome_unknown;
+            if is_outcome_unknown || matches!(next_step, NextStep::Retry { .. }) {
+                self.on_refused(server);
+            }
             let to_final_error =
                 |error| add_server_url(server, error_to_report(error, may_be_applied));
             let (retry_after, error) = match next_step {
                 NextStep::Return(reply) => {
-                    route.servers.prefer(server_index);
+                    self.on_served(server);
                     return Ok(reply);
                 }
                 NextStep::Fail(error) if is_outcome_unknown && has_idempotency_key => (None, error),
@@ -82,7 +132,7 @@ impl Client {
                 NextStep::Redirect { moved: Some(moved), .. }
                     if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
-                    attempt = 0;
+                    round = Round::default();
                     continue;
                 }
                 // Another request has already updated the key's route. Use the new route.
@@ -91,7 +141,7 @@ impl Client {
                         routes.route(key).servers.list() != route.servers.list()
                     }) =>
                 {
-                    attempt = 0;
+                    round = Round::default();
                     continue;
                 }
                 // The redirect gives no new route. For example, a slot has just moved from cluster
@@ -105,14 +155,19 @@ impl Client {
                 {
                     request.headers.remove(&IDEMPOTENCY_KEY);
                     has_idempotency_key = false;
+                    round = Round::default();
                     continue;
                 }
                 NextStep::Retry { delay, error } => (delay, error),
             };
-            attempt += 1;
+            let is_round_over = round.is_complete(servers);
+            if is_round_over {
+                self.on_round_failed(servers);
+                check_cluster().map_err(to_final_error)?;
+            }
             let is_busy = matches!(&error, Error::NotApplied(problem) if problem.status == 429);
             let mut wait = Duration::ZERO;
-            if is_busy || attempt % server_count == 0 {
+            if is_busy || is_round_over {
                 wait = backoff(backoff_count, random_u64()).max(retry_after.unwrap_or_default());
                 backoff_count += 1;
             }
@@ -122,7 +177,7 @@ impl Client {
             tokio::time::sleep(wait).await;
             // No server of the cluster that owns the key could answer: perhaps another cluster owns
             // the key now.
-            if route.epoch.is_some() && attempt % server_count == 0 {
+            if route.epoch.is_some() && is_round_over {
                 let _ = self.fetch_map(deadline).await;
             }
         }
@@ -166,7 +221,7 @@ impl Client {
     ) -> Result<HttpResponse, ExchangeError> {
         let timeout = self.settings().timeout;
         let attempt_request = with_timeout_and_epoch(request, timeout, None);
-        self.exchange(server, &attempt_request, Instant::now() + timeout + ANSWER_GRACE_PERIOD)
+        self.send(server, &attempt_request, Instant::now() + timeout + ANSWER_GRACE_PERIOD, false)
             .await
     }
 
@@ -180,13 +235,15 @@ impl Client {
         let timeout = self.settings().timeout;
         // No other request is waiting for this one, so the servers share the whole timeout.
         let share = timeout / self.inner.routes.all_servers().list().len() as u32;
-        self.fetch_map_within(Instant::now() + timeout, share.max(MAP_FETCH_TIMEOUT)).await?;
+        let result =
+            self.fetch_map_within(Instant::now() + timeout, share.max(MAP_FETCH_TIMEOUT), 0).await;
+        self.report_replacement(self.reported_count()).and(result)?;
         Ok(self.inner.routes.shard_map())
     }
 
     /// Whether there is a shard map, as far as the client knows. Usually sends no request.
     pub async fn is_sharded(&self) -> bool {
-        self.refresh_map(Instant::now() + self.settings().timeout).await;
+        self.refresh_map(Instant::now() + self.settings().timeout, 0).await;
         self.inner.routes.etag().is_some()
     }
 
@@ -202,14 +259,16 @@ impl Client {
 
     /// Fetches the shard map before the first request. Later, if the copy may be outdated, fetches
     /// a newer one in the background.
-    async fn refresh_map(&self, deadline: Instant) {
+    pub(super) async fn refresh_map(&self, deadline: Instant, skip_count: usize) {
         if !self.settings().use_shard_map {
             return;
         }
         match self.inner.routes.when_to_fetch_map() {
             MapFetch::NotNow => {}
             // If no server answers, the request itself will report why.
-            MapFetch::BeforeRequest => drop(self.fetch_map(deadline).await),
+            MapFetch::BeforeRequest => {
+                drop(self.fetch_map_within(deadline, MAP_FETCH_TIMEOUT, skip_count).await)
+            }
             MapFetch::InBackground => {
                 if !self.inner.is_fetching_map.swap(true, Ordering::Relaxed) {
                     let client = self.clone();
@@ -229,26 +288,33 @@ impl Client {
     /// A failed search returns the error of the last server, unless a server sent a map that
     /// cannot be used ([`Error::InvalidAnswer`]) or refused the token ([`Error::Denied`]).
     pub(super) async fn fetch_map(&self, deadline: Instant) -> Result<(), Error> {
-        self.fetch_map_within(deadline, MAP_FETCH_TIMEOUT).await
+        self.fetch_map_within(deadline, MAP_FETCH_TIMEOUT, 0).await
     }
 
     async fn fetch_map_within(
         &self,
         deadline: Instant,
         server_timeout: Duration,
+        skip_count: usize,
     ) -> Result<(), Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
         let (mut denied_error, mut last_error, mut has_seen_outdated_map) = (None, None, false);
         let mut map_error = None;
-        for attempt in 0..servers.list().len() {
-            let server = &servers.list()[servers.index_for_attempt(attempt)];
+        let (mut round, servers) = (Round::skipping(skip_count), servers.list());
+        for unasked_count in (1..=servers.len()).rev() {
+            let server = &self.next_server(&mut round, servers);
             let mut request = HttpRequest::get("/carp");
             if let Some(etag) = routes.etag().and_then(|etag| HeaderValue::from_str(&etag).ok()) {
                 request.headers.insert(IF_NONE_MATCH, etag);
             }
-            let attempt_deadline = deadline.min(Instant::now() + server_timeout);
-            let reply = match self.exchange(server, &request, attempt_deadline).await {
+            self.address_to_cluster(&mut request.headers, server, None);
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let timeout = server_timeout.min(attempt_timeout(false, time_left, unasked_count));
+            let reply = match self
+                .send(server, &request, Instant::now() + timeout, 1 < unasked_count)
+                .await
+            {
                 Ok(reply) => reply,
                 Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
                     last_error = Some(add_server_url(server, Error::Unavailable(why)));
@@ -297,24 +363,31 @@ impl Client {
             return Ok(());
         };
         routes.on_fetch_failed();
+        self.on_round_failed(servers);
         Err(error)
     }
 
-    pub(super) async fn exchange(
+    /// One exchange. With `can_fail_over`, it ends before the deadline if the server hangs.
+    pub(super) async fn send(
         &self,
         server: &ServerUrl,
         request: &HttpRequest,
         deadline: Instant,
+        can_fail_over: bool,
     ) -> Result<HttpResponse, ExchangeError> {
-        let started_at = Instant::now();
-        let result = self.inner.pool.exchange(server, request, deadline).await;
+        let (started_at, attempt) = (Instant::now(), self.begin_attempt(server));
+        let exchange = std::pin::pin!(self.inner.pool.exchange(server, request, deadline));
+        let result = match can_fail_over {
+            true => self.unless_silent(server, exchange).await,
+            false => Some(exchange.await),
+        };
+        let result =
+            result.unwrap_or_else(|| Err(ExchangeError::MaybeSent("the server hangs".to_owned())));
         if let Some(observer) = &self.settings().observer {
             observer(&Exchange { server, request, result: &result, elapsed: started_at.elapsed() });
         }
-        if let Ok(reply) = &result
-            && let Some(epoch) = reply.numeric_header(&EPOCH)
-        {
-            self.inner.routes.note_server_epoch(Epoch(epoch));
+        if let Ok(reply) = &result {
+            attempt.on_answer(&reply.headers);
         }
         result
     }

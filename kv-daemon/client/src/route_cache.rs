@@ -6,12 +6,12 @@
 //! request itself.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member, Moved, Router, ShardMap};
 
+use crate::cluster_ids::Peers;
 use crate::error::Error;
 use crate::url::ServerUrl;
 
@@ -27,13 +27,13 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) struct Servers {
     list: Vec<ServerUrl>,
-    /// The index of the server that answered most recently. The next request tries it first.
-    preferred_index: AtomicUsize,
 }
 
 impl Servers {
-    pub(super) fn new(list: Vec<ServerUrl>) -> Servers {
-        Servers { list, preferred_index: AtomicUsize::new(0) }
+    /// These servers, without duplicates.
+    fn new(servers: impl IntoIterator<Item = ServerUrl>) -> Servers {
+        let mut seen = HashSet::new();
+        Servers { list: servers.into_iter().filter(|it| seen.insert(it.clone())).collect() }
     }
 
     /// The servers at these URLs; `None` if no URL can be used.
@@ -49,15 +49,6 @@ impl Servers {
 
     pub(super) fn list(&self) -> &[ServerUrl] {
         &self.list
-    }
-
-    /// The index of the server to use for this attempt. Attempt 0 uses the preferred server.
-    pub(super) fn index_for_attempt(&self, attempt: usize) -> usize {
-        (self.preferred_index.load(Ordering::Relaxed) + attempt) % self.list.len()
-    }
-
-    pub(super) fn prefer(&self, index: usize) {
-        self.preferred_index.store(index, Ordering::Relaxed);
     }
 }
 
@@ -103,7 +94,9 @@ struct CacheState {
     router: Option<Router>,
     /// The servers of each cluster that a request has been routed to so far.
     servers_by_cluster: HashMap<ClusterName, Arc<Servers>>,
-    /// The servers the client was given, then those of every cluster in the map.
+    /// The servers the client was given, then the other members of their cluster.
+    home_servers: Option<Arc<Servers>>,
+    /// `home_servers`, then those of every cluster in the map.
     all_servers: Option<Arc<Servers>>,
     /// Set when the client has no map, but an answer carries an epoch, which shows that a map
     /// exists now.
@@ -119,7 +112,45 @@ impl RouteCache {
     /// All known servers, for requests that are not about a single key.
     pub(super) fn all_servers(&self) -> Arc<Servers> {
         let cached = self.read();
-        Arc::clone(cached.all_servers.as_ref().unwrap_or(&self.given_servers))
+        Arc::clone(cached.all_servers.as_ref().unwrap_or(self.home_of(&cached)))
+    }
+
+    /// The servers the client was given, then the other members of their cluster.
+    pub(super) fn home_servers(&self) -> Arc<Servers> {
+        Arc::clone(self.home_of(&self.read()))
+    }
+
+    fn home_of<'a>(&'a self, cached: &'a CacheState) -> &'a Arc<Servers> {
+        cached.home_servers.as_ref().unwrap_or(&self.given_servers)
+    }
+
+    pub(super) fn set_learned_servers(&self, members: Vec<ServerUrl>) {
+        let home = Servers::new(self.given_servers.list.iter().cloned().chain(members));
+        let mut cached = self.write();
+        cached.home_servers = Some(Arc::new(home));
+        self.merge_servers(&mut cached);
+    }
+
+    /// The servers that should belong to the same cluster as `server`.
+    pub(super) fn peers_of(&self, server: &ServerUrl) -> Peers {
+        let cached = self.read();
+        let peers = |name: Option<&ClusterName>, servers: &Servers| {
+            servers.list.contains(server).then(|| Peers {
+                name: name.map(ToString::to_string),
+                servers: servers.list.clone(),
+            })
+        };
+        let in_member = |it: &Member| peers(Some(&it.id), &Servers::from_urls(&it.urls)?);
+        let found = match &cached.router {
+            Some(router) => router.shard_map().members().iter().find_map(in_member),
+            None => peers(None, self.home_of(&cached)),
+        };
+        found.unwrap_or_default()
+    }
+
+    /// The name of the cluster that owns a key, if there is a map.
+    pub(super) fn owner_of(&self, key: &[u8]) -> Option<ClusterName> {
+        Some(self.read().router.as_ref()?.route(key).owner.clone())
     }
 
     pub(super) fn when_to_fetch_map(&self) -> MapFetch {
@@ -156,19 +187,22 @@ impl RouteCache {
     /// Routes a request about this key to the owner's servers. If there is no map, or the owner has
     /// no usable URL, routes it to the servers the client was given, which forward it.
     pub(super) fn route(&self, key: &[u8]) -> Route {
-        let via_given_servers = || Route { servers: Arc::clone(&self.given_servers), epoch: None };
+        let via_given_servers =
+            |cached: &CacheState| Route { servers: Arc::clone(self.home_of(cached)), epoch: None };
         {
             let cached = self.read();
-            let Some(router) = &cached.router else { return via_given_servers() };
+            let Some(router) = &cached.router else { return via_given_servers(&cached) };
             let target = router.route(key);
             if let Some(servers) = cached.servers_by_cluster.get(target.owner) {
                 return Route { servers: Arc::clone(servers), epoch: Some(target.epoch) };
             }
         }
         let mut cached = self.write();
-        let Some(router) = &cached.router else { return via_given_servers() };
+        let Some(router) = &cached.router else { return via_given_servers(&cached) };
         let target = router.route(key);
-        let Some(servers) = Servers::from_urls(target.urls) else { return via_given_servers() };
+        let Some(servers) = Servers::from_urls(target.urls) else {
+            return via_given_servers(&cached);
+        };
         let (owner, epoch, servers) = (target.owner.clone(), Some(target.epoch), Arc::new(servers));
         cached.servers_by_cluster.insert(owner, Arc::clone(&servers));
         Route { servers, epoch }
@@ -223,7 +257,6 @@ impl RouteCache {
         cached.has_seen_map_epoch = false;
         cached.unreadable_map = None;
         cached.failed_at = None;
-        let (all_servers, members) = (self.merge_servers(&map), map.members().to_vec());
         let is_new = match &mut cached.router {
             Some(router) => router.update(map)?,
             empty_router => {
@@ -232,25 +265,18 @@ impl RouteCache {
             }
         };
         if is_new {
-            // Keep the server lists that have not changed, because they remember which server to
-            // try first.
-            cached.servers_by_cluster.retain(|id, servers| {
-                members.iter().any(|member| member.id == *id && servers.matches_urls(&member.urls))
-            });
-            if cached.all_servers.as_ref().is_none_or(|old| old.list != all_servers.list) {
-                cached.all_servers = Some(Arc::new(all_servers));
-            }
+            cached.servers_by_cluster.clear();
+            self.merge_servers(&mut cached);
         }
         Ok(())
     }
 
-    /// The servers the client was given and those of every cluster in the map, without duplicates.
-    fn merge_servers(&self, map: &ShardMap) -> Servers {
-        let urls = map.members().iter().flat_map(|member| &member.urls);
-        let member_servers = urls.filter_map(|url| url.parse().ok());
-        let mut seen = HashSet::new();
-        let all = self.given_servers.list.iter().cloned().chain(member_servers);
-        Servers::new(all.filter(|server: &ServerUrl| seen.insert(server.clone())).collect())
+    /// Brings `all_servers` up to date.
+    fn merge_servers(&self, cached: &mut CacheState) {
+        let members = cached.router.iter().flat_map(|it| it.shard_map().members());
+        let in_map = members.flat_map(|member| &member.urls).filter_map(|url| url.parse().ok());
+        let all = Servers::new(self.home_of(cached).list.iter().cloned().chain(in_map));
+        cached.all_servers = Some(Arc::new(all));
     }
 
     /// Records that no server could send the map.
@@ -292,7 +318,18 @@ impl RouteCache {
 
     /// Records that there is no map, and drops all cached routes.
     pub(super) fn on_no_map(&self) {
-        *self.write() = CacheState { fetched_at: Some(Instant::now()), ..CacheState::default() };
+        self.reset(Some(Instant::now()));
+    }
+
+    /// Makes the next request fetch the map as if it were the first.
+    pub(super) fn forget_map(&self) {
+        self.reset(None);
+    }
+
+    fn reset(&self, fetched_at: Option<Instant>) {
+        let mut cached = self.write();
+        let home_servers = cached.home_servers.take();
+        *cached = CacheState { fetched_at, home_servers, ..CacheState::default() };
     }
 
     fn read(&self) -> RwLockReadGuard<'_, CacheState> {
@@ -325,7 +362,7 @@ mod tests {
     }
 
     fn preferred_address(route: &Route) -> &str {
-        route.servers.list()[route.servers.index_for_attempt(0)].authority()
+        route.servers.list()[0].authority()
     }
 
     fn when_to_fetch_after_refresh_interval(routes: &RouteCache) -> MapFetch {
@@ -334,15 +371,13 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_map_keeps_preferring_the_server_that_answered_last() {
-        let mut only_member = member("a", 1);
-        only_member.urls.push("http://127.0.0.1:2".to_owned());
-        let (routes, mut map) = (new_cache(), ShardMap::new("kv", only_member).unwrap());
-        routes.update_map(map.clone()).unwrap();
-        routes.route(b"k").servers.prefer(1);
-        map.start_plan(&map.plan(Change::Add(member("b", 3))).unwrap()).unwrap();
-        routes.update_map(map).unwrap();
-        assert_eq!(preferred_address(&routes.route(b"k")), "127.0.0.1:2");
+    fn learned_servers_follow_the_given_ones_and_outlast_the_map() {
+        let routes = new_cache();
+        routes.update_map(map()).unwrap();
+        routes.set_learned_servers([5, 9].map(ServerUrl::local).to_vec());
+        assert_eq!(routes.all_servers().list(), [9, 5, 1, 2].map(ServerUrl::local));
+        routes.forget_map();
+        assert_eq!(routes.route(b"k").servers.list(), [9, 5].map(ServerUrl::local));
     }
 
     #[test]

@@ -63,7 +63,7 @@ impl Remote {
         let id = self.fetch_id().await.map_err(|error| self.stop(error))?;
         let is_replaced = id != self.id;
         let client = match is_replaced {
-            true => Client::new(self.client.settings().clone()),
+            true => self.new_client(),
             false => self.client.clone(),
         };
         self.is_sharded = client.shard_map().await.map_err(|error| self.stop(error))?.is_some();
@@ -108,10 +108,17 @@ impl Remote {
         Stop::Restart
     }
 
+    /// A client that has not met the servers, and so accepts any cluster.
+    fn new_client(&self) -> Client {
+        Client::new(Settings {
+            servers: self.client.known_servers(),
+            ..self.client.settings().clone()
+        })
+    }
+
     /// The known id if any server still has it. All are asked at once, since one may hang.
     async fn fetch_id(&self) -> Result<String, Error> {
-        // A client that has not met the servers accepts any cluster.
-        let client = Client::new(self.client.settings().clone());
+        let client = self.new_client();
         let servers = client.settings().servers.iter();
         let mut answers: FuturesUnordered<_> =
             servers.map(|server| get_json(&client, server, "/cluster/status")).collect();
@@ -123,7 +130,7 @@ impl Remote {
                 Err(why) => last_error = why,
             }
         }
-        // The given servers may be gone for good, while the client goes on with others.
+        // Servers that are silent have not been replaced.
         let known_id = || Some(self.id.clone()).filter(|id| !id.is_empty());
         other_id.or_else(known_id).ok_or(Error::Unavailable(last_error))
     }

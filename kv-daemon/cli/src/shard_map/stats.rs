@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::args::StatsArgs;
-use crate::cluster::{ask_until_success, get_json};
+use crate::cluster::get_json_from_any;
 use crate::exit::{CliError, require_all_answers};
 use crate::output::{self, Table};
 use crate::session::Session;
@@ -15,10 +15,7 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
     let stats_path = format!("/carp/stats?top={}", args.top.max(1));
     let answers = join_all(map.members().iter().map(async |member| {
         let servers = super::server_urls(member);
-        ask_until_success(&servers, async |server| {
-            get_json(&session.client, server, &stats_path).await
-        })
-        .await
+        get_json_from_any(&session.client, &servers, &stats_path).await
     }))
     .await;
 

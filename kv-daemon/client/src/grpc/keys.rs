@@ -5,8 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::StreamingCall;
+use super::{Channel, StreamingCall};
 use crate::classify::RequestKind;
+use crate::headers::{CLUSTER_ID, cluster_id_value};
+use crate::health::Round;
 use crate::{
     Client, DeleteResult, Error, Item, ListOptions, ListPage, Precondition, Problem, PutOptions,
     PutResult, ServerUrl,
@@ -178,61 +180,95 @@ async fn call_with_retries<R: Message>(
     request_kind: RequestKind,
 ) -> Result<R, Error> {
     let deadline = Instant::now() + client.settings().timeout;
-    // With several servers, give each at most half of the timeout, so that one hung server leaves
-    // time for the others.
-    let time_per_server = client.settings().timeout / client.settings().servers.len().min(2) as u32;
+    let (mut round, reported_count) = (Round::default(), client.reported_count());
     let mut last_error = "no connection in time".to_owned();
-    loop {
-        for server in &client.settings().servers {
-            let attempt_deadline = deadline.min(Instant::now() + time_per_server);
-            let stream = match timeout_at(attempt_deadline, open_call(client, server, method)).await
-            {
-                Ok(Ok(stream)) => stream,
-                Ok(Err(error)) => {
-                    last_error = format!("{server}: {error}");
-                    continue;
-                }
-                Err(_) => continue,
-            };
-            // A write that times out may have been applied, and must not be sent to another server.
-            // So a write gets all the time that is left.
-            let attempt_deadline =
-                if request_kind == RequestKind::Read { attempt_deadline } else { deadline };
-            let result = match timeout_at(attempt_deadline, stream.exchange(request)).await {
-                Ok(result) => result.map_err(|status| error_of(status, request_kind)),
-                Err(_) => {
-                    client.inner.grpc_channels.lock().await.remove(server);
-                    Err(error_of(Status::TIMED_OUT, request_kind))
-                }
-            };
-            match result {
-                Err(Error::Unavailable(error)) => last_error = format!("{server}: {error}"),
-                result => return result,
-            }
+    while Instant::now() < deadline {
+        let servers = client.inner.routes.home_servers();
+        let server = &client.next_server(&mut round, servers.list());
+        let cluster = client.expected_cluster(server);
+        client.report_replacement(reported_count)?;
+        let can_fail_over = 1 < servers.list().len();
+        let call = CallAttempt { client, server, cluster, deadline, can_fail_over };
+        match call.run(method, request, request_kind).await {
+            Err(Error::Unavailable(error)) => last_error = format!("{server}: {error}"),
+            result => return result.inspect(|_| client.on_served(server)),
         }
-        sleep(RETRY_INTERVAL).await;
-        if deadline <= Instant::now() {
-            return Err(Error::Unavailable(last_error));
+        client.on_refused(server);
+        if round.is_complete(servers.list()) {
+            client.on_round_failed(servers.list());
+            sleep(RETRY_INTERVAL).await;
         }
     }
+    Err(Error::Unavailable(last_error))
 }
 
-/// Begins a call on the cached connection to `server`. If there is none, or it is closed, opens a
-/// new connection and caches it.
-async fn open_call(
-    client: &Client,
-    server: &ServerUrl,
-    method: &str,
-) -> Result<StreamingCall, String> {
-    let cached = client.inner.grpc_channels.lock().await.get(server).cloned();
-    if let Some(channel) = cached
-        && let Ok(stream) = channel.open(method).await
-    {
-        return Ok(stream);
+/// One attempt of a call.
+struct CallAttempt<'a> {
+    client: &'a Client,
+    server: &'a ServerUrl,
+    /// The cluster that the call is meant for.
+    cluster: Option<u64>,
+    /// The deadline of all attempts together.
+    deadline: Instant,
+    can_fail_over: bool,
+}
+
+impl CallAttempt<'_> {
+    async fn run<R: Message>(
+        &self,
+        method: &str,
+        request: &impl Message,
+        request_kind: RequestKind,
+    ) -> Result<R, Error> {
+        let attempt = self.client.begin_attempt(self.server);
+        let opened = self.wait(self.open(method), true).await;
+        let mut stream = opened
+            .unwrap_or_else(|| Err("no connection in time".to_owned()))
+            .map_err(Error::Unavailable)?;
+        let result = self.wait(stream.exchange(request), request_kind == RequestKind::Read).await;
+        let result = result.ok_or_else(|| error_of(Status::TIMED_OUT, request_kind))?;
+        let found = attempt.on_answer(&stream.response_headers);
+        result.map_err(|status| match self.cluster.zip(found) {
+            Some((expected, found)) if expected != found => {
+                Error::Unavailable(status.message.into_owned())
+            }
+            _ => error_of(status, request_kind),
+        })
     }
-    let channel = client.channel(server).await?;
-    client.inner.grpc_channels.lock().await.insert(server.clone(), channel.clone());
-    channel.open(method).await.map_err(|status| status.message.into_owned())
+
+    /// Leaves half of the time for other servers. But a write that was sent may be applied, and must
+    /// not go to another server, so it gets all the time.
+    async fn wait<T>(&self, work: impl Future<Output = T>, is_safe_to_resend: bool) -> Option<T> {
+        let result = if self.can_fail_over && is_safe_to_resend {
+            let halfway = self.deadline - (self.deadline - Instant::now()) / 2;
+            timeout_at(halfway, self.client.unless_silent(self.server, work)).await.ok().flatten()
+        } else {
+            timeout_at(self.deadline, work).await.ok()
+        };
+        if result.is_none() {
+            self.client.inner.grpc_channels.lock().await.remove(self.server);
+        }
+        result
+    }
+
+    /// Begins the call on the cached connection. If there is none, or it is closed, opens a new
+    /// connection and caches it.
+    async fn open(&self, method: &str) -> Result<StreamingCall, String> {
+        let open_on = |mut channel: Channel| async move {
+            channel.metadata.insert(&CLUSTER_ID, cluster_id_value(self.cluster));
+            channel.open(method).await
+        };
+        let channels = &self.client.inner.grpc_channels;
+        let cached = channels.lock().await.get(self.server).cloned();
+        if let Some(channel) = cached
+            && let Ok(stream) = open_on(channel).await
+        {
+            return Ok(stream);
+        }
+        let channel = self.client.channel(self.server).await?;
+        channels.lock().await.insert(self.server.clone(), channel.clone());
+        open_on(channel).await.map_err(|status| status.message.into_owned())
+    }
 }
 
 fn error_of(status: Status, request_kind: RequestKind) -> Error {

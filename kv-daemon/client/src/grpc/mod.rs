@@ -45,6 +45,8 @@ pub struct StreamingCall {
     requests: SendStream<Bytes>,
     /// Resolves when the response headers arrive.
     response_head: ResponseFuture,
+    /// Empty until they have arrived.
+    response_headers: HeaderMap,
     /// The body with the response messages; `None` until the headers have arrived.
     responses: Option<RecvStream>,
     /// Received bytes that have not been decoded yet.
@@ -110,7 +112,13 @@ impl Channel {
         let mut sender = self.sender.clone().ready().await.map_err(connection_error)?;
         let (response_head, requests) =
             sender.send_request(request, false).map_err(connection_error)?;
-        Ok(StreamingCall { requests, response_head, responses: None, buffer: BytesMut::new() })
+        Ok(StreamingCall {
+            requests,
+            response_head,
+            response_headers: HeaderMap::new(),
+            responses: None,
+            buffer: BytesMut::new(),
+        })
     }
 }
 
@@ -137,10 +145,11 @@ impl StreamingCall {
                 let (head, body) =
                     (&mut self.response_head).await.map_err(connection_error)?.into_parts();
                 let responses = no_responses_yet.insert(body);
+                self.response_headers = head.headers;
                 // A call that ends without a response has its status in the headers, not the
                 // trailers.
-                if head.headers.contains_key(&STATUS_HEADER) {
-                    return read_status(&head.headers).map(|()| None);
+                if self.response_headers.contains_key(&STATUS_HEADER) {
+                    return read_status(&self.response_headers).map(|()| None);
                 }
                 responses
             }
@@ -160,7 +169,7 @@ impl StreamingCall {
     }
 
     /// Sends the only request, and receives the only response.
-    async fn exchange<R: Message>(mut self, request: &impl Message) -> Result<R, Status> {
+    async fn exchange<R: Message>(&mut self, request: &impl Message) -> Result<R, Status> {
         self.send_bytes(Encoding::Grpc.encode(request).into(), true);
         let response = self.receive().await?;
         let response =

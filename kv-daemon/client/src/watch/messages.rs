@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-use super::EndReason;
+use super::{EndReason, SILENCE_MAX};
 use crate::error::{Error, Problem};
 
 /// The size limit for one event: the largest value and the one before it, in JSON, where a byte
@@ -37,7 +37,8 @@ impl MessageReader {
             if let Some(message) = self.take_message() {
                 return Ok(Some(message));
             }
-            match body.frame().await {
+            let frame = tokio::time::timeout(SILENCE_MAX, body.frame()).await;
+            match frame.map_err(|_| EndReason::silent())? {
                 None => return Ok(None),
                 Some(Err(error)) => return Err(EndReason::Retry(error.to_string())),
                 Some(Ok(frame)) => {

@@ -29,7 +29,9 @@ use self::messages::MessageReader;
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::headers::{CLUSTER, EPOCH, REVISION};
+use crate::failover::PROBE_TIMEOUT;
+use crate::headers::{ANOTHER_CLUSTER, CLUSTER, EPOCH, REVISION, SERVED_BY};
+use crate::health::Round;
 use crate::json::parse_event;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::retry::{backoff, random_u64, unreadable_map_error};
@@ -37,8 +39,9 @@ use crate::route_cache::Servers;
 use crate::url::{ServerUrl, push_param};
 
 /// A connection is considered broken if nothing arrives on it for this long. A healthy server sends
-/// an event or a keep-alive message at least every 15 seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(40);
+/// an event or a keep-alive message at least every 15 seconds. Probes find a server that hangs as
+/// a whole much sooner.
+const SILENCE_MAX: Duration = Duration::from_secs(25);
 
 /// A position before all changes of a cluster. If a cluster joins the shard map while a watch runs,
 /// the watch reads that cluster from this position on, so that it misses none of its changes.
@@ -76,11 +79,19 @@ impl Client {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
         let routes = &self.inner.routes;
+        // The position may be one of a cluster that is replaced before the watch has connected.
+        let reported_count = options.from.map(|_| self.reported_count());
+        if let Some(Err(error)) = reported_count.map(|count| self.report_replacement(count)) {
+            let _ = sender.try_send(Err(error));
+            return Watcher { events };
+        }
         let new_watch = |servers, scope| ClusterWatch {
             client: self.clone(),
             options: options.clone(),
             servers,
             scope,
+            cluster_id: None,
+            reported_count,
             resume_after: options.from.map(|first| id_before(first).to_string()),
             has_received_message: false,
             departure: Departure::default(),
@@ -89,7 +100,8 @@ impl Client {
         if let Some(key) = routing_key(&options.range) {
             // `is_sharded` is called for its side effect: it fetches the shard map for `route`.
             self.is_sharded().await;
-            new_watch(routes.route(key).servers, Scope::Slot { slot_epoch: 0 }).spawn();
+            let scope = Scope::Slot { slot_epoch: 0, owner: routes.owner_of(key) };
+            new_watch(routes.route(key).servers, scope).spawn();
             return Watcher { events };
         }
         // Fetch the shard map first, to learn which clusters exist now. A cluster that is
@@ -119,6 +131,8 @@ impl Watcher {
     ///   The watch keeps trying.
     /// - [`Error::Compacted`]: events may be missing. Either the cluster no longer has them, or the
     ///   cluster left the shard map and shut down before the watch had received all of them.
+    /// - [`Error::InvalidRequest`] of the kind `another-cluster`: the cluster was restored,
+    ///   recovered or wiped. Read the keys again.
     ///
     /// Every error except `Unavailable` ends the watch of one cluster. After the watches of all
     /// clusters have ended, `next` returns `None`.
@@ -133,6 +147,10 @@ struct ClusterWatch {
     options: WatchOptions,
     servers: Arc<Servers>,
     scope: Scope,
+    /// The Raft cluster whose history the watch reads, once it has answered.
+    cluster_id: Option<u64>,
+    /// Until the first answer to a watch with a start position: see [`Client::reported_count`].
+    reported_count: Option<u64>,
     /// The position after which the next connection continues (the `Last-Event-ID` header). This is
     /// the id of the last message received. Until a message arrives, it is the position just before
     /// the start of the watch.
@@ -151,6 +169,8 @@ enum Scope {
         /// redirect that the watch followed; 0 before the first redirect. A redirect is outdated
         /// unless it has a higher epoch.
         slot_epoch: u32,
+        /// The name of the cluster that is watched; `None` if there was no shard map.
+        owner: Option<ClusterName>,
     },
     /// The part of a range that one cluster owns.
     Range {
@@ -195,6 +215,12 @@ enum EndReason {
     Fatal(Error),
 }
 
+impl EndReason {
+    fn silent() -> EndReason {
+        EndReason::Retry("the server was silent for too long".to_owned())
+    }
+}
+
 impl ClusterWatch {
     /// Runs the watch in the background, until it fails or the [`Watcher`] is dropped.
     fn spawn(self) {
@@ -210,12 +236,18 @@ impl ClusterWatch {
     async fn run(mut self) {
         let timeout = self.client.settings().timeout;
         let (mut attempt, mut failing_since) = (0, Instant::now());
+        let mut round = Round::default();
         loop {
-            let index = self.servers.index_for_attempt(attempt);
-            let server_url = self.servers.list()[index].clone();
-            let end_reason = self.receive_from(&server_url).await;
+            if let Scope::Slot { owner: None, .. } | Scope::Range { cluster: None, .. } = self.scope
+            {
+                self.servers = self.client.inner.routes.home_servers();
+            }
+            let server_url = self.client.next_server(&mut round, self.servers.list());
+            // A watch begins without a disk or a leader. Wait longer only after all servers have failed.
+            let round_number = (1 + attempt / self.servers.list().len()) as u32;
+            let deadline = Instant::now() + timeout.min(PROBE_TIMEOUT * round_number);
+            let end_reason = self.receive_from(&server_url, deadline).await;
             if std::mem::take(&mut self.has_received_message) {
-                self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
             }
             let error = match end_reason {
@@ -239,11 +271,12 @@ impl ClusterWatch {
             // After all servers of the cluster have failed, check whether the cluster has left the
             // shard map. Do not check earlier: a server that still answers might have events that
             // the watch has not received.
-            if attempt % self.servers.list().len() == 0
-                && 1 < attempt
-                && !self.adjust_to_shard_map().await
-            {
-                return;
+            let servers = self.servers.list();
+            if round.is_complete(servers) && servers.len().max(2) <= attempt {
+                self.client.on_round_failed(servers);
+                if !self.adjust_to_shard_map().await {
+                    return;
+                }
             }
             if timeout < failing_since.elapsed() {
                 failing_since = Instant::now();
@@ -254,8 +287,14 @@ impl ClusterWatch {
         }
     }
 
-    /// Receives events from one server until the connection ends.
-    async fn receive_from(&mut self, server_url: &ServerUrl) -> EndReason {
+    /// Fails if the position of the watch belongs to a cluster that was replaced.
+    fn check_cluster(&self) -> Result<(), Error> {
+        self.reported_count.map_or(Ok(()), |count| self.client.report_replacement(count))?;
+        self.cluster_id.map_or(Ok(()), |id| self.client.cluster_ids().require_not_replaced(id))
+    }
+
+    /// Receives events from one server until the connection ends. They must begin by `deadline`.
+    async fn receive_from(&mut self, server_url: &ServerUrl, deadline: Instant) -> EndReason {
         let mut request = HttpRequest::get("/watch");
         push_param(&mut request.path_and_query, "start", &self.options.range.start);
         push_param(&mut request.path_and_query, "end", &self.options.range.end);
@@ -265,7 +304,11 @@ impl ClusterWatch {
         if let Some(id) = self.resume_after.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
             request.headers.insert(&LAST_EVENT_ID, id);
         }
-        let deadline = Instant::now() + self.client.settings().timeout;
+        self.client.address_to_cluster(&mut request.headers, server_url, self.cluster_id);
+        if let Err(error) = self.check_cluster() {
+            return EndReason::Fatal(error);
+        }
+        let attempt = self.client.begin_attempt(server_url);
         let (head, mut body) =
             match self.client.inner.pool.open_response_stream(server_url, &request, deadline).await
             {
@@ -274,15 +317,20 @@ impl ClusterWatch {
                     return EndReason::Retry(why);
                 }
             };
+        let cluster_id = attempt.on_answer(&head.headers);
         if head.status != StatusCode::OK {
-            let body = http_body_util::Limited::new(body, 1 << 20).collect().await;
-            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            let body = http_body_util::Limited::new(body, 1 << 20).collect();
+            let Ok(Ok(body)) = tokio::time::timeout_at(deadline.into(), body).await else {
+                return EndReason::Retry(format!("status {} without a complete body", head.status));
+            };
+            let body = body.to_bytes();
             return classify_refusal(&HttpResponse {
                 status: head.status,
                 headers: head.headers,
                 body,
             });
         }
+        (self.cluster_id, self.reported_count) = (self.cluster_id.or(cluster_id), None);
         if self.resume_after.is_none() {
             let start_revision =
                 head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
@@ -293,15 +341,20 @@ impl ClusterWatch {
             return end_reason;
         }
         let mut messages = MessageReader::default();
+        let can_be_probed = head.headers.contains_key(&SERVED_BY);
         loop {
-            let message = match tokio::time::timeout(SILENCE_MAX, messages.next(&mut body)).await {
-                Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) => {
+            let message = match can_be_probed {
+                true => self.client.unless_silent(server_url, messages.next(&mut body)).await,
+                false => Some(messages.next(&mut body).await),
+            };
+            let message = match message {
+                Some(Ok(Some(message))) => message,
+                Some(Ok(None)) => {
                     self.departure.has_sent_all_events = true;
                     return EndReason::Retry("the server ended the watch".to_owned());
                 }
-                Ok(Err(end_reason)) => return end_reason,
-                Err(_) => return EndReason::Retry("the server was silent for too long".to_owned()),
+                Some(Err(end_reason)) => return end_reason,
+                None => return EndReason::silent(),
             };
             self.has_received_message = true;
             match &*message.kind {
@@ -328,10 +381,11 @@ impl ClusterWatch {
 
     /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
     fn follow_redirect(&mut self, moved: &Moved) -> bool {
-        let Scope::Slot { slot_epoch } = &mut self.scope else { return false };
+        let Scope::Slot { slot_epoch, owner } = &mut self.scope else { return false };
         let servers = Servers::from_urls(&moved.urls).filter(|_| *slot_epoch < moved.slot_epoch);
         let Some(servers) = servers else { return false };
         (*slot_epoch, self.servers) = (moved.slot_epoch, Arc::new(servers));
+        (*owner, self.cluster_id) = (Some(moved.owner.clone()), None);
         true
     }
 
@@ -347,7 +401,7 @@ impl ClusterWatch {
         let routes = &self.client.inner.routes;
         let members = routes.members();
         match (&self.scope, routing_key(&self.options.range)) {
-            _ if members.is_empty() => {}
+            _ if members.is_empty() || self.check_cluster().is_err() => {}
             (Scope::Range { cluster: Some(cluster), watched_clusters, .. }, _) => {
                 self.watch_members(&members, Some(BEFORE_FIRST_REVISION));
                 let Some(member) = members.iter().find(|member| member.id == *cluster) else {
@@ -364,10 +418,19 @@ impl ClusterWatch {
             // Switch to the slot's new owner only if the old cluster has left the map. Otherwise
             // keep waiting for the old cluster, because only that cluster has the changes from
             // before the move.
-            (Scope::Slot { .. }, Some(key))
-                if !members.iter().any(|member| self.servers.matches_urls(&member.urls)) =>
-            {
-                self.servers = routes.route(key).servers;
+            (Scope::Slot { slot_epoch, owner }, Some(key)) => {
+                let name_of = |id| self.client.cluster_ids().name_of(id).and_then(ClusterName::new);
+                let name = owner.clone().or_else(|| self.cluster_id.and_then(name_of));
+                let is_watched = |member: &&Member| match &name {
+                    Some(name) => member.id == *name,
+                    None => self.servers.matches_urls(&member.urls),
+                };
+                let member = members.iter().find(is_watched);
+                let owner = member.map(|it| it.id.clone()).or_else(|| routes.owner_of(key));
+                let servers = member.and_then(|it| Servers::from_urls(&it.urls));
+                self.servers = servers.map_or_else(|| routes.route(key).servers, Arc::new);
+                self.cluster_id = member.and(self.cluster_id);
+                self.scope = Scope::Slot { slot_epoch: *slot_epoch, owner };
             }
             _ => {}
         }
@@ -397,7 +460,7 @@ impl ClusterWatch {
             return Ok(());
         }
         let reply =
-            match self.client.exchange(server_url, &HttpRequest::get("/carp"), deadline).await {
+            match self.client.send(server_url, &HttpRequest::get("/carp"), deadline, false).await {
                 Ok(reply) if reply.status.is_server_error() => {
                     return Err(classify_refusal(&reply));
                 }
@@ -458,6 +521,8 @@ impl ClusterWatch {
                         has_checked_shard_map: true,
                         watched_clusters: watched_clusters.clone(),
                     },
+                    cluster_id: None,
+                    reported_count: self.reported_count,
                     resume_after: resume_after.map(str::to_owned),
                     has_received_message: false,
                     departure: Departure::default(),
@@ -491,6 +556,8 @@ fn classify_refusal(reply: &HttpResponse) -> EndReason {
         410 => EndReason::Fatal(Error::Compacted),
         401 | 403 => EndReason::Fatal(Error::Denied(problem)),
         421 => parse_redirect(&reply.body),
+        408 | 429 => EndReason::Retry(problem.to_string()),
+        409 if problem.kind == ANOTHER_CLUSTER => EndReason::Retry(problem.to_string()),
         400..=499 => EndReason::Fatal(Error::InvalidRequest(problem)),
         _ => EndReason::Retry(problem.to_string()),
     }

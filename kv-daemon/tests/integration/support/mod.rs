@@ -9,6 +9,7 @@
 //! | `load` | clients that read and write while nodes fail, and a check of the answers they get |
 //! | `sharded_clusters`, `client_load` | clusters that share a shard map, and clients that put load on them |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
+//! | `background` | a command that runs while the test goes on |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `browser` | a headless Chromium, for the web page |
@@ -16,6 +17,7 @@
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
 
+pub mod background;
 pub mod browser;
 pub mod client_load;
 pub mod cluster;
