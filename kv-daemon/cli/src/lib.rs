@@ -98,6 +98,9 @@ pub fn main(server_hooks: ServerHooks) -> ExitCode {
     // `kv serve` is handled before anything else is parsed, because it takes the flags of the
     // server.
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
+    if let Some(code) = lock::guard::run_if_requested(&arguments) {
+        return ExitCode::from(code);
+    }
     let user_arguments = arguments.split_off(arguments.len().min(1));
     arguments.extend(aliases::translate(user_arguments));
     if let Some(code) = serve::run_if_requested(&arguments, server_hooks.serve) {

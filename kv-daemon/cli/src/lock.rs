@@ -9,32 +9,48 @@
 //! The token is higher for each new holder. A service that the command writes to can shut out a
 //! former holder by refusing any token lower than the highest that the service has seen.
 
-use std::cell::Cell;
-use std::os::unix::process::ExitStatusExt;
+pub mod guard;
+mod job;
+mod processes;
+mod queue;
+
+use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
-use kv_client::{Client, Error, ListOptions, Precondition, PutOptions, WatchOptions};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{EventId, Expiry, OperationResult};
-use kv_service::store::command::{self, Operation};
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use kv_client::headers::ANOTHER_CLUSTER;
+use kv_client::{Client, Error, Precondition};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
+use self::guard::now;
+use self::job::Job;
+use self::queue::{QueueEntry, lock_key};
 use crate::args::LockArgs;
 use crate::exit::{CONDITION_FAILED, CliError, INTERRUPTED, OUTCOME_UNKNOWN};
 use crate::session::Session;
 
-/// This process's entry in the queue for a lock.
-struct QueueEntry {
-    client: Client,
-    /// The common prefix of all keys in the queue.
-    prefix: String,
-    key: String,
-    /// The revision at which `key` was created.
-    create_revision: u64,
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+const NOT_RENEWED: &str = "its lease could not be renewed in time";
+const KEY_DELETED: &str = "its lease has ended, or somebody has deleted its key";
+
+/// The lease of a process that holds a lock or waits for it.
+struct Lease<'a> {
+    client: &'a Client,
+    /// The prefix of the lock's keys, which selects the cluster.
+    prefix: &'a str,
+    id: u64,
+    ttl: Duration,
+    /// When the job must begin to stop: two thirds of the TTL after the last renewal was sent.
+    deadline: watch::Sender<Duration>,
+}
+
+/// The signals that ask `kv` to end.
+struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    hangup: Option<Signal>,
 }
 
 pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
@@ -43,40 +59,29 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
         true => format!("locks/{}/", args.name),
         false => format!("locks/{{{}}}/", args.name),
     };
-    let client = session.client.clone();
-    let grant_requested_at = Instant::now();
-    let lease = client.grant_lease(prefix.as_bytes(), args.ttl).await?;
-    let result = {
-        // Renew the lease with a short timeout, so that there is time to try another server if the
-        // first does not answer.
-        let mut settings = client.settings().clone();
-        settings.timeout = (args.ttl / 8).min(settings.timeout);
-        let renewal_client = Client::new(settings);
-        let is_key_created = Cell::new(false);
-        let lock_lost = renew_until_lost(
-            &renewal_client,
-            prefix.as_bytes(),
-            lease,
-            args.ttl,
-            grant_requested_at,
-            &is_key_created,
-        );
-        tokio::pin!(lock_lost);
-        match wait_for_lock(session, &args, &prefix, lease, &is_key_created, lock_lost.as_mut())
-            .await
-        {
-            Ok(entry) => run_command(&args, &entry, lock_lost).await,
-            Err(error) => Err(error),
-        }
+    let mut signals = Signals::new()?;
+    let (lease, entry) = tokio::select! {
+        joined = join_queue(&session.client, &prefix, args.ttl) => joined?,
+        _ = signals.next() => return Err(CliError::new(INTERRUPTED, "")),
     };
-    let mut release_result = client.revoke_lease(prefix.as_bytes(), lease).await.map(drop);
-    // An access token that is limited to some prefixes cannot revoke leases, but it can delete the
-    // lock's key.
-    if matches!(release_result, Err(Error::Denied(_))) {
-        let key = lock_key(&prefix, lease);
-        release_result = client.delete(key.as_bytes(), Precondition::Always).await.map(drop);
-    }
-    if let Err(error) = release_result {
+    let result = async {
+        let mut lease_lost = std::pin::pin!(lease.renew_until_lost());
+        tokio::select! {
+            result = wait_until_first(&args, &entry) => result?,
+            why = &mut lease_lost => return Err(lock_lost_error(&args, &why)),
+            _ = signals.next() => return Err(CliError::new(INTERRUPTED, "")),
+        };
+        let lock_lost = async {
+            tokio::select! {
+                why = lease_lost => why,
+                why = watch_until_lost(&entry, &lease) => why,
+            }
+        };
+        run_job(&args, &entry, lease.deadline.subscribe(), lock_lost, &mut signals).await
+    };
+    let result = result.await;
+    // After the TTL there is nothing left to release.
+    if let Ok(Err(error)) = timeout(args.ttl, lease.release()).await {
         session.print_note(format!(
             "cannot release the lock; it expires within {:?}: {error}",
             args.ttl
@@ -85,198 +90,167 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     result
 }
 
-fn lock_key(prefix: &str, lease: u64) -> String {
-    format!("{prefix}{lease:016x}")
-}
-
-/// Keeps renewing a lease. Returns when renewals have failed for so long that the lease may expire
-/// soon, or when somebody has deleted the lease or the lock's key. The renewals go to the cluster
-/// that owns `routing_key`.
-async fn renew_until_lost(
-    client: &Client,
-    routing_key: &[u8],
-    lease: u64,
+/// Takes a lease, and creates its key.
+async fn join_queue<'a>(
+    client: &'a Client,
+    prefix: &'a str,
     ttl: Duration,
-    mut renewed_at: Instant,
-    is_key_created: &Cell<bool>,
-) {
+) -> Result<(Lease<'a>, QueueEntry<'a>), Error> {
+    let mut may_start_over = true;
     loop {
-        sleep_until(renewed_at + ttl / 3).await;
-        let renewal_deadline = renewed_at + ttl * 2 / 3;
-        let (requested_at, was_key_created) = (Instant::now(), is_key_created.get());
-        // The lock is lost if the lease no longer has its key, or if the renewal is refused or too
-        // late. After any other error, try again.
-        match timeout_at(renewal_deadline, client.renew_lease(routing_key, lease)).await {
-            Ok(Ok(info)) if was_key_created && info.key_count == 0 => return,
-            Ok(Ok(_)) => renewed_at = requested_at,
-            Ok(Err(Error::InvalidRequest(_))) | Err(_) => return,
-            Ok(Err(_)) => sleep(ttl / 30).await,
+        let requested_at = now();
+        let id = client.grant_lease(prefix.as_bytes(), ttl).await?;
+        let deadline = watch::Sender::new(requested_at + ttl * 2 / 3);
+        let lease = Lease { client, prefix, id, ttl, deadline };
+        match QueueEntry::create(client, prefix, id).await {
+            // Somebody else's key has this name. The next lease gives another name.
+            Err(Error::ConditionFailed { .. }) => {}
+            // The search for a server has used up much of the lease.
+            Ok(_) | Err(Error::InvalidRequest(_))
+                if may_start_over && requested_at + ttl / 3 < now() =>
+            {
+                may_start_over = false;
+                let _ = lease.release().await;
+            }
+            Ok(entry) => return Ok((lease, entry)),
+            Err(error) => {
+                let _ = timeout(ttl, client.revoke_lease(prefix.as_bytes(), id)).await;
+                return Err(error);
+            }
         }
     }
 }
 
-/// Joins the queue, and waits until this process is first. `lock_lost` completes when the lease is
-/// lost or about to expire.
-async fn wait_for_lock(
-    session: &Session,
-    args: &LockArgs,
-    prefix: &str,
-    lease: u64,
-    is_key_created: &Cell<bool>,
-    lock_lost: impl Future<Output = ()>,
-) -> Result<QueueEntry, CliError> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let acquire = async {
-        let key = lock_key(prefix, lease);
-        let (precondition, expiry) = (Precondition::Absent, Expiry::WithLease { id: lease });
-        let value = format!("process {}", std::process::id());
-        let options = PutOptions { precondition, expiry };
-        let put_result = session.client.put(key.as_bytes(), value, options).await?;
-        is_key_created.set(true);
-        let client = session.client.clone();
-        let entry = QueueEntry {
-            client,
-            prefix: prefix.to_owned(),
-            key,
-            create_revision: put_result.revision,
-        };
-        let is_first = entry.key_ahead().await?.is_none();
-        let wait_for_turn =
-            async { if is_first { Ok(()) } else { entry.wait_until_first().await } };
-        match timeout(args.wait.unwrap_or(Duration::MAX), wait_for_turn).await {
-            Ok(wait_result) => wait_result.map(|()| entry),
-            Err(_) => {
-                let message = format!("somebody else holds the lock `{}`", args.name);
-                Err(CliError::new(CONDITION_FAILED, message))
-            }
-        }
-    };
-    tokio::select! {
-        entry = acquire => entry,
-        () = lock_lost => Err(lock_lost_error(args)),
-        _ = interrupt.recv() => Err(CliError::new(INTERRUPTED, "")),
-        _ = terminate.recv() => Err(CliError::new(INTERRUPTED, "")),
-    }
-}
-
-impl QueueEntry {
-    /// Waits until the queue has no key that is older than ours.
-    async fn wait_until_first(&self) -> Result<(), CliError> {
-        while let Some(key_ahead) = self.key_ahead().await? {
-            // Watch the key ahead of ours until it is deleted. The watch needs a start revision, so
-            // first read the key to learn the current revision of its cluster. An older revision
-            // might not work: if the key has moved here from another cluster, its history has
-            // stayed behind.
-            let then = vec![Operation::Get(key_ahead.clone())];
-            let read = command::Command { then, ..Default::default() };
-            let read_result = self.client.transaction(&read).await?;
-            if !matches!(read_result.operations[..], [OperationResult::Got(Some(_))]) {
-                continue;
-            }
-            let from = Some(EventId { revision: read_result.revision + 1, number: 0 });
-            let range = KeyRange::of_key(&key_ahead);
-            let options = WatchOptions { range, from, with_previous: false };
-            let mut watcher = self.client.watch(options).await;
-            loop {
-                match watcher.next().await {
-                    Some(Ok(event)) if event.record.is_some() => {}
-                    Some(Err(Error::Unavailable(_))) => {}
-                    // The key was deleted, or the watch might have missed its deletion.
-                    Some(Ok(_) | Err(Error::Compacted)) | None => break,
-                    Some(Err(error)) => return Err(error.into()),
-                }
-            }
+async fn wait_until_first(args: &LockArgs, entry: &QueueEntry<'_>) -> Result<(), CliError> {
+    let mut key_ahead = entry.key_ahead().await?;
+    let wait_for_turn = async {
+        while let Some(key) = key_ahead {
+            entry.wait_until_gone(key).await?;
+            key_ahead = entry.key_ahead().await?;
         }
         Ok(())
-    }
-
-    /// The key just ahead of ours in the queue; `None` if ours is first.
-    async fn key_ahead(&self) -> Result<Option<Bytes>, CliError> {
-        let prefix = Bytes::from(self.prefix.clone());
-        let mut listing =
-            self.client.list(ListOptions { prefix, keys_only: true, ..Default::default() });
-        let (mut nearest_ahead, mut is_own_key_listed) = (None, false);
-        loop {
-            let page = listing.next_page(1000).await?;
-            for item in page.items {
-                let created_at_revision = item.record.create_revision;
-                is_own_key_listed |= item.key == self.key;
-                if created_at_revision < self.create_revision
-                    && nearest_ahead
-                        .as_ref()
-                        .is_none_or(|(nearest_revision, _)| *nearest_revision < created_at_revision)
-                {
-                    nearest_ahead = Some((created_at_revision, item.key));
-                }
-            }
-            if !page.has_more {
-                break;
-            }
-        }
-        match is_own_key_listed {
-            true => Ok(nearest_ahead.map(|(_, key)| key)),
-            false => {
-                Err(CliError::new(OUTCOME_UNKNOWN, "the lease ended while waiting for the lock"))
-            }
+    };
+    match timeout(args.wait.unwrap_or(Duration::MAX), wait_for_turn).await {
+        Ok(result) => result,
+        Err(_) => {
+            let message = format!("somebody else holds the lock `{}`", args.name);
+            Err(CliError::new(CONDITION_FAILED, message))
         }
     }
 }
 
-/// Runs the command until it exits. A nonzero exit code becomes an error. Stops the command if the
-/// lock is lost.
-async fn run_command(
+/// Notices the loss of the lock sooner than the next renewal would. Returns the reason.
+async fn watch_until_lost(entry: &QueueEntry<'_>, lease: &Lease<'_>) -> String {
+    while entry.wait_until_gone(entry.key.clone().into()).await.is_err() {
+        // The error may concern another cluster of the shard map, so ask for the lease itself.
+        if let Err(Error::InvalidRequest(why)) =
+            lease.client.lease(lease.prefix.as_bytes(), lease.id).await
+        {
+            return why.to_string();
+        }
+        sleep(WATCH_RETRY_DELAY).await;
+    }
+    KEY_DELETED.to_owned()
+}
+
+/// Runs the command until none of its processes is left. A nonzero exit code becomes an error.
+async fn run_job(
     args: &LockArgs,
-    entry: &QueueEntry,
-    mut lock_lost: impl Future<Output = ()> + Unpin,
+    entry: &QueueEntry<'_>,
+    mut deadline: watch::Receiver<Duration>,
+    lock_lost: impl Future<Output = String>,
+    signals: &mut Signals,
 ) -> Result<(), CliError> {
-    // Catch and ignore Ctrl-C: the terminal sends it to the command too, and we must hold the lock
-    // until the command has exited.
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let (program, arguments) = args.command.split_first().expect("clap requires a command");
-    let mut command = Command::new(program);
-    command.args(arguments);
-    command.env("KV_LOCK", &args.name).env("KV_LOCK_KEY", &entry.key);
-    command.env("KV_FENCE", entry.create_revision.to_string());
-    let mut child = command
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| CliError::other(format!("cannot run {program}: {error}")))?;
-    let status = loop {
+    let fence = entry.create_revision.to_string();
+    let variables = [("KV_LOCK", &*args.name), ("KV_LOCK_KEY", &entry.key), ("KV_FENCE", &fence)];
+    let job_error = |error| CliError::other(format!("cannot run {}: {error}", args.command[0]));
+    let mut job = Job::start(args, &variables, *deadline.borrow()).map_err(job_error)?;
+    tokio::pin!(lock_lost);
+    let code = loop {
         tokio::select! {
-            status = child.wait() => break status?,
-            () = &mut lock_lost => {
-                send_terminate(&child);
-                // The command must end before the lease expires. `renew_until_lost` gives up 2/3 of
-                // the TTL after the last renewal, so there is time to wait another 1/6 for the
-                // command to exit. If the command still runs then, dropping `child` kills it.
-                let _ = timeout(args.ttl / 6, child.wait()).await;
-                return Err(lock_lost_error(args));
+            biased;
+            code = job.wait() => break code.map_err(job_error)?,
+            Ok(()) = deadline.changed() => job.allow_until(*deadline.borrow()),
+            why = &mut lock_lost => {
+                job.abort();
+                job.wait().await.map_err(job_error)?;
+                return Err(lock_lost_error(args, &why));
             }
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => send_terminate(&child),
+            // The terminal sends Ctrl-C to the job too, which decides what it means.
+            kind = signals.next() => if kind != SignalKind::interrupt() {
+                job.terminate();
+            },
         }
     };
-    let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
-    match u8::try_from(code).unwrap_or(u8::MAX) {
+    match code {
         0 => Ok(()),
+        OUTCOME_UNKNOWN if *deadline.borrow() <= now() => Err(lock_lost_error(args, NOT_RENEWED)),
         code => Err(CliError::new(code, "")),
     }
 }
 
-fn send_terminate(child: &Child) {
-    let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-    if let Some(pid) = pid {
-        // Ignore errors: the child may have exited in the meantime.
-        let _ = kill_process(pid, Signal::TERM);
+impl Lease<'_> {
+    /// Keeps renewing the lease, until it may expire soon, has ended, or has lost its key. Returns
+    /// which of these has happened.
+    async fn renew_until_lost(&self) -> String {
+        loop {
+            // Half of the TTL remains for an election and for the search for a server.
+            let time_left = || self.deadline.borrow().saturating_sub(now());
+            sleep(time_left().saturating_sub(self.ttl / 2)).await;
+            let requested_at = now();
+            let renewal = self.client.renew_lease(self.prefix.as_bytes(), self.id);
+            match timeout(time_left(), renewal).await {
+                Ok(Err(Error::InvalidRequest(it))) if it.kind == ANOTHER_CLUSTER => {
+                    return it.to_string();
+                }
+                _ if time_left().is_zero() => return NOT_RENEWED.to_owned(),
+                Ok(Err(Error::InvalidRequest(_))) => return KEY_DELETED.to_owned(),
+                Ok(Ok(info)) if info.key_count == 0 => return KEY_DELETED.to_owned(),
+                Ok(Ok(_)) => _ = self.deadline.send_replace(requested_at + self.ttl * 2 / 3),
+                Ok(Err(_)) | Err(_) => sleep(self.ttl / 30).await,
+            }
+        }
+    }
+
+    async fn release(&self) -> Result<(), Error> {
+        match self.client.revoke_lease(self.prefix.as_bytes(), self.id).await {
+            // An access token that is limited to some prefixes cannot revoke leases, but it can
+            // delete the lock's key.
+            Err(Error::Denied(_)) => {
+                let key = lock_key(self.prefix, self.id);
+                self.client.delete(key.as_bytes(), Precondition::Always).await.map(drop)
+            }
+            // The lease is gone already.
+            Err(Error::InvalidRequest(it))
+                if ["no-lease", ANOTHER_CLUSTER].contains(&&*it.kind) =>
+            {
+                Ok(())
+            }
+            result => result.map(drop),
+        }
     }
 }
 
-fn lock_lost_error(args: &LockArgs) -> CliError {
-    let message = format!(
-        "lost the lock `{}`: its lease could not be renewed in time, or somebody has deleted its key",
-        args.name
-    );
-    CliError::new(OUTCOME_UNKNOWN, message)
+impl Signals {
+    fn new() -> io::Result<Signals> {
+        Ok(Signals {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            hangup: processes::receives_hangup()
+                .then(|| signal(SignalKind::hangup()))
+                .transpose()?,
+        })
+    }
+
+    async fn next(&mut self) -> SignalKind {
+        tokio::select! {
+            _ = self.interrupt.recv() => SignalKind::interrupt(),
+            _ = self.terminate.recv() => SignalKind::terminate(),
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => SignalKind::hangup(),
+        }
+    }
+}
+
+fn lock_lost_error(args: &LockArgs, why: &str) -> CliError {
+    CliError::new(OUTCOME_UNKNOWN, format!("lost the lock `{}`: {why}", args.name))
 }

@@ -107,3 +107,26 @@ fn another_process_gets_the_lock_after_the_holder_was_killed() {
         lock_command("2s", "60s", "test $KV_FENCE -gt 2 && exit 9").output().unwrap();
     assert_eq!(run_after_kill.status.code(), Some(9), "{run_after_kill:?}");
 }
+
+#[test]
+fn only_locks_of_the_same_name_are_waited_for() {
+    let cluster = Cluster::start(1, &[]);
+    let port = cluster.ports()[0].to_string();
+    let lease: u64 = kv(&["-p", &port, "lease", "grant", "1h"]).text().trim().parse().unwrap();
+    for rest in [
+        "note".to_owned(),
+        "0123456789abcdef".to_owned(),
+        format!("fedcba9876543210?lease={lease}"),
+        // The holder of the lock `{a}/b`.
+        format!("b/{lease:016x}?lease={lease}"),
+        // The name that the next lease would give its key.
+        format!("{:016x}", lease + 1),
+    ] {
+        cluster.put(0, &format!("/kv/locks/%7Ba%7D/{rest}"), b"mine");
+    }
+    for (name, code) in [("a", 0), ("a/b", 0), ("{a}/b", 5)] {
+        let output = kv(&["-p", &port, "lock", "--wait", "0s", name, "--", "true"]);
+        assert_eq!(output.code, Some(code), "{name}: {output:?}");
+    }
+    assert_eq!(kv(&["-p", &port, "list"]).text().matches("mine").count(), 5);
+}

@@ -52,6 +52,8 @@ mod join_with_data;
 mod kill_all;
 mod kill_leader;
 mod load_check;
+#[cfg(target_os = "linux")]
+mod lock_jobs;
 mod locks;
 mod membership;
 mod membership_load;
