@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use kv_client::pool::HttpRequest;
 use kv_service::request::ReadLevel;
@@ -262,11 +263,13 @@ async fn show_progress(
     started_at: Instant,
 ) -> std::convert::Infallible {
     let (mut succeeded_before, mut last_update_at) = (0, started_at);
+    // One listener for the whole run: a signal between two of them would be lost.
+    let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c().fuse());
     loop {
         tokio::select! {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             // Requests in progress are still answered and counted.
-            Ok(()) = tokio::signal::ctrl_c() => workload.schedule.stop(),
+            Ok(()) = &mut ctrl_c => workload.schedule.stop(),
         }
         let (succeeded, now) = (workload.success_count.load(Ordering::Relaxed), Instant::now());
         let rate = per_second(succeeded - succeeded_before, now - last_update_at);
