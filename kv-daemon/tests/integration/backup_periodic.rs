@@ -102,6 +102,6 @@ fn another_node_takes_over_from_one_that_falls_silent_in_the_middle() {
         }
     });
     let file = sandbox.path("all").display().to_string();
-    let output = kv(&["--server", &servers, "backup", &file]);
+    let output = kv(&["--server", &servers, "--timeout=5s", "backup", &file]);
     assert_eq!((output.code, key_count(&file)), (Some(0), 1), "{output:?}");
 }
