@@ -7,12 +7,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::node::KvNode;
-use kv_service::upkeep::Upkeep;
+use kv_service::retention::Retention;
+use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
 
 /// How often this node checks whether maintenance is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often it checks after a compaction. Under load, the history can grow by 50 MB within
+/// [`CHECK_INTERVAL`].
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// [`Retention`] limits the history.
+const UPKEEP: Upkeep = Upkeep {
+    history_bytes_max: u64::MAX,
+    answers_kept_for: ANSWERS_KEPT_FOR,
+    freeze_timeout: FREEZE_TIMEOUT,
+};
 
 /// How long a checkpoint is kept if nobody fetches the digest (hash) of its keys.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,7 +33,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// longer needed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
+pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
     let Some(raft) = node.raft() else { return };
     let current_clusters = || {
         let ownership = raft.store.ownership();
@@ -32,9 +44,11 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
     // The last term in which this node led, and the commit index when it began to lead.
     let (mut leader_term, mut commit_index_at_takeover) = (Term(0), Index(0));
     let mut more_may_be_due = false;
+    let mut busy_until = Instant::now();
     loop {
         if !more_may_be_due {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            let is_busy = Instant::now() < busy_until;
+            tokio::time::sleep(if is_busy { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
         }
         more_may_be_due = false;
         // A client that watches a range needs one watch per cluster. So end all watches when the
@@ -59,6 +73,7 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             (Some(index), _) => seen_checkpoint = Some((index, Instant::now())),
         }
         node.quota.update(raft.store.used_bytes());
+        retention.observe(raft.store.revision(), raft.handle.now());
         // The rest of the loop runs only on a leader that has committed an entry of its own term.
         if !status.core.is_ready_leader || status.is_restoring {
             continue;
@@ -74,7 +89,12 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             continue;
         }
         let clock = || raft.handle.now();
-        for command in upkeep.due_commands(&raft.store, clock, core.term, core.applied) {
+        let mut commands = UPKEEP.due_commands(&raft.store, clock, core.term, core.applied);
+        if let Some(compaction) = retention.due_command(&raft.store) {
+            commands.push(compaction);
+            busy_until = Instant::now() + CHECK_INTERVAL;
+        }
+        for command in commands {
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             let outcome = raft.handle.propose(command, Some(deadline)).await;
             more_may_be_due = matches!(outcome, Outcome::Applied { .. });

@@ -12,7 +12,8 @@
 //!   (`store::ownership`), and `destination` finds the owner of every other key. `sharding`
 //!   keeps the map up to date and moves slots (groups of keys) between the clusters.
 //! - The store remembers its recent changes, and a `watch::Watch` reports them to a client.
-//! - `upkeep` proposes maintenance commands, such as ending expired leases.
+//! - `upkeep` proposes maintenance commands, such as ending expired leases. `retention` decides
+//!   how much history is kept.
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups.
 //!
@@ -37,6 +38,8 @@ pub mod quota;
 mod reader;
 #[doc(hidden)]
 pub mod request;
+#[doc(hidden)]
+pub mod retention;
 #[doc(hidden)]
 pub mod sharding;
 #[doc(hidden)]

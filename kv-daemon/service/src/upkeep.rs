@@ -53,7 +53,7 @@ pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of changes that one compaction drops, unless a single transaction has more.
 /// Dropping them takes about a millisecond. The next call of `Upkeep::due_commands` compacts
 /// further.
-const CHANGES_PER_COMPACTION_MAX: usize = 10_000;
+pub(crate) const CHANGES_PER_COMPACTION_MAX: usize = 10_000;
 
 /// The maximum number of leases in one `End` command.
 const END_COMMAND_LEASES_MAX: usize = 5000;

@@ -1,9 +1,13 @@
 //! The flags that are not in [`Flags`]. Programs can name every field of that struct, so it cannot
 //! grow.
 
+use std::time::Duration;
+
 use carp::ClusterName;
 use clap::{Args, CommandFactory, FromArgMatches};
 use kv_client::ServerUrl;
+use kv_service::retention::{HISTORY_AGE, Retention, SMALL_HISTORY_BYTES};
+use kv_service::units::{parse_duration, parse_size};
 use serde_json::{Value, json};
 
 use super::Flags;
@@ -22,6 +26,14 @@ pub(crate) struct AddedFlags {
     /// With --restore: drop the shard map, and serve this file's keys without the other clusters
     #[arg(long, env = "KV_RESTORE_ALONE", requires = "restore", conflicts_with = "restore_urls")]
     pub restore_alone: bool,
+    /// The most memory for the history, from which watches resume and old revisions are read. The
+    /// same on all nodes [default: an eighth of the quota]
+    #[arg(long, env = "KV_HISTORY_BYTES", value_parser = parse_size)]
+    pub history_bytes: Option<u64>,
+    /// Keep the changes of this long, within --history-bytes. Older ones are dropped while the
+    /// history is larger than both 64MiB and the data [default: 5m]
+    #[arg(long, env = "KV_HISTORY_AGE", value_parser = parse_duration)]
+    pub history_age: Option<Duration>,
 }
 
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, String), String> {
@@ -37,7 +49,22 @@ impl AddedFlags {
         let urls = self.restore_urls.iter().map(|(cluster, url)| format!("{cluster}={url}"));
         settings["restore_urls"] = urls.collect();
         settings["restore_alone"] = json!(self.restore_alone);
+        let quota_bytes = settings["quota"].as_u64();
+        settings["history_bytes"] = json!(quota_bytes.map(|it| self.history_bytes_max(it)));
+        settings["history_age_ms"] = json!(self.history_age().as_millis() as u64);
         settings
+    }
+
+    pub fn history_bytes_max(&self, quota_bytes: u64) -> u64 {
+        self.history_bytes.unwrap_or(quota_bytes / 8)
+    }
+
+    fn history_age(&self) -> Duration {
+        self.history_age.unwrap_or(HISTORY_AGE)
+    }
+
+    pub fn retention(&self, quota_bytes: u64) -> Retention {
+        Retention::new(self.history_bytes_max(quota_bytes), self.history_age(), SMALL_HISTORY_BYTES)
     }
 }
 

@@ -17,6 +17,7 @@ mod ownership;
 mod query;
 mod quota;
 mod recorded_logs;
+mod retention;
 mod retries;
 mod snapshot;
 mod store;

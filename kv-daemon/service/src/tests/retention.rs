@@ -1,0 +1,61 @@
+//! Tests of how much history is kept.
+
+use std::time::Duration;
+
+use raft_core::state_machine::StateMachine;
+use raft_core::types::Time;
+
+use super::snapshot::position_at;
+use super::*;
+use crate::retention::Retention;
+use crate::store::shared::SharedStore;
+
+const AGE: Duration = Duration::from_secs(32);
+const SMALL_BYTES: u64 = 50_000;
+
+fn second(number: u64) -> Time {
+    Time(0) + Duration::from_secs(number)
+}
+
+/// Writes 100 values of 10 kB to this many keys.
+fn write(store: &mut SharedStore, key_count: usize) {
+    for number in 0..100 {
+        let request = put(&format!("k{}", number % key_count), &"v".repeat(10_000));
+        store.apply(position_at(1), &encode_as_command(&request));
+    }
+}
+
+/// Applies the due commands until none is left. Returns the size of the history.
+fn settle(retention: &mut Retention, store: &mut SharedStore, now: Time) -> u64 {
+    for _ in 0..10 {
+        retention.observe(store.revision(), now);
+        let Some(command) = retention.due_command(store) else { return store.history_size().1 };
+        store.apply(position_at(1), &command);
+    }
+    panic!("the leader never becomes idle");
+}
+
+#[test]
+fn recent_changes_are_kept_and_old_ones_only_in_proportion_to_the_data() {
+    for (key_count, kept_bytes) in [(1, 30_000..=SMALL_BYTES), (30, 250_000..=301_000)] {
+        let mut retention = Retention::new(u64::MAX, AGE, SMALL_BYTES);
+        let mut store = SharedStore::new();
+        write(&mut store, key_count);
+        let (old_revision, all_bytes) = (store.revision(), store.history_size().1);
+        assert_eq!(settle(&mut retention, &mut store, second(0)), all_bytes);
+        write(&mut store, key_count);
+        settle(&mut retention, &mut store, second(31));
+        assert_eq!(store.view().oldest_revision(), 0);
+        settle(&mut retention, &mut store, second(62));
+        assert_eq!(store.view().oldest_revision(), old_revision);
+        assert!(kept_bytes.contains(&settle(&mut retention, &mut store, second(63))));
+    }
+}
+
+#[test]
+fn the_limit_of_the_size_holds_for_recent_changes_too() {
+    let mut store = SharedStore::new();
+    write(&mut store, 1);
+    let kept_bytes = settle(&mut Retention::new(200_000, AGE, SMALL_BYTES), &mut store, second(0));
+    assert!((170_000..=200_000).contains(&kept_bytes), "{kept_bytes}");
+}
