@@ -243,7 +243,8 @@ impl Ownership {
     }
 
     /// The same ownership for a copy of all clusters at other URLs. Its map has a name that is
-    /// derived from those URLs, so the copies take each other's maps, and none of the originals'.
+    /// derived from those URLs and the number of the backup set, so the copies work only with each
+    /// other.
     ///
     /// # Errors
     /// Returns a sentence if a member has no URLs in `urls`, or invalid ones.
@@ -251,6 +252,7 @@ impl Ownership {
     pub fn relocated(
         &self,
         urls: &BTreeMap<ClusterName, Vec<String>>,
+        set: Option<u64>,
     ) -> Result<Ownership, String> {
         let mut map = ShardMap::clone(&self.map);
         for member in &mut map.members {
@@ -258,7 +260,7 @@ impl Ownership {
             member.urls = urls.get(&member.id).ok_or_else(no_url)?.clone();
         }
         let digest =
-            XxHash64::oneshot(0, serde_json::json!([map.name, urls]).to_string().as_bytes());
+            XxHash64::oneshot(0, serde_json::json!([map.name, urls, set]).to_string().as_bytes());
         map.name = format!("{:.100}-{:08x}", map.name, digest >> 32);
         map.validate().map_err(|error| error.to_string())?;
         Ok(Ownership { map: Arc::new(map), ..self.clone() })

@@ -452,6 +452,9 @@ impl KvNode {
                             Reason::MapRefused { why },
                         ));
                     }
+                    if let Request::SetMap { map_json, .. } = call.request() {
+                        self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
+                    }
                     // A new cluster moves its lease ids when it rises.
                     if let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request()
                     {

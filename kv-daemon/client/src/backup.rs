@@ -10,7 +10,7 @@ use tokio::time::{timeout, timeout_at};
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::headers::PAUSED_AT;
+use crate::headers::{BACKUP_SET, PAUSED_AT};
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::url::ServerUrl;
 
@@ -33,16 +33,20 @@ impl Client {
     /// [`Error::Denied`] if the client has no admin token, and [`Error::Unavailable`] if no server
     /// sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
+        self.backup_in_set(None).await
+    }
+
+    /// Like [`Client::backup`], for a file that belongs to the set with this number.
+    #[doc(hidden)]
+    pub async fn backup_in_set(&self, set: Option<u64>) -> Result<BackupStream, Error> {
+        let mut request = HttpRequest::get("/backup");
+        request.headers.extend(set.map(|set| (BACKUP_SET.clone(), set.into())));
         let mut last_error = Error::Unavailable("no server is configured".to_owned());
         // Try only the configured servers. The shard map (the table of which cluster owns which
         // keys) also lists servers of other clusters, whose backups would hold different keys.
         for server in &self.settings().servers {
             let deadline = Instant::now() + self.settings().timeout;
-            let response = self
-                .inner
-                .pool
-                .open_response_stream(server, &HttpRequest::get("/backup"), deadline)
-                .await;
+            let response = self.inner.pool.open_response_stream(server, &request, deadline).await;
             last_error = match response {
                 Ok(response) if response.status().is_success() => {
                     let paused_at = response.headers().get(&PAUSED_AT);

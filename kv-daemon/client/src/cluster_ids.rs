@@ -129,10 +129,7 @@ impl ClusterIds {
             is_replaced.then(|| (from, describe(server, from, by)))
         });
         let Some((old, title)) = replacement else { return false };
-        let detail = "The cluster was restored, recovered or wiped. Leases, revisions and watch \
-                      positions of the old one are void: read the keys again.";
-        let (kind, detail) = (ANOTHER_CLUSTER.to_owned(), detail.to_owned());
-        let report = Error::InvalidRequest(Problem { status: 409, kind, title, detail });
+        let report = replacement_report(title);
         self.addresses.retain(
             |_, it| !matches!(it, Address::Of(id) | Address::Taken { from: id, .. } if *id == old),
         );
@@ -140,6 +137,20 @@ impl ClusterIds {
         let count = self.last_replacement.as_ref().map_or(0, |(count, _)| *count);
         self.last_replacement = Some((count + 1, report));
         true
+    }
+
+    /// Fails if `server` is in use under the name of cluster `old`, but belongs to another one: the
+    /// shard map has put a replacement at a new address.
+    pub fn require_no_successor(&self, old: u64, server: &ServerUrl) -> Result<(), Error> {
+        match self.addresses.get(server) {
+            Some(&Address::Of(new))
+                if new != old
+                    && self.name_of(old).is_none_or(|it| Some(it) == self.name_of(new)) =>
+            {
+                Err(replacement_report(describe(server, old, new)))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub fn name_of(&self, cluster: u64) -> Option<&str> {
@@ -170,6 +181,13 @@ impl ClusterIds {
         let checks = same_id.map(|(_, (cluster, _))| self.require_not_replaced(*cluster));
         checks.reduce(Result::or).transpose().map(|_| None)
     }
+}
+
+fn replacement_report(title: String) -> Error {
+    let detail = "The cluster was restored, recovered or wiped. Leases, revisions and watch \
+                  positions of the old one are void: read the keys again.";
+    let (kind, detail) = (ANOTHER_CLUSTER.to_owned(), detail.to_owned());
+    Error::InvalidRequest(Problem { status: 409, kind, title, detail })
 }
 
 fn describe(server: &ServerUrl, expected: u64, found: u64) -> String {

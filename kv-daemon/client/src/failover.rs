@@ -11,7 +11,9 @@ use hyper::HeaderMap;
 use crate::Client;
 use crate::cluster_ids::ClusterIds;
 use crate::error::Error;
-use crate::headers::{CLUSTER, CLUSTER_ID, EPOCH, SERVED_BY, cluster_id_value, parse_cluster_id};
+use crate::headers::{
+    CLUSTER, CLUSTER_ID, EPOCH, SERVED_BY, SHARD_MAP, cluster_id_value, parse_cluster_id,
+};
 use crate::health::{Failure, Health, Round};
 use crate::pool::HttpRequest;
 use crate::url::ServerUrl;
@@ -84,6 +86,9 @@ impl Client {
             &CLUSTER_ID,
             cluster_id_value(cluster.or_else(|| self.expected_cluster(server))),
         );
+        if !self.settings().servers.contains(server) {
+            headers.extend(self.inner.routes.map_name().map(|name| (SHARD_MAP.clone(), name)));
+        }
     }
 
     pub(super) fn begin_attempt<'a>(&'a self, server: &'a ServerUrl) -> Attempt<'a> {

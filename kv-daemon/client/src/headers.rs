@@ -31,6 +31,10 @@ pub static FORWARDED: HeaderName = HeaderName::from_static("kv-forwarded");
 pub static TIME_LEFT: HeaderName = HeaderName::from_static("kv-time-left-ms");
 /// The epoch (version) of the sender's shard map, in requests and responses.
 pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
+/// The name of the shard map from which the sender has the address.
+pub static SHARD_MAP: HeaderName = HeaderName::from_static("kv-shard-map");
+/// In the request for a backup: a number that all files of one set share.
+pub static BACKUP_SET: HeaderName = HeaderName::from_static("kv-backup-set");
 /// On a backup: the index of the pause during which it was taken.
 pub static PAUSED_AT: HeaderName = HeaderName::from_static("kv-paused-at");
 /// The name of the cluster that answers.

@@ -201,14 +201,20 @@ impl Client {
         prefix: &[u8],
         end: Option<&[u8]>,
     ) -> Result<DeleteResult, Error> {
+        let is_sharded = self.spans_clusters().await? || self.inner.routes.knows_map_exists();
         let (first_result, only_cluster_reached) =
-            self.send_range_delete(prefix, end, self.spans_clusters().await?).await?;
+            self.send_range_delete(prefix, end, is_sharded).await?;
         if only_cluster_reached.is_none() {
             return Ok(first_result);
         }
         // The client did not know that the store is sharded. Only the cluster that got the request
         // has deleted its keys, so repeat the delete on all clusters.
-        let (all_clusters_result, _) = self.send_range_delete(prefix, end, true).await?;
+        let (all_clusters_result, _) =
+            self.send_range_delete(prefix, end, true).await.map_err(|error| {
+                Error::OutcomeUnknown(format!(
+                    "one cluster has deleted its keys, but then: {error}"
+                ))
+            })?;
         Ok(DeleteResult {
             deleted: first_result.deleted + all_clusters_result.deleted,
             ..all_clusters_result

@@ -242,6 +242,10 @@ impl RouteCache {
         is_new
     }
 
+    pub(super) fn map_name(&self) -> Option<hyper::header::HeaderValue> {
+        self.read().router.as_ref()?.shard_map().name().parse().ok()
+    }
+
     /// The value of `If-None-Match` for a request for the map.
     pub(super) fn etag(&self) -> Option<String> {
         self.read().router.as_ref().map(Router::etag)

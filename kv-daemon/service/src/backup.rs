@@ -5,7 +5,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 8 | `KVBACKUP` |
-//! | | a block with the [`BackupInfo`] as JSON |
+//! | | a block with the [`BackupInfo`] as JSON; in a set, also with the number `set` |
 //! | | the snapshot of the store, in blocks |
 //! | | an empty block, which marks the end of the snapshot |
 //! | | a block with the XXH64 of the snapshot (8 bytes), padded with zeros until the file length is 32 modulo 512, as `etcdctl` requires |
@@ -68,6 +68,14 @@ pub struct BackupInfo {
     pub last: (u64, u64),
 }
 
+#[derive(Serialize, Deserialize)]
+struct FirstBlock {
+    #[serde(flatten)]
+    info: BackupInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    set: Option<u64>,
+}
+
 /// A backup whose checksums are all correct.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedBackup {
@@ -122,7 +130,7 @@ pub struct BackupEncoder {
 
 /// The part of the file that the encoder writes next.
 enum NextPart {
-    Info(Box<BackupInfo>),
+    Info(Box<FirstBlock>),
     Snapshot,
     Digest,
     Done,
@@ -135,8 +143,18 @@ impl BackupEncoder {
             snapshot: SnapshotEncoder::new(Store { paused_at: None, ..store.without_history() }),
             snapshot_hasher: XxHash64::with_seed(0),
             offset: 0,
-            next_part: NextPart::Info(Box::new(info)),
+            next_part: NextPart::Info(Box::new(FirstBlock { info, set: None })),
         }
+    }
+
+    /// Marks the file as a part of the set with this number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_set(mut self, set: Option<u64>) -> BackupEncoder {
+        if let NextPart::Info(block) = &mut self.next_part {
+            block.set = set;
+        }
+        self
     }
 
     /// Returns the next bytes of the file, or `None` at the end. A call takes about a millisecond.
@@ -199,7 +217,7 @@ fn block_checksum(offset: u64, length: [u8; 4], content: &[u8]) -> u32 {
 /// # Errors
 /// The file is damaged or not a backup. The error says where.
 pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
-    read_backup(file, |_| Ok(()))
+    Ok(read_backup(file, |_| Ok(()))?.0)
 }
 
 /// Reads the store from a backup.
@@ -207,11 +225,19 @@ pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
 /// # Errors
 /// The same errors as in [`verify`], or the snapshot cannot be decoded.
 pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError> {
+    restore_with_set(file).map(|(info, _, store)| (info, store))
+}
+
+/// Like [`restore`], and also returns the number of the file's set.
+#[doc(hidden)]
+pub fn restore_with_set(
+    file: impl Read,
+) -> Result<(BackupInfo, Option<u64>, SharedStore), BackupError> {
     let mut store = SharedStore::new();
     let mut restore_step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
     restore_step(RestoreStep::Begin).expect("an empty store can be restored");
-    let info = read_backup(file, restore_step)?.info;
-    Ok((info, store))
+    let (verified, set) = read_backup(file, restore_step)?;
+    Ok((verified.info, set, store))
 }
 
 /// Reads only as much of a backup as it takes to know which slots its cluster served.
@@ -236,9 +262,9 @@ pub fn read_ownership(file: impl Read) -> Result<Option<Arc<Ownership>>, BackupE
 fn read_backup(
     file: impl Read,
     mut on_step: impl FnMut(RestoreStep) -> Result<(), String>,
-) -> Result<VerifiedBackup, BackupError> {
+) -> Result<(VerifiedBackup, Option<u64>), BackupError> {
     let mut reader = BlockReader { file, offset: 0 };
-    let info = reader.read_info()?;
+    let FirstBlock { info, set } = reader.read_info()?;
     let mut snapshot_hasher = XxHash64::with_seed(0);
     let snapshot_end = loop {
         let (offset, piece) = reader.read_block()?;
@@ -259,7 +285,7 @@ fn read_backup(
         return Err(reader.error_at_offset("there are extra bytes after the end"));
     }
     on_step(RestoreStep::End).map_err(|reason| BackupError { offset: snapshot_end, reason })?;
-    Ok(VerifiedBackup { info, digest: snapshot_hasher.finish() })
+    Ok((VerifiedBackup { info, digest: snapshot_hasher.finish() }, set))
 }
 
 struct BlockReader<R> {
@@ -268,7 +294,7 @@ struct BlockReader<R> {
 }
 
 impl<R: Read> BlockReader<R> {
-    fn read_info(&mut self) -> Result<BackupInfo, BackupError> {
+    fn read_info(&mut self) -> Result<FirstBlock, BackupError> {
         let magic = self.read_bytes(MAGIC.len())?;
         if magic != MAGIC[..] {
             let reason = match set::MANIFEST_START.as_bytes().starts_with(&magic) {
@@ -279,7 +305,7 @@ impl<R: Read> BlockReader<R> {
         }
         let (offset, json) = self.read_block()?;
         let info_error = |reason| BackupError { offset, reason };
-        let info: BackupInfo =
+        let FirstBlock { info, set } =
             serde_json::from_slice(&json).map_err(|why| info_error(why.to_string()))?;
         if !(FORMAT_VERSION..=FORMAT_VERSION + LEVEL_MAX).contains(&info.format) {
             let writer = if info.format < FORMAT_VERSION { "an older" } else { "a newer" };
@@ -289,7 +315,7 @@ impl<R: Read> BlockReader<R> {
             );
             return Err(info_error(reason));
         }
-        Ok(info)
+        Ok(FirstBlock { info, set })
     }
 
     /// Returns the file offset of the next block, and the block's content.

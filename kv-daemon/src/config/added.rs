@@ -22,7 +22,7 @@ pub(crate) struct AddedFlags {
     /// With --restore: where each cluster of the set runs now. Give all of them the same list
     #[arg(long, env = "KV_RESTORE_URLS", value_name = "CLUSTER=URL,...", requires = "restore")]
     #[arg(value_delimiter = ',', value_parser = parse_cluster_url)]
-    pub restore_urls: Vec<(ClusterName, String)>,
+    pub restore_urls: Vec<(ClusterName, ServerUrl)>,
     /// With --restore: drop the shard map, and serve this file's keys without the other clusters
     #[arg(long, env = "KV_RESTORE_ALONE", requires = "restore", conflicts_with = "restore_urls")]
     pub restore_alone: bool,
@@ -36,10 +36,10 @@ pub(crate) struct AddedFlags {
     pub history_age: Option<Duration>,
 }
 
-fn parse_cluster_url(text: &str) -> Result<(ClusterName, String), String> {
+fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
     let example = "expected a name and a URL, such as cluster-1=http://10.0.0.1:8001";
     let (name, url) = text.split_once('=').ok_or(example)?;
-    Ok((name.trim().to_owned().try_into()?, url.trim().parse::<ServerUrl>()?.to_string()))
+    Ok((name.trim().to_owned().try_into()?, url.trim().parse()?))
 }
 
 impl AddedFlags {

@@ -1,10 +1,14 @@
 //! The header `KV-Cluster-Id`, with which a client says which cluster it means. After a restore,
 //! another cluster answers at the same address. Only a request with the header gets one back.
 
+use std::sync::Once;
+
 use warp::http::{HeaderMap, HeaderValue};
 
 use crate::node::KvNode;
-use kv_client::headers::{ANY_CLUSTER, CLUSTER, CLUSTER_ID, cluster_id_value, parse_cluster_id};
+use kv_client::headers::{
+    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
+};
 
 /// Why a request is not for this node.
 pub enum Refusal {
@@ -31,6 +35,23 @@ pub fn check(node: &KvNode, expected: Option<&HeaderValue>) -> Result<(), Refusa
         ))),
         _ => Err(Refusal::Forming),
     }
+}
+
+/// Refuses a request whose sender has this address from another shard map. The error names both.
+pub fn check_map_name(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
+    static WARNING: Once = Once::new();
+    let Some((_, theirs)) = headers.iter().find(|(name, _)| **name == SHARD_MAP) else {
+        return Ok(());
+    };
+    let ownership = node.raft().and_then(|raft| raft.store.ownership());
+    let Some(ours) = ownership.filter(|it| theirs != it.shard_map().name()) else { return Ok(()) };
+    let why = format!(
+        "A request is meant for the shard map {theirs:?}, but this cluster has {:?}. Restored \
+         clusters work together only with files of one set, and the same --restore-urls.",
+        ours.shard_map().name()
+    );
+    WARNING.call_once(|| log::warn!("{why}"));
+    Err(why)
 }
 
 /// Names this cluster in a response. A client that did not know the id also gets the name in the

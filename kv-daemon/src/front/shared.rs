@@ -103,6 +103,7 @@ impl Shared {
     /// of chunks.
     pub async fn backup(
         &self,
+        set: Option<u64>,
         deadline: Instant,
     ) -> Result<(u64, Option<Index>, impl Stream<Item = Bytes> + use<>), Failure> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
@@ -114,7 +115,7 @@ impl Shared {
         let created_unix_secs =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
         let info = BackupInfo::new(&store, raft.cluster.to_string(), created_unix_secs, last_entry);
-        let encoder = BackupEncoder::new(&store, info);
+        let encoder = BackupEncoder::new(&store, info).in_set(set);
         let chunks = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
             tokio::task::yield_now().await;
             Some((encoder.next_piece()?, (encoder, permit)))

@@ -7,18 +7,19 @@ use std::io::BufReader;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use raft_core::bootstrap::{Identity, cluster_formed_by};
+use raft_core::bootstrap::cluster_formed_by;
 use raft_core::node::{form_with_state, random_bits};
 use raft_core::storage::StorageOptions;
 use raft_core::storage::meta::DataDir;
 
 use super::exit::{Exit, open_error_exit};
 use crate::config::added::AddedFlags;
+use crate::node::KvNode;
 use crate::sharding::identity::REVISION_BUMP;
 
 pub fn restore(
     mut dir: DataDir,
-    me: Identity,
+    node: &KvNode,
     backup: &Path,
     flags: &AddedFlags,
     options: &StorageOptions,
@@ -26,7 +27,7 @@ pub fn restore(
     let backup_error =
         |why: String| Exit { code: 2, message: format!("--restore {}: {why}", backup.display()) };
     let file = File::open(backup).map_err(|error| backup_error(error.to_string()))?;
-    let (info, mut store) = kv_service::backup::restore(BufReader::new(file))
+    let (info, set, mut store) = kv_service::backup::restore_with_set(BufReader::new(file))
         .map_err(|error| backup_error(error.to_string()))?;
     let digest = store.view().digest();
     // Clients might remember revisions of the old cluster, or of another cluster restored from the
@@ -41,11 +42,12 @@ pub fn restore(
     } else if !flags.restore_urls.is_empty() {
         let mut urls: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for (cluster, url) in flags.restore_urls.iter().cloned() {
+            let url = if url.uses_tls() { url.to_string() } else { node.tls.url(url.authority()) };
             urls.entry(cluster).or_default().push(url);
         }
-        store.relocate(&urls).map_err(|why| backup_error(format!("--restore-urls: {why}")))?;
+        store.relocate(&urls, set).map_err(|why| backup_error(format!("--restore-urls: {why}")))?;
     }
-    let membership = cluster_formed_by(&[me]).membership;
+    let membership = cluster_formed_by(std::slice::from_ref(&node.me)).membership;
     form_with_state(&mut dir, &membership, info.last_entry(), &store, options)
         .map_err(|error| open_error_exit(&error))?;
     log::info!(

@@ -147,7 +147,7 @@ pub async fn change_map(
 }
 
 /// The newest map that any member of `known_map` reports.
-async fn fetch_newest_map(node: &KvNode, known_map: ShardMap) -> ShardMap {
+pub async fn fetch_newest_map(node: &KvNode, known_map: ShardMap) -> ShardMap {
     let reports = clusters::fetch_reports(node, known_map.members(), known_map.epoch()).await;
     newest_map_of(known_map, reports.iter().flatten())
 }
@@ -179,6 +179,11 @@ async fn try_change_map(
     }
     if let MapChange::FollowNodes | MapChange::Attach = change {
         let own = own_member(node, current)?;
+        let local = raft.store.ownership();
+        let local = local.as_ref().and_then(|it| it.shard_map().member(&own.id));
+        if matches!(change, MapChange::FollowNodes) && local.is_none_or(|it| it.urls != own.urls) {
+            return Err(map_refused_failure("this cluster's URLs have just changed".to_owned()));
+        }
         let mut targets = find_targets(node, raft, own).await;
         if !targets.iter().any(|it| it.leads_here()) {
             refuse_rival(own, &targets)?;
@@ -236,7 +241,12 @@ fn own_member<'a>(node: &KvNode, map: &'a ShardMap) -> Result<&'a Member, Failur
 }
 
 fn refuse_rival(own: &Member, targets: &[Target]) -> Result<(), Failure> {
-    match own.urls.iter().zip(targets).find(|(_, target)| **target == Target::Rival) {
+    match own
+        .urls
+        .iter()
+        .zip(targets)
+        .find(|(_, target)| matches!(target, Target::Rival | Target::Stranger))
+    {
         Some((url, _)) => Err(map_refused_failure(format!(
             "a different Raft cluster serves as {} at {url}; to replace it, stop it first",
             own.id

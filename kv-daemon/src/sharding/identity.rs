@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use carp::ShardMap;
 use kv_service::request::Reason;
 use kv_service::sharding::own_urls::Standing;
 use kv_service::store::shared::SharedStore;
@@ -56,6 +57,22 @@ impl ClusterIdentity {
 
     pub fn may_be_restored(&self, store: &SharedStore) -> bool {
         REVISION_BUMP <= store.revision()
+    }
+
+    /// Says so if a new map gives a restored cluster slots that came to it after its backup.
+    pub fn warn_of_empty_slots(&self, store: &SharedStore, map_json: &[u8]) {
+        let Some(old) = store.ownership().filter(|_| self.may_be_restored(store)) else { return };
+        let Ok(map) = ShardMap::from_json(map_json) else { return };
+        let Ok(Some(new)) = store.view().check_map(old.cluster(), map) else { return };
+        let is_gained =
+            |it: &_| new.slot_state(*it).serves_reads() && !old.slot_state(*it).serves_reads();
+        let count = new.shard_map().slot_bits().all_slots().filter(is_gained).count();
+        if 0 < count {
+            log::error!(
+                "this cluster takes over {count} slots without their keys: its data is from before \
+                 they came here, or their owner is lost"
+            );
+        }
     }
 
     pub fn standing(&self) -> Standing {

@@ -13,7 +13,7 @@ use kv_service::request::{Answer, Failure, Reason};
 use kv_service::sharding::own_urls::{Standing, Target, after_change};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 
-use super::change::{MapChange, change_map};
+use super::change::{MapChange, change_map, fetch_newest_map};
 use super::identity::COPY_ADVICE;
 use crate::cluster::discovery::fetch_hello;
 use crate::node::{KvNode, RunningRaft};
@@ -41,15 +41,34 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         if seen == last_seen && retry_at.is_none_or(|at| Instant::now() < at) {
             continue;
         }
-        let targets = find_targets(&node, raft, &own).await;
-        let before = match identity.standing() {
-            Standing::Copy if seen.is_some_and(|(urls, ..)| urls != own.urls) => Standing::Unlisted,
-            standing => standing,
+        let may_be_restored = identity.may_be_restored(&raft.store);
+        let mut before = identity.standing();
+        // The map of a backup may list addresses that the original has left since.
+        let is_in_doubt = may_be_restored && before != Standing::Original;
+        let listed = match is_in_doubt && ownership.is_member() {
+            true => fetch_newest_map(&node, ownership.shard_map().clone())
+                .await
+                .member(&own.id)
+                .cloned(),
+            false => Some(own.clone()),
         };
-        let standing = before.after(&targets, identity.may_be_restored(&raft.store));
+        let targets = match &listed {
+            Some(listed) => find_targets(&node, raft, listed).await,
+            None => vec![Target::Nothing],
+        };
+        // An operator has attached this cluster meanwhile.
+        if identity.standing() != before {
+            retry_at = Some(Instant::now());
+            continue;
+        }
+        if seen.is_some_and(|(urls, ..)| urls != own.urls) {
+            before = before.with_new_urls(&targets);
+        }
+        let standing = before.after(&targets, may_be_restored);
         identity.set_standing(standing);
         if standing != before && standing != Standing::Original {
-            log::warn!("the shard map has {} at {:?}. {COPY_ADVICE}", own.id, own.urls);
+            let urls = listed.map(|it| it.urls).unwrap_or_default();
+            log::warn!("the shard map has {} at {urls:?}. {COPY_ADVICE}", own.id);
         }
         let mut is_settled = own.urls.is_empty() || targets.contains(&Target::Node);
         let can_follow = is_leader && standing == Standing::Original && !own.urls.is_empty();
@@ -101,13 +120,15 @@ async fn find_target(node: &KvNode, raft: &RunningRaft, own: &Member, url: &Stri
         {
             Target::Rival
         }
-        ForwardResult::Answered(Err(Failure { reason: Reason::Removed { .. }, .. })) => {
-            Target::FormerNode
-        }
         _ if node.sharding.identity.addresses().any(|address| names(url, &address)) => {
             Target::FormerNode
         }
+        // A load balancer may have chosen the removed node, so the URL stays.
+        ForwardResult::Answered(Err(Failure { reason: Reason::Removed { .. }, .. })) => {
+            Target::Nothing
+        }
         _ if is_this_cluster => Target::Alias,
+        ForwardResult::Answered(Err(_)) if answer.raft_cluster.is_some() => Target::Stranger,
         _ => Target::Nothing,
     }
 }

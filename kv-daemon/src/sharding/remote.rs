@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 
 use super::read_details::ReadDetails;
 use kv_client::ServerUrl;
-use kv_client::headers::{EPOCH, FORWARDED, SERVED_BY, TIME_LEFT};
+use kv_client::headers::{EPOCH, FORWARDED, SERVED_BY, SHARD_MAP, TIME_LEFT};
 use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use kv_client::tls::ClientTls;
 use kv_service::call::ForwardResult;
@@ -32,8 +32,6 @@ use kv_service::request::{Failure, Reason, Request};
 const ASK_PATH: &str = "/carp/ask";
 
 pub static RAFT_CLUSTER_HEADER: HeaderName = HeaderName::from_static("kv-raft-cluster");
-
-pub static SHARD_MAP_HEADER: HeaderName = HeaderName::from_static("kv-shard-map");
 
 /// The result of a request to another cluster.
 #[derive(Debug)]
@@ -102,7 +100,7 @@ impl RemoteClusters {
         let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
         call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
-        call.headers.extend(self.map_name_for(cluster).map(|it| (SHARD_MAP_HEADER.clone(), it)));
+        call.headers.extend(self.map_name_for(cluster).map(|it| (SHARD_MAP.clone(), it)));
         let mut raft_cluster = None;
         for (position, url) in self.urls_in_order(cluster, urls) {
             let mut epoch = None;

@@ -19,7 +19,7 @@ use crate::support::{wait_for, wait_until};
 
 fn start_job(dir: &Path, port: u16) -> Daemon {
     let (port_text, path) = (port.to_string(), dir.to_str().unwrap());
-    let args = ["-p", &port_text, "backup", path, "--every=1s", "--keep=2", "--timeout=2s"];
+    let args = ["-p", &port_text, "backup", path, "--every=1s", "--keep=2", "--timeout", "2s"];
     Setup::new(dir.parent().unwrap(), "job", port).start_with_command(kv_command(&args))
 }
 
@@ -45,7 +45,7 @@ fn wait_for_backup(dir: &Path, suffix: &str, keys: u64) -> String {
 fn an_added_cluster_is_backed_up_and_only_good_backups_count() {
     let layout =
         ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 14 };
-    let clusters = ShardedClusters::start(layout);
+    let mut clusters = ShardedClusters::start(layout);
     clusters.write_keys(&Vec::from_iter((0..50).map(|it| format!("k{it}"))), 1);
     let dir = clusters.path("backups");
     fs::create_dir(&dir).unwrap();
@@ -66,6 +66,10 @@ fn an_added_cluster_is_backed_up_and_only_good_backups_count() {
         !Path::new(&set).exists() && files(&second_dir, ".backup").len() == 2
     });
     assert!(Path::new(&junk).exists());
+
+    clusters.clusters[1].kill(0);
+    job.wait_for_log_text("partial.backup: saved without the other clusters");
+    assert_eq!(files(&dir, ".set").len(), 2);
 }
 
 #[test]
@@ -102,6 +106,6 @@ fn another_node_takes_over_from_one_that_falls_silent_in_the_middle() {
         }
     });
     let file = sandbox.path("all").display().to_string();
-    let output = kv(&["--server", &servers, "--timeout=5s", "backup", &file]);
+    let output = kv(&["--server", &servers, "--timeout", "5s", "backup", &file]);
     assert_eq!((output.code, key_count(&file)), (Some(0), 1), "{output:?}");
 }

@@ -141,6 +141,20 @@ fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
     (0..10).for_each(|it| _ = on_copy(&["delete", &format!("k{it}")]));
     assert_eq!(live.kv(&["export"]).text().lines().count(), KEY_COUNT);
     assert_eq!(live.shard_map().pace().limit_bytes_per_s, 1024);
+
+    // Neither a file of another set nor a live cluster can stand in.
+    let [_first, _second, third] = copies;
+    let mut setup = Setup { data_dir: sandbox.path("later"), ..third.setup().clone() };
+    drop(third);
+    assert_eq!(live.kv(&["backup", &set]).code, Some(0));
+    setup.start().wait_for_log_text("only with files of one set");
+    let live_urls = [0, 1].map(|i| format!("{}=127.0.0.1:{}", NAMES[i], live.port(i)));
+    setup.flags[3] = format!("{},{}", live_urls.join(","), urls[2]);
+    let mut mixed = Setup { data_dir: sandbox.path("mixed"), ..setup }.start();
+    mixed.wait_ready();
+    let port = mixed.setup().port.to_string();
+    assert_ne!(kv(&["-p", &port, "--timeout", "2s", "delete", "k", "--prefix"]).code, Some(0));
+    assert_eq!(live.kv(&["export"]).text().lines().count(), KEY_COUNT);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::http::Request;
-use crate::support::kv::{KvOutput, kv};
+use crate::support::kv::{KvOutput, kv, kv_command};
 use crate::support::sandbox::Sandbox;
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout};
 use crate::support::wait_until;
@@ -48,7 +48,13 @@ fn kv_at(daemon: &Daemon, args: &[&str]) -> KvOutput {
 
 fn check_is_only_a_copy(copy: &Daemon, live: &ShardedClusters, [own, foreign]: [&String; 2]) {
     assert_eq!(kv_at(copy, &["put", own, "copy"]).code, Some(0));
-    for args in [&["delete", foreign][..], &["carp", "pause"], &["export"], &["watch", foreign]] {
+    for args in [
+        &["delete", foreign][..],
+        &["carp", "pause"],
+        &["export"],
+        &["delete", "k", "--prefix"],
+        &["watch", foreign],
+    ] {
         let output = kv_at(copy, args);
         assert!(
             output.code != Some(0) && output.stderr.contains("is a copy"),
@@ -77,6 +83,13 @@ fn a_restored_shard_is_a_copy_until_it_is_attached() {
         let mut copy = start(&clusters, "copy", None, &[&restore_flag(&clusters, lost)]);
         check_is_only_a_copy(&copy, &clusters, [&keys[lost], &keys[other]]);
 
+        let port = clusters.port(other);
+        let command = kv_command(&["-p", &port.to_string(), "watch", &keys[lost]]);
+        let mut watch = Setup::new(&clusters.path(""), "watch", port).start_with_command(command);
+        wait_until("the watch is open", || {
+            clusters.write_keys(&keys, 1);
+            !watch.stdout().is_empty()
+        });
         clusters.clusters[lost].kill(0);
         copy.kill();
         copy = copy.setup().start();
@@ -84,6 +97,8 @@ fn a_restored_shard_is_a_copy_until_it_is_attached() {
         assert!(kv_at(&copy, &["delete", &keys[other]]).stderr.contains("is a copy"));
         assert_eq!(kv_at(&copy, &["carp", "attach"]).code, Some(0));
         assert_eq!(clusters.clusters[other].get(0, &format!("/kv/{}", keys[lost])), b"copy");
+        watch.wait();
+        assert!(watch.stderr().contains("was restored"));
         wait_until("the copy forwards", || kv_at(&copy, &["get", &keys[other]]).code == Some(0));
     }
 }
@@ -96,7 +111,7 @@ fn only_the_right_backup_serves_at_the_address_of_a_lost_shard() {
     let target = format!("/kv/{}", keys[1]);
     let alone = start(&clusters, "alone", port, &[&flag, "--restore-alone"]);
     assert_eq!(kv_at(&alone, &["export"]).text().lines().count(), 1);
-    assert_ne!(clusters.kv(&["--timeout=1s", "put", &keys[1], "astray"]).code, Some(0));
+    assert_ne!(clusters.kv(&["--timeout", "1s", "put", &keys[1], "astray"]).code, Some(0));
     let forwarded = clusters.clusters[0].daemon(0).call(&Request::put(&target, b"astray"));
     assert_eq!(forwarded.unwrap().status, 503);
     assert_eq!(alone.read_value(&target).unwrap(), b"k");
@@ -148,6 +163,26 @@ fn the_map_follows_a_node_that_moves_but_not_a_copy_of_its_directory() {
     let moved = setup.start();
     wait_until_listed(clusters.clusters[0].daemon(0), 1, &moved);
     assert_eq!(clusters.clusters[0].get(0, &format!("/kv/{}", keys[1])), b"k");
+
+    // The map in the backup still has the address that the node has left.
+    drop(moved);
+    let copy = start(&clusters, "copy", Some(clusters.port(1)), &[&restore_flag(&clusters, 1)]);
+    assert!(kv_at(&copy, &["delete", &keys[0]]).stderr.contains("is a copy"));
+}
+
+#[test]
+fn two_lost_clusters_are_attached_through_their_coordinator() {
+    let (mut clusters, keys) = two_clusters();
+    clusters.clusters.iter_mut().for_each(|cluster| cluster.kill(0));
+    let copies = [0, 1].map(|i| start(&clusters, NAMES[i], None, &[&restore_flag(&clusters, i)]));
+    assert_eq!(kv_at(&copies[0], &["carp", "attach"]).code, Some(0));
+    let mut map = carp::ShardMap::from_json(&copies[0].read_value("/carp").unwrap()).unwrap();
+    let url = format!("http://{}", copies[1].setup().address());
+    map.set_urls(&clusters.member(1).id, vec![url]).unwrap();
+    wait_until("the second cluster serves", || {
+        copies[0].put("/carp", map.to_json().as_bytes());
+        copies[0].get(&format!("/kv/{}", keys[1])).unwrap().status == 200
+    });
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! them. Files get their names only when all are complete, and only their owner can read them.
 
 use std::cell::Cell;
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, Read, Write as _};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
@@ -11,7 +11,7 @@ use futures_util::future::try_join_all;
 use kv_service::backup::set::check_slots;
 use kv_service::backup::{self, VerifiedBackup, read_ownership};
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
 use super::moment::BegunBackup;
 use crate::exit::CliError;
@@ -110,6 +110,7 @@ pub fn store(
     let written =
         writeln!(manifest_file, "{text}").and_then(|()| manifest_file.as_file().sync_all());
     written.map_err(|error| CliError::file(path, error))?;
+    let previous = keep_previous_set(path, &manifest);
     let mut files = Vec::new();
     for (download, listed) in downloads.into_iter().zip(manifest.files) {
         let path = path.with_file_name(listed.file);
@@ -118,7 +119,22 @@ pub fn store(
         files.push((path, download.verified));
     }
     rename_durably(manifest_file, path)?;
+    let _ = previous.map(fs::remove_dir_all);
     Ok(Backup { files, pause_ms })
+}
+
+/// Several files cannot be replaced in one step. So the set at `path`, if there is one, gets second
+/// names in a new directory, which stays if the replacement is interrupted.
+fn keep_previous_set(path: &Path, next: &Manifest) -> Option<PathBuf> {
+    let name = Path::new(path.file_name().filter(|_| path.exists())?);
+    let prefix = format!("previous-{}-", name.display());
+    let dir = TempDir::with_prefix_in(prefix, dir_of(path)).ok()?.keep();
+    for name in next.files.iter().map(|it| it.file.as_path()).chain([name]) {
+        // The cluster may be new, and some file systems have no hard links.
+        let _ = fs::hard_link(path.with_file_name(name), dir.join(name));
+    }
+    let _ = File::open(&dir).and_then(|dir| dir.sync_all());
+    Some(dir)
 }
 
 /// Checks a single backup, or a manifest and all its files.

@@ -70,12 +70,16 @@ pub async fn begin(session: &Session, sources: &mut Sources) -> Result<Vec<Begun
 async fn try_moment(sources: &[Source]) -> Result<Vec<BegunBackup>, Miss> {
     let should_pause = 1 < sources.len() && sources.iter().all(|source| source.can_pause);
     let started_at = Instant::now();
+    // An older program would leave the number out of its file, and so out of the set.
+    let set = should_pause.then(|| RandomState::new().hash_one(started_at));
     let pause_if_wanted = async |source| if should_pause { pause(source).await } else { Ok(None) };
     let answers = join_all(sources.iter().map(pause_if_wanted)).await;
     let pauses = Vec::from_iter(answers.iter().map(|answer| *answer.as_ref().unwrap_or(&None)));
     let streams = match answers.into_iter().find_map(Result::err) {
         Some(miss) => Err(miss),
-        None => try_join_all(sources.iter().map(|it| it.client.backup())).await.map_err(Miss::Node),
+        None => try_join_all(sources.iter().map(|it| it.client.backup_in_set(set)))
+            .await
+            .map_err(Miss::Node),
     };
     join_all(sources.iter().zip(&pauses).filter_map(|(it, index)| Some(resume(it, (*index)?))))
         .await;
@@ -119,6 +123,12 @@ async fn resume(Source { client, server, .. }: &Source, index: u64) {
 }
 
 impl BegunBackup {
+    /// Begins the backup of one cluster, without regard to the others.
+    pub async fn alone(source: &Source) -> Result<BegunBackup, Error> {
+        let (cluster, stream) = (source.cluster.clone(), source.client.backup().await?);
+        Ok(BegunBackup { cluster, pause: None, head: Vec::new(), stream })
+    }
+
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
         match self.head.is_empty() {
             true => self.stream.next_chunk().await,

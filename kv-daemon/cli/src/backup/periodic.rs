@@ -12,7 +12,8 @@ use std::time::Duration;
 use kv_service::backup::BackupInfo;
 
 use super::files::{self, Backup, Download, UNFINISHED_PREFIX};
-use super::source::Sources;
+use super::moment::BegunBackup;
+use super::source::{Source, Sources};
 use super::{download, print_summary};
 use crate::exit::CliError;
 use crate::session::Session;
@@ -39,9 +40,14 @@ pub async fn run(
     let mut sources = Sources::default();
     loop {
         let started_at = tokio::time::Instant::now();
-        let result = archive.add_backup(session, &mut sources).await;
-        if let Err(error) = result.and_then(|()| archive.prune(keep_count)) {
-            error.print();
+        match archive.add_backup(session, &mut sources).await {
+            Ok(()) => archive.prune(keep_count).unwrap_or_else(|error| error.print()),
+            Err(error) => {
+                error.print();
+                for source in &sources.answering_shards {
+                    save_partial(session, dir, source).await.unwrap_or_else(|error| error.print());
+                }
+            }
         }
         tokio::time::sleep_until(started_at + interval).await;
     }
@@ -62,8 +68,7 @@ impl Archive<'_> {
         let extension = if downloads.len() == 1 { "backup" } else { "set" };
         let path = self.dir.join(format!("{}.{extension}", stem(&downloads[0])));
         let backup = files::store(downloads, &path, |it| {
-            let escape = if matches!(&*it.cluster, "." | "..") { "%" } else { "" };
-            format!("{escape}{}/{}.backup", it.cluster, stem(it))
+            format!("{}/{}.backup", dir_name(&it.cluster), stem(it))
         })?;
         print_summary(session, &path, &backup)?;
         self.examined.insert(path.clone());
@@ -117,6 +122,20 @@ impl Archive<'_> {
         self.good.splice(..0, found);
         Ok(())
     }
+}
+
+/// While no set can be taken, each cluster that answers still has one recent backup.
+async fn save_partial(session: &Session, dir: &Path, source: &Source) -> Result<(), CliError> {
+    let downloads = files::download(session, vec![BegunBackup::alone(source).await?], dir).await?;
+    let path = dir.join(dir_name(&source.cluster)).join("partial.backup");
+    files::create_dir(files::dir_of(&path))?;
+    files::store(downloads, &path, |_| String::new())?;
+    session.print_note(format!("{}: saved without the other clusters", path.display()));
+    Ok(())
+}
+
+fn dir_name(cluster: &str) -> String {
+    format!("{}{cluster}", if matches!(cluster, "." | "..") { "%" } else { "" })
 }
 
 fn remove(path: &Path) -> Result<(), CliError> {

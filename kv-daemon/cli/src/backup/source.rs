@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::{select_ok, try_join_all};
+use futures_util::future::{join_all, select_ok};
 use kv_client::{Client, Error, HttpRequest, ServerUrl, Settings, problem_from_response};
 use kv_service::store::control::CONTROL_LEVEL;
 
@@ -34,11 +34,14 @@ pub struct Source {
 #[derive(Default)]
 pub struct Sources {
     last: Vec<Source>,
+    /// The clusters of the shard map that have answered the last time, even if others have not.
+    pub answering_shards: Vec<Source>,
     rotation: usize,
 }
 
 impl Sources {
     pub async fn find(&mut self, session: &Session) -> Result<Vec<Source>, CliError> {
+        self.answering_shards.clear();
         let given = &session.client.settings().servers;
         let mut servers = given.clone();
         let members = self.last.iter().flat_map(|source| &source.members);
@@ -53,7 +56,9 @@ impl Sources {
                 let find = async |it: &carp::Member| {
                     self.first_to_answer(session, server_urls(it), it.id.as_str(), &|_| true).await
                 };
-                try_join_all(map.members().iter().map(find)).await?
+                let answers = join_all(map.members().iter().map(find)).await;
+                self.answering_shards = answers.iter().flatten().cloned().collect();
+                answers.into_iter().collect::<Result<_, _>>()?
             }
             None => vec![first],
         };
@@ -109,6 +114,10 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
         200 => {}
         401 | 403 => return Err(Error::Denied(problem)),
         _ => return Err(Error::Unavailable(format!("{server}: {problem}"))),
+    }
+    // A copy of the cluster refuses this.
+    if !cluster.is_empty() {
+        get_json(&client, server, "/carp/slots/0").await.map_err(Error::Unavailable)?;
     }
     let status = get_json(&client, server, "/cluster/status").await.map_err(Error::Unavailable)?;
     let members = status["members"].as_array().into_iter().flatten();

@@ -318,6 +318,11 @@ impl ClusterWatch {
                 }
             };
         let cluster_id = attempt.on_answer(&head.headers);
+        if let Some(old) = self.cluster_id.filter(|_| head.status == StatusCode::CONFLICT)
+            && let Err(error) = self.client.cluster_ids().require_no_successor(old, server_url)
+        {
+            return EndReason::Fatal(error);
+        }
         if head.status != StatusCode::OK {
             let body = http_body_util::Limited::new(body, 1 << 20).collect();
             let Ok(Ok(body)) = tokio::time::timeout_at(deadline.into(), body).await else {

@@ -14,6 +14,8 @@ pub enum Target {
     FormerNode,
     /// To another cluster that serves under the same name.
     Rival,
+    /// To a node of another cluster that cannot say its name, for lack of a leader.
+    Stranger,
     /// To nothing that is known.
     Nothing,
 }
@@ -28,7 +30,8 @@ pub enum Standing {
     Original,
     /// It began with old data, and no URL leads to it so far.
     Unlisted,
-    /// The original has answered. That it falls silent later proves nothing.
+    /// The original has answered. That it falls silent later proves nothing, unless an operator
+    /// has pointed an alias here.
     Copy,
 }
 
@@ -40,14 +43,26 @@ impl Target {
 }
 
 impl Standing {
+    /// What is left of the standing when the map gets other URLs.
+    #[must_use]
+    pub fn with_new_urls(self, targets: &[Target]) -> Standing {
+        match self {
+            Standing::Original if targets.iter().any(|it| it.leads_here()) => self,
+            _ => Standing::Unknown,
+        }
+    }
+
     /// The standing after a look at the URLs. `may_be_restored` is false if the cluster certainly
     /// did not begin with a backup or `kv recover`.
     #[must_use]
     pub fn after(self, targets: &[Target], may_be_restored: bool) -> Standing {
         let is_trusted = self == Standing::Original || !may_be_restored;
         let is_reached = targets.iter().any(|it| it.leads_here());
-        if self == Standing::Copy || targets.contains(&Target::Rival) && !(is_trusted && is_reached)
-        {
+        let is_copy = match targets.contains(&Target::Rival) {
+            true => self == Standing::Copy || !(is_trusted && is_reached),
+            false => self == Standing::Copy && !targets.contains(&Target::Alias),
+        };
+        if is_copy {
             return Standing::Copy;
         }
         let has_moved = targets.contains(&Target::FormerNode);
@@ -69,7 +84,7 @@ pub fn after_change(listed: &[(String, Target)], unlisted_nodes: Vec<String>) ->
     let added = unlisted_nodes.into_iter().filter(|_| !has_only_aliases);
     // A URL that leads nowhere from here may work for clients.
     let urls = urls_to(&[Target::Node, Target::Alias]).chain(added);
-    urls.chain(urls_to(&[Target::Nothing])).take(URLS_MAX).collect()
+    urls.chain(urls_to(&[Target::Nothing, Target::Stranger])).take(URLS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -80,7 +95,8 @@ mod tests {
 
     #[test]
     fn a_restored_cluster_is_the_original_only_if_the_map_leads_to_it_alone() {
-        let cases: [(Standing, &[Target], bool, Standing); 10] = [
+        let cases: [(Standing, &[Target], bool, Standing); 11] = [
+            (Copy, &[Alias], false, Original),
             (Unknown, &[Node, Nothing], true, Original),
             (Unlisted, &[Alias], true, Original),
             (Unknown, &[FormerNode], true, Original),
@@ -95,6 +111,7 @@ mod tests {
         for (before, targets, may_be_restored, after) in cases {
             assert_eq!(before.after(targets, may_be_restored), after, "{before:?} {targets:?}");
         }
+        assert_eq!(Original.with_new_urls(&[Nothing]).after(&[Nothing], true), Unlisted);
     }
 
     #[test]

@@ -30,10 +30,14 @@ impl SharedStore {
     }
 
     /// See [`carp::Ownership::relocated`]. The error is a message for the operator.
-    pub fn relocate(&mut self, urls: &BTreeMap<ClusterName, Vec<String>>) -> Result<(), String> {
+    pub fn relocate(
+        &mut self,
+        urls: &BTreeMap<ClusterName, Vec<String>>,
+        set: Option<u64>,
+    ) -> Result<(), String> {
         let mut store = self.view();
         let ownership = store.ownership.ok_or("the backup has no shard map")?;
-        store.ownership = Some(Arc::new(ownership.relocated(urls)?));
+        store.ownership = Some(Arc::new(ownership.relocated(urls, set)?));
         self.replace(store);
         Ok(())
     }

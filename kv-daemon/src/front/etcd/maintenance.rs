@@ -125,7 +125,7 @@ async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
 /// Sends a backup of the store, which etcd calls a snapshot. It is the same file as `GET /backup`
 /// returns.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
-    let backup = call.context.shared.backup(Instant::now() + REQUEST_TIMEOUT).await;
+    let backup = call.context.shared.backup(None, Instant::now() + REQUEST_TIMEOUT).await;
     let (revision, _, pieces) = backup.map_err(status_from_failure)?;
     let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
     while let Some(piece) = pieces.next().await {

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use kv_client::headers::{PAUSED_AT, REVISION};
+use kv_client::headers::{BACKUP_SET, PAUSED_AT, REVISION};
 use kv_service::request::{Failure, Reason};
 use kv_service::store::command::Reply;
 use kv_service::store::control::{CONTROL_LEVEL, Control};
@@ -26,7 +26,8 @@ static BACKUP_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/
 
 pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let (revision, paused_at, pieces) = context.api.shared.backup(context.deadline).await?;
+    let set = context.headers.get(&BACKUP_SET).and_then(|it| it.to_str().ok()?.parse().ok());
+    let (revision, paused_at, pieces) = context.api.shared.backup(set, context.deadline).await?;
     let mut response = warp::reply::stream(pieces.map(Ok::<_, Infallible>)).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, BACKUP_CONTENT_TYPE.clone());

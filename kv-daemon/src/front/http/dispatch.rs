@@ -193,7 +193,13 @@ fn dispatch<'a>(
 /// Refuses a request that is meant for another cluster.
 fn check_cluster_id(api: &HttpApi, headers: &HeaderMap) -> Result<(), HttpError> {
     let mut problem = match cluster_id::check(&api.shared.node, cluster_id::expected(headers)) {
-        Ok(()) => return Ok(()),
+        Ok(()) => {
+            let Err(why) = cluster_id::check_map_name(&api.shared.node, headers) else {
+                return Ok(());
+            };
+            let title = "this cluster has another shard map";
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-in-map", title, why)
+        }
         Err(Refusal::Forming) => Failure::from_reason(Reason::Forming).into(),
         Err(Refusal::AnotherCluster(detail)) => {
             let title = "another cluster answers at this address";

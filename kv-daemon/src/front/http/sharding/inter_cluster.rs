@@ -17,9 +17,8 @@ use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use crate::sharding::change::map_refused_failure;
 use crate::sharding::read_details::ReadDetails;
-use crate::sharding::remote::{
-    RAFT_CLUSTER_HEADER, SHARD_MAP_HEADER, add_checksum, remove_checksum,
-};
+use crate::sharding::remote::{RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
+use kv_client::headers::SHARD_MAP;
 use kv_client::headers::TIME_LEFT;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
@@ -72,7 +71,7 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
 
 /// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
 fn is_meant_for_this_cluster(context: &RequestContext<'_>, request: &Request) -> bool {
-    let map_name = context.headers.get(&SHARD_MAP_HEADER);
+    let map_name = context.headers.get(&SHARD_MAP);
     let Some(ownership) = context.node.raft().and_then(|raft| raft.store.ownership()) else {
         // The senders of these notice by themselves that this cluster has no map.
         return map_name.is_none()
@@ -83,7 +82,6 @@ fn is_meant_for_this_cluster(context: &RequestContext<'_>, request: &Request) ->
     };
     let own_urls = |map: &ShardMap| Some(map.member(ownership.cluster())?.urls.clone());
     match request {
-        _ if map_name.is_some_and(|name| name != ownership.shard_map().name()) => false,
         _ if context.node.require_original().is_ok() => true,
         // This is how a copy learns that an operator has put it in the place of the original.
         Request::SetMap { map_json, .. } => ShardMap::from_json(map_json).is_ok_and(|map| {
