@@ -23,10 +23,28 @@ pub fn from_vec(bytes: Vec<u8>) -> Bytes {
     copy_with_inline_refcount(&bytes).unwrap_or_else(|| Bytes::from(bytes.into_boxed_slice()))
 }
 
+/// The size of the block that a buffer of this length takes. Common allocators have four sizes for
+/// each power of two, and keep blocks of one size together. `None` for a buffer so large that it
+/// gets pages of its own.
+#[doc(hidden)]
+pub fn size_class(length: usize) -> Option<usize> {
+    let bytes = length + if has_inline_refcount(length) { 16 } else { 0 };
+    (bytes <= 512 << 10).then(|| bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16)))
+}
+
+/// The count would push 256 or 512 bytes into the next size class, which costs more than a separate
+/// count.
+fn has_inline_refcount(length: usize) -> bool {
+    matches!(length, 0..=240 | 257..=496)
+}
+
 /// Copies up to 512 bytes into a buffer that contains its reference count. The buffer's size is
 /// rounded up to a multiple of 16, as allocators do anyway. Returns `None` for more than 512 bytes,
 /// where a separately allocated count adds little overhead.
 fn copy_with_inline_refcount(bytes: &[u8]) -> Option<Bytes> {
+    if !has_inline_refcount(bytes.len()) {
+        return None;
+    }
     macro_rules! copy_to_smallest_of {
         ($($size:literal)*) => {
             match bytes.len() {
@@ -37,8 +55,8 @@ fn copy_with_inline_refcount(bytes: &[u8]) -> Option<Bytes> {
         };
     }
     copy_to_smallest_of! {
-        16 32 48 64 80 96 112 128 144 160 176 192 208 224 240 256
-        272 288 304 320 336 352 368 384 400 416 432 448 464 480 496 512
+        16 32 48 64 80 96 112 128 144 160 176 192 208 224 240
+        272 288 304 320 336 352 368 384 400 416 432 448 464 480 496
     }
 }
 

@@ -84,6 +84,13 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Whether readers keep so much old state alive that a replica with a limited log should slow
+    /// writes down.
+    #[doc(hidden)]
+    fn is_short_of_memory(&self) -> bool {
+        false
+    }
+
     /// The [level](crate::level) of the state: 0 until a command has raised it.
     fn cluster_level(&self) -> u32 {
         0

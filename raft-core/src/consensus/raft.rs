@@ -440,7 +440,7 @@ impl Raft {
 
     /// Accepts `from` as the leader of our term, because it has sent a message (with this `id`)
     /// that only leaders send. An error means that the message must be dropped, and says why.
-    fn accept_leader(&mut self, from: NodeId, id: u64) -> Result<(), &'static str> {
+    pub(crate) fn accept_leader(&mut self, from: NodeId, id: u64) -> Result<(), &'static str> {
         const OTHER_LEADER: &str = "another node leads this term";
         let is_new = self.common.newest_leader_message_id < id;
         match &self.role {

@@ -178,7 +178,7 @@ impl Raft {
     /// transfer, the number of new entries (`Config::snapshot_entries`) does not make a snapshot
     /// due. A new snapshot would replace the one being sent, and restart the transfer. If that
     /// happened again and again, the member would never catch up.
-    fn is_sending_snapshot(&self) -> bool {
+    pub(crate) fn is_sending_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.progress.values().any(|progress| {
             matches!(progress.state, ProgressState::Snapshot(_))

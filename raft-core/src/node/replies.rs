@@ -49,6 +49,10 @@ impl<S: StateMachine> StateMachine for ReplyRecorder<S> {
         self.inner.snapshot()
     }
 
+    fn is_short_of_memory(&self) -> bool {
+        self.inner.is_short_of_memory()
+    }
+
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         self.inner.restore(step)
     }

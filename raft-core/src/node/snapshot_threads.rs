@@ -32,7 +32,8 @@ pub(crate) fn write<S: StateMachine>(
     job: SnapshotJob,
 ) {
     let position = job.position;
-    let throttle = Throttle::begin(is_stopping, &shared.counters.written_bytes);
+    let throttle =
+        Throttle::begin(is_stopping, &shared.slows_writes, &shared.counters.written_bytes);
     match write_file(snapshots, throttle, job) {
         Ok(Some(meta)) => {
             shared.counters.snapshots_taken.add(1);

@@ -4,7 +4,8 @@
 //!
 //! Resting costs memory: the log entries that a snapshot covers cannot be discarded until the
 //! snapshot is written. So the rests get shorter as the log grows. Once the log has grown by
-//! [`LOG_GROWTH_BYTES_MAX`], the writer no longer rests.
+//! [`LOG_GROWTH_BYTES_MAX`], or while writes are slowed down for lack of memory, the writer no
+//! longer rests.
 //!
 //! [`rest_duration`] computes the length of a rest, and [`Throttle`] sleeps that long.
 
@@ -39,6 +40,7 @@ fn rest_duration(work_time: Duration, log_growth_bytes: u64) -> Duration {
 /// Paces the writing of one snapshot.
 pub(crate) struct Throttle<'a> {
     is_stopping: &'a AtomicBool,
+    slows_writes: &'a AtomicBool,
     log_bytes_written: &'a Counter,
     log_bytes_at_start: u64,
     work_started_at: Instant,
@@ -47,11 +49,13 @@ pub(crate) struct Throttle<'a> {
 impl<'a> Throttle<'a> {
     pub(crate) fn begin(
         is_stopping: &'a AtomicBool,
+        slows_writes: &'a AtomicBool,
         log_bytes_written: &'a Counter,
     ) -> Throttle<'a> {
         let log_bytes_at_start = log_bytes_written.get();
         Throttle {
             is_stopping,
+            slows_writes,
             log_bytes_written,
             log_bytes_at_start,
             work_started_at: Instant::now(),
@@ -62,7 +66,9 @@ impl<'a> Throttle<'a> {
     /// stopping.
     pub(crate) fn rest_unless_stopping(&mut self) -> bool {
         let log_growth_bytes = self.log_bytes_written.get() - self.log_bytes_at_start;
-        thread::sleep(rest_duration(self.work_started_at.elapsed(), log_growth_bytes));
+        if !self.slows_writes.load(Ordering::Relaxed) {
+            thread::sleep(rest_duration(self.work_started_at.elapsed(), log_growth_bytes));
+        }
         self.work_started_at = Instant::now();
         !self.is_stopping.load(Ordering::Relaxed)
     }
@@ -98,7 +104,8 @@ mod tests {
     fn the_throttle_ignores_earlier_log_growth_and_reports_a_stop() {
         let (stopping, log_bytes_written) = (AtomicBool::new(false), Counter::default());
         log_bytes_written.add(u64::MAX / 2);
-        let mut throttle = Throttle::begin(&stopping, &log_bytes_written);
+        let slows_writes = AtomicBool::new(false);
+        let mut throttle = Throttle::begin(&stopping, &slows_writes, &log_bytes_written);
         assert!(throttle.rest_unless_stopping());
         stopping.store(true, Ordering::Relaxed);
         assert!(!throttle.rest_unless_stopping());

@@ -39,7 +39,12 @@ impl<S: StateMachine> Replica<S> {
         }
         // A leader that is being removed is not among the members that were asked.
         self.set_prepared_level(confirmation.level());
-        self.step(now, Input::Propose { id, command, deadline });
+        if self.has_ended() {
+            return self.refuse_after_end(Input::Propose { id, command, deadline });
+        }
+        // The command must not wait for room in the log: a member could join meanwhile.
+        self.now = self.now.max(now);
+        self.propose(id, command, deadline);
     }
 
     /// Like [`Input::ChangeMembership`], with the `report` of the node that the change adds. If that

@@ -16,6 +16,7 @@
 //! carries out the returned [`Work`].
 
 mod levels;
+mod log_limit;
 mod membership_changes;
 mod work;
 
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use log_limit::LogLimit;
 use membership_changes::MembershipChanges;
 pub use work::{Input, MembershipFailure, PieceRequest, SnapshotFailure, SnapshotJob, Work};
 
@@ -58,6 +60,7 @@ pub struct Replica<S: StateMachine> {
     unappended_proposals: BTreeMap<ProposalId, Time>,
     appended_proposals: WaitingProposals,
     reads: WaitingReads,
+    log_limit: LogLimit,
     restore_progress: Option<RestoreProgress>,
     /// Whether a snapshot of our own state is being written.
     is_writing_snapshot: bool,
@@ -115,6 +118,7 @@ impl<S: StateMachine> Replica<S> {
             unappended_proposals: BTreeMap::new(),
             appended_proposals: WaitingProposals::default(),
             reads: WaitingReads::default(),
+            log_limit: LogLimit::default(),
             restore_progress: None,
             is_writing_snapshot: false,
             snapshot_retry_at: Time(0),
@@ -140,8 +144,8 @@ impl<S: StateMachine> Replica<S> {
         }
         match input {
             Input::Wake => self.raft.step(now, Event::Wake),
-            Input::Receive(message) => self.raft.step(now, Event::Receive(message)),
-            Input::Propose { id, command, deadline } => self.propose(id, command, deadline),
+            Input::Receive(message) => self.receive_in_turn(message),
+            Input::Propose { id, command, deadline } => self.propose_in_turn(id, command, deadline),
             Input::Read { id, deadline } => self.read(id, deadline),
             Input::Persisted(id) => self.raft.step(now, Event::Persisted(id)),
             Input::InstallFailed(position) => self.raft.step(now, Event::InstallFailed(position)),
@@ -196,6 +200,7 @@ impl<S: StateMachine> Replica<S> {
         if self.end_cause.is_some() {
             return;
         }
+        self.enforce_log_limit();
         let Effects {
             write,
             send,
@@ -249,6 +254,7 @@ impl<S: StateMachine> Replica<S> {
             self.expire_requests();
             self.maybe_start_snapshot();
             self.maybe_answer_snapshot_request();
+            self.note_missing_snapshot();
         }
         self.membership_changes.drain_answers_into(&mut self.work.membership_results);
     }
@@ -281,6 +287,7 @@ impl<S: StateMachine> Replica<S> {
         }
         let client_deadline =
             self.appended_proposals.next_deadline().min(self.reads.next_deadline());
+        let client_deadline = client_deadline.min(self.log_limit.deadline());
         self.raft.deadline().min(client_deadline).min(self.membership_changes.next_deadline())
     }
 
@@ -485,7 +492,7 @@ impl<S: StateMachine> Replica<S> {
         let next_snapshot = if is_requested {
             self.raft.snapshot_point()
         } else if self.snapshot_retry_at <= self.now {
-            self.raft.snapshot_due()
+            self.raft.snapshot_due().or_else(|| self.snapshot_for_room())
         } else {
             None
         };
@@ -493,6 +500,7 @@ impl<S: StateMachine> Replica<S> {
             assert!(position.index == self.applied, "the state machine is not at {position}");
             let source = self.state.snapshot();
             self.is_writing_snapshot = true;
+            self.log_limit.snapshot_index = position.index;
             self.work.snapshot_job = Some(SnapshotJob { position, membership, source });
         } else if is_requested && self.raft.newest_snapshot().index == self.applied {
             self.end_snapshot_request(Err(SnapshotFailure::NothingNew));
@@ -556,6 +564,7 @@ impl<S: StateMachine> Replica<S> {
     #[cold]
     fn end(&mut self, cause: UnknownOutcomeCause) {
         self.end_cause = Some(cause);
+        self.refuse_waiting(Time::NEVER, ProposalRefusal::Stopped);
         let work = &mut self.work;
         (work.write, work.restore_piece_request, work.snapshot_job) = (None, None, None);
         work.send.clear();

@@ -23,6 +23,7 @@ mod node_threads;
 mod pitfalls;
 mod recover;
 mod replica_chaos;
+mod replica_log_limit;
 mod replica_outcomes;
 mod replica_snapshots;
 mod simulated_disk;

@@ -233,6 +233,11 @@ pub enum OpKind {
 }
 
 impl Plan {
+    /// The limit of each node's log in memory. One seed in eight has one, of 4 to 32 KiB.
+    pub(crate) fn log_bytes_max(&self) -> Option<u64> {
+        (self.seed % 8 == 5).then_some(4096 << (self.seed / 8 % 4))
+    }
+
     /// All machines: those of the first cluster, then those of the next.
     pub fn machines(&self) -> impl Iterator<Item = Machine> + Clone + use<> {
         (0..self.machine_count()).map(Machine)

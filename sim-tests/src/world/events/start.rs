@@ -122,6 +122,9 @@ impl<A: App> World<A> {
             local_time,
         );
         replica.set_prepared_level(levels.prepared());
+        if let Some(bytes_max) = self.plan.log_bytes_max() {
+            replica.limit_log(bytes_max);
+        }
         replica.set_tracing(self.is_traced);
         let running = RunningNode {
             replica,

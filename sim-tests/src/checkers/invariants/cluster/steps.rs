@@ -93,7 +93,8 @@ impl<A: App> ClusterRules<A> {
             }
             process.last_term_led = state.hard_state.term;
             // A leader that compacts its log must keep the entries that its followers need. The
-            // check is skipped in two cases:
+            // check is skipped in three cases:
+            // - The log has a memory limit, which comes before the needs of followers.
             // - The node was elected in this step, so it may have compacted before it was leader.
             // - No follower has replied recently, so the leader does not know what they need.
             let has_follower_contact =
@@ -101,6 +102,7 @@ impl<A: App> ClusterRules<A> {
             if previous_state.role == RoleName::Leader
                 && previous_state.log_start < state.log_start
                 && has_follower_contact()
+                && view.plan().log_bytes_max().is_none()
             {
                 let settings = view.plan().settings_of(machine);
                 snapshots::check_needed_entries_kept(

@@ -1,0 +1,86 @@
+//! A replica keeps its log within a limit, however long a snapshot takes.
+
+use std::time::Duration;
+
+use crate::support::cluster::Cluster;
+use crate::support::node::Hold;
+use crate::support::story::new_cluster_with;
+use raft_core::consensus::event::ProposalRefusal;
+use raft_core::proposals::Outcome;
+use raft_core::types::{NodeId, Time};
+
+const SECOND: Duration = Duration::from_secs(1);
+const LIMIT: u64 = 8000;
+/// More than the memory of one entry of [`write`].
+const ENTRY_BYTES: u64 = 250;
+
+fn limited_cluster() -> (Cluster, NodeId) {
+    let mut cluster = new_cluster_with(3, |config| config.entry_bytes_max = 1 << 20);
+    let leader = cluster.wait_for_leader();
+    cluster.nodes.values_mut().for_each(|node| node.replica.as_mut().unwrap().limit_log(LIMIT));
+    (cluster, leader)
+}
+
+/// Proposes commands of about one and a half times the limit.
+fn write(cluster: &mut Cluster, leader: NodeId) -> Vec<u64> {
+    let propose = |_| {
+        let id = cluster.propose(leader, "x".repeat(100), Time::NEVER);
+        cluster.run(SECOND / 10);
+        id
+    };
+    (0..60).map(propose).collect()
+}
+
+fn are_applied(cluster: &Cluster, ids: &[u64]) -> bool {
+    ids.iter().all(|id| matches!(cluster.proposal_outcomes.get(id), Some(Outcome::Applied { .. })))
+}
+
+#[test]
+fn proposals_wait_for_the_snapshot_of_the_leader() {
+    let (mut cluster, leader) = limited_cluster();
+    cluster.node(leader).set_held(&[Hold::Snapshot], true);
+    let ids = write(&mut cluster, leader);
+    let impatient = cluster.propose(leader, "y", cluster.now + SECOND);
+    cluster.run(2 * SECOND);
+    assert!(cluster.replica(leader).log_bytes() < LIMIT + ENTRY_BYTES);
+    assert_eq!(cluster.proposal_outcomes[&impatient], Outcome::Refused(ProposalRefusal::Busy));
+
+    cluster.node(leader).set_held(&[Hold::Snapshot], false);
+    cluster.run(10 * SECOND);
+    assert!(are_applied(&cluster, &ids));
+}
+
+#[test]
+fn waiting_proposals_are_refused_when_the_leader_steps_down() {
+    let (mut cluster, leader) = limited_cluster();
+    cluster.node(leader).set_held(&[Hold::Snapshot], true);
+    let last = write(&mut cluster, leader).pop().unwrap();
+    cluster.isolate(leader);
+    cluster.run(2 * SECOND);
+    let outcome = &cluster.proposal_outcomes[&last];
+    assert!(matches!(outcome, Outcome::Refused(ProposalRefusal::NotLeader { .. })), "{outcome:?}");
+}
+
+#[test]
+fn a_follower_without_room_delays_nobody_and_catches_up() {
+    let (mut cluster, leader) = limited_cluster();
+    let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    cluster.node(follower).set_held(&[Hold::Snapshot], true);
+    let ids = write(&mut cluster, leader);
+    assert!(are_applied(&cluster, &ids));
+    assert!(cluster.replica(follower).applied() < cluster.replica(leader).applied());
+
+    cluster.node(follower).set_held(&[Hold::Snapshot], false);
+    cluster.run(10 * SECOND);
+    assert_eq!(cluster.replica(follower).applied(), cluster.replica(leader).applied());
+}
+
+#[test]
+fn entries_above_the_limit_get_through() {
+    let (mut cluster, leader) = limited_cluster();
+    let ids =
+        [20_000, 20_000, 1].map(|bytes| cluster.propose(leader, "x".repeat(bytes), Time::NEVER));
+    cluster.run(5 * SECOND);
+    assert!(are_applied(&cluster, &ids));
+    assert!(cluster.replica(leader).log_bytes() < LIMIT);
+}
