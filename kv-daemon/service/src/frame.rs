@@ -114,6 +114,8 @@ fn append_frame(buffer: &mut BytesMut, header: &[u8], encoded: &EncodedMessage) 
 /// Takes one frame from the front of the buffer and returns it without `len` and `crc`. Returns
 /// `None` if the frame is still incomplete.
 pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
+    /// After a longer frame, the rest gets a new buffer, so that it does not keep the old one alive.
+    const KEPT_BUFFER_BYTES_MAX: usize = 1 << 20;
     if buffer.len() < PREFIX_BYTES {
         return Ok(None);
     }
@@ -126,6 +128,9 @@ pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
     }
     let stored_crc = u32::from_le_bytes([buffer[4], buffer[5], buffer[6], buffer[7]]);
     let mut frame = buffer.split_to(PREFIX_BYTES + len).freeze();
+    if KEPT_BUFFER_BYTES_MAX < len {
+        *buffer = BytesMut::from(&buffer[..]);
+    }
     frame.advance(PREFIX_BYTES);
     let computed_crc = crc32fast::hash(&frame);
     if computed_crc != stored_crc {

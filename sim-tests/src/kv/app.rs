@@ -49,7 +49,10 @@ impl App for Kv {
     }
 
     fn empty_state_up_to_level(level_max: u32) -> SharedStore {
-        SharedStore::up_to_level(level_max)
+        // As in the server, the store is emptied before a snapshot is restored.
+        let store = SharedStore::up_to_level(level_max);
+        store.pins().limit(1 << 30, 0);
+        store
     }
 
     /// Builds the request for a planned operation. `op.size` has two uses: it is the size of the

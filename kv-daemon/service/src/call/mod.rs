@@ -192,6 +192,11 @@ impl Call {
     /// Reads the answer from the store of this node, after [`Step::Read`]. Returns `None` if the
     /// key belongs to another cluster. The driver must then pass [`Input::WrongCluster`] to `step`.
     pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
+        let result = store.unless_vacated(|store| self.read_store(now, store));
+        result.unwrap_or_else(|| Some(Err(Failure::from_reason(Reason::Restoring))))
+    }
+
+    fn read_store(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
         match &self.request {
             Request::Lease { action, key, .. } => {
                 let owns_key = || key.as_ref().is_none_or(|key| store.get(key).is_ok());

@@ -7,7 +7,7 @@
 //! Nodes do not compact on their own: they may be configured with different size limits, so their
 //! states would diverge.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, LinkedList};
 use std::ops::Bound;
 
 use super::Store;
@@ -113,7 +113,7 @@ impl History {
     }
 
     /// Builds a history from `changes`, which must be ordered newest first.
-    pub fn restore(oldest_revision: u64, changes: Vec<(EventId, Change)>) -> History {
+    pub fn restore(oldest_revision: u64, changes: LinkedList<(EventId, Change)>) -> History {
         let mut history = History::starting_at(oldest_revision);
         let mut map = Builder::new();
         for (id, change) in changes.into_iter().rev() {

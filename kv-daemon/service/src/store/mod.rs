@@ -38,6 +38,8 @@ pub mod moves;
 mod ordered_map;
 mod other_versions;
 pub mod ownership;
+#[doc(hidden)]
+pub mod pins;
 pub mod query;
 pub(crate) mod record;
 mod restored;

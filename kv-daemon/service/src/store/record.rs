@@ -106,11 +106,16 @@ impl StoredRecord {
 /// log. Keeping the slice saves a copy, but holds the whole command in memory. So the slice is kept
 /// only if the rest of the command is small: at most 96 bytes plus 1/16 of the value's length.
 /// Otherwise the value is copied.
+///
+/// It is also copied if the command is in a larger size class. A value from a snapshot has a buffer
+/// of its own size, and the gap that it leaves can only be filled by one of the same class.
 pub(crate) fn slice_or_copy_value(value: Bytes, command_length: usize) -> Bytes {
     let overhead = command_length - value.len();
     if value.is_empty() {
         Bytes::new()
-    } else if overhead <= 96 + value.len() / 16 {
+    } else if overhead <= 96 + value.len() / 16
+        && buffer::size_class(command_length) == buffer::size_class(value.len())
+    {
         value
     } else {
         buffer::from_slice(&value)
@@ -192,6 +197,9 @@ mod tests {
             &large_value,
             &slice_or_copy_value(large_value.clone(), command.len())
         ));
+        let value_of_smaller_class = command.slice(..8192);
+        let kept = slice_or_copy_value(value_of_smaller_class.clone(), 8200);
+        assert!(!shares_buffer(&value_of_smaller_class, &kept));
         let small_value = command.slice(9_000..);
         assert!(!shares_buffer(
             &small_value,

@@ -4,6 +4,7 @@
 //! key or a few past changes. To read many keys, or to apply a command that takes longer, clone the
 //! store under the lock and use the clone (a "view").
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
@@ -14,13 +15,19 @@ use raft_core::types::{Index, LogPosition, Term, Time};
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
 use crate::store::control::{CONTROL_LEVEL, Control};
+use crate::store::history::History;
 use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
+use crate::store::pins::{Pinned, Pins};
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store, legacy};
 use crate::upkeep::LeaderTimers;
 
+/// After this many entries, the memory that readers pin is checked even without a compaction.
+const ENTRIES_PER_PIN_CHECK: u64 = 256;
+
+type Checkpoint = (Index, Pinned<Store>);
 type Listener = Box<dyn Fn(StoreNotice<'_>) + Send + Sync>;
 
 /// A notification for the listener registered with `SharedStore::set_listener`.
@@ -41,11 +48,14 @@ pub struct SharedStore {
     listener: Arc<OnceLock<Listener>>,
     /// The log index of the last [`LogCommand::Checkpoint`] and the view of the store at that
     /// index, for comparing replicas. Kept until `remove_checkpoint` is called.
-    checkpoint: Arc<Mutex<Option<(Index, Store)>>>,
+    checkpoint: Arc<Mutex<Option<Checkpoint>>>,
+    pins: Arc<Pins>,
+    /// Rises when the store is [vacated](SharedStore::is_vacated), and when it is whole again.
+    vacancy_changes: Arc<AtomicU64>,
     /// State that only the leader keeps, such as the expiry times of leases. Not replicated.
     leader_timers: Arc<Mutex<LeaderTimers>>,
     /// The snapshot that is being restored through this handle. Readers see the old store until the
-    /// restore is complete.
+    /// restore is complete, unless its memory is limited.
     snapshot_decoder: Option<Box<SnapshotDecoder>>,
     level_max: u32,
     /// Why this handle applies nothing any more.
@@ -70,6 +80,8 @@ impl SharedStore {
             store: Arc::default(),
             listener: Arc::default(),
             checkpoint: Arc::default(),
+            pins: Arc::default(),
+            vacancy_changes: Arc::default(),
             leader_timers: Arc::default(),
             snapshot_decoder: None,
             level_max: level_max.min(LEVEL_MAX),
@@ -172,11 +184,44 @@ impl SharedStore {
         self.read().clone()
     }
 
+    /// The readers that hold a view or a value for long.
+    #[doc(hidden)]
+    pub fn pins(&self) -> &Arc<Pins> {
+        &self.pins
+    }
+
+    /// Whether keys, leases and history are gone, to make room for a snapshot that is being
+    /// restored. This happens only if memory is [limited](Pins::limit).
+    #[doc(hidden)]
+    pub fn is_vacated(&self) -> bool {
+        self.unless_vacated(|_| ()).is_none()
+    }
+
+    /// The result of `read`; `None` if the store was vacated at any time during the call.
+    #[doc(hidden)]
+    pub fn unless_vacated<T>(&self, read: impl FnOnce(&SharedStore) -> T) -> Option<T> {
+        let before = self.vacancy_changes.load(Ordering::SeqCst);
+        let result = before.is_multiple_of(2).then(|| read(self));
+        result.filter(|_| before == self.vacancy_changes.load(Ordering::SeqCst))
+    }
+
+    /// About how much memory the answers that are saved for retries take.
+    #[doc(hidden)]
+    pub fn answer_bytes(&self) -> u64 {
+        self.read().answer_count_and_bytes().1
+    }
+
+    /// Whether an answer is saved under this idempotency key.
+    #[doc(hidden)]
+    pub fn has_answer(&self, idempotency_key: &[u8]) -> bool {
+        self.read().saved_answers.contains(idempotency_key)
+    }
+
     /// Takes the view saved by the [`LogCommand::Checkpoint`] at this index. `None` if that command
     /// has not been applied yet, or the view was already taken or replaced.
     pub fn remove_checkpoint(&self, index: Index) -> Option<Store> {
         let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
-        checkpoint.take_if(|(at, _)| *at == index).map(|(_, store)| store)
+        checkpoint.take_if(|(at, _)| *at == index)?.1.get()
     }
 
     /// The log index of the checkpoint whose view has not been taken yet, if any. As long as that
@@ -259,7 +304,7 @@ impl SharedStore {
     fn apply_decoded(&mut self, position: LogPosition, command: LogCommand) -> Reply {
         if command == LogCommand::Checkpoint {
             let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
-            *checkpoint = Some((position.index, self.view()));
+            *checkpoint = Some((position.index, self.pins.view(self.view(), |view| view)));
             return Reply::Checkpoint;
         }
         if command.is_quick() {
@@ -272,10 +317,15 @@ impl SharedStore {
         // Apply a slow command to a clone, while readers keep using the old store. Only this handle
         // changes the store, so no write is lost when the clone replaces the store afterwards.
         let mut next_store = self.view();
-        if matches!(command, LogCommand::Compact(_)) {
+        let is_compaction = matches!(command, LogCommand::Compact(_));
+        if is_compaction {
             self.notify(StoreNotice::Compacting(&next_store));
         }
         let reply = next_store.apply_at(position, command);
+        if is_compaction {
+            self.pins.record_compaction(&self.view(), &next_store);
+            self.pins.enforce_limit(&next_store);
+        }
         self.replace(next_store);
         reply
     }
@@ -296,6 +346,21 @@ impl SharedStore {
         self.notify(StoreNotice::Changed);
     }
 
+    fn vacate(&mut self) {
+        self.vacancy_changes.fetch_or(1, Ordering::SeqCst);
+        self.pins.cancel_all();
+        let view = self.view();
+        let vacated = Store {
+            map: Default::default(),
+            bytes: 0,
+            history: History::starting_at(view.revision + 1),
+            leases: Default::default(),
+            saved_answers: Default::default(),
+            ..view
+        };
+        self.replace(vacated);
+    }
+
     fn notify(&self, notice: StoreNotice<'_>) {
         if let Some(listener) = self.listener.get() {
             listener(notice);
@@ -309,6 +374,8 @@ impl Clone for SharedStore {
             store: Arc::clone(&self.store),
             listener: Arc::clone(&self.listener),
             checkpoint: Arc::clone(&self.checkpoint),
+            pins: Arc::clone(&self.pins),
+            vacancy_changes: Arc::clone(&self.vacancy_changes),
             leader_timers: Arc::clone(&self.leader_timers),
             snapshot_decoder: None,
             level_max: self.level_max,
@@ -323,6 +390,9 @@ impl StateMachine for SharedStore {
     fn apply(&mut self, position: LogPosition, command: &Bytes) -> Reply {
         if let Some(failure) = &self.failure {
             return Reply::Malformed(failure.clone());
+        }
+        if position.index.0.is_multiple_of(ENTRIES_PER_PIN_CHECK) {
+            self.pins.enforce_limit(&self.view());
         }
         // Skipping an entry would make this replica differ from those that can decode it.
         self.try_apply(position, command).unwrap_or_else(|why| {
@@ -341,6 +411,9 @@ impl StateMachine for SharedStore {
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
             RestoreStep::Begin => {
+                if self.pins.is_limited() {
+                    self.vacate();
+                }
                 self.snapshot_decoder =
                     Some(Box::new(SnapshotDecoder::up_to_level(self.level_max)));
             }
@@ -356,6 +429,7 @@ impl StateMachine for SharedStore {
                     .ok_or_else(|| Malformed::new("got the snapshot end before the restore began"))?
                     .finish()?;
                 self.replace(store);
+                self.vacancy_changes.fetch_add(u64::from(self.is_vacated()), Ordering::SeqCst);
             }
         }
         Ok(())
@@ -363,6 +437,10 @@ impl StateMachine for SharedStore {
 
     fn failure(&self) -> Option<&Malformed> {
         self.failure.as_ref()
+    }
+
+    fn is_short_of_memory(&self) -> bool {
+        self.pins.is_short()
     }
 
     fn cluster_level(&self) -> u32 {

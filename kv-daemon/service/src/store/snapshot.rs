@@ -53,7 +53,7 @@
 //! 2^32 - 1 and holds the "after" record. The header does not count dummy changes.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, LinkedList};
 use std::fmt::Display;
 use std::hash::Hasher;
 use std::mem;
@@ -200,6 +200,10 @@ impl SnapshotSource for SnapshotEncoder {
 impl SnapshotEncoder {
     /// Adds as many records as fit.
     fn put_records(&mut self, piece: &mut Vec<u8>) {
+        // Let go of what is written, so that the store can change or free it without a copy.
+        if let Some(last_key) = &self.last_key {
+            self.view.map.remove_first_while(|key, _| key < last_key);
+        }
         let from = match &self.last_key {
             Some(key) => Bound::Excluded(key.as_bytes()),
             None => Bound::Unbounded,
@@ -377,8 +381,9 @@ pub(crate) struct SnapshotDecoder {
     record_count: u64,
     /// The length of the encoded `Extras`.
     extras_length: usize,
-    /// The changes of the history, the newest first.
-    changes: Vec<(EventId, Change)>,
+    /// The changes of the history, the newest first. A list frees its memory bit by bit while the
+    /// history is built from it.
+    changes: LinkedList<(EventId, Change)>,
     /// The number of changes that the header announced.
     change_count: u64,
     /// For each key in `changes`: its record before the oldest change read so far.
@@ -430,7 +435,7 @@ impl SnapshotDecoder {
             map_builder: Builder::new(),
             record_count: 0,
             extras_length: 0,
-            changes: Vec::new(),
+            changes: LinkedList::new(),
             change_count: 0,
             oldest_records: BTreeMap::new(),
             next_field: Field::Version,
@@ -472,18 +477,29 @@ impl SnapshotDecoder {
             let Some((bytes, rest)) =
                 unread.split_at_checked(self.next_field_length - self.partial_field.len())
             else {
-                self.partial_field.extend_from_slice(unread);
+                self.extend_partial_field(unread);
                 return Ok(());
             };
             unread = rest;
             if self.partial_field.is_empty() {
                 self.read_field(Cow::Borrowed(bytes))?;
             } else {
-                let mut field = mem::take(&mut self.partial_field);
-                field.extend_from_slice(bytes);
+                self.extend_partial_field(bytes);
+                let field = mem::take(&mut self.partial_field);
                 self.read_field(Cow::Owned(field))?;
             }
         }
+    }
+
+    /// The buffer never grows beyond the field, since it may become a value: an allocator need not
+    /// take back spare capacity.
+    fn extend_partial_field(&mut self, bytes: &[u8]) {
+        let field = &mut self.partial_field;
+        let length = field.len() + bytes.len();
+        if field.capacity() < length {
+            field.reserve_exact(self.next_field_length.min(8 * length) - field.len());
+        }
+        field.extend_from_slice(bytes);
     }
 
     /// The store without its keys, as soon as its ownership has been read.
@@ -501,6 +517,7 @@ impl SnapshotDecoder {
         }
         match self.next_field {
             Field::End => {
+                drop(self.oldest_records);
                 let history = History::restore(self.store.history.oldest_revision(), self.changes);
                 Ok(Store { history, ..self.store })
             }
@@ -631,7 +648,7 @@ impl SnapshotDecoder {
                 if before.version != 0 {
                     self.check_record(&before, value_length, key_length)?;
                 }
-                let previous_id = self.changes.last().map(|(id, _)| *id);
+                let previous_id = self.changes.back().map(|(id, _)| *id);
                 let other_numbers =
                     (before.create_revision, before.mod_revision, before.lease, value_length);
                 let is_consistent = before.version != 0 || other_numbers == (0, 0, 0, 0);
@@ -707,7 +724,7 @@ impl SnapshotDecoder {
         if after.as_ref().map_or(lease_after != 0, |after| after.mod_revision != id.revision) {
             return Err(malformed(format_args!("change {id} does not lead to the next state")));
         }
-        self.changes.push((id, Change { key, after, before }));
+        self.changes.push_back((id, Change { key, after, before }));
         Ok(())
     }
 

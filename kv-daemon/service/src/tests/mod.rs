@@ -14,6 +14,7 @@ mod level;
 mod model;
 mod moves;
 mod ownership;
+mod pins;
 mod query;
 mod quota;
 mod recorded_logs;

@@ -312,7 +312,9 @@ fn no_key_keeps_an_old_value_in_memory() {
     // Copy the commands into plain buffers, because `is_unique` does not work on the buffers that
     // `raft_core::buffer` creates for short data.
     let commands: Vec<Bytes> = (0..500)
-        .map(|n| encode_as_command(&put(&format!("a key that is not inline {n:03}"), "v")))
+        .map(|n| {
+            encode_as_command(&put(&format!("a key that is not inline {n:03}"), &"v".repeat(900)))
+        })
         .map(|command| Bytes::from(command.to_vec()))
         .collect();
     for command in &commands {

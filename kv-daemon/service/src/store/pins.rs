@@ -1,0 +1,213 @@
+//! Limits the memory that slow readers keep alive. A backup holds a view of the store, and a
+//! download holds a value. Both share their memory with the store, until a value is overwritten and
+//! then leaves the history. From there on only the reader *pins* it.
+//!
+//! At half of the limit, writes are slowed down, so that readers can finish. Beyond the limit, the
+//! readers that pin most are cancelled. None of this is replicated, or changes what `apply` does.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use super::Store;
+use crate::request::EventId;
+
+/// A write copies the leaf of its key if a view shares it. These describe an average leaf.
+const KEYS_PER_LEAF: u64 = 28;
+const LEAF_BYTES: u64 = 3 << 10;
+
+/// The readers of one store.
+#[derive(Default)]
+pub struct Pins {
+    /// The quota, and what readers may pin besides its unused part. Without them, there is no limit.
+    limit: OnceLock<(u64, u64)>,
+    readers: Mutex<BTreeMap<Subject, Readers>>,
+    next_id: AtomicU64,
+    bytes: AtomicU64,
+    is_short: AtomicBool,
+    cancelled_count: AtomicU64,
+    compacted_bytes: AtomicU64,
+}
+
+/// What a reader holds. Readers of the same subject count once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Value { address: usize },
+    View { revision: u64, has_history: bool },
+}
+
+#[derive(Default)]
+struct Readers {
+    value_bytes: u64,
+    cancel_by_id: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+}
+
+/// Counts a reader until it is dropped.
+pub struct PinGuard {
+    pins: Arc<Pins>,
+    subject: Subject,
+    id: u64,
+}
+
+/// Something that holds a view, and is dropped if the view pins too much.
+pub struct Pinned<T> {
+    holder: Arc<Mutex<Option<T>>>,
+    _guard: PinGuard,
+}
+
+impl Pins {
+    /// Lets readers pin `bytes_max`, and as much as the store leaves unused of `quota_bytes`.
+    pub fn limit(&self, quota_bytes: u64, bytes_max: u64) {
+        let _ = self.limit.set((quota_bytes, bytes_max));
+    }
+
+    /// Counts a view for as long as the result of `hold` has it.
+    pub fn view<T: Send + 'static>(
+        self: &Arc<Pins>,
+        view: Store,
+        hold: impl FnOnce(Store) -> T,
+    ) -> Pinned<T> {
+        let subject =
+            Subject::View { revision: view.revision, has_history: view.history.len() != 0 };
+        let holder = Arc::new(Mutex::new(Some(hold(view))));
+        let cancelled = Arc::clone(&holder);
+        Pinned { holder, _guard: self.add(subject, move || *lock(&cancelled) = None) }
+    }
+
+    /// Counts a value that was just read from the store. `cancel` must make its reader drop it.
+    pub fn value(
+        self: &Arc<Pins>,
+        value: &[u8],
+        cancel: impl FnOnce() + Send + 'static,
+    ) -> PinGuard {
+        self.add(Subject::Value { address: value.as_ptr().addr() }, cancel)
+    }
+
+    /// About how much memory only readers keep alive.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// How many readers were cancelled.
+    pub fn cancelled_count(&self) -> u64 {
+        self.cancelled_count.load(Ordering::Relaxed)
+    }
+
+    /// The size of all changes that have left the history.
+    pub fn compacted_bytes(&self) -> u64 {
+        self.compacted_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_limited(&self) -> bool {
+        self.limit.get().is_some()
+    }
+
+    pub(super) fn is_short(&self) -> bool {
+        self.is_short.load(Ordering::Relaxed)
+    }
+
+    /// Charges readers for the values that are in the history of `old`, but not in that of `new`.
+    pub(super) fn record_compaction(&self, old: &Store, new: &Store) {
+        let freed_bytes = old.history.bytes().saturating_sub(new.history.bytes());
+        self.compacted_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
+        let mut readers = lock(&self.readers);
+        if readers.is_empty() {
+            return;
+        }
+        let changes = old.history.changes_from(EventId::default());
+        for (id, change) in changes.take_while(|(id, _)| id.revision < new.oldest_revision()) {
+            let Some(before) = &change.before else { continue };
+            let (address, bytes) = (before.value.as_ptr().addr(), before.value.len() as u64);
+            if let Some(readers) = readers.get_mut(&Subject::Value { address }) {
+                readers.value_bytes = bytes;
+            }
+            let first = Subject::View { revision: before.mod_revision, has_history: false };
+            for (subject, readers) in readers.range_mut(first..) {
+                if let Subject::View { revision, has_history } = *subject
+                    && (has_history || revision < id.revision)
+                {
+                    readers.value_bytes += bytes;
+                }
+            }
+        }
+    }
+
+    /// Cancels readers until the others are within the limit.
+    pub(super) fn enforce_limit(&self, store: &Store) {
+        let Some((quota_bytes, bytes_max)) = self.limit.get() else { return };
+        let bytes_max = bytes_max + quota_bytes.saturating_sub(store.used_bytes());
+        let leaf_bytes = |subject: &Subject| match subject {
+            Subject::Value { .. } => 0,
+            Subject::View { revision, .. } => {
+                let write_count = store.revision.saturating_sub(*revision);
+                LEAF_BYTES * write_count.min(store.key_count() / KEYS_PER_LEAF)
+            }
+        };
+        let cost = |(subject, readers): (&Subject, &Readers)| {
+            (readers.value_bytes + leaf_bytes(subject), *subject)
+        };
+        loop {
+            let mut readers = lock(&self.readers);
+            // What the quota charges for each key covers one more copy of the leaves.
+            let covered_bytes = readers.keys().map(leaf_bytes).max().unwrap_or(0);
+            let bytes = readers.iter().map(|it| cost(it).0).sum::<u64>() - covered_bytes;
+            self.bytes.store(bytes, Ordering::Relaxed);
+            self.is_short.store(bytes_max / 2 < bytes, Ordering::Relaxed);
+            let largest = readers.iter().map(cost).max().filter(|_| bytes_max < bytes);
+            let Some(largest) = largest.and_then(|(_, it)| readers.remove(&it)) else { return };
+            drop(readers);
+            self.cancel(largest);
+        }
+    }
+
+    /// Cancels all readers.
+    pub fn cancel_all(&self) {
+        let readers = std::mem::take(&mut *lock(&self.readers));
+        readers.into_values().for_each(|readers| self.cancel(readers));
+    }
+
+    fn cancel(&self, readers: Readers) {
+        self.cancelled_count.fetch_add(readers.cancel_by_id.len() as u64, Ordering::Relaxed);
+        readers.cancel_by_id.into_values().for_each(|cancel| cancel());
+    }
+
+    fn add(self: &Arc<Pins>, subject: Subject, cancel: impl FnOnce() + Send + 'static) -> PinGuard {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        lock(&self.readers).entry(subject).or_default().cancel_by_id.insert(id, Box::new(cancel));
+        PinGuard { pins: Arc::clone(self), subject, id }
+    }
+}
+
+impl Drop for PinGuard {
+    fn drop(&mut self) {
+        let mut readers = lock(&self.pins.readers);
+        let _cancel = readers.get_mut(&self.subject).map(|it| it.cancel_by_id.remove(&self.id));
+        if readers.get(&self.subject).is_some_and(|it| it.cancel_by_id.is_empty()) {
+            readers.remove(&self.subject);
+        }
+        if readers.is_empty() {
+            self.pins.bytes.store(0, Ordering::Relaxed);
+            self.pins.is_short.store(false, Ordering::Relaxed);
+        }
+        // `_cancel` may be the last owner of a view, which takes a while to free.
+        drop(readers);
+    }
+}
+
+impl<T> Pinned<T> {
+    /// Calls `read`, which must be fast. `None` if the reader was cancelled.
+    pub fn with<R>(&self, read: impl FnOnce(&mut T) -> R) -> Option<R> {
+        lock(&self.holder).as_mut().map(read)
+    }
+}
+
+impl Pinned<Store> {
+    /// The view, for a short time. `None` if the reader was cancelled.
+    pub fn get(&self) -> Option<Store> {
+        self.with(|view| view.clone())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
