@@ -98,7 +98,8 @@ spec:
             # The first three nodes. If you add replicas later, add them with `kv member add`.
             - name: KV_PEERS
               value: kv-0.kv-nodes.$(NAMESPACE).svc:8001,kv-1.kv-nodes.$(NAMESPACE).svc:8001,kv-2.kv-nodes.$(NAMESPACE).svc:8001
-          # By default, keys and values may take half of the memory limit. There is no limit for the CPU, because a
+          # By default, keys and values may take half of the memory limit, and the node keeps all else within the other
+          # half. Give it at least 512Mi. There is no limit for the CPU, because a
           # node that is paused loses its leadership.
           resources:
             requests: {cpu: 500m, memory: 2Gi}

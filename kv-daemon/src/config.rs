@@ -157,7 +157,7 @@ pub struct Flags {
     pub max_value_size: u64,
 
     /// The memory for keys and values. Beyond it, writes that need more are refused. The same on
-    /// all nodes [default: half of the memory that this process may use]
+    /// all nodes. A node needs twice as much [default: half of the memory that it may use]
     #[arg(long, env = "KV_QUOTA", value_parser = parse_size)]
     pub quota: Option<u64>,
 
@@ -239,7 +239,8 @@ pub struct HttpLimits {
     pub header_bytes_max: usize,
     /// The memory budget for all large uploads together, in bytes. Large JSON responses have a
     /// separate budget of the same size. Default: 512 MiB, or twice the maximum size of a value if
-    /// that is more. Requests that exceed a budget get a 429 response.
+    /// that is more. Requests that exceed a budget get a 429 response. A node with little memory
+    /// uses smaller budgets.
     pub total_body_bytes_max: u64,
 }
 
@@ -352,19 +353,27 @@ impl Config {
 
     /// The memory for keys and values, in bytes.
     pub fn quota_bytes(&self) -> u64 {
-        self.flags.quota.unwrap_or_else(|| memory::usable_bytes() / 2)
+        self.memory_shares().store
+    }
+
+    pub(crate) fn memory_shares(&self) -> memory::Shares {
+        memory::Shares::new(memory::usable_bytes(), self.flags.quota)
     }
 
     /// The settings of the Raft core.
     pub fn raft_config(&self, id: NodeId) -> raft_core::config::Config {
+        let (shares, defaults) = (self.memory_shares(), raft_core::config::Config::new(id));
         raft_core::config::Config {
+            uncommitted_bytes_max: defaults.uncommitted_bytes_max.min(shares.queue()),
+            retained_bytes_max: shares.log,
+            inflight_bytes_max: defaults.inflight_bytes_max.min(shares.queue()),
             heartbeat_interval: self.flags.heartbeat,
             election_timeout_min: self.flags.election_timeout,
             snapshot_bytes: self.flags.snapshot_bytes,
             snapshot_entries: self.flags.snapshot_entries,
             // A log entry holds a transaction, which may have one large value.
             entry_bytes_max: self.flags.max_value_size + TRANSACTION_BYTES_MAX as u64 + (64 << 10),
-            ..raft_core::config::Config::new(id)
+            ..defaults
         }
     }
 

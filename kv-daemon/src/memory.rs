@@ -1,10 +1,22 @@
-//! How much memory is available to this process: the machine's memory, or a lower container limit.
+//! The memory of this process: how much it may use (the machine's memory, or a lower container
+//! limit), and how much it does use.
+
+mod shares;
 
 use std::fs;
 use std::path::Path;
+use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub use self::shares::Shares;
 
 /// Used if the memory of the machine is unknown.
 const FALLBACK_MACHINE_BYTES: u64 = 4 << 30;
+
+/// The smallest block that the allocator returns without huge pages.
+const PURGE_KIB_MIN: std::ffi::c_long = 64;
+
+static IS_TIGHT: AtomicBool = AtomicBool::new(false);
 
 /// The memory that is available to this process, in bytes.
 pub fn usable_bytes() -> u64 {
@@ -16,10 +28,60 @@ pub fn usable_bytes() -> u64 {
     limits.fold(machine, u64::min)
 }
 
+/// The resident memory of this process. `None` on systems without `/proc`.
+pub fn resident_bytes() -> Option<u64> {
+    proc_field_bytes("/proc/self/status", "VmRSS:")
+}
+
+/// Whether the process can take `bytes` more right now. Asked for what is too large for its share.
+pub fn has_headroom(shares: &Shares, bytes: u64) -> bool {
+    let fits = || shares.has_headroom(resident_bytes().unwrap_or(0), bytes);
+    fits() || {
+        mimalloc::collect(true);
+        fits()
+    }
+}
+
+/// Whether the process uses less than three quarters of its limit right now.
+pub fn has_plenty(shares: &Shares) -> bool {
+    resident_bytes().is_none_or(|bytes| bytes < shares.limit / 4 * 3)
+}
+
+/// Returns freed memory to the system. By itself, the allocator does so only after some seconds, and
+/// only while the program allocates.
+pub fn release_unused(shares: &Shares) {
+    let resident_bytes = resident_bytes().unwrap_or(0);
+    if shares.limit / 8 < resident_bytes {
+        stop_using_huge_pages();
+    }
+    IS_TIGHT.store(shares.limit / 2 < resident_bytes, Ordering::Relaxed);
+    mimalloc::collect(is_tight());
+}
+
+/// Whether the process used more than half of its limit at the last [`release_unused`].
+pub fn is_tight() -> bool {
+    IS_TIGHT.load(Ordering::Relaxed)
+}
+
+/// Huge pages are faster, but make the unused end of each buffer resident, which is up to a fifth
+/// of it. They also let the allocator return memory only in blocks of 2 MiB.
+fn stop_using_huge_pages() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        #[cfg(target_os = "linux")]
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+        mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, PURGE_KIB_MIN);
+    });
+}
+
 #[cfg(target_os = "linux")]
 fn machine_bytes() -> Option<u64> {
-    let info = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    proc_field_bytes("/proc/meminfo", "MemTotal:")
+}
+
+fn proc_field_bytes(path: &str, label: &str) -> Option<u64> {
+    let info = fs::read_to_string(path).ok()?;
+    let line = info.lines().find_map(|line| line.strip_prefix(label))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kilobytes * 1024)
 }

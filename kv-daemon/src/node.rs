@@ -19,6 +19,7 @@ use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
 use crate::connection::batched_wake::with_batched_wake;
 use crate::legacy;
+use crate::memory::{self, Shares};
 use crate::observe::log_lines::node_names;
 use crate::observe::prometheus::Histogram;
 use crate::observe::role_history::RoleHistory;
@@ -32,6 +33,7 @@ use kv_service::call::{
 };
 use kv_service::quota::{needs_more_memory, written_bytes_max};
 use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
+use kv_service::store::Store;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{
     BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec, identities_of,
@@ -45,6 +47,8 @@ const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const COMMIT_SAMPLES_MAX: usize = 8;
 /// A node that has not applied a commit after this time is reported as not ready.
 const APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How often the memory of the process is measured, and freed memory is returned.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
 /// Polling is needed because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
@@ -65,6 +69,9 @@ pub struct KvNode {
     pub me: Identity,
     pub value_bytes_max: u64,
     pub quota: Quota,
+    pub shares: Shares,
+    /// Whether the process is about to exceed the memory that it may use, whatever the shares say.
+    is_out_of_memory: AtomicBool,
     pub started_at: Instant,
     /// The time from each proposal until its outcome is known.
     pub commit_durations: Histogram,
@@ -152,7 +159,7 @@ impl KvNode {
     pub fn new(
         me: Identity,
         value_bytes_max: u64,
-        quota: Quota,
+        shares: Shares,
         sharding: ShardingState,
         tls: NodeTls,
         settings: serde_json::Value,
@@ -160,7 +167,9 @@ impl KvNode {
         KvNode {
             me,
             value_bytes_max,
-            quota,
+            quota: Quota::new(shares.store),
+            shares,
+            is_out_of_memory: AtomicBool::new(false),
             started_at: Instant::now(),
             commit_durations: Histogram::default(),
             elections_won: AtomicU64::new(0),
@@ -270,10 +279,11 @@ impl KvNode {
     /// node, so this function must be called inside the async runtime.
     pub fn set_raft(self: &Arc<KvNode>, raft: RunningRaft) {
         let events = raft.handle.events();
+        let pins = Arc::clone(raft.store.pins());
         let weak_node = Arc::downgrade(self);
         raft.store.set_listener(move |notice| {
             if let Some(node) = weak_node.upgrade() {
-                node.watches.on_store_notice(notice);
+                node.watches.on_store_notice(notice, pins.compacted_bytes(), node.shares.pinned);
             }
         });
         assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
@@ -440,6 +450,12 @@ impl KvNode {
                     }
                     None => Input::WrongCluster,
                 },
+                Step::Propose(_) if !self.has_room_for_answer(raft, call.request()) => {
+                    return Err(not_applied_failure(
+                        call.request(),
+                        Reason::TooManyIdempotencyKeys,
+                    ));
+                }
                 Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
                     Input::QuotaReached
                 }
@@ -519,9 +535,49 @@ impl KvNode {
         }
     }
 
+    /// Returns freed memory to the system, and notices when memory runs out all the same, for
+    /// example through fragmentation.
+    pub async fn watch_memory(self: Arc<KvNode>) {
+        if let Some(warning) = self.shares.warning() {
+            log::warn!("{warning}");
+        }
+        while !self.is_stopping() {
+            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
+            memory::release_unused(&self.shares);
+            let is_out_of_memory = !memory::has_headroom(&self.shares, 0);
+            self.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
+            let pins = self.raft().map(|raft| raft.store.pins());
+            if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {
+                pins.cancel_all();
+            }
+        }
+    }
+
+    /// What operators should know about this node's memory.
+    pub fn memory_warning(&self) -> Option<String> {
+        let out_of_memory = self.is_out_of_memory.load(Ordering::Relaxed).then(|| {
+            "the process has nearly used up its memory, and refuses writes that need more: delete \
+             keys, or add memory"
+                .to_owned()
+        });
+        out_of_memory.or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
+    }
+
+    fn has_room_for_answer(&self, raft: &RunningRaft, request: &Request) -> bool {
+        request.idempotency_key().is_none_or(|key| {
+            raft.store.answer_bytes() <= self.shares.answers || raft.store.has_answer(key)
+        })
+    }
+
     /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
     /// has reached its quota and the write needs more memory.
     fn try_reserve_quota(&self, raft: &RunningRaft, request: &Request) -> bool {
+        // Even a value that replaces a larger one needs memory first.
+        let allocates =
+            || matches!(request, Request::Put { .. }) || needs_more_memory(request, &raft.store);
+        if self.is_out_of_memory.load(Ordering::Relaxed) && allocates() {
+            return false;
+        }
         let bytes = written_bytes_max(request);
         let exceeds_quota = self.quota.would_be_reached_by(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
@@ -664,6 +720,11 @@ impl RunningRaft {
             commit_samples: Mutex::default(),
             is_unlisted_by_peer: AtomicBool::new(false),
         }
+    }
+
+    /// A read-only copy of the store, unless a snapshot is replacing it.
+    pub fn whole_view(&self) -> Result<Store, Reason> {
+        self.store.unless_vacated(SharedStore::view).ok_or(Reason::Restoring)
     }
 
     /// Records a peer's answer to whether this node is a member of the cluster.

@@ -85,8 +85,9 @@ fn run_server(
         let _ = writeln!(std::io::stdout(), "{}", config.describe());
         return Ok(());
     }
+    let connections_max = config.http.connections_max.min(config.memory_shares().connections_max());
     config.http.connections_max =
-        open_files::raise_limit_for_clients(config.http.connections_max).map_err(Exit::other)?;
+        open_files::raise_limit_for_clients(connections_max).map_err(Exit::other)?;
     // This runtime has a single worker thread. That thread runs slow requests, large transfers
     // between nodes, and background tasks. Connections to this node are served by other threads.
     let runtime = tokio::runtime::Builder::new_multi_thread()

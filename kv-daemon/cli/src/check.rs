@@ -1,6 +1,8 @@
 //! `kv check` and `kv doctor`: whether all replicas hold the same data, whether the servers are
 //! fast enough, and which problems need an administrator's attention.
 
+mod memory;
+
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
@@ -168,6 +170,7 @@ async fn check_performance(session: &Session) -> Result<(), CliError> {
 /// `kv doctor`: reports current and imminent problems, and suggests remedies.
 pub async fn doctor(session: &Session) -> Result<(), CliError> {
     let mut findings = Vec::new();
+    let mut memory_by_node = Vec::new();
     let configured_servers = &session.client.settings().servers;
     let fetch_version =
         async |server: &ServerUrl| get_json(&session.client, server, "/version").await;
@@ -209,6 +212,24 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
                  which node leads: give all nodes the same --quota"
             ));
         }
+        let fetch_memory = async |(member, server): &(String, ServerUrl)| {
+            let reply =
+                session.client.request_to_server(server, HttpRequest::get("/metrics")).await;
+            Some((
+                member.clone(),
+                memory::Memory::parse(&String::from_utf8_lossy(&reply.ok()?.body))?,
+            ))
+        };
+        let answering = members.iter().zip(&configs).filter(|(_, config)| config.is_ok());
+        for (member, memory) in
+            join_all(answering.map(|it| fetch_memory(it.0))).await.into_iter().flatten()
+        {
+            findings.extend(memory.finding().map(|finding| format!("{member}: {finding}")));
+            memory_by_node.push(memory.to_json(&member));
+            if session.format != Format::Json {
+                session.print_note(format!("{member} uses {memory}"));
+            }
+        }
         let findings_by_member =
             join_all(members.iter().map(|(_, server)| find_node_problems(session, server))).await;
         for ((member, _), node_findings) in members.iter().zip(findings_by_member) {
@@ -221,9 +242,9 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
         let _ = writeln!(text, "- {finding}");
     }
     match session.format {
-        Format::Json => {
-            output::print_json(&json!({ "ok": findings.is_empty(), "findings": findings }))?
-        }
+        Format::Json => output::print_json(
+            &json!({ "ok": findings.is_empty(), "findings": findings, "memory": memory_by_node }),
+        )?,
         Format::Plain | Format::Table if findings.is_empty() => {
             session.print_note("nothing is wrong")
         }

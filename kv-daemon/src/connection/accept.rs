@@ -37,11 +37,12 @@ use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
-use crate::connection::body::{ReservedMemory, with_reservation};
+use crate::connection::body::{Cancellation, ReservedMemory, with_reservation};
 use crate::connection::http2::{self, StreamHandlerFactory};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES_ERROR};
 use crate::connection::workers::{Workers, spawn_on};
+use crate::memory;
 
 const TOO_MANY_CONNECTIONS_BODY: &str = "{\"type\":\"urn:kv:connections\",\
 \"title\":\"too many connections\",\
@@ -383,6 +384,7 @@ async fn serve_http1(
     let client_service = TowerToHyperService::new(warp::service(handlers.clients));
     let [peer_service, etcd_json_service] =
         [handlers.peers, handlers.etcd_json].map(|it| TowerToHyperService::new(warp::service(it)));
+    let cancellation = &watch::Sender::new(Cancellation::default());
     let service = service_fn(|mut request: Request<Incoming>| {
         timer.begin_request();
         admission.has_request.store(true, Ordering::Relaxed);
@@ -444,6 +446,9 @@ async fn serve_http1(
             if has_body && response.status().as_u16() >= 400 {
                 timer.mark_body_possibly_unread();
             }
+            if let Some(signal) = response.extensions_mut().remove() {
+                cancellation.send_replace(signal);
+            }
             let reserved_memory = response.extensions_mut().remove::<ReservedMemory>();
             let response =
                 response.map(|body| ResponseBody::new(Either::Left(body), reserved_memory, guard));
@@ -459,7 +464,11 @@ async fn serve_http1(
         // slow headers.
         .header_read_timeout(None)
         .max_header_size(limits.header_bytes_max)
-        .max_buf_size(limits.header_bytes_max.max(128 << 10))
+        .max_buf_size(limits.header_bytes_max.max(if memory::is_tight() {
+            32 << 10
+        } else {
+            128 << 10
+        }))
         // Otherwise hyper copies each chunk of a body into a buffer that never shrinks.
         .writev(true)
         // A client may close its sending side and still get its response. The option also saves one
@@ -470,16 +479,27 @@ async fn serve_http1(
 
     let mut connection = std::pin::pin!(connection);
 
-    // Two futures can end the connection: the shutdown signal (which yields `None`) and the timeout
-    // (which yields `Some`). A `FuturesUnordered` polls them only when they are woken, instead of
-    // once for each request.
+    // Three futures can end the connection: the shutdown signal (which yields `None`), the timeout
+    // and a cancelled response (which yield the reason). A `FuturesUnordered` polls them only when
+    // they are woken, instead of once for each request.
+    let cancelled = async {
+        let mut signals = cancellation.subscribe();
+        loop {
+            let Cancellation(signal) = signals.borrow_and_update().clone();
+            tokio::select! {
+                () = signal.notified() => return Some("its response was cancelled".to_owned()),
+                _ = signals.changed() => {}
+            }
+        }
+    };
     let shutdown_signal = async {
         let _ = stop_receiver.wait_for(|is_stopping| *is_stopping).await;
         None
     };
     let mut end_signals = FuturesUnordered::from_iter([
         shutdown_signal.boxed(),
-        timer.wait_for_timeout(limits).map(Some).boxed(),
+        timer.wait_for_timeout(limits).map(|kind| Some(format!("a timeout ({kind:?})"))).boxed(),
+        cancelled.boxed(),
     ]);
     loop {
         match select(connection.as_mut(), end_signals.next()).await {
@@ -487,10 +507,8 @@ async fn serve_http1(
             Left((Err(error), _)) => {
                 return log::debug!("connection from {remote_address}: {error}");
             }
-            Right((Some(Some(timeout_kind)), _)) => {
-                return log::debug!(
-                    "connection from {remote_address}: closed after a timeout ({timeout_kind:?})"
-                );
+            Right((Some(Some(reason)), _)) => {
+                return log::debug!("connection from {remote_address}: closed after {reason}");
             }
             Right(_) => connection.as_mut().graceful_shutdown(),
         }

@@ -82,9 +82,7 @@ impl Reservation {
         let size_class = |bytes| usize::from(SMALL_RESERVATION_BYTES_MAX < bytes);
         let (old_class, new_class, budgets) =
             (size_class(self.bytes), size_class(bytes), &self.allowance.budgets);
-        // A reservation larger than the budget takes the whole budget, as it does in
-        // `MemoryBudget::reserve`. Otherwise such a reservation could never succeed.
-        let bytes = bytes.min(budgets[new_class].bytes_max);
+        let Ok(bytes) = budgets[new_class].charge_for(bytes) else { return false };
         let mut new_totals = *totals;
         new_totals[old_class] -= self.bytes;
         let has_room =

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, Stream, StreamExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{self, Instant};
 use warp::http::HeaderMap;
 use warp::http::header::CONTENT_LENGTH;
 
+use crate::memory::{self, Shares};
+
 /// Bodies up to this size do not count against the `MemoryBudget`, because the limit on the number
-/// of connections already bounds their total size.
+/// of connections already bounds their total size. Uploads do count while memory is tight.
 pub const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The budget is counted in units of this many bytes.
 const UNIT_BYTES: u64 = 4 << 10;
@@ -25,6 +27,14 @@ const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 /// After reading this many bytes, the task yields, so that the thread can serve its other
 /// connections, which may include connections to other nodes.
 const BYTES_PER_YIELD: usize = 1 << 20;
+
+/// While a value is written, it is in the request, in the log, and in the buffer for the disk.
+const COPIES_PER_UPLOAD: u64 = 3;
+
+/// One upload may wait for each 256 KiB of the budget.
+const UNITS_PER_WAITING_UPLOAD: usize = 64;
+/// How often an upload that waits for memory tries again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 pub type BodyStream<'a> = dyn Stream<Item = Result<Bytes, warp::Error>> + Send + 'a;
 
@@ -45,7 +55,14 @@ pub enum BodyError {
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     free_units: Arc<Semaphore>,
-    pub(super) bytes_max: u64,
+    pub bytes_max: u64,
+    /// With these, the budget is exceeded only as far as the process has memory.
+    shares: Option<Shares>,
+    /// If set, uploads wait for memory. The one with this permit continues beyond the budget. So one
+    /// always finishes, even if it is larger than the budget, or the others hold all of it.
+    overdraft: Option<Arc<Semaphore>>,
+    /// Each upload that waits holds a permit, because the buffers of its connection are full.
+    waiting_uploads: Arc<Semaphore>,
 }
 
 /// A request body and its share of the budget. Dropping the `Body` releases the share. Only bytes
@@ -55,14 +72,31 @@ pub struct Body {
     pub bytes: Bytes,
     /// How long the body took to arrive after the headers.
     pub upload_time: Duration,
-    _share: Option<OwnedSemaphorePermit>,
+    _share: UploadShare,
 }
+
+#[derive(Debug, Default)]
+struct UploadShare {
+    units: Option<OwnedSemaphorePermit>,
+    /// Boxed, because it is rare, and the future of each write contains a `Body`.
+    overdraft: Option<Box<OwnedSemaphorePermit>>,
+}
+
+/// An extension of a response: a notification closes the connection, which frees the response.
+#[derive(Clone, Debug, Default)]
+pub struct Cancellation(pub Arc<Notify>);
 
 /// A response's share of the budget. The share is released when all clones are dropped. The type is
 /// `Clone` because it is stored in the response's `http::Extensions`, which require that.
 #[derive(Clone, Debug)]
 pub struct ReservedMemory {
     _share: Arc<OwnedSemaphorePermit>,
+}
+
+impl From<OwnedSemaphorePermit> for ReservedMemory {
+    fn from(share: OwnedSemaphorePermit) -> ReservedMemory {
+        ReservedMemory { _share: Arc::new(share) }
+    }
 }
 
 impl MemoryBudget {
@@ -72,16 +106,81 @@ impl MemoryBudget {
         MemoryBudget {
             free_units: Arc::new(Semaphore::new(units)),
             bytes_max: units as u64 * UNIT_BYTES,
+            shares: None,
+            overdraft: None,
+            waiting_uploads: Arc::new(Semaphore::new(units / UNITS_PER_WAITING_UPLOAD)),
         }
     }
 
+    /// A budget of `share_bytes`, unless the configured `bytes_max` is lower.
+    pub fn for_share(shares: Shares, share_bytes: u64, bytes_max: u64) -> MemoryBudget {
+        MemoryBudget {
+            shares: Some(shares),
+            overdraft: (share_bytes < bytes_max).then(|| Arc::new(Semaphore::new(1))),
+            ..MemoryBudget::new(share_bytes.min(bytes_max))
+        }
+    }
+
+    pub fn used_bytes(&self) -> u64 {
+        self.bytes_max - self.free_units.available_permits() as u64 * UNIT_BYTES
+    }
+
+    /// Whether the process has room for `bytes` that the budget does not cover.
+    pub fn has_headroom(&self, bytes: u64) -> bool {
+        self.shares.as_ref().is_none_or(|shares| memory::has_headroom(shares, bytes))
+    }
+
+    /// How much of the budget a response of this size takes. One that is larger than the budget
+    /// takes all of it, or else a large value could never be read.
+    pub(super) fn charge_for(&self, bytes: u64) -> Result<u64, BodyError> {
+        let fits = bytes <= self.bytes_max || self.has_headroom(bytes);
+        if fits { Ok(bytes.min(self.bytes_max)) } else { Err(BodyError::Busy) }
+    }
+
+    /// Enlarges the share of an upload that has `bytes` so far, if there is room now.
+    fn try_enlarge_upload(&self, share: &mut UploadShare, bytes: u64) -> bool {
+        if self.overdraft.is_none() {
+            return self.enlarge(&mut share.units, bytes).is_ok();
+        }
+        let free_bytes_max = if memory::is_tight() { UNIT_BYTES } else { SMALL_BODY_BYTES };
+        // A write that waits for room in the log holds its body and its command.
+        bytes <= free_bytes_max
+            || share.overdraft.is_some()
+            || self.take(&mut share.units, 2 * bytes).is_ok()
+    }
+
+    /// Like `try_enlarge_upload`, but waits up to `timeout`.
+    async fn enlarge_upload(
+        &self,
+        share: &mut UploadShare,
+        bytes: u64,
+        is_small: bool,
+        timeout: Duration,
+    ) -> Result<(), BodyError> {
+        // Large uploads must not hold up small ones while the process has memory to spare.
+        let may_pass = || is_small && self.shares.is_some_and(|it| memory::has_plenty(&it));
+        if self.try_enlarge_upload(share, bytes) || may_pass() {
+            return Ok(());
+        }
+        let overdraft = self.overdraft.clone().ok_or(BodyError::Busy)?;
+        let _waiting = self.waiting_uploads.try_acquire().map_err(|_| BodyError::Busy)?;
+        let retry = async {
+            while !self.try_enlarge_upload(share, bytes) {
+                time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            result = time::timeout(timeout, retry) => result.map_err(|_| BodyError::Busy)?,
+            permit = overdraft.acquire_owned() => share.overdraft = permit.ok().map(Box::new),
+        }
+        Ok(())
+    }
+
     /// Reserves a share of the budget for a response of this size; `None` if the response is small.
-    /// A response larger than the budget takes the whole budget instead of failing. Otherwise a
-    /// value that was stored while the budget was larger could never be read again.
     pub fn reserve(&self, bytes: u64) -> Result<Option<ReservedMemory>, BodyError> {
         let mut share = None;
-        self.enlarge(&mut share, bytes.min(self.bytes_max))?;
-        Ok(share.map(|share| ReservedMemory { _share: Arc::new(share) }))
+        self.enlarge(&mut share, self.charge_for(bytes)?)?;
+        Ok(share.map(ReservedMemory::from))
     }
 
     /// Grows or shrinks `share` so that it just covers `bytes`.
@@ -98,14 +197,15 @@ impl MemoryBudget {
     }
 
     /// Enlarges `share` until it is enough for a body of `bytes`.
-    fn enlarge(
+    pub fn enlarge(
         &self,
         share: &mut Option<OwnedSemaphorePermit>,
         bytes: u64,
     ) -> Result<(), BodyError> {
-        if bytes <= SMALL_BODY_BYTES {
-            return Ok(());
-        }
+        if bytes <= SMALL_BODY_BYTES { Ok(()) } else { self.take(share, bytes) }
+    }
+
+    fn take(&self, share: &mut Option<OwnedSemaphorePermit>, bytes: u64) -> Result<(), BodyError> {
         let held_units = share.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) as u64;
         let missing_units = bytes.div_ceil(UNIT_BYTES).saturating_sub(held_units);
         if missing_units == 0 {
@@ -162,12 +262,12 @@ pub async fn read(
     if declared_length.is_some_and(|declared_length| bytes_max < declared_length) {
         return Err(BodyError::TooLarge { bytes_max });
     }
-    let mut share = None;
+    let mut share = UploadShare::default();
     let first_poll = stream.next().now_or_never();
     if let Some(Some(Ok(first_chunk))) = &first_poll
         && declared_length == Some(first_chunk.len() as u64)
+        && budget.try_enlarge_upload(&mut share, first_chunk.len() as u64)
     {
-        budget.enlarge(&mut share, first_chunk.len() as u64)?;
         return Ok(Body { bytes: first_chunk.clone(), upload_time: Duration::ZERO, _share: share });
     }
     // Few requests need `read_chunks`. Boxing its future keeps the future of every request small.
@@ -186,10 +286,12 @@ async fn read_chunks(
     budget: &MemoryBudget,
 ) -> Result<Body, BodyError> {
     let started_at = Instant::now();
-    let (mut share, mut bytes_since_yield) = (None, 0);
+    let (mut share, mut bytes_since_yield) = (UploadShare::default(), 0);
+    let mut waited = Duration::ZERO;
     let mut buffer = Vec::new();
-    if let Some(declared_length) = declared_length {
-        // This uses no physical memory yet: the OS adds pages when they are first written.
+    if let Some(declared_length) = declared_length.filter(|_| budget.overdraft.is_none()) {
+        // The OS adds pages when they are first written. But it may add a huge page at a time, or
+        // the allocator may hand out used ones. So an upload that may have to wait begins small.
         let declared_length = usize::try_from(declared_length).map_err(|_| BodyError::Busy)?;
         buffer.try_reserve_exact(declared_length).map_err(|_| BodyError::Busy)?;
     }
@@ -203,15 +305,27 @@ async fn read_chunks(
         if bytes_max < received_bytes {
             return Err(BodyError::TooLarge { bytes_max });
         }
-        if time_allowed(received_bytes, timeout) < started_at.elapsed() {
+        if time_allowed(received_bytes, timeout) + waited < started_at.elapsed() {
             return Err(BodyError::TooSlow);
         }
-        budget.enlarge(&mut share, received_bytes)?;
-        buffer.try_reserve(chunk.len()).map_err(|_| BodyError::Busy)?;
+        let is_small = declared_length.unwrap_or(received_bytes) <= SMALL_BODY_BYTES;
+        let wait_began_at = Instant::now();
+        budget
+            .enlarge_upload(&mut share, received_bytes, is_small, timeout.saturating_sub(waited))
+            .await?;
+        waited += wait_began_at.elapsed();
+        if (buffer.capacity() as u64) < received_bytes {
+            let capacity = (4 * received_bytes).min(declared_length.unwrap_or(bytes_max));
+            let extra_bytes = (capacity as usize).saturating_sub(buffer.len());
+            buffer.try_reserve_exact(extra_bytes).map_err(|_| BodyError::Busy)?;
+        }
         buffer.extend_from_slice(&chunk);
         bytes_since_yield += chunk.len();
         if BYTES_PER_YIELD < bytes_since_yield {
             bytes_since_yield = 0;
+            if !budget.has_headroom((COPIES_PER_UPLOAD - 1) * received_bytes) {
+                return Err(BodyError::Busy);
+            }
             tokio::task::yield_now().await;
         }
         next = next_chunk(&mut stream, timeout).await?;

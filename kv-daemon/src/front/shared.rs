@@ -1,6 +1,7 @@
 //! The state that the HTTP API and etcd's gRPC API share: the node, the clients' access tokens, and
 //! the limits that apply to all clients together.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -15,7 +16,7 @@ use super::access::{Access, Denied, Tokens};
 use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
 use crate::connection::workers::spawn_on;
-use crate::node::{KvNode, RequestOrigin};
+use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::observe::etcd_calls::EtcdCallMetrics;
 use kv_client::reloadable::Reloadable;
 use kv_service::backup::{BackupEncoder, BackupInfo};
@@ -27,8 +28,6 @@ use kv_service::store::Store;
 /// which keeps deleted values in memory until that backup is complete.
 const BACKUPS_MAX: usize = 4;
 
-/// The size of `call_budget`: enough for 60,000 gRPC streams, or 500,000 watches.
-const CALLS_BYTES_MAX: u64 = 512 << 20;
 /// The size of `unauthenticated_budget`.
 const UNAUTHENTICATED_BYTES_MAX: u64 = 8 << 20;
 
@@ -63,12 +62,15 @@ impl Shared {
         limits: HttpLimits,
         tokens: Option<Reloadable<Tokens>>,
     ) -> Shared {
+        let (shares, bytes_max) = (node.shares, limits.total_body_bytes_max);
         Shared {
             node,
-            body_budget: MemoryBudget::new(limits.total_body_bytes_max),
-            response_budget: MemoryBudget::new(limits.total_body_bytes_max),
-            call_budget: MemoryBudget::new(CALLS_BYTES_MAX),
-            unauthenticated_budget: MemoryBudget::new(UNAUTHENTICATED_BYTES_MAX),
+            body_budget: MemoryBudget::for_share(shares, shares.requests, bytes_max),
+            response_budget: MemoryBudget::for_share(shares, shares.responses, bytes_max),
+            call_budget: MemoryBudget::new(shares.calls),
+            unauthenticated_budget: MemoryBudget::new(
+                UNAUTHENTICATED_BYTES_MAX.min(shares.calls / 4),
+            ),
             limits,
             tokens,
             etcd_call_metrics: EtcdCallMetrics::default(),
@@ -96,7 +98,7 @@ impl Shared {
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
         self.node.serve_request(request, deadline, RequestOrigin::default()).await?;
-        Ok(self.node.require_serving().map_err(Failure::from_reason)?.store.view())
+        self.node.require_serving().and_then(RunningRaft::whole_view).map_err(Failure::from_reason)
     }
 
     /// Begins a backup. Returns its revision, the pause that it was taken in, and the file as a stream
@@ -105,7 +107,7 @@ impl Shared {
         &self,
         set: Option<u64>,
         deadline: Instant,
-    ) -> Result<(u64, Option<Index>, impl Stream<Item = Bytes> + use<>), Failure> {
+    ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Failure> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
@@ -115,10 +117,13 @@ impl Shared {
         let created_unix_secs =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
         let info = BackupInfo::new(&store, raft.cluster.to_string(), created_unix_secs, last_entry);
-        let encoder = BackupEncoder::new(&store, info).in_set(set);
-        let chunks = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
+        let encode = |store| BackupEncoder::new(&store, info).in_set(set);
+        let encoder = raft.store.pins().view(store.without_history(), encode);
+        let chunks = stream::try_unfold((encoder, permit), |(encoder, permit)| async move {
             tokio::task::yield_now().await;
-            Some((encoder.next_piece()?, (encoder, permit)))
+            let piece =
+                encoder.with(BackupEncoder::next_piece).ok_or_else(|| cancelled("a backup"))?;
+            Ok(piece.map(|piece| (piece, (encoder, permit))))
         });
         Ok((store.revision(), store.paused_at(), chunks))
     }
@@ -131,4 +136,14 @@ impl Shared {
         let runtime = self.background_runtime.clone();
         Box::pin(async move { spawn_on(&runtime, work).await })
     }
+}
+
+/// Logs that a reader has lost its view of the store, and returns the error that ends its response.
+pub fn cancelled(reader: &str) -> io::Error {
+    let why = format!(
+        "{reader} was cancelled, because the data that changed meanwhile no longer fits into \
+         memory: read it faster, or while fewer keys are overwritten"
+    );
+    log::warn!("{why}");
+    io::Error::other(why)
 }

@@ -68,7 +68,7 @@ pub fn health(node: &KvNode) -> Health {
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
-        warning: node.quota.warning().or_else(|| old_peer_warning(node.raft()?)),
+        warning: node.memory_warning().or_else(|| old_peer_warning(node.raft()?)),
         id: node.me.name.clone(),
         node_id: node_id_hex(node.me.node_id),
         cluster: node.cluster().map(|cluster| cluster.to_string()),
@@ -381,14 +381,14 @@ mod tests {
     use raft_core::types::ClusterId;
 
     use super::*;
+    use crate::memory::Shares;
     use crate::node::{NodeTls, RequestOrigin};
-    use crate::quota::Quota;
     use crate::sharding::ShardingState;
 
     fn new_node(tls: NodeTls) -> KvNode {
         let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
         let sharding = ShardingState::new(None, None, None, 1);
-        KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null)
+        KvNode::new(me, 1, Shares::new(1 << 30, None), sharding, tls, serde_json::Value::Null)
     }
 
     /// Regression: the example commands used to lack `https://`, so they failed with TLS.

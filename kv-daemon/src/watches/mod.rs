@@ -68,11 +68,14 @@ impl Watches {
     }
 
     /// Handles a notice from the store that it has changed or is about to compact its history.
-    pub fn on_store_notice(&self, notice: StoreNotice<'_>) {
+    /// The sizes are those of [`PreCompactionCopies::keep`].
+    pub fn on_store_notice(&self, notice: StoreNotice<'_>, compacted_bytes: u64, bytes_max: u64) {
         match notice {
             _ if self.count() == 0 => {}
             StoreNotice::Changed => self.store_changed.notify_one(),
-            StoreNotice::Compacting(store) => self.pre_compaction_copies.keep(store.history_only()),
+            StoreNotice::Compacting(store) => {
+                self.pre_compaction_copies.keep(store.history_only(), compacted_bytes, bytes_max)
+            }
         }
     }
 
@@ -142,7 +145,12 @@ impl WatchRegistration {
 
     /// Moves a watch back, so that its next read starts at `revision` again.
     pub fn rewind(&self, watch: &mut Watch, revision: u64) {
-        *watch = Watch::starting_at(self.range.clone(), EventId { revision, number: 0 });
+        self.rewind_to(watch, EventId { revision, number: 0 });
+    }
+
+    /// Moves a watch back, so that its next read starts at the event `id` again.
+    pub fn rewind_to(&self, watch: &mut Watch, id: EventId) {
+        *watch = Watch::starting_at(self.range.clone(), id);
         self.signal.raise(0);
     }
 
@@ -235,8 +243,8 @@ mod tests {
     use raft_core::types::{LogPosition, NodeId};
 
     use super::*;
+    use crate::memory::Shares;
     use crate::node::NodeTls;
-    use crate::quota::Quota;
     use crate::sharding::ShardingState;
     use kv_service::request::{Condition, Request};
     use kv_service::store::Compacted;
@@ -254,10 +262,16 @@ mod tests {
     fn a_watch_gets_writes_that_were_compacted_before_it_was_woken() {
         let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
         let (sharding, tls) = (ShardingState::new(None, None, None, 1), NodeTls::default());
-        let node =
-            Arc::new(KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null));
+        let node = Arc::new(KvNode::new(
+            me,
+            1,
+            Shares::new(1 << 30, None),
+            sharding,
+            tls,
+            serde_json::Value::Null,
+        ));
         let (mut store, notified_node) = (SharedStore::new(), Arc::clone(&node));
-        store.set_listener(move |notice| notified_node.watches.on_store_notice(notice));
+        store.set_listener(move |notice| notified_node.watches.on_store_notice(notice, 0, 0));
         let start = EventId { revision: 2, number: 0 };
         let open_watch = |key: &[u8]| {
             let range = KeyRange::of_key(key);

@@ -57,6 +57,7 @@ mod lock_jobs;
 mod locks;
 mod membership;
 mod membership_load;
+mod memory;
 mod mirror;
 mod no_space;
 #[cfg(target_os = "linux")]

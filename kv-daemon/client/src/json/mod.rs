@@ -112,6 +112,15 @@ impl Serialize for ItemJson<'_> {
     }
 }
 
+/// Serializes bytes as base64, without a copy of the whole text.
+struct Base64<'a>(&'a [u8]);
+
+impl Serialize for Base64<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&base64::display::Base64Display::new(self.0, &STANDARD))
+    }
+}
+
 /// Serializes the value of a key.
 fn serialize_value_entry<M: SerializeMap>(
     map: &mut M,
@@ -120,7 +129,7 @@ fn serialize_value_entry<M: SerializeMap>(
 ) -> Result<(), M::Error> {
     match encoding {
         ValueEncoding::Text => serialize_bytes_entry(map, "value", "value_b64", value),
-        ValueEncoding::Base64 => map.serialize_entry("value", &STANDARD.encode(value)),
+        ValueEncoding::Base64 => map.serialize_entry("value", &Base64(value)),
     }
 }
 
@@ -133,7 +142,7 @@ fn serialize_bytes_entry<M: SerializeMap>(
 ) -> Result<(), M::Error> {
     match std::str::from_utf8(bytes) {
         Ok(text) => map.serialize_entry(name, text),
-        Err(_) => map.serialize_entry(name_b64, &STANDARD.encode(bytes)),
+        Err(_) => map.serialize_entry(name_b64, &Base64(bytes)),
     }
 }
 

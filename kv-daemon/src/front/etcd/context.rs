@@ -193,6 +193,11 @@ impl Context {
         Ok(())
     }
 
+    /// A read-only copy of this node's store, however stale.
+    pub fn local_view(&self) -> Result<Store, Status> {
+        self.require_serving()?.whole_view().map_err(status_from_reason)
+    }
+
     /// Reserves memory within the limits of this connection.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
         self.allowance.reserve(bytes).ok_or_else(|| self.no_memory_error())

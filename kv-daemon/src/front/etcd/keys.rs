@@ -46,10 +46,9 @@ async fn query_range(
     // `read` below may have to wait for a background thread, and holding a view for that long would
     // keep overwritten values in memory. So `read` takes its own view when it runs.
     context.view(level).await?;
-    let (shared_store, task_context) =
-        (context.require_serving()?.store.clone(), Arc::clone(&context));
+    let task_context = Arc::clone(&context);
     let read = async move {
-        let store = shared_store.view();
+        let store = task_context.local_view()?;
         // The following checks must come after the wait for the background thread. During that
         // wait, the client's token may have been revoked, the node may have begun to stop or lost
         // its leader, and the shard map may have changed.

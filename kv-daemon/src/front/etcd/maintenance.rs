@@ -21,6 +21,7 @@ use kv_proto::{
 };
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
 use kv_service::store::Store;
+use kv_service::store::pins::Pinned;
 
 /// The most bytes of a backup that one response carries in its `blob` field. The whole response
 /// should fit into `SHORT_MESSAGE_BYTES_MAX`, because a larger response has to be encoded on a
@@ -75,19 +76,20 @@ fn is_store_or_disk_full(context: &Context) -> Result<bool, Status> {
 }
 
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
-    let store = context.require_serving()?.store.view();
-    let header = context.response_header_at(store.revision());
-    Ok(HashResponse {
-        header,
-        hash: context.run_in_background(async move { store.digest() as u32 }).await,
-    })
+    let task_context = Arc::clone(&context);
+    let compute = async move {
+        let store = task_context.local_view()?;
+        let header = task_context.response_header_at(store.revision());
+        Ok(HashResponse { header, hash: store.digest() as u32 })
+    };
+    context.run_in_background(compute).await
 }
 
 pub async fn hash_kv(
     context: Arc<Context>,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
-    let store = context.require_serving()?.store.view();
+    let store = context.local_view()?;
     let revision = convert::if_positive(request.revision).unwrap_or(store.revision());
     if store.revision() < revision {
         return Err(Status::FUTURE_REVISION);
@@ -97,16 +99,18 @@ pub async fn hash_kv(
         0 => -1,
         oldest => oldest as i64,
     };
-    let hash = context.run_in_background(checksum(store, revision)).await?;
+    let view = context.require_serving()?.store.pins().view(store, |view| view);
+    let hash = context.run_in_background(checksum(view, revision)).await?;
     Ok(HashKvResponse { header, hash, compact_revision })
 }
 
 /// The CRC-32 of all keys and records at a revision.
-async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
+async fn checksum(view: Pinned<Store>, revision: u64) -> Result<u32, Status> {
     let mut crc = crc32fast::Hasher::new();
     let mut query = ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() };
     loop {
-        let page = store.list_at(&query, revision).map_err(|_| Status::COMPACTED)?;
+        let page = view.get().and_then(|store| store.list_at(&query, revision).ok());
+        let page = page.ok_or(Status::COMPACTED)?;
         for (key, Record { value, create_revision, mod_revision, version, .. }) in page.items {
             for number in [key.len() as u64, create_revision, mod_revision, version] {
                 crc.update(&number.to_le_bytes());
@@ -129,6 +133,7 @@ pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     let (revision, _, pieces) = backup.map_err(status_from_failure)?;
     let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
     while let Some(piece) = pieces.next().await {
+        let piece = piece.map_err(|why| Status::new(Code::ResourceExhausted, why.to_string()))?;
         for blob in piece.chunks(BLOB_BYTES_MAX) {
             call.send(SnapshotResponse { header, blob: piece.slice_ref(blob) }).await?;
         }

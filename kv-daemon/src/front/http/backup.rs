@@ -1,10 +1,7 @@
 //! `GET /backup`: sends the whole store of this cluster as a file. `kv_service::backup` defines
 //! the file format. `/backup/pause` lets the files of several clusters show the same moment.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
-use futures_util::StreamExt;
 use kv_client::headers::{BACKUP_SET, PAUSED_AT, REVISION};
 use kv_service::request::{Failure, Reason};
 use kv_service::store::command::Reply;
@@ -28,7 +25,7 @@ pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     context.refuse_unknown_params_and_conditions()?;
     let set = context.headers.get(&BACKUP_SET).and_then(|it| it.to_str().ok()?.parse().ok());
     let (revision, paused_at, pieces) = context.api.shared.backup(set, context.deadline).await?;
-    let mut response = warp::reply::stream(pieces.map(Ok::<_, Infallible>)).into_response();
+    let mut response = warp::reply::stream(pieces).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, BACKUP_CONTENT_TYPE.clone());
     headers.insert(ETAG, condition::etag(revision));

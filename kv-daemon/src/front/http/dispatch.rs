@@ -238,7 +238,8 @@ fn is_audited(route: &Route, method: &Method) -> bool {
 
 /// Counts a large JSON response against the memory budget, because the client may take long to read
 /// it. If the budget is exhausted, a GET or HEAD request is refused. The answer to a write is sent
-/// anyway, because the write has already been applied.
+/// anyway, because the write has already been applied. This covers reports such as the shard map;
+/// responses with stored values reserve their memory earlier, in `json_body.rs`.
 fn reserve_memory(
     api: &HttpApi,
     method: &Method,

@@ -7,14 +7,17 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use futures_util::future::Either;
 use serde_json::{Map, json};
 use warp::http::header::{ACCEPT, ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
+use crate::connection::body::{Cancellation, SMALL_BODY_BYTES, with_reservation};
 use crate::front::access::Role;
 use crate::front::http::api_v1;
 use crate::front::http::condition;
+use crate::front::http::json_body::JsonBody;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::watch;
@@ -83,11 +86,14 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
     } else if encoding == ValueEncoding::Base64 || accepts(context.headers, "application/json") {
-        reply::json(
-            StatusCode::OK,
-            &ItemJson { key: Some(&key), record: &record, with_value: true, encoding },
-            context.pretty,
-        )
+        context.json_with_values(&ItemJson {
+            key: Some(&key),
+            record: &record,
+            with_value: true,
+            encoding,
+        })?
+    } else if SMALL_BODY_BYTES < record.value.len() as u64 {
+        large_value_response(&context, record.value, details.is_some())?
     } else {
         reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, record.value)
     };
@@ -108,6 +114,28 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         .map_or_else(|| local_details(context.node, current_key, level), |it| *it)
         .add_to(headers);
     add_consistency_headers(headers, level, revision);
+    Ok(response)
+}
+
+/// A client may take long to read a large value. A value from another cluster counts as a response.
+/// A local one takes no memory of its own until it is overwritten.
+fn large_value_response(
+    context: &RequestContext<'_>,
+    value: Bytes,
+    is_remote: bool,
+) -> Result<Response, HttpError> {
+    let cancellation = Cancellation::default();
+    let value = if is_remote {
+        let memory = context.api.shared.response_budget.reserve(value.len() as u64);
+        with_reservation(value, memory.map_err(|_| Problem::too_many_responses())?)
+    } else {
+        let signal = Arc::clone(&cancellation.0);
+        let pin =
+            context.require_serving()?.store.pins().value(&value, move || signal.notify_one());
+        with_reservation(value, pin)
+    };
+    let mut response = reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, value);
+    response.extensions_mut().insert(cancellation);
     Ok(response)
 }
 
@@ -285,7 +313,8 @@ async fn write_by_transaction(
     // A client that asks for the previous record needs the body, so `Prefer: return=minimal` is
     // ignored.
     let minimal = minimal_response(&context).filter(|_| !with_previous);
-    let mut response = minimal.unwrap_or_else(|| reply::json(status, &body, context.pretty));
+    let json = JsonBody::for_write(&context.api.shared.response_budget);
+    let mut response = minimal.map_or_else(|| json.respond(status, &body, context.pretty), Ok)?;
     if matches!(request, Request::Put { .. }) {
         response.headers_mut().insert(ETAG, condition::etag(revision));
     }

@@ -1,7 +1,7 @@
 //! Handlers of `/kv`: list keys in order (in pages, grouped into folders, or streamed as NDJSON),
 //! and delete a range of keys.
 
-use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,12 +12,17 @@ use warp::Reply;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
 
+use super::json_body::json_length;
 use super::keys::{accepts, add_freshness_headers, serve_in_background, take_read_level};
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
+use super::watch::MEMORY_RETRY_INTERVAL;
+use crate::connection::body::with_reservation;
+use crate::front::shared::{Shared, cancelled};
 use crate::node::KvNode;
 use crate::sharding::scatter;
 use kv_client::headers::{CLUSTER, REVISION};
+use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{ItemJson, PageJson, decode_cursor, encode_cursor, insert_bytes};
 use kv_service::key_range::KeyRange;
@@ -25,14 +30,18 @@ use kv_service::request::{
     Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Reason,
     Request,
 };
+use kv_service::store::Store;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::folders::FolderPage;
+use kv_service::store::pins::Pinned;
 
 static NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
 /// The maximum number of lines in one chunk of an NDJSON response. Between chunks, other tasks get
 /// to run.
 const LINES_PER_CHUNK: u32 = 1000;
+/// A chunk ends with the line that reaches this size.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// `GET /kv`: one page of this cluster's keys, in order. With `?scatter`, the page has the keys of
 /// all clusters that share the shard map.
@@ -83,7 +92,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
     let cluster = ownership.as_deref().map(Ownership::cluster);
     let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
-    let mut response = reply::json(StatusCode::OK, &page, context.pretty);
+    let mut response = context.json_with_values(&page)?;
     add_freshness_headers(context.node, response.headers_mut(), level, listed.revision);
     Ok(response)
 }
@@ -114,7 +123,7 @@ async fn list_folder(
     if let Some(ownership) = ownership_if_sharded(context.node) {
         body["cluster"] = json!(ownership.cluster());
     }
-    let mut response = reply::json(StatusCode::OK, &body, context.pretty);
+    let mut response = context.json_with_values(&body)?;
     add_freshness_headers(context.node, response.headers_mut(), level, store.revision());
     Ok(response)
 }
@@ -133,27 +142,13 @@ async fn stream_ndjson(
     let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
     let (revision, encoding) = (store.revision(), context.encoding);
-    // The query for the next chunk and the number of lines still allowed; `None` at the end.
-    let remaining = Some((query, limit.unwrap_or(u64::MAX)));
-    let chunks =
-        stream::unfold((store, remaining, permit), move |(store, remaining, permit)| async move {
-            tokio::task::yield_now().await;
-            let (mut query, lines_left) = remaining.filter(|(_, lines_left)| *lines_left != 0)?;
-            query.limit = u32::try_from(lines_left).unwrap_or(u32::MAX).min(LINES_PER_CHUNK);
-            let page = store.list(&query);
-            let mut chunk = Vec::new();
-            for (key, record) in &page.items {
-                let with_value = query.shape == ListShape::Items;
-                let item = ItemJson { key: Some(key), record, with_value, encoding };
-                serde_json::to_writer(&mut chunk, &item).expect("writing to a Vec cannot fail");
-                chunk.push(b'\n');
-            }
-            let lines_left = lines_left - page.count;
-            let remaining = page
-                .next
-                .map(|last_key| (ListQuery { after: Some(last_key), ..query }, lines_left));
-            Some((Ok::<_, Infallible>(chunk), (store, remaining, permit)))
-        });
+    let view = context.require_serving()?.store.pins().view(store.without_history(), |view| view);
+    let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
+    let lines = Lines { shared, view, query, lines_left, encoding };
+    let chunks = stream::try_unfold((lines, permit), |(mut lines, permit)| async move {
+        tokio::task::yield_now().await;
+        io::Result::Ok(lines.next_chunk().await?.map(|chunk| (chunk, (lines, permit))))
+    });
     let mut response = warp::reply::stream(chunks).into_response();
     response.headers_mut().insert(CONTENT_TYPE, NDJSON.clone());
     if let Some(ownership) = ownership_if_sharded(context.node) {
@@ -164,6 +159,55 @@ async fn stream_ndjson(
     }
     add_freshness_headers(context.node, response.headers_mut(), level, revision);
     Ok(response)
+}
+
+/// What an NDJSON response has not sent yet.
+struct Lines {
+    shared: Arc<Shared>,
+    view: Pinned<Store>,
+    query: ListQuery,
+    lines_left: u64,
+    encoding: ValueEncoding,
+}
+
+impl Lines {
+    /// Waits until there is memory for the next lines, and encodes them. `None` at the end.
+    async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+        if self.lines_left == 0 {
+            return Ok(None);
+        }
+        self.query.limit = self.lines_left.min(LINES_PER_CHUNK.into()) as u32;
+        let page = self.view.get().ok_or_else(|| cancelled("a list"))?.list(&self.query);
+        let (with_value, encoding) = (self.query.shape == ListShape::Items, self.encoding);
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        for (key, record) in &page.items {
+            let item = ItemJson { key: Some(key), record, with_value, encoding };
+            bytes += json_length(&item) + 1;
+            items.push(item);
+            self.query.after = Some(key.clone());
+            if CHUNK_BYTES <= bytes {
+                break;
+            }
+        }
+        let is_last = page.next.is_none() && items.len() == page.items.len();
+        self.lines_left = if is_last { 0 } else { self.lines_left - items.len() as u64 };
+        let reserve = async {
+            loop {
+                match self.shared.response_budget.reserve(bytes as u64) {
+                    Ok(memory) => return memory,
+                    Err(_) => tokio::time::sleep(MEMORY_RETRY_INTERVAL).await,
+                }
+            }
+        };
+        // Responses that nobody reads give up their memory after one `write_timeout`.
+        let memory = tokio::time::timeout(2 * self.shared.limits.write_timeout, reserve).await?;
+        let mut chunk = Vec::with_capacity(bytes);
+        for item in items {
+            serde_json::to_writer(&mut chunk, &item)?;
+            chunk.push(b'\n');
+        }
+        Ok(Some(with_reservation(chunk.into(), memory)))
+    }
 }
 
 /// `DELETE /kv?prefix=`: deletes a range of keys in this cluster. With `?scatter`, it deletes the

@@ -16,8 +16,9 @@ use warp::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::condition;
 use super::events::EventStreams;
+use super::json_body::JsonBody;
 use super::metrics::HttpMetrics;
-use super::reply::Problem;
+use super::reply::{Problem, Response};
 use crate::connection::body::{self, Body, BodyStream};
 use crate::front::access::{Access, Role};
 use crate::front::shared::Shared;
@@ -133,6 +134,15 @@ impl<'a> RequestContext<'a> {
     pub fn refuse_unknown_params_and_conditions(&mut self) -> Result<(), BadParam> {
         self.refuse_unknown_params()?;
         condition::refuse_conditional_headers(self.headers)
+    }
+
+    /// The JSON response to a read of stored values.
+    pub fn json_with_values(&self, value: &impl serde::Serialize) -> Result<Response, HttpError> {
+        JsonBody::for_read(&self.api.shared.response_budget).respond(
+            StatusCode::OK,
+            value,
+            self.pretty,
+        )
     }
 
     /// Reads the body. The deadline is extended by the time spent reading, because the upload has

@@ -7,10 +7,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::reply::{self, Problem, Response};
+use super::json_body::JsonBody;
+use super::reply::{Problem, Response};
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::front::access::Access;
-use crate::node::{KvNode, RequestOrigin};
+use crate::front::shared::Shared;
+use crate::node::RequestOrigin;
 use kv_client::headers::REVISION;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse_with_encoding;
@@ -29,10 +31,10 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpEr
     // make JSON larger.
     let body_bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
     let body = context.read_body(body_bytes_max).await?;
-    let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());
+    let (shared, json) = (Arc::clone(&context.api.shared), body.bytes.clone());
     let caller = (context.access.clone(), idempotency_key, origin);
     let response_future =
-        parse_and_execute(node, json, caller, context.deadline, context.encoding, context.pretty);
+        parse_and_execute(shared, json, caller, context.deadline, context.encoding, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
         return Box::pin(response_future).await;
     }
@@ -42,7 +44,7 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpEr
 /// Parses the JSON body, checks that the caller is allowed to use its keys, and runs the
 /// transaction.
 async fn parse_and_execute(
-    node: Arc<KvNode>,
+    shared: Arc<Shared>,
     json: Bytes,
     (access, idempotency_key, origin): (Option<Arc<Access>>, Option<Bytes>, RequestOrigin),
     deadline: Instant,
@@ -55,10 +57,14 @@ async fn parse_and_execute(
     if let Some(access) = access {
         access.check_request(&request)?;
     }
-    let answer = node.serve_request(request, deadline, origin).await?;
+    let body = match request.is_write() {
+        true => JsonBody::for_write(&shared.response_budget),
+        false => JsonBody::for_read(&shared.response_budget),
+    };
+    let answer = shared.node.serve_request(request, deadline, origin).await?;
     let Answer::Transaction(result) = answer else { return Err(internal_error()) };
     let mut response =
-        reply::json(StatusCode::OK, &TransactionResultJson(&result, encoding), is_pretty);
+        body.respond(StatusCode::OK, &TransactionResultJson(&result, encoding), is_pretty)?;
     response.headers_mut().insert(&REVISION, HeaderValue::from(result.revision));
     Ok(response)
 }

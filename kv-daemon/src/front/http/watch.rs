@@ -17,10 +17,11 @@ use warp::Reply;
 use warp::http::{HeaderName, HeaderValue};
 use warp::sse;
 
+use super::json_body::json_length;
 use super::lists::take_key_range;
 use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
-use crate::connection::body::ReservedMemory;
+use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
 use crate::front::access::Access;
 use crate::node::{KvNode, RunningRaft};
 use crate::watches::WatchRegistration;
@@ -46,7 +47,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// How long to wait before trying again to reserve memory for an event.
-const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -81,7 +82,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     // the start position has been compacted (removed from the history), the client gets status 410.
     let mut watch = Watch::starting_at(range, start);
     let unsent = match registration.read(&mut watch, &raft.store) {
-        Ok(events) => events.into(),
+        Ok(events) => first_events(events, &registration, &mut watch),
         Err(Interruption::Compacted(Compacted { oldest_revision })) => {
             return Err(Failure::from_reason(Reason::Compacted { oldest: oldest_revision }).into());
         }
@@ -177,6 +178,31 @@ fn moved_error(node: &KvNode, raft: &RunningRaft, range: &KeyRange) -> Box<Probl
     Failure::from_reason(node.require_original().err().unwrap_or(reason)).into()
 }
 
+/// Keeps only as many events as a watch may hold while its client does not read, and at least one.
+/// The watch reads the others again.
+fn first_events(
+    mut events: Vec<Event>,
+    registration: &WatchRegistration,
+    watch: &mut Watch,
+) -> VecDeque<Event> {
+    let mut bytes = 0;
+    let fits = |event: &&Event| {
+        bytes += event_bytes(event);
+        bytes <= SMALL_BODY_BYTES
+    };
+    let count = events.iter().take_while(fits).count().max(1);
+    if let Some(first_left_out) = events.get(count) {
+        registration.rewind_to(watch, first_left_out.id);
+        events = events.drain(..count).collect();
+    }
+    events.into()
+}
+
+fn event_bytes(event: &Event) -> u64 {
+    let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
+    (event.key.len() + value_bytes(&event.record) + value_bytes(&event.previous)) as u64
+}
+
 /// The state of one watch's event stream.
 struct EventStream {
     api: Arc<HttpApi>,
@@ -213,12 +239,21 @@ impl EventStream {
                 return None;
             }
             if let Some(event) = self.unsent.pop_front() {
-                return Some((self.reserve_and_encode(&event).await, Some(self)));
+                if let Some(encoded) = self.reserve_and_encode(&event) {
+                    return Some((encoded, Some(self)));
+                }
+                // Hold no values while waiting for memory: read them again afterwards.
+                self.registration.rewind_to(&mut self.watch, event.id);
+                self.unsent.clear();
+                drop(event);
+                tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
             }
             let raft = self.registration.node().raft()?;
             let store = &raft.store;
             match self.registration.read(&mut self.watch, store) {
-                Ok(events) if !events.is_empty() => self.unsent = events.into(),
+                Ok(events) if !events.is_empty() => {
+                    self.unsent = first_events(events, &self.registration, &mut self.watch)
+                }
                 // Report progress even if changes to other keys keep waking this watch.
                 Ok(_) if progress_due_at <= Instant::now() => {
                     return Some((self.progress_event(), Some(self)));
@@ -232,6 +267,8 @@ impl EventStream {
                     let _ = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.registration.changed())
                         .await;
                 }
+                // The snapshot that is being restored may have the changes, so let the client resume.
+                Err(_) if store.is_vacated() => return None,
                 Err(Interruption::Moved) => {
                     let data = redirect_to_owner(raft, self.watch.range())?.to_json();
                     let event = sse::Event::default().id(self.resume_id()).event("moved");
@@ -245,21 +282,18 @@ impl EventStream {
         }
     }
 
-    /// Converts a change to a server-sent event. First waits until memory can be reserved for the
-    /// event.
-    async fn reserve_and_encode(&mut self, event: &Event) -> sse::Event {
-        let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
-        let bytes = value_bytes(&event.record) + value_bytes(&event.previous);
-        self.event_memory = loop {
-            match self.api.shared.response_budget.reserve(bytes as u64) {
-                Ok(memory) => break memory,
-                Err(_) => tokio::time::sleep(MEMORY_RETRY_INTERVAL).await,
-            }
-        };
+    /// Converts a change to a server-sent event. `None` if there is no memory for it now.
+    fn reserve_and_encode(&mut self, event: &Event) -> Option<sse::Event> {
         let kind = if event.record.is_some() { "put" } else { "delete" };
         let data = EventJson { event, with_previous: self.with_previous, encoding: self.encoding };
+        let (budget, bytes) = (&self.api.shared.response_budget, event_bytes(event));
+        // In JSON, a byte takes up to six. Measuring is slow, so first see whether it can succeed.
+        if SMALL_BODY_BYTES < 6 * bytes {
+            budget.reserve(event.record.as_ref().map_or(0, |it| it.value.len() as u64)).ok()?;
+            self.event_memory = budget.reserve(json_length(&data) as u64).ok()?;
+        }
         let data = serde_json::to_string(&data).expect("all map keys in an event are strings");
-        sse::Event::default().id(event.id.to_string()).event(kind).data(data)
+        Some(sse::Event::default().id(event.id.to_string()).event(kind).data(data))
     }
 
     /// Builds a `progress` event. It names the revision up to which all changes have been sent, so

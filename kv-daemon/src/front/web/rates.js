@@ -33,6 +33,7 @@ function pointBetween(before, now) {
     .map(([series, value]) => [series, value - (before.values.get(series) ?? 0)]);
   const increase = pattern => sum(increases(pattern).map(([, value]) => value));
   const rate = pattern => increase(pattern) / (now.uptime - before.uptime);
+  const used = part => now.values.get(`kv_memory_used_bytes{part="${part}"}`) ?? 0;
   const latencies = increases(/^kv_http_request_duration_seconds_bucket.route="\/(kv|txn|lease)/);
   const syncs = increases(/^kv_wal_fsync_duration_seconds_bucket/);
   return {
@@ -52,7 +53,13 @@ function pointBetween(before, now) {
     },
     memory: {
       process: now.values.get("process_resident_memory_bytes"),
-      store: now.values.get("kv_store_used_bytes"),
+      store: used("store"),
+      history: used("history"),
+    },
+    buffers: {
+      log: used("log"),
+      clients: sum(["requests", "responses", "calls", "answers"].map(used)),
+      pinned: used("pinned"),
     },
   };
 }
@@ -81,6 +88,7 @@ export function update() {
     ["requests", "Requests per second", number], ["latency", "Latency of HTTP requests", duration],
     ["syncs", "Disk syncs per second", number], ["syncTime", "Sync duration", duration],
     ["snapshots", "Snapshots since the start", number], ["memory", "Memory", size],
+    ["buffers", "Memory beside the store", size],
   ];
   show(element, el("div.columns", { style: "--width: 20rem" }, points.length
     ? charts.map(drawChart) : el("p", "Measuring\u2026")),

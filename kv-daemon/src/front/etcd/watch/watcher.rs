@@ -159,6 +159,10 @@ impl Watcher {
             .await
         {
             Ok(events) => events,
+            // The snapshot that is being restored may have the changes, so let the client resume.
+            Err(_) if call.context.require_serving()?.store.is_vacated() => {
+                return Err(Status::NO_LEADER);
+            }
             Err(Interruption::Moved) => {
                 let cancel_reason = "the keys have moved to another cluster".into();
                 return Ok(SendProgress::Ended(WatchResponse {

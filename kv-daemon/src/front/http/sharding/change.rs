@@ -64,7 +64,13 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         return Err(refusal_error(why));
     }
     if is_dry_run {
-        return dry_run(raft.store.view(), cluster, map, context.pretty).await;
+        return dry_run(
+            raft.whole_view().map_err(Failure::from_reason)?,
+            cluster,
+            map,
+            context.pretty,
+        )
+        .await;
     }
     if current_ownership.is_some() {
         return change_map_and_respond(context, MapChange::Replace(text)).await;

@@ -18,6 +18,7 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
 use kv_client::headers::CLUSTER;
+use kv_service::request::Failure;
 use kv_service::store::SlotLoad;
 
 /// How many members `/carp/route` lists: those with the highest scores for the slot. A score is a
@@ -153,7 +154,7 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
     let top_count = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
     context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
-    let view = context.require_serving()?.store.view();
+    let view = context.require_serving()?.whole_view().map_err(Failure::from_reason)?;
     let (keys, bytes) = (view.key_count(), view.bytes());
     // `slot_loads` visits every key, so it runs on a thread for blocking work.
     let loads = match top_count {

@@ -1,0 +1,95 @@
+//! Each part of a node stays within its share of the memory. With a small quota, the limit is
+//! 512 MiB.
+
+use std::thread;
+
+use crate::support::http::{Connection, Request};
+use crate::support::one_node::OneNode;
+use crate::support::{TIMEOUT, wait_until};
+
+const MIB: usize = 1 << 20;
+
+fn start(flags: &str) -> OneNode {
+    OneNode::start_with(flags, |config| {
+        (config.http.write_timeout, config.http.body_timeout) = (4 * TIMEOUT, TIMEOUT);
+    })
+}
+
+fn used_bytes(node: &OneNode, part: &str) -> u64 {
+    node.get("/metrics").metric(&format!("kv_memory_used_bytes{{part=\"{part}\"}}"))
+}
+
+fn put(node: &OneNode, key: &str, value: &[u8]) {
+    let response = node.put(&format!("/kv/{key}?timeout=1m"), value);
+    assert!(response.status < 300, "{response:?}");
+}
+
+fn begin_get(node: &OneNode, target: &str, accept: &str) -> Connection {
+    let mut client = node.connect();
+    let request = format!("GET {target} HTTP/1.1\r\nhost: test\r\naccept: {accept}\r\n\r\n");
+    client.send(request.as_bytes()).unwrap();
+    client
+}
+
+#[test]
+fn unread_lists_stay_within_the_share_for_responses() {
+    let node = start("--quota 16MiB");
+    put(&node, "a", &vec![b'x'; 12 * MIB]);
+    let mut unread = [(); 2].map(|()| begin_get(&node, "/kv", "*/*"));
+    unread.iter_mut().for_each(|client| assert!(client.read_head().unwrap().0.contains("200")));
+    assert_eq!(node.get("/kv").status, 429);
+    let read = br#"{"success":[{"get":{"key":"a"}}]}"#;
+    assert_eq!(node.request("POST", "/txn", &[], read).status, 429);
+    assert_eq!(node.get("/kv?keys").status, 200);
+    drop(unread);
+    wait_until("the memory is free again", || used_bytes(&node, "responses") == 0);
+}
+
+#[test]
+fn uploads_beyond_their_share_wait_and_all_succeed() {
+    let node = start("--quota 128MiB");
+    let value = vec![7; 33 * MIB];
+    thread::scope(|scope| {
+        for target in ["/kv/a?timeout=1m", "/kv/b?timeout=1m"] {
+            let (mut client, request) = (node.connect(), Request::put(target, &value));
+            scope.spawn(move || assert_eq!(client.call(&request).unwrap().status, 201));
+        }
+    });
+    assert!(node.get("/kv/b").body == value);
+    assert_eq!(used_bytes(&node, "requests"), 0);
+}
+
+#[test]
+fn stalled_readers_of_overwritten_values_are_cancelled() {
+    let node = start("--quota 21MiB");
+    let value = vec![b'x'; 20 * MIB];
+    put(&node, "a", &value);
+    put(&node, "b", b"");
+    let readers = [("/backup", "*/*"), ("/kv/a", "*/*"), ("/kv", "application/x-ndjson")];
+    let readers = readers.map(|(target, accept)| {
+        let mut client = begin_get(&node, target, accept);
+        let (_, headers) = client.read_head().unwrap();
+        (target, client, headers)
+    });
+    put(&node, "a", &value);
+    // The history always keeps its last change.
+    put(&node, "b", b"");
+    wait_until("all three are cancelled", || {
+        node.get("/metrics").metric("kv_memory_cancelled_readers_total") == 3
+    });
+    for (target, mut client, headers) in readers {
+        assert!(client.read_body(&headers).is_err(), "{target} must not look complete");
+    }
+    assert_eq!(used_bytes(&node, "pinned"), 0);
+}
+
+#[test]
+fn saved_answers_stay_within_their_share() {
+    let node = start("--quota 32MiB");
+    put(&node, "a", &vec![b'x'; 17 * MIB]);
+    let delete = |target, key| node.request("DELETE", target, &[key], b"");
+    assert_eq!(delete("/kv/b", "idempotency-key: 1").status, 200);
+    assert_eq!(delete("/kv/a?prev", "idempotency-key: 2").status, 200);
+    assert_eq!(delete("/kv/b", "idempotency-key: 3").problem_kind(), "idempotency-keys-full");
+    assert_eq!(delete("/kv/b", "idempotency-key: 1").status, 200, "a retry needs no room");
+}
