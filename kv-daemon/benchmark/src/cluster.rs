@@ -207,6 +207,12 @@ impl Cluster {
         futures_util::future::try_join_all(self.nodes.iter().map(finish)).await.map(drop)
     }
 
+    /// The size of the largest data directory.
+    pub fn disk_bytes(&self) -> u64 {
+        let bytes_of = |node: &Node| machine::dir_bytes(&self.dir.path().join(&node.name));
+        self.nodes.iter().map(bytes_of).max().unwrap_or(0)
+    }
+
     /// The processor time of all nodes together.
     pub fn cpu_seconds(&self) -> Option<f64> {
         self.nodes.iter().map(|node| machine::cpu_seconds(node.process.as_ref()?.id())).sum()
@@ -227,6 +233,10 @@ impl Node {
     /// Stops the process, and leaves its connections open.
     pub fn freeze(&self) -> Result {
         self.signal(Signal::STOP)
+    }
+
+    pub fn thaw(&self) -> Result {
+        self.signal(Signal::CONT)
     }
 
     /// `kill -9`. Returns when the process has ended.
@@ -253,6 +263,10 @@ impl Node {
 
     pub fn resident_bytes(&self) -> Option<f64> {
         machine::resident_bytes(self.process.as_ref()?.id())
+    }
+
+    pub fn take_peak_bytes(&self) -> Option<f64> {
+        machine::take_peak_bytes(self.process.as_ref()?.id())
     }
 
     fn signal(&self, signal: Signal) -> Result {

@@ -46,6 +46,22 @@ pub fn resident_bytes(pid: u32) -> Option<f64> {
     bytes_field(&format!("/proc/{pid}/status"), "VmRSS")
 }
 
+/// The highest resident memory since the last call, or since the start of the process.
+pub fn take_peak_bytes(pid: u32) -> Option<f64> {
+    let peak = bytes_field(&format!("/proc/{pid}/status"), "VmHWM");
+    let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
+    peak
+}
+
+/// The size of all files below `dir`.
+pub fn dir_bytes(dir: &Path) -> u64 {
+    let bytes_of = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => dir_bytes(&entry.path()),
+        metadata => metadata.map_or(0, |it| it.len()),
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes_of).sum()
+}
+
 /// The processor time of all threads, in user and kernel mode.
 pub fn cpu_seconds(pid: u32) -> Option<f64> {
     const TICKS_PER_SECOND: f64 = 100.0;

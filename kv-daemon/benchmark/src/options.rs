@@ -16,7 +16,7 @@ pub struct Options {
     /// The size of the run
     #[arg(long, value_enum, default_value_t = Form::Full)]
     pub(crate) form: Form,
-    /// The number of keys in the parts restart, maintenance and moves [default: depends on --form]
+    /// The number of keys in the parts restart, memory, maintenance and moves [default: depends on --form]
     #[arg(long, value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     keys: Option<u64>,
     /// Measure the programs kv-daemon and kv in this directory [default: make a release build]
@@ -41,6 +41,8 @@ pub(crate) enum Part {
     Failover,
     /// Loading many keys, their memory, and the restart of a node that has them
     Restart,
+    /// Peak memory and disk use under overwrites, with a paused follower, a backup and a restart
+    Memory,
     /// The time until a change has reached its watchers
     Watches,
     /// Writes beside idle connections, a snapshot and changes of members
@@ -51,7 +53,7 @@ pub(crate) enum Part {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// A million keys; about eight minutes on two cores
+    /// A million keys; about fifteen minutes on two cores
     Full,
     /// Fewer keys and rounds; about three minutes
     Short,
@@ -72,6 +74,8 @@ pub(crate) struct Sizes {
     /// How often each kind of failure is caused.
     pub failures: usize,
     pub restarts: usize,
+    /// The length of each phase of `memory`.
+    pub overwrite_time: Duration,
     pub watchers: usize,
     pub idle_connections: usize,
     pub steady_writes_per_s: u32,
@@ -88,6 +92,7 @@ impl Options {
             keys: 1_000_000,
             failures: 7,
             restarts: 3,
+            overwrite_time: Duration::from_secs(12),
             watchers: 1000,
             idle_connections: 10_000,
             steady_writes_per_s: 500,
@@ -95,9 +100,14 @@ impl Options {
         };
         let sizes = match self.form {
             Form::Full => full,
-            Form::Short => {
-                Sizes { rounds: 3, span: full.span / 2, keys: 100_000, failures: 3, ..full }
-            }
+            Form::Short => Sizes {
+                rounds: 3,
+                span: full.span / 2,
+                keys: 100_000,
+                failures: 3,
+                overwrite_time: full.span,
+                ..full
+            },
             Form::Tiny => Sizes {
                 rounds: 1,
                 span: full.span / 10,
@@ -105,6 +115,7 @@ impl Options {
                 keys: 2000,
                 failures: 1,
                 restarts: 1,
+                overwrite_time: Duration::from_millis(50),
                 watchers: 20,
                 idle_connections: 50,
                 steady_writes_per_s: 50,
@@ -121,6 +132,7 @@ impl Part {
             Part::Throughput => "throughput",
             Part::Failover => "failover",
             Part::Restart => "restart",
+            Part::Memory => "memory",
             Part::Watches => "watches",
             Part::Maintenance => "maintenance",
             Part::Moves => "moves",

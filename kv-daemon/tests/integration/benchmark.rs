@@ -50,6 +50,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         ("throughput", 2 * 4 * (2 + etcd)),
         ("failover", 2 * (1 + 2 * etcd)),
         ("restart", 1 + etcd),
+        ("memory", 4),
         ("watches", 1 + etcd),
         ("maintenance", 5),
         ("moves", 3),

@@ -3,6 +3,7 @@
 mod charts;
 mod failover;
 mod maintenance;
+mod memory;
 mod moves;
 mod restart;
 mod throughput;
@@ -16,6 +17,7 @@ pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
         Part::Throughput => throughput::measure(run).await,
         Part::Failover => failover::measure(run).await,
         Part::Restart => restart::measure(run).await,
+        Part::Memory => memory::measure(run).await,
         Part::Watches => watches::measure(run).await,
         Part::Maintenance => maintenance::measure(run).await,
         Part::Moves => moves::measure(run).await,
