@@ -364,9 +364,11 @@ impl Config {
     pub fn raft_config(&self, id: NodeId) -> raft_core::config::Config {
         let (shares, defaults) = (self.memory_shares(), raft_core::config::Config::new(id));
         raft_core::config::Config {
-            uncommitted_bytes_max: defaults.uncommitted_bytes_max.min(shares.queue()),
+            uncommitted_bytes_max: defaults
+                .uncommitted_bytes_max
+                .min(shares.queue(self.flags.max_value_size)),
             retained_bytes_max: shares.log,
-            inflight_bytes_max: defaults.inflight_bytes_max.min(shares.queue()),
+            inflight_bytes_max: defaults.inflight_bytes_max.min(shares.log / 2),
             heartbeat_interval: self.flags.heartbeat,
             election_timeout_min: self.flags.election_timeout,
             snapshot_bytes: self.flags.snapshot_bytes,

@@ -56,8 +56,14 @@ impl Shares {
     }
 
     /// The bound of each queue in front of the log: proposals, appends, and uncommitted entries.
-    pub fn queue(&self) -> u64 {
-        self.log / 2
+    /// The largest value has to fit beside the other writes.
+    pub fn queue(&self, value_bytes_max: u64) -> u64 {
+        self.log / 2 + value_bytes_max
+    }
+
+    /// The bound of a file of the log, of which a start holds up to three in memory.
+    pub fn segment(&self) -> u64 {
+        self.log / 4
     }
 
     /// The buffers of a connection are in no share, so their number is limited.
