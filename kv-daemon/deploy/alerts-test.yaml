@@ -144,6 +144,8 @@ tests:
     input_series:
       - {series: 'kv_wal_slow_fsyncs_total{job="kv", instance="a"}', values: 0+12x30}
       - {series: 'kv_wal_has_room{job="kv", instance="a"}', values: 1x9 0x20}
+      - {series: 'kv_disk_needed_bytes{job="kv", instance="a"}', values: 9000000000x30}
+      - {series: 'kv_disk_capacity_bytes{job="kv", instance="a"}', values: 10000000000x30}
       - {series: 'kv_raft_snapshot_failures_total{job="kv", instance="a"}', values: 0x9 1x20}
       - {series: 'kv_wal_bytes{job="kv", instance="a"}', values: 9000000000x30}
       - {series: 'kv_store_history_bytes{job="kv", instance="a"}', values: 100000000x30}
@@ -154,6 +156,7 @@ tests:
         eval_time: 25m
         exp_samples:
           - {labels: '{alertname="KvDiskSlow"}', value: 1}
+          - {labels: '{alertname="KvDiskNearlyFull"}', value: 1}
           - {labels: '{alertname="KvDiskFull"}', value: 1}
           - {labels: '{alertname="KvSnapshotsFail"}', value: 1}
           - {labels: '{alertname="KvLogGrows"}', value: 1}

@@ -133,12 +133,21 @@ groups:
           action: Find out what else uses the disk. If that is nothing, replace it before it fails.
           runbook: docs/operations.md#a-slow-or-failing-disk
 
+      - alert: KvDiskNearlyFull
+        expr: kv_disk_needed_bytes / kv_disk_capacity_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} needs {{ $value | humanizePercentage }} of its disk. At 100 %, writes fail.
+          action: Delete keys, free some space, or enlarge the disk.
+          runbook: docs/operations.md#a-full-disk
+
       - alert: KvDiskFull
         expr: kv_wal_has_room == 0
         labels: {severity: critical}
         annotations:
-          summary: The disk of {{ $labels.instance }} is full. It refuses all writes while it is the leader.
-          action: Free some space, or transfer leadership to a node that has some with `kv leader transfer`.
+          summary: The disk of {{ $labels.instance }} is full. It accepts only deletes while it is the leader.
+          action: Delete keys, free some space, or transfer leadership to a node that has some with `kv leader transfer`.
           runbook: docs/operations.md#a-full-disk
 
       - alert: KvSnapshotsFail

@@ -2,6 +2,8 @@
 //! cluster, and how it serves a request. The rules for serving a request are in `kv_service::call`;
 //! that module chooses each step, and this file carries it out.
 
+mod room;
+
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::pin::Pin;
@@ -19,7 +21,7 @@ use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
 use crate::connection::batched_wake::with_batched_wake;
 use crate::legacy;
-use crate::memory::{self, Shares};
+use crate::memory::Shares;
 use crate::observe::log_lines::node_names;
 use crate::observe::prometheus::Histogram;
 use crate::observe::role_history::RoleHistory;
@@ -31,7 +33,6 @@ use kv_client::tls::ClientTls;
 use kv_service::call::{
     Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
 };
-use kv_service::quota::{needs_more_memory, written_bytes_max};
 use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
 use kv_service::store::Store;
 use kv_service::store::shared::SharedStore;
@@ -47,8 +48,6 @@ const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const COMMIT_SAMPLES_MAX: usize = 8;
 /// A node that has not applied a commit after this time is reported as not ready.
 const APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How often the memory of the process is measured, and freed memory is returned.
-const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
 /// Polling is needed because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
@@ -535,61 +534,6 @@ impl KvNode {
         }
     }
 
-    /// Returns freed memory to the system, and notices when memory runs out all the same, for
-    /// example through fragmentation.
-    pub async fn watch_memory(self: Arc<KvNode>) {
-        if let Some(warning) = self.shares.warning() {
-            log::warn!("{warning}");
-        }
-        while !self.is_stopping() {
-            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
-            memory::release_unused(&self.shares);
-            let is_out_of_memory = !memory::has_headroom(&self.shares, 0);
-            self.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
-            let pins = self.raft().map(|raft| raft.store.pins());
-            if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {
-                pins.cancel_all();
-            }
-        }
-    }
-
-    /// What operators should know about this node's memory.
-    pub fn memory_warning(&self) -> Option<String> {
-        let out_of_memory = self.is_out_of_memory.load(Ordering::Relaxed).then(|| {
-            "the process has nearly used up its memory, and refuses writes that need more: delete \
-             keys, or add memory"
-                .to_owned()
-        });
-        out_of_memory.or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
-    }
-
-    fn has_room_for_answer(&self, raft: &RunningRaft, request: &Request) -> bool {
-        request.idempotency_key().is_none_or(|key| {
-            raft.store.answer_bytes() <= self.shares.answers || raft.store.has_answer(key)
-        })
-    }
-
-    /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
-    /// has reached its quota and the write needs more memory.
-    fn try_reserve_quota(&self, raft: &RunningRaft, request: &Request) -> bool {
-        // Even a value that replaces a larger one needs memory first.
-        let allocates =
-            || matches!(request, Request::Put { .. }) || needs_more_memory(request, &raft.store);
-        if self.is_out_of_memory.load(Ordering::Relaxed) && allocates() {
-            return false;
-        }
-        let bytes = written_bytes_max(request);
-        let exceeds_quota = self.quota.would_be_reached_by(bytes) && {
-            // Refresh the estimate: keys may have been deleted a moment ago.
-            self.quota.update(raft.store.used_bytes());
-            self.quota.would_be_reached_by(bytes) && needs_more_memory(request, &raft.store)
-        };
-        if !exceeds_quota && bytes != 0 {
-            self.quota.add(bytes);
-        }
-        !exceeds_quota
-    }
-
     /// Like [`serve_request`](KvNode::serve_request), while the Raft node has not started yet.
     fn serve_when_started(
         &self,
@@ -827,7 +771,7 @@ async fn handle_raft_events(
             }
             NodeEvent::DiskHasRoom(false) => {
                 log::error!(
-                    "the disk is full: refusing writes, still serving reads; free some space"
+                    "the disk is full: refusing writes, still serving reads; delete keys, or free some space"
                 );
             }
             NodeEvent::SlowSync(took) => log::warn!("slow disk: syncing the log took {took:?}"),

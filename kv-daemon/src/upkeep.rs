@@ -90,7 +90,8 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
         }
         let clock = || raft.handle.now();
         let mut commands = UPKEEP.due_commands(&raft.store, clock, core.term, core.applied);
-        if let Some(compaction) = retention.due_command(&raft.store) {
+        let disks = raft.handle.space_gauge().reports(clock());
+        if let Some(compaction) = retention.due_command(&raft.store, &disks) {
             commands.push(compaction);
             busy_until = Instant::now() + CHECK_INTERVAL;
         }

@@ -118,6 +118,8 @@ pub mod node;
 pub mod prelude;
 pub mod proposals;
 pub mod replica;
+#[doc(hidden)]
+pub mod space;
 pub mod state_machine;
 pub mod storage;
 pub mod transport;

@@ -12,8 +12,11 @@
 //! simulator run the same code. Results for the replica are returned as [`Input`]s. Any failure
 //! other than a full disk is fatal; in particular, a failed sync is never retried.
 
+mod space;
+
 use std::time::Duration;
 
+use self::space::SpaceKeeper;
 use crate::consensus::event::ChunkRequest;
 use crate::replica::{Input, PieceRequest};
 use crate::storage::error::StorageError;
@@ -44,6 +47,7 @@ pub struct LogWriter {
     reported_has_room: bool,
     /// The time at which to seal the last batch; `None` if no batch needs to be sealed.
     seal_at: Option<Time>,
+    space: SpaceKeeper,
 }
 
 /// The result of [`LogWriter::run_due_writes`].
@@ -67,6 +71,7 @@ impl LogWriter {
             has_segment_job_failed: false,
             reported_has_room: true,
             seal_at: None,
+            space: SpaceKeeper::default(),
         }
     }
 
@@ -78,7 +83,7 @@ impl LogWriter {
     /// The job to create the next segment, if one is needed and no retry delay is pending. Run it
     /// on another thread, then pass the result to [`LogWriter::adopt_segment`].
     pub fn segment_job(&mut self, now: Time) -> Option<SegmentJob> {
-        if !may_retry(self.retry_segment_at, now) {
+        if !may_retry(self.retry_segment_at, now) || self.lacks_room_for_segment() {
             return None;
         }
         let job = self.storage.segment_job();
@@ -133,6 +138,9 @@ impl LogWriter {
         if is_closing && self.pending_writes.is_empty() && self.seal_at.is_some() {
             self.seal()?;
         }
+        if !is_closing {
+            self.keep_space(now, result.written.is_some())?;
+        }
         self.report_disk_room(&mut result);
         Ok(result)
     }
@@ -141,13 +149,15 @@ impl LogWriter {
     /// next, even if no new write arrives.
     pub fn deadline(&self) -> Time {
         let seal_at = if self.pending_writes.is_empty() { self.seal_at } else { None };
-        let times = [seal_at, self.retry_write_at, self.retry_segment_at];
+        let times = [seal_at, self.retry_write_at, self.retry_segment_at, self.space.deadline()];
         times.into_iter().flatten().min().unwrap_or(Time::NEVER)
     }
 
     /// Whether [`LogWriter::run_due_writes`] would access the disk now, even without new writes.
     pub fn is_due(&self, now: Time) -> bool {
-        if self.pending_writes.is_empty() {
+        if self.space.deadline().is_some_and(|at| at <= now) {
+            true
+        } else if self.pending_writes.is_empty() {
             self.seal_at.is_some_and(|at| at <= now)
         } else {
             may_retry(self.retry_write_at, now)
@@ -183,10 +193,13 @@ impl LogWriter {
         }
     }
 
+    fn can_log_grow(&self) -> bool {
+        self.retry_write_at.is_none() && (!self.has_segment_job_failed || self.storage.has_room())
+    }
+
     /// Tells the replica when the disk becomes full, or has room again.
     fn report_disk_room(&mut self, result: &mut WriteResult) {
-        let has_room = self.retry_write_at.is_none()
-            && (!self.has_segment_job_failed || self.storage.has_room());
+        let has_room = self.space.usage.as_ref().map_or(self.can_log_grow(), |it| !it.is_full);
         if has_room != self.reported_has_room {
             self.reported_has_room = has_room;
             result.inputs.push(Input::DiskHasRoom(has_room));

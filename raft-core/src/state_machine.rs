@@ -108,6 +108,36 @@ pub trait StateMachine: Send + 'static {
     fn cluster_level_command(&self, _level: u32) -> Option<Bytes> {
         None
     }
+
+    /// About how large a snapshot would be now; rather more than less. The node keeps that much room
+    /// on its disk, and takes a snapshot when the state has shrunk. Called often, so it must be fast.
+    /// With `None`, the node assumes the size of the last snapshot.
+    fn snapshot_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Whether `command` is still accepted when the disk is full. Called only if room is short.
+    fn space_priority(&self, _command: &Bytes) -> SpacePriority {
+        SpacePriority::Ordinary
+    }
+}
+
+/// How much of the last room on a full disk a command may use. Each priority leaves some for the
+/// higher ones.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum SpacePriority {
+    /// The command may make the state larger. A full disk refuses it.
+    Ordinary,
+    /// The command adds nothing to the state, but may free less than it takes in the log (4 KiB).
+    FreesLittle,
+    /// The command frees more than it takes.
+    FreesSpace,
+    /// A rare command without which the others have no effect.
+    Essential,
 }
 
 /// Returns a snapshot in pieces of 1 to [`PIECE_BYTES_MAX`] bytes.

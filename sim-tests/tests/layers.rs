@@ -31,6 +31,7 @@ const LAYERS: [Layers; 3] = [
             ("codec", 1),
             ("legacy", 1),
             ("state_machine", 1),
+            ("space", 1),
             ("typed", 1),
             ("consensus", 2),
             ("storage", 2),
@@ -67,6 +68,7 @@ const LAYERS: [Layers; 3] = [
             ("upkeep", 5),
             ("upgrade", 5),
             ("cluster::addresses", 5),
+            ("cluster::disk_reports", 5),
             ("sharding::change", 5),
             ("sharding::clusters", 5),
             ("sharding::import", 5),
@@ -121,7 +123,7 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 22] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 23] = [
     ("raft-core/src/types", NONDETERMINISTIC_NAMES),
     ("raft-core/src/membership", NONDETERMINISTIC_NAMES),
     ("raft-core/src/buffer", NONDETERMINISTIC_NAMES),
@@ -131,6 +133,7 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 22] = [
     ("raft-core/src/codec", NONDETERMINISTIC_NAMES),
     ("raft-core/src/state_machine", NONDETERMINISTIC_NAMES),
     ("raft-core/src/typed", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/space", NONDETERMINISTIC_NAMES),
     ("raft-core/src/level", NONDETERMINISTIC_NAMES),
     // `bootstrap` may use `std::net`, which it needs to parse addresses.
     ("raft-core/src/bootstrap", &["std::fs", "std::thread", "Instant", "SystemTime", "HashMap"]),

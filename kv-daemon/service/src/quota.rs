@@ -5,6 +5,7 @@
 //! refuses a delete, or a value that is not larger than the one it replaces.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -15,6 +16,57 @@ use crate::store::shared::SharedStore;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 const KEY_OVERHEAD_BYTES: u64 = 200;
+
+/// The quota, and how much of it is used. Every write checks the quota, so the check has to be cheap.
+/// The usage is therefore only an estimate, which the node corrects regularly.
+#[derive(Debug)]
+pub struct Meter {
+    /// The quota.
+    pub bytes_max: u64,
+    used_bytes: AtomicU64,
+}
+
+impl Meter {
+    /// A meter for an empty store.
+    pub fn new(bytes_max: u64) -> Meter {
+        Meter { bytes_max, used_bytes: AtomicU64::new(0) }
+    }
+
+    /// The estimate.
+    pub fn used_bytes(&self) -> u64 {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Replaces the estimate with the real usage.
+    pub fn set_used_bytes(&self, bytes: u64) {
+        self.used_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether a write of this size would bring the estimate up to the quota or above it.
+    pub fn would_be_reached_by(&self, bytes: u64) -> bool {
+        self.bytes_max <= self.used_bytes().saturating_add(bytes)
+    }
+
+    /// Adds a write to the estimate. Returns `false` and adds nothing if the store has reached its
+    /// quota and the write needs more memory.
+    pub fn try_reserve(&self, request: &Request, store: &SharedStore) -> bool {
+        let bytes = written_bytes_max(request);
+        let exceeds_quota = self.would_be_reached_by(bytes) && {
+            // Refresh the estimate: keys may have been deleted a moment ago.
+            self.set_used_bytes(store.used_bytes());
+            self.would_be_reached_by(bytes) && needs_more_memory(request, store)
+        };
+        if !exceeds_quota && bytes != 0 {
+            self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        !exceeds_quota
+    }
+
+    /// Whether a piece of the slots that move to this cluster stays within the quota.
+    pub fn has_room_for_piece(&self, piece: &[u8], store: &SharedStore) -> bool {
+        store.used_bytes() + piece.len() as u64 <= self.bytes_max
+    }
+}
 
 impl Store {
     /// About how much memory all keys, values and leases take, in bytes. The history of changes and

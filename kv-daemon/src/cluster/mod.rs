@@ -2,4 +2,5 @@
 
 pub mod addresses;
 pub mod discovery;
+pub(crate) mod disk_reports;
 pub mod transport;

@@ -27,6 +27,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
     if let Some(raft) = node.raft() {
         add_raft_families(text, node, raft);
         add_peer_families(text, raft);
+        super::disk::add_families(text, raft);
         let store = raft.store.view();
         let levels = raft.handle.level_mark().report();
         text.gauge("kv_cluster_level", "The level of the cluster.", store.level());
@@ -56,7 +57,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         text.gauge(
             "kv_store_quota_bytes",
             "Memory limit for keys and values.",
-            node.quota.bytes_max,
+            node.quota.meter.bytes_max,
         );
         text.gauge("kv_leases", "Leases, including per-key TTLs.", store.lease_count());
         text.gauge("kv_watchers", "Open watches.", node.watches.count());

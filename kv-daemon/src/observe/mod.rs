@@ -1,5 +1,6 @@
 //! What operators can see of a node: its status, its metrics, and its log on stderr.
 
+mod disk;
 pub mod etcd_calls;
 pub mod joining;
 pub mod log_lines;

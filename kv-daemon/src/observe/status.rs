@@ -68,7 +68,10 @@ pub fn health(node: &KvNode) -> Health {
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
-        warning: node.memory_warning().or_else(|| old_peer_warning(node.raft()?)),
+        warning: node
+            .memory_warning()
+            .or_else(|| super::disk::warning(node.raft()?))
+            .or_else(|| old_peer_warning(node.raft()?)),
         id: node.me.name.clone(),
         node_id: node_id_hex(node.me.node_id),
         cluster: node.cluster().map(|cluster| cluster.to_string()),

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use carp::Member;
-use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
 
 use super::clusters;
@@ -90,7 +89,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
         Ok(MoveCommand::ActivateImport(id, _)) => log::debug!("{id}: activate"),
         Ok(MoveCommand::ImportPiece(id, piece)) => {
             log::debug!("{id}: stage");
-            if node.quota.bytes_max < raft.store.used_bytes() + piece.len() as u64 {
+            if !node.quota.meter.has_room_for_piece(&piece, &raft.store) {
                 return Input::Refused(ImportError::NoRoom);
             }
             timeout = PIECE_TIMEOUT;
@@ -100,7 +99,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     match raft.handle.propose(command, Some(Instant::now() + timeout)).await {
         Outcome::Applied { reply: Reply::WrongCluster(_), .. } => Input::Failed,
         Outcome::Applied { .. } => Input::Done,
-        Outcome::Refused(ProposalRefusal::TooLarge { .. }) => Input::Refused(ImportError::TooLarge),
+        Outcome::Refused(refusal) => Input::of_refusal(refusal),
         _ => Input::Failed,
     }
 }

@@ -1,77 +1,164 @@
-//! A full disk: writes are refused with 507 and the outcome `not_applied`, reads are still
-//! answered, and writes work again without a restart when there is free space.
+//! Small and full disks: a full disk refuses writes with 507 and the outcome `not_applied`, serves
+//! reads and deletes, and accepts writes again without a restart.
 //!
-//! The data directory is a small tmpfs, mounted in the node's own mount namespace. The test is
-//! skipped if the system does not allow such mounts.
+//! Each disk is a small tmpfs in a mount namespace of its own. The tests are skipped if the system
+//! does not allow such mounts.
 
 use std::fs::{self, File};
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 
-use crate::support::daemon::{Daemon, Setup};
-use crate::support::http::{Request, Response};
-use crate::support::sandbox::Sandbox;
-use crate::support::wait_for;
+use serde_json::json;
 
-/// Whether this system allows mounts in a new namespace.
-fn can_mount() -> bool {
-    let mut command = Command::new("unshare");
-    command.args(["--user", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "none", "/mnt"]);
-    let silent_command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    silent_command.status().is_ok_and(|status| status.success())
+use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
+use crate::support::etcd::post_json;
+use crate::support::http::Request;
+use crate::support::kv::kv;
+use crate::support::wait_until;
+
+const VALUE: &[u8] = &[b'x'; 64 << 10];
+
+/// A file system that outlives restarts of its node. It exists as long as `holder` runs.
+struct SmallDisk {
+    holder: Child,
+    /// `/proc` gives access to the mounts of another process.
+    root: PathBuf,
 }
 
-/// Starts a node whose data directory is a file system with a size of `megabytes` MiB.
-fn start_on_small_disk(setup: &Setup, megabytes: u32) -> Daemon {
-    fs::create_dir_all(&setup.data_dir).expect("the data directory can be created");
-    let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && exec \"$@\"");
-    let mut unshare = Command::new("unshare");
-    unshare.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script]);
-    unshare.arg(&setup.data_dir);
-    setup.start_with_wrapper(unshare)
+impl SmallDisk {
+    fn mount(dir: &Path, megabytes: u32) -> Option<SmallDisk> {
+        fs::create_dir_all(dir).expect("the mount point can be created");
+        let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && echo && exec cat");
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script]).arg(dir);
+        let holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?;
+        let root = format!("/proc/{}/root{}", holder.id(), dir.display()).into();
+        let mut disk = SmallDisk { holder, root };
+        disk.holder.stdout.take()?.read_exact(&mut [0]).is_ok().then_some(disk)
+    }
+
+    /// Takes all free space, as another program would.
+    fn fill(&self) {
+        let mut file =
+            File::options().create(true).append(true).open(self.root.join("filler")).unwrap();
+        while file.write_all(&[1; 4096]).is_ok() {}
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Closes the input of `cat`, which then ends.
+        let _ = self.holder.wait();
+    }
+}
+
+/// Starts a cluster with one encrypted node, and the others plain, on disks of these sizes in MiB.
+fn start_on_disks(sizes: &[u32]) -> Option<(Vec<SmallDisk>, Cluster)> {
+    let (mut cluster, mut disks) =
+        (Cluster::prepare(sizes.len(), LONG_ELECTION_TIMEOUT), Vec::new());
+    for (i, megabytes) in sizes.iter().enumerate() {
+        let Some(disk) = SmallDisk::mount(&cluster.sandbox.path(&format!("disk{i}")), *megabytes)
+        else {
+            eprintln!(
+                "SKIPPED: this system allows no mount namespace, so no small disk can be made"
+            );
+            return None;
+        };
+        std::os::unix::fs::symlink(&disk.root, &cluster.node_setup_mut(i).data_dir).unwrap();
+        disks.push(disk);
+    }
+    let key_file = cluster.sandbox.path("key");
+    fs::write(&key_file, [7; 32]).unwrap();
+    let flags = &mut cluster.node_setup_mut(sizes.len() - 1).flags;
+    flags.push(format!("--encryption-key-file={}", key_file.display()));
+    cluster.start_all();
+    cluster.wait_leader();
+    Some((disks, cluster))
+}
+
+fn metric(cluster: &Cluster, i: usize, name: &str) -> u64 {
+    cluster.call(i, &Request::get("/metrics")).metric(name)
+}
+
+/// Repeats a request until it succeeds.
+fn insist(cluster: &Cluster, request: &Request<'_>) {
+    wait_until(request.target, || cluster.call(0, request).status < 300);
+}
+
+/// Adds keys until the data is too large for the disk of node `i`, and writes are refused.
+fn add_keys_until_refused(cluster: &Cluster, i: usize) {
+    let mut key_count = 0;
+    wait_until("writes are refused", || {
+        let response = cluster.call(0, &Request::put(&format!("/kv/big/{key_count}"), VALUE));
+        key_count += 1;
+        assert!(response.status != 507 || response.json()["outcome"] == "not_applied");
+        let [needed, capacity] =
+            ["kv_disk_needed_bytes", "kv_disk_capacity_bytes"].map(|name| metric(cluster, i, name));
+        response.status == 507
+            && capacity * 9 < needed * 10
+            && metric(cluster, i, "kv_wal_has_room") == 0
+    });
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
-    if !can_mount() {
-        eprintln!("SKIPPED: this system allows no mount namespace, so no small disk can be made");
-        return;
+fn a_full_disk_restarts_serves_deletes_and_then_writes() {
+    let Some((disks, mut cluster)) = start_on_disks(&[16]) else { return };
+    let port = cluster.ports()[0];
+    cluster.put(0, "/kv/color", b"blue");
+    cluster.put(0, "/kv/a", b"");
+    insist(&cluster, &Request::post("/leases", br#"{"ttl":"1h","id":7}"#));
+    add_keys_until_refused(&cluster, 0);
+    cluster.kill(0);
+    disks[0].fill();
+    cluster.start_node(0);
+    cluster.daemon(0).wait_alive();
+    assert_eq!(cluster.get(0, "/kv/color"), b"blue");
+    add_keys_until_refused(&cluster, 0);
+    let findings = kv(&["-p", &port.to_string(), "doctor"]);
+    assert!(findings.text().contains("of its disk"), "{findings:?}");
+
+    assert_eq!(cluster.call(0, &Request::new("DELETE", "/leases/7")).status, 200);
+    assert_eq!(post_json(port, "kv/deleterange", json!({ "key": "YQ==" }))["deleted"], "1");
+    assert_eq!(cluster.call(0, &Request::new("DELETE", "/kv?prefix=big/")).status, 200);
+    for number in 0..20 {
+        insist(&cluster, &Request::put(&format!("/kv/new/{number}"), VALUE));
     }
-    let sandbox = Sandbox::new();
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
-    setup.flags = ["--segment-bytes", "1MiB"].map(str::to_owned).to_vec();
-    let mut daemon = start_on_small_disk(&setup, 24);
-    daemon.wait_alive();
-    let put = |key: &str, value: &[u8]| -> Response {
-        let target = format!("/kv/{key}");
-        daemon.call(&Request::put(&target, value)).expect("the node responds")
-    };
-    wait_for("writes succeed", || (put("color", b"blue").status == 201).then_some(()));
+    assert_eq!(cluster.get(0, "/kv/color"), b"blue");
+}
 
-    // Fill the disk with another file. `/proc` gives access to the mounts of the node.
-    let data_in_namespace = format!("/proc/{}/root{}", daemon.pid(), setup.data_dir.display());
-    let filler_path = format!("{data_in_namespace}/filler");
-    let mut file = File::create(&filler_path).expect("the node's disk is accessible");
-    while file.write_all(&[1; 4096]).is_ok() {}
-    drop(file);
-    let value = vec![b'x'; 64 << 10];
-    let refusal = wait_for("writes are refused", || {
-        let response = put("fill", &value);
-        assert!(matches!(response.status, 200 | 201 | 507), "{}", response.text());
-        (response.status == 507).then_some(response)
+#[test]
+fn writes_resume_when_another_program_frees_space() {
+    let Some((disks, cluster)) = start_on_disks(&[64]) else { return };
+    cluster.put(0, "/kv/color", b"blue");
+    wait_until("there is a reserve", || {
+        1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}")
     });
-    assert_eq!(refusal.json()["outcome"], "not_applied", "{}", refusal.text());
-    let read_response = daemon.get("/kv/fill").expect("the node responds");
-    assert_eq!(read_response.status, 200, "reads must still work: {}", read_response.text());
-    assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "blue");
-    assert_eq!(put("color", b"red").status, 507, "small writes must be refused too");
-    assert_eq!(
-        daemon.get("/livez").expect("a response").status,
-        200,
-        "`/livez` must still succeed"
-    );
+    disks[0].fill();
+    add_keys_until_refused(&cluster, 0);
+    fs::remove_file(disks[0].root.join("filler")).unwrap();
+    insist(&cluster, &Request::put("/kv/large", &VALUE.repeat(64)));
+}
 
-    fs::remove_file(&filler_path).expect("the file can be removed");
-    wait_for("writes resume", || (put("color", b"green").status == 200).then_some(()));
-    assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "green");
+/// The smallest disk falls behind, and the second one ends the writes, whoever leads.
+#[test]
+fn the_disks_of_all_members_limit_history_and_data() {
+    let Some((_disks, mut cluster)) = start_on_disks(&[1000, 16, 10]) else { return };
+    let (port, name) = (cluster.ports()[0].to_string(), cluster.name(0).to_owned());
+    wait_until("the largest disk leads", || {
+        kv(&["-p", &port, "leader", "transfer", &name]);
+        cluster.wait_leader() == 0
+    });
+    (0..60).for_each(|_| insist(&cluster, &Request::put("/kv/same", VALUE)));
+    wait_until("the history shrinks", || metric(&cluster, 0, "kv_store_history_bytes") < 2 << 20);
+
+    add_keys_until_refused(&cluster, 1);
+    insist(&cluster, &Request::new("DELETE", "/kv?prefix=big/"));
+    insist(&cluster, &Request::put("/kv/color", b"green"));
+    for i in 0..3 {
+        assert_eq!(cluster.get(i, "/kv/color"), b"green");
+        wait_until("the node has room, and has caught up", || {
+            metric(&cluster, i, "kv_wal_has_room") == 1 && metric(&cluster, i, "kv_store_keys") == 2
+        });
+    }
 }

@@ -203,6 +203,36 @@ impl Raft {
         Some((LogPosition::new(applied, term), log.membership_at(applied).clone()))
     }
 
+    /// Sends our snapshot to a follower that has no room for the committed entries that it lacks.
+    /// Returns `false` if that takes a new snapshot: ours is too old, or larger than `bytes_max`.
+    pub(crate) fn skip_log_for(&mut self, follower: NodeId, bytes_max: u64) -> bool {
+        let Raft { common, role: Role::Leader(leader) } = self else { return true };
+        let Some(progress) = leader.progress.get_mut(&follower) else { return true };
+        let is_under_way = matches!(&progress.state, ProgressState::Snapshot(it) if it.meta.body_bytes <= bytes_max);
+        if is_under_way || common.log.committed() <= progress.matched {
+            return true;
+        }
+        let snapshot = common.log.snapshot();
+        let helps = progress.matched < snapshot.position.index && snapshot.body_bytes <= bytes_max;
+        if helps {
+            progress.loss_timer.reset();
+            progress.become_snapshot(snapshot.clone());
+            common.note_important_decision(|c| {
+                format!(
+                    "{follower} has no room for the log -> snapshot {}",
+                    c.log.snapshot().position
+                )
+            });
+        }
+        helps
+    }
+
+    /// Whether this node leads, and `id` is a follower that has not answered lately.
+    pub(crate) fn is_silent_follower(&self, id: NodeId) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        leader.progress.get(&id).is_some_and(|progress| !progress.is_responsive(&self.common))
+    }
+
     /// The position of our newest snapshot, including one whose mark is still being written.
     pub fn newest_snapshot(&self) -> LogPosition {
         self.common.snapshots.newest(&self.common.log).position

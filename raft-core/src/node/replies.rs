@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use bytes::Bytes;
 
 use crate::proposals::{Outcome, UnknownOutcomeCause};
-use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine};
 use crate::types::LogPosition;
 
 /// Wraps the user's state machine: stores each reply, and returns `()` to the replica.
@@ -51,6 +51,14 @@ impl<S: StateMachine> StateMachine for ReplyRecorder<S> {
 
     fn is_short_of_memory(&self) -> bool {
         self.inner.is_short_of_memory()
+    }
+
+    fn snapshot_bytes(&self) -> Option<u64> {
+        self.inner.snapshot_bytes()
+    }
+
+    fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        self.inner.space_priority(command)
     }
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {

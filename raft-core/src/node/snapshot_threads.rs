@@ -32,8 +32,11 @@ pub(crate) fn write<S: StateMachine>(
     job: SnapshotJob,
 ) {
     let position = job.position;
-    let throttle =
+    let mut throttle =
         Throttle::begin(is_stopping, &shared.slows_writes, &shared.counters.written_bytes);
+    if let Some(usage) = shared.space_gauge.usage() {
+        throttle.set_disk_headroom(usage.headroom_bytes());
+    }
     match write_file(snapshots, throttle, job) {
         Ok(Some(meta)) => {
             shared.counters.snapshots_taken.add(1);

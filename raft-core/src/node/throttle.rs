@@ -44,6 +44,7 @@ pub(crate) struct Throttle<'a> {
     log_bytes_written: &'a Counter,
     log_bytes_at_start: u64,
     work_started_at: Instant,
+    may_rest: bool,
 }
 
 impl<'a> Throttle<'a> {
@@ -59,14 +60,20 @@ impl<'a> Throttle<'a> {
             log_bytes_written,
             log_bytes_at_start,
             work_started_at: Instant::now(),
+            may_rest: true,
         }
+    }
+
+    /// Ends the rests if the log could fill the disk during them.
+    pub(crate) fn set_disk_headroom(&mut self, bytes: u64) {
+        self.may_rest = 4 * LOG_GROWTH_BYTES_MAX <= bytes;
     }
 
     /// Rests in proportion to the time worked since the last rest. Returns `false` if the node is
     /// stopping.
     pub(crate) fn rest_unless_stopping(&mut self) -> bool {
         let log_growth_bytes = self.log_bytes_written.get() - self.log_bytes_at_start;
-        if !self.slows_writes.load(Ordering::Relaxed) {
+        if self.may_rest && !self.slows_writes.load(Ordering::Relaxed) {
             thread::sleep(rest_duration(self.work_started_at.elapsed(), log_growth_bytes));
         }
         self.work_started_at = Instant::now();

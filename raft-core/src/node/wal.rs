@@ -23,7 +23,7 @@ use crate::log_writer::{LogWriter, WriteResult};
 use crate::replica::Input;
 use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
-use crate::storage::{FileRemover, NewSegment, RemovalJob, SegmentJob, Storage, WriteReport};
+use crate::storage::{FileRemover, NewSegment, RemovalJob, ReserveJob, SegmentJob, WriteReport};
 use crate::types::Time;
 use crate::write::Write;
 
@@ -45,10 +45,12 @@ struct QueueState {
     sleeps_until: Option<Time>,
 }
 
-/// A background job for the `files` thread: create the next log file, or remove old files.
+/// A background job for the `files` thread: create the next log file, remove old files, or resize
+/// the reserve.
 pub(crate) enum FileJob {
     Create(SegmentJob),
     Remove(RemovalJob),
+    Reserve(ReserveJob),
 }
 
 /// Writes the log; used by one thread at a time.
@@ -77,6 +79,7 @@ pub(crate) fn run_file_job<S: StateMachine>(
             let new_segment = job.run();
             shared.wal_queue.update_and_wake(|state| state.new_segment = Some(new_segment));
         }
+        FileJob::Reserve(job) => job.run(),
         FileJob::Remove(job) => {
             if let Err(error) = remover.run(job) {
                 log::warn!("old files cannot be removed, trying again later: {error}");
@@ -203,16 +206,11 @@ impl<S: StateMachine> NodeShared<S> {
 
 impl WalWriter {
     pub(crate) fn new(
-        storage: Storage,
+        log_writer: LogWriter,
         file_jobs: Sender<FileJob>,
         slow_sync_threshold: Duration,
     ) -> WalWriter {
-        WalWriter {
-            log_writer: LogWriter::new(storage),
-            file_jobs,
-            slow_sync_threshold,
-            last_sync_duration: Duration::ZERO,
-        }
+        WalWriter { log_writer, file_jobs, slow_sync_threshold, last_sync_duration: Duration::ZERO }
     }
 
     pub(crate) fn syncs_quickly(&self) -> bool {
@@ -247,6 +245,12 @@ impl WalWriter {
         if let Some(job) = self.log_writer.take_removal_job() {
             let _ = self.file_jobs.send(FileJob::Remove(job));
         }
+        if let Some(job) = self.log_writer.reserve_job() {
+            let _ = self.file_jobs.send(FileJob::Reserve(job));
+        }
+        let stats = self.log_writer.storage().stats();
+        shared.counters.wal_segments.set(stats.segments as u64);
+        shared.counters.wal_bytes.set(stats.wal_bytes);
         shared.wal_queue.set_deadline(self.log_writer.deadline());
         Ok((inputs, is_last_batch))
     }
@@ -258,10 +262,7 @@ impl WalWriter {
         write_count: u64,
     ) {
         let counters = &shared.counters;
-        let stats = self.log_writer.storage().stats();
         counters.count_sync(report.sync_duration, write_count, report.bytes);
-        counters.wal_segments.set(stats.segments as u64);
-        counters.wal_bytes.set(stats.wal_bytes);
         if self.slow_sync_threshold < report.sync_duration {
             counters.slow_syncs.add(1);
             shared.listeners.notify(&NodeEvent::SlowSync(report.sync_duration));

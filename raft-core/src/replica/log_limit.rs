@@ -162,8 +162,9 @@ impl<S: StateMachine> Replica<S> {
 
     /// Called after a snapshot had its chance to begin.
     pub(super) fn note_missing_snapshot(&mut self) {
-        self.log_limit.is_snapshot_missing =
-            !self.is_writing_snapshot && self.snapshot_for_room().is_some();
+        self.log_limit.is_snapshot_missing = !self.is_writing_snapshot
+            && !self.is_snapshot_waiting_for_room()
+            && self.snapshot_for_room().is_some();
     }
 
     /// A node that does not lead refuses a proposal at once.

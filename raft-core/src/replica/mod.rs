@@ -18,6 +18,7 @@
 mod levels;
 mod log_limit;
 mod membership_changes;
+mod space;
 mod work;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 
 use log_limit::LogLimit;
 use membership_changes::MembershipChanges;
+use space::SpaceWatch;
 pub use work::{Input, MembershipFailure, PieceRequest, SnapshotFailure, SnapshotJob, Work};
 
 use crate::config::Config;
@@ -77,6 +79,7 @@ pub struct Replica<S: StateMachine> {
     /// The level that this node's disk is prepared for.
     prepared_level: u32,
     disk_has_room: bool,
+    space: SpaceWatch,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     end_cause: Option<UnknownOutcomeCause>,
     /// The work collected since the last `take_work`.
@@ -128,6 +131,7 @@ impl<S: StateMachine> Replica<S> {
             membership_changes: MembershipChanges::default(),
             prepared_level: 0,
             disk_has_room: true,
+            space: SpaceWatch::default(),
             end_cause: None,
             work: Box::default(),
         }
@@ -144,10 +148,17 @@ impl<S: StateMachine> Replica<S> {
         }
         match input {
             Input::Wake => self.raft.step(now, Event::Wake),
-            Input::Receive(message) => self.receive_in_turn(message),
+            Input::Receive(mut message) => {
+                if self.fit_message(&mut message) {
+                    self.receive_in_turn(message);
+                }
+            }
             Input::Propose { id, command, deadline } => self.propose_in_turn(id, command, deadline),
             Input::Read { id, deadline } => self.read(id, deadline),
-            Input::Persisted(id) => self.raft.step(now, Event::Persisted(id)),
+            Input::Persisted(id) => {
+                self.raft.step(now, Event::Persisted(id));
+                self.read_gauge();
+            }
             Input::InstallFailed(position) => self.raft.step(now, Event::InstallFailed(position)),
             Input::NoSpaceForSnapshot(position) => {
                 self.raft.step(now, Event::NoSpaceForSnapshot(position));
@@ -252,6 +263,7 @@ impl<S: StateMachine> Replica<S> {
         if self.end_cause.is_none() {
             self.answer_reads();
             self.expire_requests();
+            self.read_gauge();
             self.maybe_start_snapshot();
             self.maybe_answer_snapshot_request();
             self.note_missing_snapshot();
@@ -339,7 +351,7 @@ impl<S: StateMachine> Replica<S> {
     fn propose(&mut self, id: ProposalId, command: Bytes, deadline: Time) {
         let refusal = if deadline <= self.now {
             ProposalRefusal::Deadline
-        } else if !self.disk_has_room {
+        } else if !self.has_room_for(&command) {
             ProposalRefusal::NoSpace
         } else if self.waiting_max <= self.pending_counts().0 {
             ProposalRefusal::Busy
@@ -492,11 +504,14 @@ impl<S: StateMachine> Replica<S> {
         let next_snapshot = if is_requested {
             self.raft.snapshot_point()
         } else if self.snapshot_retry_at <= self.now {
-            self.raft.snapshot_due().or_else(|| self.snapshot_for_room())
+            self.snapshot_due_for_space()
+                .or_else(|| self.raft.snapshot_due())
+                .or_else(|| self.snapshot_for_room())
         } else {
             None
         };
-        if let Some((position, membership)) = next_snapshot {
+        let has_room = self.claim_room_for_snapshot(next_snapshot.is_some());
+        if let Some((position, membership)) = next_snapshot.filter(|_| has_room) {
             assert!(position.index == self.applied, "the state machine is not at {position}");
             let source = self.state.snapshot();
             self.is_writing_snapshot = true;

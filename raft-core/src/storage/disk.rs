@@ -48,6 +48,15 @@ pub trait Disk: Send + Sync + 'static {
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>>;
     /// The location of a file, for messages.
     fn display_path(&self, path: &str) -> String;
+    /// How many more bytes can be written. With `None` here or from [`Disk::used_bytes`], a node
+    /// keeps no room in reserve, and notices a full disk only when a file cannot grow.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
+    /// The total size of the files in a folder.
+    fn used_bytes(&self, _dir: &str) -> Option<u64> {
+        None
+    }
 }
 
 impl dyn Disk + '_ {
@@ -280,14 +289,27 @@ impl Disk for FileDisk {
         // The note is only for people: the lock itself is held by the kernel, and ends with the
         // process.
         if !self.read_only {
-            file.set_len(0)?;
-            file.write_all_at(note.as_bytes(), 0)?;
+            match file.write_all_at(note.as_bytes(), 0) {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => file.set_len(0)?,
+                written => written.and_then(|()| file.set_len(note.len() as u64))?,
+            }
         }
         Ok(Box::new(file))
     }
 
     fn display_path(&self, path: &str) -> String {
         self.full_path(path).display().to_string()
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        // A file system without a size, such as ramfs, reports no blocks at all.
+        let stats = rustix::fs::statvfs(&self.root).ok().filter(|stats| stats.f_blocks != 0)?;
+        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
+    fn used_bytes(&self, dir: &str) -> Option<u64> {
+        let length_of = |entry: io::Result<fs::DirEntry>| Some(entry.ok()?.metadata().ok()?.len());
+        fs::read_dir(self.full_path(dir)).ok()?.map(length_of).sum()
     }
 }
 

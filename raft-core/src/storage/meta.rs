@@ -100,7 +100,9 @@ impl DataDir {
         level_max: u32,
     ) -> Result<DataDir, StorageError> {
         let lock = lock(&*disk)?;
-        let meta = match Meta::load_up_to_level(&*disk, level_max)? {
+        let stored = Meta::load_up_to_level(&*disk, level_max)?;
+        let is_stored = stored.is_some();
+        let meta = match stored {
             Some(meta) => meta.check_name(&*disk, wanted_name)?,
             None => {
                 refuse_if_meta_is_lost(&*disk)?;
@@ -114,7 +116,13 @@ impl DataDir {
         // have died after it renamed the file but before it synced the directory. A power loss
         // could then still undo the rename, after this node has voted under that identity. Reading
         // cannot tell whether the file is durable, because every read uses the same page cache.
-        meta.store(&*disk)?;
+        match meta.store(&*disk) {
+            // The contents were synced before the rename, so a full disk need only sync the name.
+            Err(StorageError::NoSpace { .. }) if is_stored => {
+                disk.sync_dir("").map_err(disk.error_mapper("sync", META_FILE))?;
+            }
+            result => result?,
+        }
         let level_mark = LevelMark::new(Arc::clone(&disk), meta.clone(), level_max);
         Ok(DataDir { disk, meta, level_mark, _lock: lock })
     }

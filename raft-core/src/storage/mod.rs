@@ -13,6 +13,7 @@
 //! meta      the disk's identity and lock     recovery  reads and checks the log at startup
 //! format    the bytes of the log             snapshot  snapshot files, written whole or not at all
 //! records   the meaning of these bytes       removal   deletes files that are not needed again
+//! space     sizes of files, and the reserve
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -33,6 +34,7 @@ mod segment;
 pub mod simulated_disk;
 #[doc(hidden)]
 pub mod snapshot;
+mod space;
 mod wal;
 
 use std::sync::Arc;
@@ -52,6 +54,9 @@ pub use self::removal::{FileRemover, RemovalJob};
 #[doc(hidden)]
 pub use self::segment::{NewSegment, SegmentJob, WAL_DIR};
 use self::snapshot::{FileOwner, ReceiveError, SnapshotStore};
+pub(crate) use self::space::Reserve;
+#[doc(hidden)]
+pub use self::space::ReserveJob;
 use self::wal::{SegmentFactory, Wal};
 use crate::types::{Entry, HardState, LogPosition, Payload, Term, WriteId};
 use crate::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
@@ -81,6 +86,8 @@ pub struct Storage {
     state: LogState,
     /// The job to remove obsolete files; kept here until `take_removal_job` returns it.
     pending_removal: Option<RemovalJob>,
+    /// The snapshot for which the fallback was last given up, and the size of that fallback.
+    dropped_fallback: (LogPosition, u64),
     /// Whether an error has made the disk's state unknown, so that all further writes are refused.
     is_poisoned: bool,
 }
@@ -127,6 +134,7 @@ impl StorageOptions {
             owner,
             first_segment_bytes: first,
             segment_bytes_max: max,
+            segment_bytes_allowed: max,
             salt_rng_state: self.seed,
         }
     }
@@ -208,6 +216,22 @@ impl Storage {
         meta: &Meta,
         options: StorageOptions,
     ) -> Result<(Storage, RecoveredState), StorageError> {
+        match Storage::open_as_it_is(disk.clone(), meta, &options) {
+            Err(StorageError::NoSpace { .. }) if disk.free_bytes().is_some() => {
+                if let Err(error) = space::make_room_for_start(&disk, file_owner(meta)) {
+                    log::warn!("old files cannot be removed: {}", error.message_without_advice());
+                }
+                Storage::open_as_it_is(disk, meta, &options)
+            }
+            result => result,
+        }
+    }
+
+    fn open_as_it_is(
+        disk: Arc<dyn Disk>,
+        meta: &Meta,
+        options: &StorageOptions,
+    ) -> Result<(Storage, RecoveredState), StorageError> {
         let owner = file_owner(meta);
         let factory = options.segment_factory(disk.clone(), owner);
         let snapshots = SnapshotStore::open_read_only(disk.clone(), owner);
@@ -230,8 +254,20 @@ impl Storage {
             mark.position.index <= recovered_position.index
                 && snapshots_on_disk.contains(&mark.position)
         });
-        let mut storage =
-            Storage { wal, snapshots, state, pending_removal: None, is_poisoned: false };
+        if wal.disk().free_bytes().is_some() {
+            // A damaged snapshot would take the room that is counted for the one that replaces it.
+            let mut damaged =
+                snapshots_on_disk.iter().filter(|it| recovered_position.index < it.index);
+            damaged.try_for_each(|position| snapshots.remove(*position))?;
+        }
+        let mut storage = Storage {
+            wal,
+            snapshots,
+            state,
+            pending_removal: None,
+            dropped_fallback: Default::default(),
+            is_poisoned: false,
+        };
         storage.plan_removal();
         Ok((storage, recovered))
     }
@@ -448,11 +484,15 @@ impl Storage {
     /// Adds the files that recovery no longer needs to `pending_removal`. Recovery needs the two
     /// newest snapshots, and the log after the older of the two.
     fn plan_removal(&mut self) {
+        self.plan_removal_keeping(SNAPSHOTS_KEPT);
+    }
+
+    fn plan_removal_keeping(&mut self, snapshot_count: usize) {
         let marks = &mut self.state.marked_snapshots;
-        if marks.len() < SNAPSHOTS_KEPT {
+        if marks.len() < snapshot_count {
             return;
         }
-        marks.drain(..marks.len() - SNAPSHOTS_KEPT);
+        marks.drain(..marks.len() - snapshot_count);
         let kept_snapshots: Vec<LogPosition> = marks.iter().map(|mark| mark.position).collect();
         let obsolete_segments = self.wal.forget_segments_through(kept_snapshots[0]);
         self.state.positions.forget_through(self.wal.log_start());

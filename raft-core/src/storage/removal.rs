@@ -47,6 +47,13 @@ impl FileRemover {
 
 impl RemovalJob {
     fn remove_files(&mut self) -> Result<(), StorageError> {
+        // The fallback is given up only for a snapshot that is still intact.
+        if let [only] = self.kept_snapshots[..]
+            && (!self.segment_paths.is_empty()
+                || self.snapshots.list()?.iter().any(|it| it.index < only.index))
+        {
+            self.snapshots.verify_and_remember(only)?;
+        }
         while let Some(path) = self.segment_paths.first() {
             // Remove one segment at a time and sync the folder after each, so that a crash leaves
             // no gap in the log.

@@ -27,6 +27,7 @@ use super::records::{LogRecord, LogState};
 use super::recovery::{ExaminedLog, LoadedSegment, SegmentInfo, UnprovenBatch};
 use super::segment::{NewSegment, SegmentJob, WAL_DIR, segment_path, sequence_of, write_segment};
 use super::snapshot::FileOwner;
+use crate::space::FileSizes;
 use crate::types::{Index, LogPosition, split_mix};
 
 pub(super) struct SegmentFactory {
@@ -36,6 +37,8 @@ pub(super) struct SegmentFactory {
     pub first_segment_bytes: u64,
     /// The largest size of a segment, unless a single batch needs more.
     pub segment_bytes_max: u64,
+    /// The largest size for which the disk has room now.
+    pub segment_bytes_allowed: u64,
     /// The state of the random generator for the salts of the segments' checksums.
     pub salt_rng_state: u64,
 }
@@ -181,7 +184,14 @@ impl Wal {
             last_batch = last_reencoded_batch.unwrap_or(last_batch);
             let info = segments.last_mut().expect("the tail is one of the segments");
             info.header = header;
-            factory.create_segment(&header, &batches)?
+            match factory.create_segment(&header, &batches) {
+                // Leave out the unused part, except for the page of the close record.
+                Err(StorageError::NoSpace { .. }) => {
+                    info.header.length = end_offset + PAGE as u64;
+                    factory.create_segment(&info.header, &batches)?
+                }
+                created => created?,
+            }
         } else {
             factory.open_segment(tail.header.sequence)?
         };
@@ -261,12 +271,69 @@ impl Wal {
     /// paths of the forgotten segments, oldest first. The caller must remove the files in this
     /// order, because recovery treats a gap between segments as damage.
     pub fn forget_segments_through(&mut self, position: LogPosition) -> Vec<String> {
-        // The last segment is still being written.
-        let closed_segments = &self.segments[..self.segments.len() - 1];
-        let unneeded_count =
-            closed_segments.iter().take_while(|info| info.highest_index <= position.index).count();
+        let unneeded_count = self.segment_count_through(position);
         let unneeded_segments = self.segments.drain(..unneeded_count);
         unneeded_segments.map(|info| segment_path(info.header.sequence)).collect()
+    }
+
+    /// How many of the oldest segments contain no entry after `position`, and can be removed.
+    fn segment_count_through(&self, position: LogPosition) -> usize {
+        // The last segment is still being written. While it lacks its state record, the log needs
+        // the one before it too.
+        let kept_count = 1 + usize::from(self.is_segment_empty());
+        let closed_segments = &self.segments[..self.segments.len().saturating_sub(kept_count)];
+        closed_segments.iter().take_while(|info| info.highest_index <= position.index).count()
+    }
+
+    /// The sizes of the segments. Those that the newest snapshot covers count as fallback.
+    pub fn file_sizes(&self, snapshot: Option<LogPosition>) -> FileSizes {
+        let covered_count = snapshot.map_or(0, |position| self.segment_count_through(position));
+        let (covered, closed) = self.segments[..self.segments.len() - 1].split_at(covered_count);
+        let bytes_of = |segments: &[SegmentInfo]| segments.iter().map(|it| it.header.length).sum();
+        let current_bytes = self.current_header().length;
+        FileSizes {
+            fallback_bytes: bytes_of(covered),
+            closed_bytes: bytes_of(closed),
+            closed_through: closed.iter().map(|it| it.highest_index).max().unwrap_or_default(),
+            current_bytes,
+            current_room_bytes: current_bytes.saturating_sub(self.write_offset + PAGE as u64),
+            next_bytes: self.next_segment.as_ref().map_or(0, |next| next.header.length),
+            segment_bytes_max: self.factory.segment_bytes_max,
+            ..FileSizes::default()
+        }
+    }
+
+    pub fn limit_segments(&mut self, bytes_max: u64) {
+        self.factory.segment_bytes_allowed = bytes_max;
+    }
+
+    /// Removes the next segment, unless it has its final name already.
+    pub fn discard_next_segment(&mut self) {
+        if let Some(next) = self.next_segment.take_if(|next| next.is_temporary())
+            && let Err(error) = self.factory.disk.remove(&next.path)
+        {
+            log::warn!("could not remove {}: {error}", self.factory.disk.display_path(&next.path));
+        }
+    }
+
+    /// Switches to the next segment, if it exists, although the current one has room.
+    pub fn close_segment(&mut self, state: &LogState) -> Result<(), StorageError> {
+        if self.next_segment.is_some() {
+            self.begin_segment(state)?;
+            self.switch_segment(state.positions.last())?;
+            self.begin_segment(state)?;
+        }
+        Ok(())
+    }
+
+    /// Gives an empty segment its state record.
+    fn begin_segment(&mut self, state: &LogState) -> Result<(), StorageError> {
+        if self.is_segment_empty() {
+            self.make_room(state, 2 * PAGE as u64)?;
+            self.append(&[state.state_record().encode()])?;
+            self.append(&[])?;
+        }
+        Ok(())
     }
 
     /// Returns a job that creates the next segment, unless that segment or a job for it exists
@@ -373,8 +440,8 @@ impl Wal {
     fn next_header(&mut self, bytes_min: u64) -> SegmentHeader {
         let SegmentHeader { sequence, length, .. } = *self.current_header();
         let SegmentFactory { first_segment_bytes, segment_bytes_max, .. } = self.factory;
-        let next_length =
-            (2 * length).min(segment_bytes_max).max(first_segment_bytes).max(bytes_min);
+        let usual_length = (2 * length).min(segment_bytes_max).max(first_segment_bytes);
+        let next_length = usual_length.min(self.factory.segment_bytes_allowed).max(bytes_min);
         self.factory.new_header(sequence + 1, round_up_to_page(next_length))
     }
 

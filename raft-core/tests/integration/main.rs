@@ -11,6 +11,7 @@ mod core_props;
 mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;
+mod full_disk;
 mod golden;
 mod levels;
 mod member_cluster;

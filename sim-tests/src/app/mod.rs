@@ -4,6 +4,8 @@
 //! To simulate your own state machine, implement [`simple::SimpleApp`]; it takes only a few lines.
 
 #[doc(hidden)]
+#[doc(hidden)]
+pub mod limits;
 pub mod observed;
 pub mod simple;
 pub mod task;
@@ -108,6 +110,15 @@ pub trait App: Sized + fmt::Debug + 'static {
         _applied: Index,
     ) -> Vec<Bytes> {
         Vec::new()
+    }
+    /// Keeps `state` within a quota and small disks. An application without a limiter gets neither.
+    #[doc(hidden)]
+    fn limiter(
+        _state: &Self::State,
+        _plan: &Plan,
+        _quota_bytes: u64,
+    ) -> Option<Box<dyn limits::Limiter<Self>>> {
+        None
     }
     /// What the answer says about the outcome of the request.
     fn classify(answer: &Self::Answer) -> AnswerKind;

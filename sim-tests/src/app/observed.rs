@@ -6,7 +6,9 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+use raft_core::state_machine::{
+    Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
+};
 use raft_core::types::{Index, LogPosition};
 
 use super::{App, whole_state_digest};
@@ -131,6 +133,14 @@ impl<A: App> StateMachine for ObservedState<A> {
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         self.inner.snapshot()
+    }
+
+    fn snapshot_bytes(&self) -> Option<u64> {
+        self.inner.snapshot_bytes()
+    }
+
+    fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        self.inner.space_priority(command)
     }
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {

@@ -23,8 +23,10 @@ use kv_service::upkeep::Upkeep;
 use raft_core::types::{Index, Term, Time};
 use twox_hash::XxHash64;
 
+use super::limits::KvLimiter;
 use super::sharding::{self, initial_shard_map, to_cluster_name};
 use super::tasks;
+use crate::app::limits::Limiter;
 use crate::app::task::Task;
 use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId};
 use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan};
@@ -35,6 +37,9 @@ pub enum Kv {}
 
 /// An answer to a client.
 pub type KvResult = Result<Answer, Failure>;
+
+/// A delete of the key with this number deletes all ordinary keys.
+pub(super) const ALL_KEYS: u16 = u16::MAX;
 
 impl App for Kv {
     type State = SharedStore;
@@ -94,6 +99,10 @@ impl App for Kv {
                     None => if_absent,
                 };
                 Request::Put { key, value: value(), condition }
+            }
+            OpKind::Delete if op.key == ALL_KEYS => {
+                let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"k")))];
+                Command { then, ..Command::default() }.into_request()
             }
             OpKind::Delete => Request::Delete { key, condition: Condition::default() },
             OpKind::List => {
@@ -185,6 +194,10 @@ impl App for Kv {
         let answers_kept_for = answer_retention(plan);
         let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout };
         upkeep.due_commands(state, || now, term, applied)
+    }
+
+    fn limiter(state: &SharedStore, plan: &Plan, quota_bytes: u64) -> Option<Box<dyn Limiter<Kv>>> {
+        Some(Box::new(KvLimiter::new(state, plan, quota_bytes)))
     }
 
     fn classify(answer: &KvResult) -> AnswerKind {

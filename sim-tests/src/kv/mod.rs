@@ -28,6 +28,7 @@ pub mod black_box;
 pub mod brute_force;
 pub mod history;
 mod history_recorder;
+mod limits;
 pub mod linearizability;
 pub mod model;
 pub mod moves;

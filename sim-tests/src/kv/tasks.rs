@@ -8,10 +8,8 @@ use carp::{Change, Epoch, Pace, PlanError, ShardMap};
 use kv_service::request::{Answer, Request};
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
 use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
-use kv_service::store::moves::ImportError;
 use kv_service::store::ownership::SetMap;
 use kv_service::store::shared::SharedStore;
-use raft_core::consensus::event::ProposalRefusal;
 use raft_core::types::Time;
 
 use super::app::Kv;
@@ -73,11 +71,8 @@ impl Task<Kv> for ImportTask {
         let input = match input {
             TaskInput::Done => Input::Done,
             TaskInput::Answered(Ok(Answer::Shard(answer))) => Input::Answered(answer),
-            TaskInput::Refused(ProposalRefusal::TooLarge { .. }) => {
-                Input::Refused(ImportError::TooLarge)
-            }
-            TaskInput::Refused(ProposalRefusal::NoSpace) => Input::Refused(ImportError::NoRoom),
-            TaskInput::Answered(_) | TaskInput::Refused(_) | TaskInput::Failed => Input::Failed,
+            TaskInput::Refused(refusal) => Input::of_refusal(refusal),
+            TaskInput::Answered(_) | TaskInput::Failed => Input::Failed,
         };
         match self.importer.step(now, &self.store.view(), input) {
             Step::Propose(command) => TaskStep::Propose(command),

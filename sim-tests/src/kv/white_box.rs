@@ -25,6 +25,7 @@ use kv_service::request::{
     Answer, Condition, Event, LeaseAction, OperationResult, Request, RevisionMatch,
     TransactionResult,
 };
+use kv_service::retention::is_revision_step;
 use kv_service::store::command::{self, Command, KeyOrRange, RecordField, Relation};
 use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
@@ -87,6 +88,9 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
             Effect::Duplicate(answer) => (answer, false),
             Effect::None => continue,
         };
+        if matches!(&command, LogCommand::Transaction(it, _) if is_revision_step(it)) {
+            continue;
+        }
         let origin = origins.take_origin(entry, &command)?;
         let answer = to_client_answer(&origin.request, answer);
         if let Some((given_answer, at)) = origin.answer_and_index()

@@ -323,6 +323,22 @@ described_enum! {
     BackupDuringMove,
     /// a set of backups was refused, because a cluster had resumed too early
     BackupResumedEarly,
+
+    // The marks below are about small disks and quotas.
+    /// a node found its way out of a disk that another program had filled
+    LeftFilledDisk,
+    /// a node started on a disk without free space
+    StartedOnFullDisk,
+    /// a follower had no room for the leader's entries or snapshot
+    FollowerLackedRoom,
+    /// a disk was so full that only large deletes were accepted
+    SmallDeletesRefused,
+    /// a disk was filled at a step of a move
+    FilledDuringMove,
+    /// the quota refused a write
+    QuotaRefusedWrite,
+    /// the quota refused a piece of a move
+    QuotaRefusedPiece,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use super::text::duration;
-use super::{Fault, Program, Target, TriggeredFault};
+use super::{Fault, FillMoment, Program, Target, TriggeredFault};
 
 /// A fault of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -32,6 +32,17 @@ pub enum AddedFault {
     },
     /// An operator asks a node to raise the level of its cluster. The cluster might refuse that.
     FinishUpgrade { target: Target },
+    /// Another program takes the free space of a disk that has a size, and gives it back after
+    /// `stays`. The fault waits for its moment for as long as it `lasts`.
+    FillDisk {
+        when: FillMoment,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        #[serde(with = "duration")]
+        stays: Duration,
+        /// Whether the program also takes what the node frees.
+        keeps_filling: bool,
+    },
     /// As [`Fault::Triggered`].
     Triggered {
         target: Target,
@@ -63,7 +74,7 @@ impl AnyFault {
         matches!(
             self,
             AnyFault::Basic(Fault::Triggered { .. } | Fault::DuringMove { .. })
-                | AnyFault::Added(AddedFault::Triggered { .. })
+                | AnyFault::Added(AddedFault::Triggered { .. } | AddedFault::FillDisk { .. })
         )
     }
 

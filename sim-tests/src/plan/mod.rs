@@ -24,6 +24,7 @@ mod moves;
 mod scenarios;
 mod script;
 mod shrink;
+mod space;
 mod text;
 
 use std::time::Duration;
@@ -38,6 +39,9 @@ pub use machines::{Cluster, Machine, MachineSet, PerMachine};
 pub use moves::{MapChange, MoveRole, MoveSettings, MoveStep};
 pub use script::Script;
 pub use shrink::{ShrinkResult, ShrunkScript, shrink};
+#[cfg(feature = "kv")]
+pub(crate) use space::BULK_VALUE_BYTES_MIN;
+pub(crate) use space::{BULK_CLIENT, FillMoment, SpaceSettings};
 use text::duration;
 
 /// The largest number of clusters in a plan.

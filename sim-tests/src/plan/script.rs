@@ -2,7 +2,8 @@
 //! and [`Moment`](super::Moment) are exhaustive, so they cannot grow without breaking programs.
 
 use super::generate_levels::add_levels;
-use super::{AnyFault, Fault, LevelSettings, Plan, Timed, generate};
+use super::space::add_space_limits;
+use super::{AnyFault, Fault, LevelSettings, Plan, SpaceSettings, Timed, generate};
 
 /// A [`Plan`] that can also mix old and new programs, and raise the level of its clusters. Its text
 /// is that of a plan, with more settings and more kinds of faults.
@@ -11,14 +12,16 @@ pub struct Script {
     /// Has no faults: they are all in `faults`, because their order matters.
     pub(crate) plan: Plan,
     pub(crate) levels: LevelSettings,
+    pub(crate) space: SpaceSettings,
     pub(crate) faults: Vec<Timed<AnyFault>>,
 }
 
 impl Script {
-    /// The plan of [`generate()`] for `seed`, with programs and upgrades.
+    /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks and quotas.
     pub fn generate(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
         add_levels(&mut script);
+        add_space_limits(&mut script);
         script
     }
 
@@ -53,7 +56,7 @@ impl Script {
 impl From<Plan> for Script {
     fn from(mut plan: Plan) -> Script {
         let faults = std::mem::take(&mut plan.faults).into_iter().map(Timed::from).collect();
-        Script { plan, levels: LevelSettings::default(), faults }
+        Script { plan, levels: LevelSettings::default(), space: SpaceSettings::default(), faults }
     }
 }
 

@@ -33,18 +33,18 @@ impl Display for Plan {
 
 impl Display for Script {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let settings = settings_to_json(&self.plan, &self.levels).map_err(|_| fmt::Error)?;
-        let defaults = settings_to_json(&Plan::default(), &LevelSettings::default())
-            .map_err(|_| fmt::Error)?;
+        let settings = settings_to_json(self).map_err(|_| fmt::Error)?;
+        let defaults = settings_to_json(&Plan::default().into()).map_err(|_| fmt::Error)?;
         writeln!(f, "{}", without_defaults(settings, &defaults))?;
         self.faults.iter().try_for_each(|fault| write_timed(f, fault))?;
         self.plan.ops.iter().try_for_each(|op| write_timed(f, op))
     }
 }
 
-fn settings_to_json(plan: &Plan, levels: &LevelSettings) -> serde_json::Result<Value> {
+fn settings_to_json(Script { plan, levels, space, .. }: &Script) -> serde_json::Result<Value> {
     let mut settings = serde_json::to_value(plan)?;
     settings["levels"] = serde_json::to_value(levels)?;
+    settings["space"] = serde_json::to_value(space)?;
     Ok(settings)
 }
 
@@ -72,9 +72,12 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Plan, String> {
         let script: Script = text.parse()?;
         if script.levels != LevelSettings::default()
+            || script.space.is_limited()
             || script.faults.iter().any(|it| it.what.basic().is_none())
         {
-            return Err("a `Plan` has no programs or upgrades; parse this as a `Script`".to_owned());
+            return Err(
+                "a `Plan` has no programs, upgrades or limits; parse this as a `Script`".to_owned()
+            );
         }
         Ok(script.into_plan())
     }
@@ -107,6 +110,8 @@ impl FromStr for Script {
         }
         let levels =
             settings.remove("levels").map(deserialize_value).transpose()?.unwrap_or_default();
+        let space =
+            settings.remove("space").map(deserialize_value).transpose()?.unwrap_or_default();
         let plan: Plan = deserialize_value(Value::Object(settings))?;
         let is_cluster_size_valid = (1..=7).contains(&plan.voters) && plan.learners <= 2;
         let machine_count = u32::from(plan.clusters)
@@ -124,7 +129,7 @@ impl FromStr for Script {
         if !(4..=8).contains(&plan.moves.slot_bits) || plan.moves.slots_per_move == 0 {
             return Err("a plan needs 4 to 8 slot bits and at least one slot per move".to_owned());
         }
-        Ok(Script { plan: Plan { ops, ..plan }, levels, faults })
+        Ok(Script { plan: Plan { ops, ..plan }, levels, space, faults })
     }
 }
 

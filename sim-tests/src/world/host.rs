@@ -26,7 +26,7 @@ use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
 use raft_core::storage::{
-    FileRemover, LevelMark, RemovalJob, SegmentJob, StorageOptions, StorageStats,
+    FileRemover, LevelMark, RemovalJob, ReserveJob, SegmentJob, StorageOptions, StorageStats,
 };
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
 use raft_core::write::{SnapshotMeta, Write};
@@ -34,8 +34,10 @@ use twox_hash::XxHash64;
 
 use super::call::CallId;
 use super::clock::Clock;
+use super::events::Filler;
 use super::node_config::node_name;
 use super::survey::{LevelQuestion, Survey, SurveyResult};
+use crate::app::limits::Limiter;
 use crate::app::observed::ObservedState;
 use crate::app::{App, NodeView};
 use crate::disk::MachineDisk;
@@ -60,6 +62,7 @@ pub(super) struct Host<A: App> {
     /// The time at which the last of the disk calls in progress ends.
     pub(super) disk_busy_until: Time,
     pub(super) faults: FaultEffects,
+    pub(super) filler: Option<Filler>,
     /// The last time at which a full-disk fault left no space for the log.
     pub(super) log_last_full_at: Option<Time>,
     /// Whether the disk was damaged. If so, the node is not required to recover.
@@ -177,6 +180,10 @@ pub(super) struct RunningNode<A: App> {
     pub(super) log_thread: LogThread,
     pub(super) segment_job: Option<SegmentJob>,
     pub(super) removal_job: Option<RemovalJob>,
+    pub(super) reserve_job: Option<ReserveJob>,
+    /// Only in runs with small disks or a quota.
+    pub(super) limiter: Option<Box<dyn Limiter<A>>>,
+    pub(super) was_disk_full: bool,
     pub(super) file_remover: FileRemover,
     pub(super) snapshot_store: SnapshotStore,
     pub(super) snapshot_job: Option<SnapshotJob>,
@@ -259,6 +266,7 @@ impl<A: App> Host<A> {
             paused_until: Time(0),
             disk_busy_until: Time(0),
             faults: FaultEffects::default(),
+            filler: None,
             log_last_full_at: None,
             is_disk_damaged: false,
             start_flags: StartFlags::Peers,

@@ -45,7 +45,8 @@ use crate::observers::marks::CoverageMarks;
 use crate::observers::summary::{Counts, RunSummary};
 use crate::observers::trace::{DeliveryId, MachineEvent, TraceEvent};
 use crate::plan::{
-    AnyFault, Cluster, LevelSettings, Machine, MachineSet, PerMachine, Plan, Script, Start, Timed,
+    AnyFault, BULK_CLIENT, Cluster, LevelSettings, Machine, MachineSet, PerMachine, Plan, Script,
+    SpaceSettings, Start, Timed,
 };
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
@@ -65,6 +66,7 @@ use view::WorldView;
 pub struct World<A: App> {
     plan: Plan,
     levels: LevelSettings,
+    space: SpaceSettings,
     /// All faults of the script. `plan.faults` lacks the added ones.
     faults: Vec<Timed<AnyFault>>,
     /// Whether tracing is on: replicas describe each of their decisions, and `observers` also see
@@ -157,17 +159,21 @@ impl<A: App> World<A> {
     pub fn new(script: Script) -> World<A> {
         assert_eq!(script.validation_error(), None, "the plan is invalid");
         let (levels, faults) = (script.levels.clone(), script.faults.clone());
+        let has_limiter = A::limiter(&A::empty_state(), &script.plan, u64::MAX).is_some();
+        let space = if has_limiter { script.space.clone() } else { SpaceSettings::default() };
         let plan = script.into_plan();
         let rng_stream = |name, number| Rng::stream(plan.seed, name, number);
         let machine_count = plan.machine_count();
         let hosts = plan.machines().map(|machine @ Machine(number)| {
             let disk = MachineDisk::new(rng_stream("disk", number.into()).bits(), plan.encrypted);
             disk.set_latency(plan.disk);
+            space.disk_bytes.get(usize::from(number)).inspect(|bytes| disk.resize(**bytes));
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);
             let level_max = levels.first_program_of(machine).level_max(A::LEVEL_MAX);
             Host::new(disk, drift_ppm, level_max, rng_stream("machine", number.into()))
         });
         let last_client = plan.ops.iter().map(|op| op.what.client).max().unwrap_or(0);
+        let last_client = last_client.max(if space.is_limited() { BULK_CLIENT } else { 0 });
         let clients =
             (0..=last_client.max(plan.clusters - 1)).map(|it| Machine(it % machine_count));
         World {
@@ -186,6 +192,7 @@ impl<A: App> World<A> {
             active_faults: vec![None; faults.len()],
             faults,
             levels,
+            space,
             waiting_triggers: Vec::new(),
             machines_with_new_commands: MachineSet::default(),
             agreed_to_form_at: BTreeMap::new(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use raft_core::bootstrap::Hello;
 use raft_core::level::LevelReport;
+use raft_core::space::DiskReport;
 use raft_core::types::{NodeId, Time};
 
 use super::call::CallId;
@@ -43,6 +44,8 @@ pub(super) enum Packet<A: App> {
     },
     /// The answer to an `AdmissionRequest` that could not be forwarded to a leader.
     NotAdmitted { to: Machine, incarnation: u32 },
+    /// A follower tells the leader that its disk is short.
+    DiskReport { to: Machine, node: NodeId, report: DiskReport },
     /// A node asks another node to prepare a level.
     LevelRequest { to: Machine, question: LevelQuestion },
     /// The answer to a `LevelRequest`.
@@ -88,6 +91,7 @@ impl<A: App> Packet<A> {
             | Packet::HelloReply { to, .. }
             | Packet::AdmissionRequest { to, .. }
             | Packet::NotAdmitted { to, .. }
+            | Packet::DiskReport { to, .. }
             | Packet::LevelRequest { to, .. }
             | Packet::Request { to, .. }
             | Packet::Forward { to, .. }

@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::moves::{ExportState, Import, MoveId};
 use carp::{Member, Ownership, ShardMap};
+use raft_core::consensus::event::ProposalRefusal;
 use raft_core::types::Time;
 
 use super::{ShardAnswer, ShardRequest};
@@ -106,6 +107,17 @@ pub enum Input {
     Failed,
     /// This cluster cannot accept the command, and trying again would not help.
     Refused(ImportError),
+}
+
+impl Input {
+    /// The result of a proposal that Raft has refused.
+    pub fn of_refusal(refusal: ProposalRefusal) -> Input {
+        match refusal {
+            ProposalRefusal::TooLarge { .. } => Input::Refused(ImportError::TooLarge),
+            ProposalRefusal::NoSpace => Input::Refused(ImportError::NoRoom),
+            _ => Input::Failed,
+        }
+    }
 }
 
 /// Decides the next step of the moves to this cluster.
@@ -198,7 +210,11 @@ impl Importer {
             Input::Failed if last_step_kind == LastStep::Release => {
                 ask_source(ownership, import, ShardRequest::Outcome)
             }
-            Input::Refused(error) if !import.is_ready() => discard(error),
+            Input::Refused(error)
+                if last_step_kind == LastStep::ImportPiece && !import.is_ready() =>
+            {
+                discard(error)
+            }
             Input::Failed | Input::Refused(_) | Input::Answered(ShardAnswer::Report(_)) => {
                 Step::Wait(IDLE_PAUSE)
             }

@@ -175,6 +175,11 @@ pub(crate) fn fingerprint(command: &[u8]) -> u64 {
 }
 
 impl SavedAnswers {
+    /// At least the size of the answers in a snapshot, where their overhead is less than in memory.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.total_bytes - (ANSWER_OVERHEAD_BYTES - 40) * self.by_position.len() as u64
+    }
+
     /// Decides whether a command with an idempotency key has to be executed. Returns:
     ///
     /// - the saved reply, if the command was already carried out;

@@ -39,6 +39,8 @@ pub(crate) struct History {
     oldest_revision: u64,
     /// About how much memory the changes take.
     bytes: u64,
+    /// The size of the values that the changes have written.
+    written_bytes: u64,
 }
 
 /// One change of one key.
@@ -76,6 +78,11 @@ impl History {
         self.bytes
     }
 
+    /// The size of the keys and of the old values.
+    pub fn payload_bytes(&self) -> u64 {
+        self.bytes - CHANGE_OVERHEAD_BYTES * self.len() as u64
+    }
+
     /// Adds a change at this revision, which must not be lower than the revision of the last
     /// change.
     pub fn push(&mut self, revision: u64, change: Change) {
@@ -83,6 +90,7 @@ impl History {
         let number = if is_same_revision { self.last_id.number + 1 } else { 0 };
         self.last_id = EventId { revision, number };
         self.bytes += change.bytes();
+        self.written_bytes += change.written_bytes();
         self.changes.append(self.last_id, change);
     }
 
@@ -119,6 +127,7 @@ impl History {
         for (id, change) in changes.into_iter().rev() {
             history.last_id = id;
             history.bytes += change.bytes();
+            history.written_bytes += change.written_bytes();
             map.push(id, change);
         }
         History { changes: map.finish(), ..history }
@@ -143,6 +152,7 @@ impl History {
                 return false;
             }
             self.bytes -= change.bytes();
+            self.written_bytes -= change.written_bytes();
             forgotten_count += 1;
             if forgotten_count == COMPACTED_CHANGES_MAX {
                 oldest_revision = id.revision + 1;
@@ -159,6 +169,10 @@ impl History {
 }
 
 impl Change {
+    fn written_bytes(&self) -> u64 {
+        self.after.as_ref().map_or(0, |after| after.value.len() as u64)
+    }
+
     fn bytes(&self) -> u64 {
         let old_value_len = self.before.as_ref().map_or(0, |before| before.value.len());
         CHANGE_OVERHEAD_BYTES + (self.key.as_bytes().len() + old_value_len) as u64
@@ -174,6 +188,14 @@ impl Store {
     /// The number of changes in the history, and about how much memory they take.
     pub fn history_size(&self) -> (u64, u64) {
         (self.history.len() as u64, self.history.bytes())
+    }
+
+    /// An upper bound for the values that only the history holds, because their keys have moved to
+    /// another cluster. [`history_size`](Store::history_size) leaves them out.
+    pub(crate) fn moved_history_bytes_max(&self) -> u64 {
+        let History { oldest_revision, bytes, written_bytes, .. } = self.history;
+        let has_move = oldest_revision < self.moves.boundaries.last_move_revision();
+        if has_move { written_bytes + bytes - self.history.payload_bytes() } else { 0 }
     }
 
     /// Forgets the changes before this revision. If there are more than [`COMPACTED_CHANGES_MAX`]

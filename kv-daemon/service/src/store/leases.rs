@@ -205,8 +205,13 @@ impl Leases {
     /// Whether new leases are refused, including the private leases of keys with their own time to
     /// live.
     pub fn are_full(&self) -> bool {
+        TOTAL_BYTES_MAX < self.bytes()
+    }
+
+    /// About the size of the leases and their keys, without values.
+    pub fn bytes(&self) -> u64 {
         let entry_count = self.by_number.len() + self.number_by_key.len();
-        TOTAL_BYTES_MAX < self.key_bytes + ENTRY_OVERHEAD_BYTES * entry_count as u64
+        self.key_bytes + ENTRY_OVERHEAD_BYTES * entry_count as u64
     }
 
     /// The lease with this internal number.

@@ -45,6 +45,7 @@ pub(crate) mod record;
 mod restored;
 pub mod shared;
 pub(crate) mod snapshot;
+mod space;
 mod transaction;
 
 use std::ops::Bound;

@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockRea
 
 use bytes::Bytes;
 use carp::Ownership;
-use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+use raft_core::state_machine::{
+    Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
+};
 use raft_core::types::{Index, LogPosition, Term, Time};
 
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
@@ -406,6 +408,14 @@ impl StateMachine for SharedStore {
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         let view = self.view();
         legacy::encode_snapshot(&view).unwrap_or_else(|| Box::new(SnapshotEncoder::new(view)))
+    }
+
+    fn snapshot_bytes(&self) -> Option<u64> {
+        Some(self.read().snapshot_bytes())
+    }
+
+    fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        self.read().space_priority(command)
     }
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {

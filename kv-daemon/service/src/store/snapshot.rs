@@ -86,8 +86,8 @@ const VERSION_WITH_LEVEL: u8 = 6;
 /// The length of the header after the version and the level.
 const HEADER_BYTES: usize = 40;
 /// The *head* of a record or a change is its part of fixed size, before the key and the value.
-const RECORD_HEAD_BYTES: usize = 38;
-const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
+pub(super) const RECORD_HEAD_BYTES: usize = 38;
+pub(super) const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
 /// The `EventId::number` that marks a dummy change. A dummy change holds the "after" record of the
 /// change that follows it.

@@ -21,6 +21,7 @@ mod recorded_logs;
 mod retention;
 mod retries;
 mod snapshot;
+mod space;
 mod store;
 
 use bytes::Bytes;

@@ -8,6 +8,7 @@ use raft_core::types::Time;
 use super::snapshot::position_at;
 use super::*;
 use crate::retention::Retention;
+use crate::store::command::{KeyOrRange, Operation};
 use crate::store::shared::SharedStore;
 
 const AGE: Duration = Duration::from_secs(32);
@@ -29,7 +30,9 @@ fn write(store: &mut SharedStore, key_count: usize) {
 fn settle(retention: &mut Retention, store: &mut SharedStore, now: Time) -> u64 {
     for _ in 0..10 {
         retention.observe(store.revision(), now);
-        let Some(command) = retention.due_command(store) else { return store.history_size().1 };
+        let Some(command) = retention.due_command(store, &[]) else {
+            return store.history_size().1;
+        };
         store.apply(position_at(1), &command);
     }
     panic!("the leader never becomes idle");
@@ -58,4 +61,18 @@ fn the_limit_of_the_size_holds_for_recent_changes_too() {
     write(&mut store, 1);
     let kept_bytes = settle(&mut Retention::new(200_000, AGE, SMALL_BYTES), &mut store, second(0));
     assert!((170_000..=200_000).contains(&kept_bytes), "{kept_bytes}");
+}
+
+/// No compaction drops the newest revision, so the leader has to make another one.
+#[test]
+fn the_values_of_a_large_delete_leave_the_history_without_another_write() {
+    let (mut store, mut retention) =
+        (SharedStore::new(), Retention::new(u64::MAX, AGE, SMALL_BYTES));
+    store.apply(position_at(1), &encode_as_command(&put(".kv-compact/0", "of a user")));
+    write(&mut store, 100);
+    let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"k")))];
+    store.apply(position_at(1), &Command { then, ..Command::default() }.encode());
+    assert!(1_000_000 < settle(&mut retention, &mut store, second(0)));
+    assert!(settle(&mut retention, &mut store, second(32)) < 1000);
+    assert_eq!(store.view().key_count(), 1);
 }

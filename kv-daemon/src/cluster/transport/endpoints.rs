@@ -18,6 +18,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::message::{Body, Message};
+use raft_core::space::DiskReport;
 use raft_core::storage::LevelMark;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::{ClusterId, NodeId};
@@ -54,6 +55,7 @@ struct Inner {
     make_hello: Box<dyn Fn() -> Hello + Send + Sync>,
     level_mark: Mutex<Option<LevelMark>>,
     peers: OnceLock<Peers>,
+    on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
     /// See [`PeerServer::peer_that_expects_us`].
     peer_that_expects_us: watch::Sender<Option<PeerSpec>>,
 }
@@ -63,6 +65,8 @@ enum Endpoint {
     Hello,
     /// Prepares a level, and reports the levels of this node.
     Level,
+    /// Takes the report of a member whose disk is short.
+    Disk,
     /// Takes one message and responds with its answer.
     Message,
     /// Upgrades the connection to a stream of messages of this kind.
@@ -95,6 +99,7 @@ impl PeerServer {
             make_hello: Box::new(make_hello),
             level_mark: Mutex::default(),
             peers: OnceLock::new(),
+            on_disk_report: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
         };
         PeerServer { inner: Arc::new(inner) }
@@ -103,6 +108,14 @@ impl PeerServer {
     /// Sets the data directory whose level `/raft/level` reports and prepares.
     pub(crate) fn set_level_mark(&self, mark: LevelMark) {
         *lock(&self.inner.level_mark) = Some(mark);
+    }
+
+    /// Sets the receiver of what members send to `/raft/disk`.
+    pub(crate) fn on_disk_report(
+        &self,
+        receive: impl Fn(NodeId, DiskReport) + Send + Sync + 'static,
+    ) {
+        let _ = self.inner.on_disk_report.set(Box::new(receive));
     }
 
     /// Call this when the Raft node has started: from now on, messages of peers are accepted. Only
@@ -156,7 +169,7 @@ impl PeerServer {
         let is_method_allowed = match endpoint {
             Endpoint::Hello => [Method::GET, Method::HEAD].contains(method),
             Endpoint::Stream(_) => *method == Method::GET,
-            Endpoint::Level | Endpoint::Message | Endpoint::ForwardedRequests => {
+            Endpoint::Level | Endpoint::Disk | Endpoint::Message | Endpoint::ForwardedRequests => {
                 *method == Method::POST
             }
         };
@@ -187,6 +200,13 @@ impl PeerServer {
         shared.check_headers(&peer_headers)?;
         match endpoint {
             Endpoint::Hello | Endpoint::Level => unreachable!("answered above"),
+            Endpoint::Disk => {
+                let sender = peer_headers.require_sender()?;
+                let report = serde_json::from_slice(&collect_body(body, CONTROL_BYTES_MAX).await?)
+                    .map_err(|error| RequestRefused::malformed(error.to_string()))?;
+                self.inner.on_disk_report.get().inspect(|receive| receive(sender, report));
+                Ok(Response::default())
+            }
             Endpoint::Message if is_json(headers) => shared.answer_json(endpoint_name, body).await,
             Endpoint::Message => shared.answer_frame(endpoint_name, peer_headers.from, body).await,
             Endpoint::Stream(kind) => {
@@ -228,6 +248,7 @@ impl Endpoint {
     fn from_name(name: &str) -> Option<Endpoint> {
         Some(match name {
             "hello" => Endpoint::Hello,
+            "disk" => Endpoint::Disk,
             "level" => Endpoint::Level,
             "pre-vote" | "request-vote" | "heartbeat" | "timeout-now" | "read-index"
             | "append-entries" | "install-snapshot" => Endpoint::Message,
@@ -450,7 +471,7 @@ fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
     let (allowed_methods, usual_method) = match endpoint {
         Endpoint::Hello => (HeaderValue::from_static("GET, HEAD, OPTIONS"), "GET"),
         Endpoint::Stream(_) => (HeaderValue::from_static("GET, OPTIONS"), "GET"),
-        Endpoint::Level | Endpoint::Message | Endpoint::ForwardedRequests => {
+        Endpoint::Level | Endpoint::Disk | Endpoint::Message | Endpoint::ForwardedRequests => {
             (HeaderValue::from_static("POST, OPTIONS"), "POST")
         }
     };

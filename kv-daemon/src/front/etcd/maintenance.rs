@@ -71,7 +71,7 @@ fn is_store_or_disk_full(context: &Context) -> Result<bool, Status> {
     let quota = &context.shared.node.quota;
     // The store counts as full when less than 1 % of the quota is left. A write that would exceed
     // the quota is refused, so the quota is rarely reached exactly.
-    Ok(quota.would_be_reached_by(quota.bytes_max / 100)
+    Ok(quota.meter.would_be_reached_by(quota.meter.bytes_max / 100)
         || !context.require_serving()?.handle.status().disk_has_room)
 }
 

@@ -275,8 +275,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::NoSpace => Problem::new(
             StatusCode::INSUFFICIENT_STORAGE,
             "no-space",
-            "the leader's disk is full",
-            "Free some space on it. Reads still work.",
+            "the leader's disk is full, or those of too many followers",
+            "Delete keys, large ones or many at once, or free some space. Reads still work.",
         )
         .with_retry_after(5 * SECOND),
         Reason::Quota => Problem::new(

@@ -36,6 +36,7 @@ function pointBetween(before, now) {
   const used = part => now.values.get(`kv_memory_used_bytes{part="${part}"}`) ?? 0;
   const latencies = increases(/^kv_http_request_duration_seconds_bucket.route="\/(kv|txn|lease)/);
   const syncs = increases(/^kv_wal_fsync_duration_seconds_bucket/);
+  const diskBytes = part => now.values.get(`kv_disk_bytes{part="${part}"}`) ?? 0;
   return {
     from: before.at,
     at: now.at,
@@ -47,6 +48,15 @@ function pointBetween(before, now) {
     latency: percentiles(latencies),
     syncs: { syncs: rate(/^kv_wal_fsync_duration_seconds_count/) },
     syncTime: percentiles(syncs),
+    disk: {
+      "snapshot and log": diskBytes("snapshot") + diskBytes("log"),
+      fallback: diskBytes("fallback"),
+      reserve: diskBytes("reserve"),
+    },
+    diskRoom: {
+      capacity: now.values.get("kv_disk_capacity_bytes"),
+      needed: now.values.get("kv_disk_needed_bytes"),
+    },
     snapshots: {
       taken: now.values.get("kv_raft_snapshots_total"),
       failed: now.values.get("kv_raft_snapshot_failures_total"),
@@ -89,6 +99,7 @@ export function update() {
     ["syncs", "Disk syncs per second", number], ["syncTime", "Sync duration", duration],
     ["snapshots", "Snapshots since the start", number], ["memory", "Memory", size],
     ["buffers", "Memory beside the store", size],
+    ["disk", "Files", size], ["diskRoom", "Disk space", size],
   ];
   show(element, el("div.columns", { style: "--width: 20rem" }, points.length
     ? charts.map(drawChart) : el("p", "Measuring\u2026")),

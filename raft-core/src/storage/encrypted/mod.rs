@@ -197,4 +197,12 @@ impl Disk for EncryptedDisk {
     fn display_path(&self, path: &str) -> String {
         self.inner.display_path(path)
     }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.inner.free_bytes()
+    }
+
+    fn used_bytes(&self, dir: &str) -> Option<u64> {
+        self.inner.used_bytes(dir)
+    }
 }

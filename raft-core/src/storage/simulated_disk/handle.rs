@@ -132,6 +132,14 @@ impl Disk for SimulatedDisk {
     fn display_path(&self, path: &str) -> String {
         path.to_owned()
     }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.state().bytes_below_capacity()
+    }
+
+    fn used_bytes(&self, dir: &str) -> Option<u64> {
+        Some(self.state().used_bytes(|path| parent_dir(path) == dir))
+    }
 }
 
 impl DiskFile for OpenFile {

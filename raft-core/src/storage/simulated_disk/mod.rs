@@ -214,6 +214,14 @@ impl SimulatedDisk {
         self.state().free_bytes = bytes;
     }
 
+    /// Gives the disk a size: what its files take now, plus `free_bytes`. Unlike with
+    /// [`SimulatedDisk::set_free_bytes`], removing a file frees its space, and the disk reports how
+    /// much is free.
+    pub fn resize(&self, free_bytes: u64) {
+        let mut state = self.state();
+        state.capacity_bytes = Some(state.used_bytes(|_| true).saturating_add(free_bytes));
+    }
+
     /// Lets some files be created and grow even when the disk is full (see
     /// [`SimulatedDisk::set_free_bytes`]). `kind` selects these files:
     /// - `FileKind::Snapshot` exempts the snapshots.

@@ -38,6 +38,8 @@ pub(super) struct State {
     pub(super) planned_faults: Vec<PlannedFault>,
     /// How many bytes are free; `None`: no limit.
     pub(super) free_bytes: Option<u64>,
+    /// How many bytes all files may take together; `None`: no limit.
+    pub(super) capacity_bytes: Option<u64>,
     /// Lets some files grow even on a full disk. The disk tells only two groups of files apart:
     ///
     /// - `Some(FileKind::Snapshot)`: snapshots ignore the `free_bytes` limit.
@@ -103,6 +105,7 @@ impl State {
             has_hit_op_limit: false,
             planned_faults: Vec::new(),
             free_bytes: None,
+            capacity_bytes: None,
             exempt_kind: None,
             is_holding_syncs: false,
             held_syncs: Vec::new(),
@@ -220,13 +223,27 @@ impl State {
     /// Uses up `bytes` of free space for a file that grows. Returns how many of `bytes` did not
     /// fit.
     pub(super) fn use_free_bytes(&mut self, path: &str, bytes: u64) -> u64 {
-        if self.is_exempt_from_limit(path) {
+        if bytes == 0 {
             return 0;
         }
-        let Some(free_bytes) = &mut self.free_bytes else { return 0 };
-        let missing_bytes = bytes.saturating_sub(*free_bytes);
-        *free_bytes -= bytes - missing_bytes;
-        missing_bytes
+        let mut fitting_bytes = bytes.min(self.bytes_below_capacity().unwrap_or(bytes));
+        if !self.is_exempt_from_limit(path)
+            && let Some(free_bytes) = &mut self.free_bytes
+        {
+            fitting_bytes = fitting_bytes.min(*free_bytes);
+            *free_bytes -= fitting_bytes;
+        }
+        bytes - fitting_bytes
+    }
+
+    pub(super) fn bytes_below_capacity(&self) -> Option<u64> {
+        Some(self.capacity_bytes?.saturating_sub(self.used_bytes(|_| true)))
+    }
+
+    /// The total length of the files whose paths are selected.
+    pub(super) fn used_bytes(&self, is_selected: impl Fn(&str) -> bool) -> u64 {
+        let selected = self.live.inode_by_path.iter().filter(|(path, _)| is_selected(path));
+        selected.map(|(_, inode)| self.files[inode].live.len).sum()
     }
 
     pub(super) fn file(&mut self, inode: u64) -> &mut File {

@@ -49,6 +49,8 @@ struct StoreInner {
     receiver: Mutex<Option<SnapshotReceiver>>,
     /// Verified files that are being sent to followers, the most recently used last.
     sending_files: Mutex<Vec<SendingFile>>,
+    /// See [`SnapshotStore::verify_and_remember`].
+    damaged: Mutex<Option<LogPosition>>,
 }
 
 struct SendingFile {
@@ -75,7 +77,7 @@ impl SnapshotStore {
     /// Opens the snapshots on this disk without changing anything. Their folder need not exist.
     pub(super) fn open_read_only(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
         let (receiver, sending_files) = (Mutex::new(None), Mutex::new(Vec::new()));
-        let shared = StoreInner { disk, owner, receiver, sending_files };
+        let shared = StoreInner { disk, owner, receiver, sending_files, damaged: Mutex::default() };
         SnapshotStore { shared: Arc::new(shared) }
     }
 
@@ -119,6 +121,11 @@ impl SnapshotStore {
         }
     }
 
+    /// Removes the part of a snapshot that has been received.
+    pub(crate) fn discard_received(&self) {
+        *self.lock_receiver() = None;
+    }
+
     /// The positions of all snapshot files, in order. The files are not checked for damage.
     pub fn list(&self) -> Result<Vec<LogPosition>, StorageError> {
         let mut positions: Vec<LogPosition> =
@@ -158,6 +165,18 @@ impl SnapshotStore {
     /// and the digest of the whole body.
     pub fn verify(&self, position: LogPosition) -> Result<SnapshotMeta, StorageError> {
         self.reader(position)?.verify()
+    }
+
+    /// Like [`SnapshotStore::verify`], and notes a failure for [`SnapshotStore::was_found_damaged`].
+    pub(super) fn verify_and_remember(&self, position: LogPosition) -> Result<(), StorageError> {
+        let result = self.verify(position).map(drop);
+        *self.shared.damaged.lock().unwrap_or_else(PoisonError::into_inner) =
+            result.is_err().then_some(position);
+        result
+    }
+
+    pub(super) fn was_found_damaged(&self, position: LogPosition) -> bool {
+        *self.shared.damaged.lock().unwrap_or_else(PoisonError::into_inner) == Some(position)
     }
 
     /// Checks the snapshot that `mark`, a record in the log, names. The file must exist, be

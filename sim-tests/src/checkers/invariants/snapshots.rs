@@ -82,6 +82,7 @@ pub fn check_needed_entries_kept(
     old_log_start: Index,
     transfers: &BTreeMap<NodeId, TransferStats>,
     settings: &Settings,
+    has_sized_disk: bool,
 ) -> CheckResult {
     let log = raft.log();
     let kept_bytes = log.size_between(log.start().index, log.snapshot().position.index);
@@ -103,6 +104,8 @@ pub fn check_needed_entries_kept(
             .zip(estimated_now)
             .is_some_and(|(peer_contact, now)| now < peer_contact + timeout);
         let needs_entries_after = match (peer.replication_state, transfers.get(&peer.id)) {
+            // A follower without room for the log is switched to the new snapshot at once.
+            ("snapshot", _) if has_sized_disk => continue,
             ("snapshot", Some(transfer)) => transfer.position.index,
             _ => peer.matched,
         };

@@ -10,7 +10,7 @@ use raft_core::replica::Input;
 use raft_core::types::{Index, NodeId, ProposalId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
-use crate::observers::marks::{CoverageMark, CoverageMarks};
+use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
 use crate::observers::trace::TraceEvent;
 use crate::plan::Machine;
 use crate::world::World;
@@ -84,6 +84,11 @@ impl<A: App> World<A> {
         let has_waited_for_move = active.call.has_waited_for_move();
         match active.call.step(local_time, &view, running.replica.state().inner(), input) {
             CallStep::Propose(command) => {
+                let limiter = running.limiter.as_ref();
+                if let Some(refusal) = limiter.and_then(|it| it.refusal(active.call.request())) {
+                    self.marks.hit_added(AddedMark::QuotaRefusedWrite);
+                    return self.end_call(id, refusal);
+                }
                 active.stage = CallStage::WaitingForReplica;
                 let proposal_id = ProposalId(running.next_request_id());
                 running.proposals.insert(proposal_id, id);

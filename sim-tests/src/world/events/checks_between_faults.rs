@@ -98,7 +98,10 @@ impl<A: App> World<A> {
         !has_fault
             && members.iter().all(|machine| {
                 let host = &self.hosts[machine];
+                let usage = host.running().and_then(|it| it.replica.disk_usage());
                 let is_healthy = !host.is_disk_damaged
+                    && host.filler.is_none()
+                    && usage.is_none_or(|it| !it.report().is_full())
                     && host.paused_until <= self.now
                     && host.disk_busy_until <= normal_calls_end_at;
                 is_healthy && host.running().is_some_and(|running| running.started_at <= since)

@@ -149,7 +149,9 @@ impl<A: App> World<A> {
                         self.install_program(machine, program, down)
                     }
                     AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
-                    AddedFault::Triggered { .. } => self.switch_trigger(fault_index, switch),
+                    AddedFault::Triggered { .. } | AddedFault::FillDisk { .. } => {
+                        self.switch_trigger(fault_index, switch)
+                    }
                 }
                 return true;
             }

@@ -2,7 +2,7 @@
 //! faults are reverted, and then each cluster is checked twice:
 //!
 //! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
-//!    if the voters are changing.
+//!    if the voters are changing, or the disks are small.
 //! 2. The other nodes are started again, damaged disks are replaced by empty ones, and older
 //!    programs by the newest. Every change of the membership and the upgrade have to end, every
 //!    member has to catch up, and removed nodes must not disrupt the cluster.
@@ -97,8 +97,11 @@ impl<A: App> World<A> {
         for cluster in self.plan.clusters() {
             let memberships = &self.memberships[usize::from(cluster.0)];
             let is_changing = !memberships.is_empty() && memberships.are_changing();
-            if is_changing && self.plan.recoverable {
+            if (is_changing || self.space.is_limited() && !memberships.is_empty())
+                && self.plan.recoverable
+            {
                 // Skip the first check: the current quorum may not be a quorum after the change.
+                // And on small disks, only some quorums have room for the data.
                 recoveries.push(self.begin_second_check(cluster));
             } else if let Some(quorum) = self.isolate_random_quorum(cluster) {
                 self.emit(TraceEvent::LivenessPhase { quorum });
@@ -334,7 +337,8 @@ impl<A: App> World<A> {
                     let machines: Vec<Machine> = recovery.machines.iter().collect();
                     let membership = self.membership_of_leader(recovery.cluster);
                     let membership = membership.map(Membership::to_string).unwrap_or_default();
-                    failure.get_or_insert(format!("{why}, on {machines:?}; {membership}"));
+                    let disks = self.describe_full_disks();
+                    failure.get_or_insert(format!("{why}, on {machines:?}; {membership}{disks}"));
                 }
             }
             let client = &self.clients[usize::from(recovery.probe_client())];

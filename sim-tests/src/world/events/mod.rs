@@ -7,6 +7,7 @@
 //! clients, calls                                   requests, at the client and in a node
 //! membership                                       changes of the membership, new disks
 //! levels                                           old and new programs, upgrades
+//! space                                            small disks, and the way out of full ones
 //! sharding                                         which cluster owns which keys
 //! upkeep                                           commands that leaders propose on their own
 //! tasks                                            how leaders and operators move keys
@@ -26,6 +27,7 @@ mod membership;
 mod packets;
 mod raft;
 mod sharding;
+mod space;
 mod start;
 mod stop;
 mod storage;
@@ -35,3 +37,4 @@ mod upkeep;
 
 pub(super) use checks_between_faults::CalmPeriod;
 pub(super) use final_checks::RecoveryCheck;
+pub(super) use space::Filler;

@@ -109,6 +109,7 @@ impl<A: App> World<A> {
             }
             Packet::NotAdmitted { to, incarnation } => self.on_not_admitted(to, incarnation),
             Packet::LevelRequest { to, question } => self.on_level_request(to, question),
+            Packet::DiskReport { to, node, report } => self.on_disk_report(to, node, report),
             Packet::LevelReply { question, answer } => self.on_level_reply(question, answer),
             Packet::Request { client, op, to, request, timeout } => {
                 self.on_request(client, op, to, *request, timeout);

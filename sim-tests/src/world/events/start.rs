@@ -19,7 +19,7 @@ use raft_core::write::RecoveredState;
 use crate::app::App;
 use crate::app::observed::ObservedState;
 use crate::checkers::invariants::durability;
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Machine, PeerListError};
 use crate::world::World;
@@ -97,6 +97,7 @@ impl<A: App> World<A> {
     pub(super) fn run_node(&mut self, machine: Machine, dir: DataDir) {
         let id = dir.meta().node_id;
         let seed = self.hosts[machine].rng.bits();
+        let had_no_space = dir.disk().free_bytes() == Some(0);
         let Some((storage, recovered)) = self.recover(machine, &dir) else { return };
         let host = &mut self.hosts[machine];
         let local_time = host.clock.read(self.now);
@@ -126,11 +127,21 @@ impl<A: App> World<A> {
             replica.limit_log(bytes_max);
         }
         replica.set_tracing(self.is_traced);
+        let log_writer = LogWriter::new(storage);
+        let mut limiter = None;
+        if self.space.is_limited() {
+            replica.watch_space(log_writer.space_gauge().clone());
+            let quota_bytes = self.space.quota_bytes.unwrap_or(u64::MAX);
+            limiter = A::limiter(replica.state().inner(), &self.plan, quota_bytes);
+        }
+        if had_no_space {
+            self.marks.hit_added(AddedMark::StartedOnFullDisk);
+        }
         let running = RunningNode {
             replica,
             cluster: dir.meta().cluster.expect("the directory belongs to a cluster"),
             dir,
-            log_writer: LogWriter::new(storage),
+            log_writer,
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             inbox: Inbox::default(),
             started_at: self.now,
@@ -140,6 +151,9 @@ impl<A: App> World<A> {
             log_thread: LogThread::default(),
             segment_job: None,
             removal_job: None,
+            reserve_job: None,
+            limiter,
+            was_disk_full: false,
             file_remover: FileRemover::default(),
             snapshot_file_reader: SnapshotFileReader::new(snapshot_store.clone()),
             snapshot_store,

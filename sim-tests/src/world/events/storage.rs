@@ -99,7 +99,8 @@ impl<A: App> World<A> {
         let local_time = host.clock.read(now);
         // After a full disk, the log writer may wait before it tries again. So expect a write to
         // succeed only if the log has had room for longer than the longest such wait.
-        let log_has_room = !host.faults.is_log_full()
+        let log_has_room = self.space.disk_bytes.is_empty()
+            && !host.faults.is_log_full()
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
         let Some(running) = host.running_mut() else { return };
@@ -156,14 +157,16 @@ impl<A: App> World<A> {
         self.run_log_thread(machine);
     }
 
-    /// Begins to remove files that are no longer needed, one job at a time.
+    /// Begins to remove files that are no longer needed and to resize the reserve, one job at a time.
     fn begin_removal(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let Some(running) = host.running_mut() else { return };
-        if running.removal_job.is_none()
-            && let Some(job) = running.log_writer.take_removal_job()
-        {
-            running.removal_job = Some(job);
+        if running.removal_job.is_some() || running.reserve_job.is_some() {
+            return;
+        }
+        running.removal_job = running.log_writer.take_removal_job();
+        running.reserve_job = running.log_writer.reserve_job();
+        if running.removal_job.is_some() || running.reserve_job.is_some() {
             let duration = host.disk.random_call_duration();
             self.schedule_disk_call(machine, duration, ProcessEvent::FilesRemoved);
         }
@@ -171,9 +174,13 @@ impl<A: App> World<A> {
 
     pub(in crate::world) fn finish_removal(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        let job = running.removal_job.take().expect("a removal job is in progress");
-        // Ignore errors: the next job retries the files that could not be removed.
-        let _ = running.file_remover.run(job);
+        if let Some(job) = running.removal_job.take() {
+            // Ignore errors: the next job retries the files that could not be removed.
+            let _ = running.file_remover.run(job);
+        }
+        if let Some(job) = running.reserve_job.take() {
+            job.run();
+        }
         self.begin_removal(machine);
     }
 

@@ -8,13 +8,14 @@
 
 use std::time::Duration;
 
+use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
 use raft_core::replica::Input;
 use raft_core::types::ProposalId;
 
 use crate::app::task::{TaskInput, TaskStep};
 use crate::app::{AnswerKind, App, CallInput};
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::TraceEvent;
 use crate::plan::{Cluster, Machine, MachineSet, MapChange};
 use crate::world::World;
@@ -82,6 +83,11 @@ impl<A: App> World<A> {
                 let machine = machine.expect("only the task of a leader proposes");
                 let id = self.schedule_task_step(active_task, timeout);
                 let running = self.hosts[machine].running_mut().expect("a leader runs");
+                if running.limiter.as_ref().is_some_and(|it| !it.allows_command(&command)) {
+                    self.marks.hit_added(AddedMark::QuotaRefusedPiece);
+                    let refused = Outcome::Refused(ProposalRefusal::NoSpace);
+                    return self.record_task_result(id, CallInput::Proposed(refused));
+                }
                 let (proposal, deadline) = (ProposalId(running.next_request_id()), now + timeout);
                 running.proposals.insert(proposal, id);
                 running.inbox.requests.push_back(Input::Propose {

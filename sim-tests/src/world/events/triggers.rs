@@ -7,11 +7,11 @@ use raft_core::replica::Input;
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::TraceEvent;
 use crate::plan::{
-    AddedFault, AddedMoment, AnyFault, Fault, FileKind, Machine, MachineSet, Moment, MoveRole,
-    MoveStep, Target, TriggeredFault,
+    AddedFault, AddedMoment, AnyFault, Fault, FileKind, FillMoment, Machine, MachineSet, Moment,
+    MoveRole, MoveStep, Target, TriggeredFault,
 };
 use crate::world::World;
 use crate::world::host::{Host, Process, ReadJob, RunningNode};
@@ -35,6 +35,20 @@ impl<A: App> World<A> {
                 ),
                 AnyFault::Basic(Fault::DuringMove { step, role, effect, .. }) => {
                     (self.victim_during_move(machines_with_new_commands, step, role), effect)
+                }
+                AnyFault::Added(AddedFault::FillDisk { when, stays, keeps_filling, .. }) => {
+                    if let Some(machine) = self.victim_of_filler(machines_with_new_commands, when) {
+                        next_trigger -= 1;
+                        self.waiting_triggers.remove(next_trigger);
+                        let fault = self.faults[fault_index].what;
+                        self.emit(TraceEvent::Fault {
+                            fault_index,
+                            fault: &fault,
+                            target: Some(machine),
+                        });
+                        self.fill_disk(machine, stays, keeps_filling);
+                    }
+                    continue;
                 }
                 _ => continue,
             };
@@ -61,6 +75,19 @@ impl<A: App> World<A> {
                     self.counts.faults += 1;
                     self.pause(machine, duration);
                 }
+            }
+        }
+    }
+
+    fn victim_of_filler(&mut self, machines: MachineSet, when: FillMoment) -> Option<Machine> {
+        match when {
+            FillMoment::Now(target) => self.resolve_target(target),
+            FillMoment::Process(target, moment) => {
+                self.resolve_target(target).filter(|it| self.hosts[*it].is_at_moment(moment))
+            }
+            FillMoment::Move(step, role) => {
+                let victim = self.victim_during_move(machines, step, role);
+                victim.inspect(|_| self.marks.hit_added(AddedMark::FilledDuringMove))
             }
         }
     }

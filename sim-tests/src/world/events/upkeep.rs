@@ -21,6 +21,9 @@ impl<A: App> World<A> {
                 self.start_leader_tasks(machine);
             }
             self.finish_upgrade_if_due(machine);
+            if self.space.is_limited() {
+                self.tend_space(machine);
+            }
             let host = &mut self.hosts[machine];
             let local_now = host.clock.read(self.now);
             if self.now < host.paused_until {
@@ -34,6 +37,10 @@ impl<A: App> World<A> {
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
             let mut commands =
                 A::due_maintenance_commands(state, &self.plan, local_now, term, applied);
+            if let Some(limiter) = &running.limiter {
+                let disks = running.log_writer.space_gauge().reports(local_now);
+                limiter.adapt_maintenance(&mut commands, &disks);
+            }
             if matches!(self.phase, Phase::Faults) {
                 let round = self.now.0 / UPKEEP_INTERVAL.as_nanos() as u64;
                 commands.extend(A::operator_command(state, &self.plan, round));

@@ -75,7 +75,10 @@ impl fmt::Display for ImportError {
         match self {
             ImportError::Cancelled(reason) => write!(f, "the source cancelled it: {reason}"),
             ImportError::NoRoom => {
-                write!(f, "the destination has no room; raise its --quota, or lower its weight")
+                write!(
+                    f,
+                    "the destination has no room; raise its --quota, enlarge its disks, or lower its weight"
+                )
             }
             ImportError::TooLarge => {
                 write!(f, "a value is too large for the destination; raise its --max-value-size")

@@ -311,7 +311,11 @@ impl<A: App> ClusterRules<A> {
                     self.damaged_disks.insert(machine);
                 }
             }
-            (Basic(Fault::DiskError { .. } | Fault::FullDisk { .. }), Some(machine)) => {
+            (
+                Basic(Fault::DiskError { .. } | Fault::FullDisk { .. })
+                | Added(AddedFault::FillDisk { .. }),
+                Some(machine),
+            ) => {
                 self.failing_disks.insert(machine);
             }
             _ => {}

@@ -111,6 +111,7 @@ impl<A: App> ClusterRules<A> {
                     previous_state.log_start,
                     &process.snapshot_transfers,
                     &settings,
+                    view.replica(machine).is_some_and(|it| it.disk_usage().is_some()),
                 )?;
             }
             self.log_history
@@ -166,13 +167,20 @@ impl<A: App> ClusterRules<A> {
         let inputs_max = 3 * InboxLimits::default().messages_max;
         check_bound("waiting inputs", view.waiting_input_count(machine) as u64, inputs_max as u64)?;
         let (files, bytes) = view.disk(machine).file_count_and_bytes();
+        let usage = view.replica(machine).and_then(|it| it.disk_usage());
         check_bound("files", files as u64, FILES_MAX as u64)?;
         let DiskRecord { retained_data, issued_log, .. } =
             &*self.disks.entry(self.node_ids[machine]).or_default();
         // The size limits do not apply to a damaged disk. If its newest snapshot is unreadable, the
         // node keeps all entries since an older snapshot, or even its whole log.
         if !self.damaged_disks.contains(machine) {
-            check_bound("bytes in files", bytes, retained_data.disk_bytes_max(settings))?;
+            // The reserve holds room for a snapshot or a segment, and at least 1 MiB.
+            let reserve_bytes_max = usage.map_or(0, |it| it.needed_bytes() + (1 << 20));
+            check_bound(
+                "bytes in files",
+                bytes,
+                retained_data.disk_bytes_max(settings) + reserve_bytes_max,
+            )?;
             if let Some(storage) = view.storage_stats(machine) {
                 let limit = retained_data.segment_bytes_max(settings);
                 check_bound("bytes in log segments", storage.wal_bytes, limit)?;
@@ -190,8 +198,10 @@ impl<A: App> ClusterRules<A> {
             retained_data.memory_log_bytes_max(settings),
         )?;
         if let Some(process) = &mut self.processes[machine] {
-            // A node that was removed from the cluster need not take snapshots.
+            // A node that was removed from the cluster need not take snapshots, and a full one may
+            // have no room.
             let is_snapshot_due = !process.is_writing_snapshot
+                && usage.is_none_or(|it| !it.report().is_full())
                 && raft.snapshot_due().is_some()
                 && !raft.status().is_removed;
             process.snapshot_due_since =

@@ -1,0 +1,115 @@
+//! What Raft needs to know about the store to keep within its disk: the size of a snapshot, and which
+//! commands a full disk still accepts.
+
+use bytes::Bytes;
+use raft_core::state_machine::SpacePriority;
+
+use super::command::{Command, KeyOrRange, Operation};
+use super::control::Control;
+use super::moves::MoveCommand;
+use super::snapshot::{CHANGE_HEAD_BYTES, RECORD_HEAD_BYTES};
+use super::{LeaseCommand, LogCommand, Store};
+use crate::retention::is_revision_step;
+
+/// A command can take a whole page of the log. It is worth that if it deletes as much.
+const WORTHWHILE_BYTES: u64 = 4096;
+
+/// This many keys take [`WORTHWHILE_BYTES`], however short they are.
+const COUNTED_KEYS_MAX: usize = WORTHWHILE_BYTES as usize / RECORD_HEAD_BYTES;
+
+impl Store {
+    /// About the size of a snapshot, and rather more than less.
+    pub(super) fn snapshot_bytes(&self) -> u64 {
+        let map_bytes = self.ownership().map_or(0, |ownership| {
+            let map = ownership.shard_map();
+            1024 * map.members().len() + 32 * map.slot_bits().all_slots().size_hint().0
+        });
+        let head_bytes =
+            RECORD_HEAD_BYTES * self.map.len() + CHANGE_HEAD_BYTES * self.history.len();
+        let bytes = self.bytes
+            + self.history.payload_bytes()
+            + self.moved_history_bytes_max()
+            + self.leases.bytes()
+            + self.saved_answers.snapshot_bytes()
+            + (head_bytes + map_bytes) as u64;
+        bytes + bytes / 1024 + 1024
+    }
+
+    pub(super) fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        match Control::decode(command) {
+            Some(Ok(Control::Resume(index))) if self.paused_at == Some(index) => {
+                SpacePriority::Essential
+            }
+            Some(Ok(Control::Resume(_))) => SpacePriority::FreesLittle,
+            Some(_) => SpacePriority::Ordinary,
+            None => LogCommand::decode(command)
+                .map_or(SpacePriority::Ordinary, |command| self.priority_of(&command)),
+        }
+    }
+
+    fn priority_of(&self, command: &LogCommand) -> SpacePriority {
+        use SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
+        let by_gain = |bytes| {
+            if WORTHWHILE_BYTES <= bytes && self.paused_at.is_none() {
+                FreesSpace
+            } else {
+                FreesLittle
+            }
+        };
+        let can_compact = |revision: u64| self.oldest_revision() < revision.min(self.revision);
+        match command {
+            LogCommand::WithIdempotencyKey { command, .. } => self.priority_of(command),
+            LogCommand::Transaction(command, _) if is_revision_step(command) => Essential,
+            LogCommand::Transaction(command, _) => {
+                self.deleted_bytes(command).map_or(Ordinary, by_gain)
+            }
+            LogCommand::Lease(LeaseCommand::Revoke { id, .. }) => {
+                by_gain(self.leased_bytes(self.leases.number_of(*id).as_slice()))
+            }
+            LogCommand::Lease(LeaseCommand::End { lease_numbers, .. }) => {
+                by_gain(self.leased_bytes(lease_numbers))
+            }
+            LogCommand::Compact(revision) if can_compact(*revision) => Essential,
+            LogCommand::ForgetAnswers(_) => FreesSpace,
+            // Slots can move away from a full cluster, and no move stays half done.
+            LogCommand::Compact(_) | LogCommand::SetMap(_) => FreesLittle,
+            LogCommand::Move(command) => match **command {
+                MoveCommand::BeginImport(..) | MoveCommand::ImportPiece(..) => Ordinary,
+                MoveCommand::Export(..) => FreesLittle,
+                MoveCommand::DropKeys => FreesSpace,
+                MoveCommand::CancelExport(_)
+                | MoveCommand::ActivateImport(..)
+                | MoveCommand::DiscardImport(..) => Essential,
+            },
+            LogCommand::Lease(LeaseCommand::Grant { .. }) | LogCommand::Checkpoint => Ordinary,
+        }
+    }
+
+    /// How much the deletes of a transaction free at least, if they run. `None` if it also writes.
+    fn deleted_bytes(&self, command: &Command) -> Option<u64> {
+        let bytes_of = |operation: &Operation| match operation {
+            Operation::Delete(KeyOrRange::One(key)) => Some(self.stored_bytes([&key[..]])),
+            Operation::Delete(KeyOrRange::Range(range)) => {
+                Some(self.stored_bytes(self.range(range).map(|(key, _)| key.as_bytes())))
+            }
+            Operation::Transaction(inner) => self.deleted_bytes(inner),
+            Operation::Get(_) | Operation::List(_) | Operation::Query(_) => Some(0),
+            Operation::Put { .. }
+            | Operation::PutKeepingExpiry { .. }
+            | Operation::Expire { .. } => None,
+        };
+        command.then.iter().chain(&command.otherwise).map(bytes_of).sum()
+    }
+
+    fn leased_bytes(&self, lease_numbers: &[u64]) -> u64 {
+        let keys = lease_numbers.iter().flat_map(|number| self.leases.keys(*number));
+        self.stored_bytes(keys.map(|key| key.as_bytes()))
+    }
+
+    /// The size of the first of these keys in a snapshot.
+    fn stored_bytes<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+        let bytes_of =
+            |key: &[u8]| Some(RECORD_HEAD_BYTES + key.len() + self.map.get(key)?.value.len());
+        keys.into_iter().take(COUNTED_KEYS_MAX).filter_map(bytes_of).sum::<usize>() as u64
+    }
+}

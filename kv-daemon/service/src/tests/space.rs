@@ -1,0 +1,58 @@
+//! Tests of what the store tells Raft about disk space.
+
+use raft_core::state_machine::SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::{Index, Term};
+
+use super::snapshot::position_at;
+use super::store::any_command;
+use super::*;
+use crate::store::LeaseCommand;
+use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
+use crate::store::command::{KeyOrRange, Operation, encode_compact};
+use crate::store::control::{CONTROL_LEVEL, Control};
+use crate::store::level::encode_raise;
+use crate::store::shared::SharedStore;
+
+#[test]
+fn a_full_disk_accepts_what_frees_space_and_the_end_of_a_pause() {
+    let mut store = SharedStore::new();
+    store.apply(position_at(1), &encode_raise(CONTROL_LEVEL));
+    store.apply(position_at(2), &encode_as_command(&put("large", &"v".repeat(5000))));
+    store.apply(position_at(3), &encode_as_command(&put("small", "v")));
+    store.apply(position_at(4), &Control::Pause.encode());
+    let delete_all_or = |otherwise| {
+        let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::default()))];
+        Command { then, otherwise, ..Command::default() }.encode()
+    };
+    let cases = [
+        (encode_as_command(&put("large", "")), Ordinary),
+        (delete_all_or(vec![Operation::Put { key: bytes("k"), value: bytes("") }]), Ordinary),
+        (Control::Pause.encode(), Ordinary),
+        (encode_as_command(&delete("small")), FreesLittle),
+        (LeaseCommand::End { term: Term(1), lease_numbers: vec![1] }.encode(), FreesLittle),
+        (encode_compact(0), FreesLittle),
+        (encode_as_command(&delete("large")), FreesSpace),
+        (delete_all_or(Vec::new()), FreesSpace),
+        (encode_compact(3), Essential),
+        (Control::Resume(Index(4)).encode(), Essential),
+    ];
+    for (command, priority) in cases {
+        assert_eq!(store.space_priority(&command), priority, "{command:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_snapshot_is_larger_than_its_estimate(commands in prop::collection::vec(any_command(), 0..60)) {
+        let mut store = SharedStore::new();
+        for (index, command) in (1..).zip(commands) {
+            let key = bytes(&format!("{index}"));
+            let command = encode_with_idempotency_key(&key, &command.encode(), ValuesInAnswer::Keep);
+            store.apply(position_at(index), &command);
+        }
+        let mut source = store.snapshot();
+        let size: usize = std::iter::from_fn(|| source.next_piece()).map(|it| it.len()).sum();
+        prop_assert!(Some(size as u64) <= store.snapshot_bytes());
+    }
+}

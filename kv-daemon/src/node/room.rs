@@ -1,0 +1,62 @@
+//! Whether the node has memory for a write.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kv_service::quota::needs_more_memory;
+use kv_service::request::Request;
+
+use super::{KvNode, RunningRaft};
+use crate::memory;
+
+/// How often the memory of the process is measured, and freed memory is returned.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl KvNode {
+    /// Returns freed memory to the system, and notices when memory runs out all the same, for
+    /// example through fragmentation.
+    pub async fn watch_memory(self: Arc<KvNode>) {
+        if let Some(warning) = self.shares.warning() {
+            log::warn!("{warning}");
+        }
+        while !self.is_stopping() {
+            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
+            memory::release_unused(&self.shares);
+            let is_out_of_memory = !memory::has_headroom(&self.shares, 0);
+            self.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
+            let pins = self.raft().map(|raft| raft.store.pins());
+            if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {
+                pins.cancel_all();
+            }
+        }
+    }
+
+    /// What operators should know about this node's memory.
+    pub fn memory_warning(&self) -> Option<String> {
+        let out_of_memory = self.is_out_of_memory.load(Ordering::Relaxed).then(|| {
+            "the process has nearly used up its memory, and refuses writes that need more: delete \
+             keys, or add memory"
+                .to_owned()
+        });
+        out_of_memory.or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
+    }
+
+    pub(super) fn has_room_for_answer(&self, raft: &RunningRaft, request: &Request) -> bool {
+        request.idempotency_key().is_none_or(|key| {
+            raft.store.answer_bytes() <= self.shares.answers || raft.store.has_answer(key)
+        })
+    }
+
+    /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
+    /// has reached its quota and the write needs more memory.
+    pub(super) fn try_reserve_quota(&self, raft: &RunningRaft, request: &Request) -> bool {
+        // Even a value that replaces a larger one needs memory first.
+        let allocates =
+            || matches!(request, Request::Put { .. }) || needs_more_memory(request, &raft.store);
+        if self.is_out_of_memory.load(Ordering::Relaxed) && allocates() {
+            return false;
+        }
+        self.quota.meter.try_reserve(request, &raft.store)
+    }
+}

@@ -1,0 +1,40 @@
+//! Shows where the space of the disk goes, and warns before it is full.
+
+use super::prometheus::MetricsWriter;
+use crate::node::RunningRaft;
+
+/// From this share of the capacity on, `/health` has a warning.
+const WARN_PERCENT: u64 = 80;
+
+pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
+    let Some(usage) = raft.handle.space_gauge().usage() else { return };
+    text.start_family("kv_disk_bytes", "gauge", "Size of the files that this node keeps.");
+    for (part, bytes) in usage.parts() {
+        text.sample("kv_disk_bytes", &[("part", part)], bytes);
+    }
+    text.gauge("kv_disk_free_bytes", "Free space of the file system.", usage.free_bytes());
+    text.gauge(
+        "kv_disk_capacity_bytes",
+        "This node's files plus the free space.",
+        usage.capacity_bytes(),
+    );
+    text.gauge(
+        "kv_disk_needed_bytes",
+        "The capacity below which the disk is full.",
+        usage.needed_bytes(),
+    );
+}
+
+pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
+    let usage = raft.handle.space_gauge().usage()?;
+    let percent = usage.needed_bytes().saturating_mul(100) / usage.capacity_bytes().max(1);
+    (WARN_PERCENT <= percent).then(|| {
+        let parts = usage.parts().into_iter().chain([("free", usage.free_bytes())]);
+        let parts = Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
+        format!(
+            "the node needs {percent} % of its disk, including room for the next snapshot ({}). At \
+             about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk",
+            parts.join(", ")
+        )
+    })
+}

@@ -1,0 +1,171 @@
+//! Measures the files of a node, and gives up those that only hold room. [`crate::space`] decides
+//! when.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::disk::Disk;
+use super::error::StorageError;
+use super::format::{RecordKind, SegmentChecksum, read_records};
+use super::recovery::examine_log;
+use super::segment::{WAL_DIR, segment_path};
+use super::snapshot::{FileOwner, SNAPSHOT_DIR, SnapshotStore};
+use super::{FileRemover, RemovalJob, Storage, batch_bytes_max};
+use crate::space::{FileSizes, PAGE_BYTES};
+use crate::write::Write;
+
+/// Because of its temporary name, every release removes the reserve at its start, and so has room to
+/// repair the log.
+const RESERVE_PATH: &str = "wal/reserve.tmp";
+
+/// The size of the reserve, shared with the job that changes it.
+#[derive(Default)]
+pub(crate) struct Reserve(Arc<AtomicU64>);
+
+/// A job that enlarges or removes the reserve. It can run on any thread, and might take a long time.
+pub struct ReserveJob {
+    disk: Arc<dyn Disk>,
+    reserve: Reserve,
+    old_bytes: u64,
+    bytes: u64,
+}
+
+impl Reserve {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    /// The job that gives the reserve this size, unless it has the size or another job exists.
+    pub(crate) fn job(&self, storage: &Storage, bytes: u64) -> Option<ReserveJob> {
+        if 1 < Arc::strong_count(&self.0) || bytes == self.bytes() {
+            return None;
+        }
+        // Growth counts at once, and a removal only when it is done.
+        let old_bytes = self.0.fetch_max(bytes, Ordering::SeqCst);
+        Some(ReserveJob {
+            disk: storage.wal.disk(),
+            reserve: Reserve(Arc::clone(&self.0)),
+            old_bytes,
+            bytes,
+        })
+    }
+}
+
+impl ReserveJob {
+    /// Changes the file. After a failure, a later job tries again.
+    pub fn run(self) {
+        if let Err(error) = self.try_run() {
+            log::debug!("the reserve cannot get {} bytes: {error}", self.bytes);
+            // The file may have grown halfway. It has to count, so that it is given up when needed.
+            let length = self.disk.open(RESERVE_PATH).and_then(|file| file.len());
+            self.reserve
+                .0
+                .store(length.unwrap_or(self.old_bytes).max(PAGE_BYTES), Ordering::SeqCst);
+        }
+    }
+
+    fn try_run(&self) -> std::io::Result<()> {
+        if self.bytes == 0 {
+            self.disk.remove_if_exists(RESERVE_PATH)?;
+            self.reserve.0.store(0, Ordering::SeqCst);
+            return Ok(());
+        }
+        let mut file = self.disk.open(RESERVE_PATH).or_else(|_| self.disk.create(RESERVE_PATH))?;
+        let offset = file.len()?.min(self.old_bytes);
+        file.write_zeroes(offset, self.bytes - offset)?;
+        file.sync()
+    }
+}
+
+impl Storage {
+    /// The free space of the disk, and the size of this node's files; `None` if it does not tell.
+    pub(crate) fn measure(&self) -> Option<(u64, u64)> {
+        let disk = self.wal.disk();
+        let used_bytes = || Some(disk.used_bytes(WAL_DIR)? + disk.used_bytes(SNAPSHOT_DIR)?);
+        // Other threads write and remove files meanwhile. Their bytes must be in one of the numbers.
+        let (used_before, free_bytes) = (used_bytes()?, disk.free_bytes()?);
+        // `file_sizes` leaves out the headers of snapshots and of encrypted files.
+        let header_bytes = PAGE_BYTES * (self.stats().segments as u64 + 8);
+        Some((free_bytes, used_before.max(used_bytes()?).saturating_sub(header_bytes)))
+    }
+
+    pub(crate) fn file_sizes(&self) -> FileSizes {
+        let mut snapshots = self.state.marked_snapshots.iter().rev();
+        let newest = snapshots.next();
+        let log = self.wal.file_sizes(newest.map(|it| it.position));
+        let (dropped_for, dropped_bytes) = self.dropped_fallback;
+        let is_snapshot_damaged = newest.is_some_and(|it| {
+            it.position == dropped_for && self.snapshots.was_found_damaged(dropped_for)
+        });
+        FileSizes {
+            is_snapshot_damaged,
+            closed_bytes: log.closed_bytes + if is_snapshot_damaged { dropped_bytes } else { 0 },
+            snapshot_index: newest.map(|it| it.position.index).unwrap_or_default(),
+            snapshot_bytes: newest.map_or(0, |it| it.body_bytes),
+            fallback_bytes: log.fallback_bytes + snapshots.map(|it| it.body_bytes).sum::<u64>(),
+            ..log
+        }
+    }
+
+    /// About how much room these writes take in the log.
+    pub(crate) fn bytes_of(writes: &[Write]) -> u64 {
+        batch_bytes_max(writes)
+    }
+
+    /// Makes new segments no larger than this, unless a single batch needs more.
+    pub(crate) fn limit_segments(&mut self, bytes_max: u64) {
+        self.wal.limit_segments(bytes_max);
+    }
+
+    /// Removes the prepared segment, so that a smaller one is made.
+    pub(crate) fn discard_next_segment(&mut self) {
+        self.wal.discard_next_segment();
+    }
+
+    /// Continues the log in the prepared segment, if there is one.
+    pub(crate) fn close_segment(&mut self) -> Result<(), StorageError> {
+        self.unless_poisoned(|storage| storage.wal.close_segment(&storage.state))
+    }
+
+    /// Plans to remove all but the newest snapshot and the log since it.
+    pub(crate) fn drop_fallback(&mut self) {
+        let Some(newest) = self.state.marked_snapshots.last().map(|it| it.position) else { return };
+        let earlier_bytes =
+            if self.dropped_fallback.0 == newest { self.dropped_fallback.1 } else { 0 };
+        self.dropped_fallback = (newest, earlier_bytes + self.file_sizes().fallback_bytes);
+        self.plan_removal_keeping(1);
+    }
+}
+
+/// Makes room for a start that has found the disk full: removes unfinished snapshots, and the
+/// fallback. The last batch of the log might not be durable yet, so nothing here relies on it.
+pub(super) fn make_room_for_start(
+    disk: &Arc<dyn Disk>,
+    owner: FileOwner,
+) -> Result<(), StorageError> {
+    let log = examine_log(&**disk, owner)?;
+    let (tail, marks) = (&log.tail, &log.state.marked_snapshots);
+    let snapshots = SnapshotStore::open_read_only(disk.clone(), owner);
+    snapshots.remove_unmarked(&Vec::from_iter(marks.iter().map(|mark| mark.position)))?;
+
+    let checksum = SegmentChecksum::new(tail.header.salt);
+    let last_records = tail.batches.last().map_or(Vec::new(), |(offset, batch)| {
+        read_records(&checksum, &tail.bytes, *offset, batch).expect("it was read a moment ago")
+    });
+    let is_in_last_batch = |index| {
+        last_records.iter().any(|it| it.kind == RecordKind::SnapshotMark && it.index == index)
+    };
+    let durable_marks = marks.iter().filter(|mark| !is_in_last_batch(mark.position.index.0));
+    let Some(kept) = durable_marks.max_by_key(|mark| mark.position.index) else { return Ok(()) };
+    // The oldest segment that stays must begin with a durable state record.
+    let removable_count =
+        log.segments.len().saturating_sub(if tail.batches.len() < 2 { 2 } else { 1 });
+    let segments = log.segments[..removable_count].iter();
+    let covered = segments.take_while(|it| it.highest_index <= kept.position.index);
+    FileRemover::default().run(RemovalJob {
+        disk: disk.clone(),
+        segment_paths: covered.map(|it| segment_path(it.header.sequence)).collect(),
+        snapshots,
+        kept_snapshots: vec![kept.position],
+    })
+}
