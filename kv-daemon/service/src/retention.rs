@@ -14,9 +14,9 @@ use carp::SlotState;
 use raft_core::space::DiskReport;
 use raft_core::types::Time;
 
-use crate::store::Store;
 use crate::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, encode_compact};
 use crate::store::shared::SharedStore;
+use crate::store::{STEP_KEY_PREFIX, Store};
 use crate::upkeep::CHANGES_PER_COMPACTION_MAX;
 
 /// For how long changes count as recent, by default. Kubernetes expects to resume watches of this
@@ -32,8 +32,8 @@ const SAMPLES_PER_AGE: u32 = 32;
 /// No disk demands a history smaller than this.
 const HISTORY_BYTES_MIN: u64 = 16 << 10;
 
-/// The key of a [revision step](revision_step) has this prefix, and a number.
-const STEP_KEY_PREFIX: &str = ".kv-compact/";
+/// How long watchers get for a delete that alone exceeds the limit, if nothing else is written.
+const LARGE_DELETE_KEPT_FOR: Duration = Duration::from_secs(30);
 
 /// The limits of the history, and what one node knows about its age.
 #[derive(Clone, Debug)]
@@ -45,17 +45,28 @@ pub struct Retention {
     samples: VecDeque<(Time, u64)>,
     /// The changes up to this revision are older than `age`.
     aged_revision: u64,
+    /// The newest revision, when it was first observed, and when last.
+    newest: (u64, Time, Time),
 }
 
 impl Retention {
     /// Keeps at most `bytes_max`. Changes that are older than `age` are dropped while the history
-    /// is larger than both `small_bytes` and the data.
+    /// is larger than both `small_bytes` and a quarter of the data.
     pub fn new(bytes_max: u64, age: Duration, small_bytes: u64) -> Retention {
-        Retention { bytes_max, age, small_bytes, samples: VecDeque::new(), aged_revision: 0 }
+        Retention {
+            bytes_max,
+            age,
+            small_bytes,
+            samples: VecDeque::new(),
+            aged_revision: 0,
+            newest: Default::default(),
+        }
     }
 
     /// Notes that the store had reached `revision` by `now`. Call this regularly, on every node.
     pub fn observe(&mut self, revision: u64, now: Time) {
+        let (newest, first_seen_at, _) = self.newest;
+        self.newest = (revision, if newest == revision { first_seen_at } else { now }, now);
         if self.samples.back().is_none_or(|(at, _)| self.age / SAMPLES_PER_AGE <= now.since(*at)) {
             self.samples.push_back((now, revision));
         }
@@ -75,11 +86,13 @@ impl Retention {
         let allowed_by_disks =
             disks.iter().map(|disk| bytes_allowed_by(disk, data_bytes)).min().unwrap_or(u64::MAX);
         let bytes_max = allowed_by_disks.min(self.bytes_max);
-        let aged_bytes_max = self.small_bytes.max(data_bytes);
+        let aged_bytes_max = self.small_bytes.max(data_bytes / 4);
         if oldest == revision {
             let (change_count, bytes) = store.history_size();
             let is_large_delete = 1 < change_count && self.small_bytes < bytes;
-            let is_urgent = is_large_delete || disks.iter().any(DiskReport::is_full);
+            let (newest, first_seen_at, now) = self.newest;
+            let had_time = newest == revision && LARGE_DELETE_KEPT_FOR <= now.since(first_seen_at);
+            let is_urgent = is_large_delete && had_time || disks.iter().any(DiskReport::is_full);
             let is_due = is_urgent && bytes_max < bytes
                 || revision <= self.aged_revision && aged_bytes_max < bytes;
             return (is_due && HISTORY_BYTES_MIN < bytes).then(|| revision_step(&store.view()))?;
@@ -107,7 +120,9 @@ pub fn concerns_leader(disk: &DiskReport, store: &SharedStore, history_bytes_max
 /// The history for which a disk has room. The files take about six times a snapshot.
 fn bytes_allowed_by(disk: &DiskReport, data_bytes: u64) -> u64 {
     let least_bytes = disk.capacity_bytes / 64;
+    // If the data alone is too large, an even shorter history would only hurt the other members.
     let bytes = match disk.is_full() {
+        true if disk.snapshot_bytes_max < data_bytes => least_bytes,
         true => least_bytes.min(disk.snapshot_bytes_max / 8),
         false => least_bytes.max((disk.capacity_bytes / 8).saturating_sub(data_bytes)),
     };
@@ -133,7 +148,7 @@ fn revision_step(store: &Store) -> Option<Bytes> {
 
 fn ends_with_step(store: &Store) -> bool {
     let last = store.history.changes_before(None).next();
-    last.is_some_and(|(_, change)| change.key.as_bytes().starts_with(STEP_KEY_PREFIX.as_bytes()))
+    last.is_some_and(|(id, change)| store.history.is_of_step(*id, change))
 }
 
 fn revision_step_with(key: &Bytes) -> Command {

@@ -31,7 +31,7 @@ pub(crate) struct AddedFlags {
     #[arg(long, env = "KV_HISTORY_BYTES", value_parser = parse_size)]
     pub history_bytes: Option<u64>,
     /// Keep the changes of this long, within --history-bytes. Older ones are dropped while the
-    /// history is larger than both 64MiB and the data [default: 5m]
+    /// history is larger than both 64MiB and a quarter of the data [default: 5m]
     #[arg(long, env = "KV_HISTORY_AGE", value_parser = parse_duration)]
     pub history_age: Option<Duration>,
 }

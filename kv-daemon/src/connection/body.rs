@@ -171,7 +171,10 @@ impl MemoryBudget {
         };
         tokio::select! {
             result = time::timeout(timeout, retry) => result.map_err(|_| BodyError::Busy)?,
-            permit = overdraft.acquire_owned() => share.overdraft = permit.ok().map(Box::new),
+            // It gives its units back, so that one slow upload does not hold up all others.
+            permit = overdraft.acquire_owned() => {
+                *share = UploadShare { units: None, overdraft: permit.ok().map(Box::new) };
+            }
         }
         Ok(())
     }

@@ -52,8 +52,11 @@ impl KvNode {
     /// has reached its quota and the write needs more memory.
     pub(super) fn try_reserve_quota(&self, raft: &RunningRaft, request: &Request) -> bool {
         // Even a value that replaces a larger one needs memory first.
-        let allocates =
-            || matches!(request, Request::Put { .. }) || needs_more_memory(request, &raft.store);
+        let is_retry = || request.idempotency_key().is_some_and(|key| raft.store.has_answer(key));
+        let allocates = || match request {
+            Request::Put { .. } => !is_retry(),
+            _ => needs_more_memory(request, &raft.store),
+        };
         if self.is_out_of_memory.load(Ordering::Relaxed) && allocates() {
             return false;
         }

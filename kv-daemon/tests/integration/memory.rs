@@ -60,6 +60,15 @@ fn uploads_beyond_their_share_wait_and_all_succeed() {
 }
 
 #[test]
+fn a_stalled_upload_holds_up_no_other() {
+    let node = start("--quota 128MiB");
+    let mut stalled = node.connect();
+    stalled.send(b"PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 60000000\r\n\r\n").unwrap();
+    stalled.send(&vec![7; 40 * MIB]).unwrap();
+    put(&node, "b", &vec![7; MIB]);
+}
+
+#[test]
 fn stalled_readers_of_overwritten_values_are_cancelled() {
     let node = start("--quota 21MiB");
     let value = vec![b'x'; 20 * MIB];

@@ -203,6 +203,16 @@ impl Raft {
         Some((LogPosition::new(applied, term), log.membership_at(applied).clone()))
     }
 
+    /// Whether a member is accepting the chunks of our snapshot. One with a full or hanging disk
+    /// only answers heartbeats.
+    pub(crate) fn is_transfer_advancing(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        leader.progress.values().any(|progress| {
+            let ProgressState::Snapshot(transfer) = &progress.state else { return false };
+            0 < transfer.offset && transfer.send_count <= 2 && progress.is_responsive(&self.common)
+        })
+    }
+
     /// Sends our snapshot to a follower that has no room for the committed entries that it lacks.
     /// Returns `false` if that takes a new snapshot: ours is too old, or larger than `bytes_max`.
     pub(crate) fn skip_log_for(&mut self, follower: NodeId, bytes_max: u64) -> bool {

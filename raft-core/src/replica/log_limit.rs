@@ -7,6 +7,7 @@
 //! - On a leader, proposals wait for their turn. A follower ignores appends, which the leader
 //!   repeats like lost ones.
 //! - Entries that are kept only for slow followers get what is left of the limit.
+//! - A small state does not get a large log, and an idle node gives the memory of its log back.
 //!
 //! No node waits for room that only further entries could make: a follower counts only committed
 //! entries, which its next snapshot covers, and a leader's other entries commit without new ones.
@@ -39,9 +40,19 @@ const RATE_DURING_TRANSFER: u64 = 4 << 20;
 /// How often waiting proposals are looked at if nothing else happens.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A log of this size is in proportion to any state.
+const SMALL_LOG_BYTES: u64 = 256 << 20;
+
+/// After this long without an entry, a snapshot disturbs nobody.
+const IDLE_TIME: Duration = Duration::from_secs(10);
+
 #[derive(Default)]
 pub(super) struct LogLimit {
+    allowed_bytes: Option<u64>,
+    /// As much of `allowed_bytes` as is in proportion to the state.
     bytes_max: Option<u64>,
+    /// The applied index, and since when.
+    applied_since: (Index, Time),
     /// The last entry of the newest snapshot that this replica has begun.
     pub snapshot_index: Index,
     /// Whether a snapshot is needed but cannot begin, for example because the last one has failed.
@@ -64,6 +75,7 @@ impl<S: StateMachine> Replica<S> {
     /// Limits the memory of the log. Proposals may then wait before they are appended.
     #[doc(hidden)]
     pub fn limit_log(&mut self, bytes_max: u64) {
+        self.log_limit.allowed_bytes = Some(bytes_max);
         self.log_limit.bytes_max = Some(bytes_max);
     }
 
@@ -119,7 +131,13 @@ impl<S: StateMachine> Replica<S> {
 
     /// Appends the waiting proposals whose turn has come, and drops old entries that no longer fit.
     pub(super) fn enforce_log_limit(&mut self) {
-        let Some(bytes_max) = self.log_limit.bytes_max else { return };
+        let Some(allowed_bytes) = self.log_limit.allowed_bytes else { return };
+        let interval_bytes = self.raft.common.config.snapshot_bytes.max(self.state_bytes());
+        let bytes_max = interval_bytes.saturating_mul(2).max(SMALL_LOG_BYTES).min(allowed_bytes);
+        self.log_limit.bytes_max = Some(bytes_max);
+        if self.log_limit.applied_since.0 != self.applied {
+            self.log_limit.applied_since = (self.applied, self.now);
+        }
         if self.log_limit.deadline() <= self.now {
             // Refused a little early, so that the caller still learns that nothing was applied.
             self.log_limit.recheck_at = self.now + RECHECK_INTERVAL;
@@ -158,6 +176,17 @@ impl<S: StateMachine> Replica<S> {
         let bytes_max = self.log_limit.bytes_max?;
         let covered = self.bytes_between(self.raft.newest_snapshot().index, self.applied);
         if bytes_max / 2 <= covered { self.raft.snapshot_point() } else { None }
+    }
+
+    /// The position of a snapshot, if the node is idle and its log is worth freeing.
+    pub(super) fn snapshot_when_idle(&self) -> Option<(LogPosition, Membership)> {
+        let LogLimit { bytes_max, applied_since: (applied, since), .. } = self.log_limit;
+        if applied != self.applied || self.now < since + IDLE_TIME {
+            return None;
+        }
+        let covered = self.bytes_between(self.raft.newest_snapshot().index, applied);
+        let is_due = bytes_max? / 16 <= covered && !self.raft.is_sending_snapshot();
+        if is_due { self.raft.snapshot_point() } else { None }
     }
 
     /// Called after a snapshot had its chance to begin.
@@ -205,7 +234,7 @@ impl<S: StateMachine> Replica<S> {
         }
         let rate_of_state = self.state.is_short_of_memory().then_some(bytes_max / 16 + 1);
         let is_transfer_long =
-            bytes_max < log.snapshot().body_bytes && self.raft.is_sending_snapshot();
+            bytes_max < log.snapshot().body_bytes && self.raft.is_transfer_advancing();
         let rates = [
             rate_for_room(room, bytes_max / 4),
             rate_of_state,

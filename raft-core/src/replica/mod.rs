@@ -507,6 +507,7 @@ impl<S: StateMachine> Replica<S> {
             self.snapshot_due_for_space()
                 .or_else(|| self.raft.snapshot_due())
                 .or_else(|| self.snapshot_for_room())
+                .or_else(|| self.snapshot_when_idle())
         } else {
             None
         };

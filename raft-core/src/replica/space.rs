@@ -78,6 +78,11 @@ impl<S: StateMachine> Replica<S> {
         self.space.usage.as_ref()
     }
 
+    /// The size of the last snapshot, or of the next if that is known to be larger.
+    pub(super) fn state_bytes(&self) -> u64 {
+        self.space.demand.state_bytes.max(self.raft.log().snapshot().body_bytes)
+    }
+
     /// Tells the log writer what this replica needs, and learns what the disk has.
     pub(super) fn read_gauge(&mut self) {
         let (space, snapshot) = (&mut self.space, self.raft.log().snapshot());

@@ -84,3 +84,15 @@ fn entries_above_the_limit_get_through() {
     assert!(are_applied(&cluster, &ids));
     assert!(cluster.replica(leader).log_bytes() < LIMIT);
 }
+
+#[test]
+fn an_idle_node_replaces_its_log_by_a_snapshot() {
+    let (mut cluster, leader) = limited_cluster();
+    cluster.propose(leader, "x".repeat(LIMIT as usize / 8), Time::NEVER);
+    for (time, is_covered) in [(5 * SECOND, false), (10 * SECOND, true)] {
+        cluster.run(time);
+        for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
+            assert_eq!(replica.raft().newest_snapshot().index == replica.applied(), is_covered);
+        }
+    }
+}

@@ -44,10 +44,7 @@ impl SpaceSettings {
 pub(super) fn add_space_limits(script: &mut Script) {
     let plan = &mut script.plan;
     let mut rng = Rng::stream(plan.seed, "space", 0);
-    if (rng.below(6) != 0 && plan.seed < 100_000)
-        || !plan.recoverable
-        || generate::SLOW_SYNC <= plan.disk.sync_min
-    {
+    if rng.below(6) != 0 || !plan.recoverable || generate::SLOW_SYNC <= plan.disk.sync_min {
         return;
     }
     // The large values must fit into entries, and be sent and stored in reasonable time.

@@ -29,6 +29,9 @@ const COMPACTED_CHANGES_MAX: usize = 100_000;
 /// leaf whenever a clone of the store shares that leaf.
 const CHANGES_PER_LEAF: usize = 16;
 
+/// To get a new revision, a leader creates and deletes a key that has this prefix and a number.
+pub(crate) const STEP_KEY_PREFIX: &str = ".kv-compact/";
+
 /// The changes of the revisions from `oldest_revision` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
@@ -105,6 +108,16 @@ impl History {
         {
             after.lease = lease;
         }
+    }
+
+    /// Whether this is one of the two changes with which a leader has made a new revision.
+    pub fn is_of_step(&self, id: EventId, change: &Change) -> bool {
+        let part =
+            |number| self.changes.get(&EventId { number, ..id }).filter(|it| it.key == change.key);
+        change.key.as_bytes().starts_with(STEP_KEY_PREFIX.as_bytes())
+            && id.number <= 1
+            && part(0).is_some_and(|it| it.before.is_none())
+            && part(1).is_some_and(|it| it.after.is_none())
     }
 
     /// All changes from this id on.
@@ -229,7 +242,7 @@ impl Store {
             if visited_count == visited_max {
                 return Ok((events, *id));
             }
-            if range.contains(change.key.as_bytes()) {
+            if range.contains(change.key.as_bytes()) && !self.history.is_of_step(*id, change) {
                 let event = change.to_event(*id);
                 bytes += event.key.len() + event.record.as_ref().map_or(0, |it| it.value.len());
                 if bytes_max < bytes && !events.is_empty() {

@@ -57,6 +57,7 @@ use carp::slots::hashed_part;
 use raft_core::state_machine::Malformed;
 use raft_core::types::{Index, LogPosition};
 
+pub(crate) use self::history::STEP_KEY_PREFIX;
 use crate::key_range::KeyRange;
 use crate::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, Record};
 use crate::store::answers::{

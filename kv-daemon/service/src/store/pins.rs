@@ -25,6 +25,7 @@ pub struct Pins {
     next_id: AtomicU64,
     bytes: AtomicU64,
     is_short: AtomicBool,
+    is_store_large: AtomicBool,
     cancelled_count: AtomicU64,
     compacted_bytes: AtomicU64,
 }
@@ -106,6 +107,11 @@ impl Pins {
         self.is_short.load(Ordering::Relaxed)
     }
 
+    /// Whether the store has lately taken more than a sixteenth of its quota.
+    pub(super) fn is_store_large(&self) -> bool {
+        self.is_store_large.load(Ordering::Relaxed)
+    }
+
     /// Charges readers for the values that are in the history of `old`, but not in that of `new`.
     pub(super) fn record_compaction(&self, old: &Store, new: &Store) {
         let freed_bytes = old.history.bytes().saturating_sub(new.history.bytes());
@@ -135,6 +141,7 @@ impl Pins {
     /// Cancels readers until the others are within the limit.
     pub(super) fn enforce_limit(&self, store: &Store) {
         let Some((quota_bytes, bytes_max)) = self.limit.get() else { return };
+        self.is_store_large.store(quota_bytes / 16 < store.used_bytes(), Ordering::Relaxed);
         let bytes_max = bytes_max + quota_bytes.saturating_sub(store.used_bytes());
         let leaf_bytes = |subject: &Subject| match subject {
             Subject::Value { .. } => 0,

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use raft_core::buffer;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::LogCommand;
+use super::command::Operation;
 use crate::request::{ListShape, Record};
 
 /// The largest revision, version or internal lease number that is accepted from a snapshot or
@@ -106,20 +108,39 @@ impl StoredRecord {
 /// log. Keeping the slice saves a copy, but holds the whole command in memory. So the slice is kept
 /// only if the rest of the command is small: at most 96 bytes plus 1/16 of the value's length.
 /// Otherwise the value is copied.
-///
-/// It is also copied if the command is in a larger size class. A value from a snapshot has a buffer
-/// of its own size, and the gap that it leaves can only be filled by one of the same class.
 pub(crate) fn slice_or_copy_value(value: Bytes, command_length: usize) -> Bytes {
-    let overhead = command_length - value.len();
     if value.is_empty() {
         Bytes::new()
-    } else if overhead <= 96 + value.len() / 16
-        && buffer::size_class(command_length) == buffer::size_class(value.len())
-    {
+    } else if is_most_of_command(&value, command_length) {
         value
     } else {
         buffer::from_slice(&value)
     }
+}
+
+/// Copies the values that would keep a command of a larger size class alive. A value from a snapshot
+/// has a buffer of its own size, and the gap that it leaves can only be filled by one of the same
+/// class. The copy takes time, so it is made only for a store that has no memory to spare.
+pub(super) fn copy_values_of_smaller_class(command: &mut LogCommand) {
+    match command {
+        LogCommand::WithIdempotencyKey { command, .. } => copy_values_of_smaller_class(command),
+        LogCommand::Transaction(command, length) => {
+            for operation in command.then.iter_mut().chain(&mut command.otherwise) {
+                if let Operation::Put { value, .. }
+                | Operation::PutKeepingExpiry { value: Some(value), .. } = operation
+                    && is_most_of_command(value, *length)
+                    && buffer::size_class(*length) != buffer::size_class(value.len())
+                {
+                    *value = buffer::from_slice(value);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+fn is_most_of_command(value: &[u8], command_length: usize) -> bool {
+    command_length - value.len() <= 96 + value.len() / 16
 }
 
 impl Borrow<[u8]> for Key {
@@ -197,9 +218,6 @@ mod tests {
             &large_value,
             &slice_or_copy_value(large_value.clone(), command.len())
         ));
-        let value_of_smaller_class = command.slice(..8192);
-        let kept = slice_or_copy_value(value_of_smaller_class.clone(), 8200);
-        assert!(!shares_buffer(&value_of_smaller_class, &kept));
         let small_value = command.slice(9_000..);
         assert!(!shares_buffer(
             &small_value,

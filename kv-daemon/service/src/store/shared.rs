@@ -295,7 +295,11 @@ impl SharedStore {
             drop(store);
             return Ok(self.empty_reply(took_effect));
         }
-        Ok(self.apply_decoded(position, LogCommand::decode(command)?))
+        let mut command = LogCommand::decode(command)?;
+        if self.pins.is_store_large() {
+            super::record::copy_values_of_smaller_class(&mut command);
+        }
+        Ok(self.apply_decoded(position, command))
     }
 
     fn empty_reply(&self, succeeded: bool) -> Reply {

@@ -7,9 +7,11 @@ use raft_core::types::Time;
 
 use super::snapshot::position_at;
 use super::*;
+use crate::request::EventId;
 use crate::retention::Retention;
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::shared::SharedStore;
+use crate::watch::Watch;
 
 const AGE: Duration = Duration::from_secs(32);
 const SMALL_BYTES: u64 = 50_000;
@@ -40,7 +42,7 @@ fn settle(retention: &mut Retention, store: &mut SharedStore, now: Time) -> u64 
 
 #[test]
 fn recent_changes_are_kept_and_old_ones_only_in_proportion_to_the_data() {
-    for (key_count, kept_bytes) in [(1, 30_000..=SMALL_BYTES), (30, 250_000..=301_000)] {
+    for (key_count, kept_bytes) in [(1, 30_000..=SMALL_BYTES), (30, 60_000..=76_000)] {
         let mut retention = Retention::new(u64::MAX, AGE, SMALL_BYTES);
         let mut store = SharedStore::new();
         write(&mut store, key_count);
@@ -75,4 +77,17 @@ fn the_values_of_a_large_delete_leave_the_history_without_another_write() {
     assert!(1_000_000 < settle(&mut retention, &mut store, second(0)));
     assert!(settle(&mut retention, &mut store, second(32)) < 1000);
     assert_eq!(store.view().key_count(), 1);
+    let step = EventId { revision: store.revision(), number: 0 };
+    assert_eq!(Watch::starting_at(KeyRange::default(), step).read(&store), Ok(Vec::new()));
+}
+
+#[test]
+fn watchers_get_time_for_a_delete_beyond_the_limit() {
+    let (mut store, mut retention) =
+        (SharedStore::new(), Retention::new(200_000, 10 * AGE, SMALL_BYTES));
+    write(&mut store, 100);
+    let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::default()))];
+    store.apply(position_at(1), &Command { then, ..Command::default() }.encode());
+    assert!(1_000_000 < settle(&mut retention, &mut store, second(100)));
+    assert!(settle(&mut retention, &mut store, second(130)) < 1000);
 }

@@ -20,7 +20,6 @@ fn a_full_disk_accepts_what_frees_space_and_the_end_of_a_pause() {
     store.apply(position_at(1), &encode_raise(CONTROL_LEVEL));
     store.apply(position_at(2), &encode_as_command(&put("large", &"v".repeat(5000))));
     store.apply(position_at(3), &encode_as_command(&put("small", "v")));
-    store.apply(position_at(4), &Control::Pause.encode());
     let delete_all_or = |otherwise| {
         let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::default()))];
         Command { then, otherwise, ..Command::default() }.encode()
@@ -35,11 +34,12 @@ fn a_full_disk_accepts_what_frees_space_and_the_end_of_a_pause() {
         (encode_as_command(&delete("large")), FreesSpace),
         (delete_all_or(Vec::new()), FreesSpace),
         (encode_compact(3), Essential),
-        (Control::Resume(Index(4)).encode(), Essential),
     ];
     for (command, priority) in cases {
         assert_eq!(store.space_priority(&command), priority, "{command:?}");
     }
+    store.apply(position_at(4), &Control::Pause.encode());
+    assert_eq!(store.space_priority(&Control::Resume(Index(4)).encode()), Essential);
 }
 
 proptest! {

@@ -30,7 +30,7 @@ const BLOB_BYTES_MAX: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 
 pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
     let (raft, me) = (context.require_serving()?, context.shared.node.me.node_id);
-    let (status, store) = (raft.handle.status(), raft.store.view());
+    let (status, store) = (raft.handle.status(), context.local_view()?);
     let (_, history_bytes) = store.history_size();
     let no_leader_error = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
     let no_space_error =

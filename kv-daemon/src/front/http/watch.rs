@@ -81,7 +81,8 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     // Read the first events before the response begins, while the status can still be chosen. If
     // the start position has been compacted (removed from the history), the client gets status 410.
     let mut watch = Watch::starting_at(range, start);
-    let unsent = match registration.read(&mut watch, &raft.store) {
+    let first_read = raft.store.unless_vacated(|store| registration.read(&mut watch, store));
+    let unsent = match first_read.ok_or_else(|| Failure::from_reason(Reason::Restoring))? {
         Ok(events) => first_events(events, &registration, &mut watch),
         Err(Interruption::Compacted(Compacted { oldest_revision })) => {
             return Err(Failure::from_reason(Reason::Compacted { oldest: oldest_revision }).into());
