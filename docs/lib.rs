@@ -89,6 +89,8 @@ pub mod decisions {
     pub mod node_ids_are_random {}
     #[doc = include_str!("decisions/one-port-for-clients-and-nodes.md")]
     pub mod one_port_for_clients_and_nodes {}
+    #[doc = include_str!("decisions/room-for-the-next-snapshot.md")]
+    pub mod room_for_the_next_snapshot {}
     #[doc = include_str!("decisions/shard-map-in-each-log.md")]
     pub mod shard_map_in_each_log {}
     #[doc = include_str!("decisions/slots-instead-of-the-carp-draft.md")]

@@ -5,7 +5,6 @@ mod shares;
 
 use std::fs;
 use std::path::Path;
-use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::shares::Shares;
@@ -13,7 +12,8 @@ pub use self::shares::Shares;
 /// Used if the memory of the machine is unknown.
 const FALLBACK_MACHINE_BYTES: u64 = 4 << 30;
 
-/// The smallest block that the allocator returns without huge pages.
+/// The smallest block that the allocator returns. With its default of 2 MiB, one buffer keeps all
+/// of a block resident.
 const PURGE_KIB_MIN: std::ffi::c_long = 64;
 
 static IS_TIGHT: AtomicBool = AtomicBool::new(false);
@@ -49,13 +49,13 @@ pub fn has_plenty(shares: &Shares) -> bool {
 
 /// Returns freed memory to the system. By itself, the allocator does so only after some seconds, and
 /// only while the program allocates.
-pub fn release_unused(shares: &Shares) {
+pub fn release_unused(shares: &Shares, is_idle: bool) {
+    static WAS_LARGE: AtomicBool = AtomicBool::new(false);
     let resident_bytes = resident_bytes().unwrap_or(0);
-    if shares.limit / 8 < resident_bytes {
-        stop_using_huge_pages();
-    }
+    WAS_LARGE.fetch_or(shares.limit / 8 < resident_bytes, Ordering::Relaxed);
+    avoid_huge_pages(is_idle || WAS_LARGE.load(Ordering::Relaxed));
     IS_TIGHT.store(shares.limit / 2 < resident_bytes, Ordering::Relaxed);
-    mimalloc::collect(is_tight());
+    mimalloc::collect(is_idle || is_tight());
 }
 
 /// Whether the process used more than half of its limit at the last [`release_unused`].
@@ -64,14 +64,16 @@ pub fn is_tight() -> bool {
 }
 
 /// Huge pages are faster, but make the unused end of each buffer resident, which is up to a fifth
-/// of it. They also let the allocator return memory only in blocks of 2 MiB.
-fn stop_using_huge_pages() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
+/// of it. And the kernel fills the gaps again that the allocator has returned.
+fn avoid_huge_pages(avoid: bool) {
+    static ARE_AVOIDED: AtomicBool = AtomicBool::new(false);
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, PURGE_KIB_MIN);
+    if ARE_AVOIDED.swap(avoid, Ordering::Relaxed) != avoid
+        && mimalloc::option_is_enabled(mimalloc::sys::mi_option_allow_thp)
+    {
         #[cfg(target_os = "linux")]
-        let _ = rustix::thread::disable_transparent_huge_pages(true);
-        mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, PURGE_KIB_MIN);
-    });
+        let _ = rustix::thread::disable_transparent_huge_pages(avoid);
+    }
 }
 
 #[cfg(target_os = "linux")]

@@ -1,7 +1,7 @@
 //! `kv check` and `kv doctor`: whether all replicas hold the same data, whether the servers are
 //! fast enough, and which problems need an administrator's attention.
 
-mod memory;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -170,7 +170,7 @@ async fn check_performance(session: &Session) -> Result<(), CliError> {
 /// `kv doctor`: reports current and imminent problems, and suggests remedies.
 pub async fn doctor(session: &Session) -> Result<(), CliError> {
     let mut findings = Vec::new();
-    let mut memory_by_node = Vec::new();
+    let mut usages = Vec::new();
     let configured_servers = &session.client.settings().servers;
     let fetch_version =
         async |server: &ServerUrl| get_json(&session.client, server, "/version").await;
@@ -212,22 +212,23 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
                  which node leads: give all nodes the same --quota"
             ));
         }
-        let fetch_memory = async |(member, server): &(String, ServerUrl)| {
-            let reply =
-                session.client.request_to_server(server, HttpRequest::get("/metrics")).await;
-            Some((
-                member.clone(),
-                memory::Memory::parse(&String::from_utf8_lossy(&reply.ok()?.body))?,
-            ))
+        let fetch_usage = async |(member, server): &(String, ServerUrl)| {
+            let reply = session
+                .client
+                .request_to_server(server, HttpRequest::get("/metrics"))
+                .await
+                .ok()?;
+            Some((member.clone(), usage::Usage::parse(&String::from_utf8_lossy(&reply.body))))
         };
         let answering = members.iter().zip(&configs).filter(|(_, config)| config.is_ok());
-        for (member, memory) in
-            join_all(answering.map(|it| fetch_memory(it.0))).await.into_iter().flatten()
-        {
-            findings.extend(memory.finding().map(|finding| format!("{member}: {finding}")));
-            memory_by_node.push(memory.to_json(&member));
-            if session.format != Format::Json {
-                session.print_note(format!("{member} uses {memory}"));
+        let usage_by_member = join_all(answering.map(|(member, _)| fetch_usage(member))).await;
+        for (member, resources) in usage_by_member.into_iter().flatten() {
+            for usage in resources {
+                findings.extend(usage.finding().map(|finding| format!("{member}: {finding}")));
+                usages.push(usage.to_json(&member));
+                if session.format != Format::Json {
+                    session.print_note(format!("{member} uses {usage}"));
+                }
             }
         }
         let findings_by_member =
@@ -243,7 +244,7 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
     }
     match session.format {
         Format::Json => output::print_json(
-            &json!({ "ok": findings.is_empty(), "findings": findings, "memory": memory_by_node }),
+            &json!({ "ok": findings.is_empty(), "findings": findings, "usage": usages }),
         )?,
         Format::Plain | Format::Table if findings.is_empty() => {
             session.print_note("nothing is wrong")

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_service::quota::needs_more_memory;
 use kv_service::request::Request;
@@ -13,6 +13,9 @@ use crate::memory;
 /// How often the memory of the process is measured, and freed memory is returned.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// After this long without a write, freed memory is not worth keeping for the next one.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+
 impl KvNode {
     /// Returns freed memory to the system, and notices when memory runs out all the same, for
     /// example through fragmentation.
@@ -20,9 +23,14 @@ impl KvNode {
         if let Some(warning) = self.shares.warning() {
             log::warn!("{warning}");
         }
+        let mut applied_since = (None, Instant::now());
         while !self.is_stopping() {
             tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
-            memory::release_unused(&self.shares);
+            let applied = self.raft().map(|raft| raft.handle.status().core.applied);
+            if applied != applied_since.0 {
+                applied_since = (applied, Instant::now());
+            }
+            memory::release_unused(&self.shares, IDLE_TIME <= applied_since.1.elapsed());
             let is_out_of_memory = !memory::has_headroom(&self.shares, 0);
             self.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
             let pins = self.raft().map(|raft| raft.store.pins());
