@@ -30,8 +30,8 @@ use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{u32_at, u64_at};
 use super::level_mark::LevelMark;
-use super::segment::WAL_DIR;
-use super::snapshot::SNAPSHOT_DIR;
+use super::segment::{WAL_DIR, is_temporary};
+use super::snapshot::{self, SNAPSHOT_DIR};
 use crate::legacy::STORED_NAME_BYTES_MAX;
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
@@ -351,8 +351,15 @@ pub(super) fn find_data_file(disk: &dyn Disk) -> Result<Option<String>, StorageE
 }
 
 fn find_log_or_snapshot(disk: &dyn Disk) -> Result<Option<String>, StorageError> {
+    // A mounted volume brings other names along, such as `lost+found`.
+    let is_ours = |name: &&String| {
+        let is_log = name.strip_suffix(".log").is_some_and(|it| it.parse::<u64>().is_ok());
+        is_log || is_temporary(name) || snapshot::is_own_file(name)
+    };
     for dir in [WAL_DIR, SNAPSHOT_DIR] {
-        if let Some(name) = disk.list(dir).map_err(disk.error_mapper("list", dir))?.first() {
+        if let Some(name) =
+            disk.list(dir).map_err(disk.error_mapper("list", dir))?.iter().find(is_ours)
+        {
             return Ok(Some(format!("{dir}/{name}")));
         }
     }

@@ -60,7 +60,7 @@ impl NewSegment {
     }
 
     pub(super) fn is_temporary(&self) -> bool {
-        is_temporary(&self.path)
+        self.path.ends_with(".tmp")
     }
 }
 
@@ -149,5 +149,10 @@ pub(super) fn sequence_of(name: &str) -> Option<u64> {
 /// Whether this is a temporary name. A temporary file that a node finds at its start is a leftover
 /// of the previous process.
 pub(super) fn is_temporary(name: &str) -> bool {
-    name.ends_with(".tmp")
+    // Other programs leave `.tmp` files too, which may be impossible to remove.
+    let stem = name.trim_end_matches(".tmp");
+    let is_ours = stem == "reserve"
+        || stem.starts_with("ahead-")
+        || sequence_of(stem).or(sequence_of(&format!("{stem}.log"))).is_some();
+    stem != name && is_ours
 }

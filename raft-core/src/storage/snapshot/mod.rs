@@ -253,9 +253,7 @@ impl SnapshotStore {
     pub fn remove_unmarked(&self, marked: &[LogPosition]) -> Result<(), StorageError> {
         let is_unmarked = |position: LogPosition| !marked.contains(&position);
         let mut names = self.file_names()?;
-        names.retain(|name| {
-            name.ends_with(".tmp") || parse_file_name(name).is_some_and(is_unmarked)
-        });
+        names.retain(|name| is_own_file(name) && parse_file_name(name).is_none_or(is_unmarked));
         self.remove_files(names)
     }
 
@@ -299,4 +297,10 @@ fn path_of(position: LogPosition) -> String {
 
 fn path_in_snapshot_dir(name: &str) -> String {
     format!("{SNAPSHOT_DIR}/{name}")
+}
+
+/// Whether this is the name of a snapshot, finished or not.
+pub(super) fn is_own_file(name: &str) -> bool {
+    let stem = name.trim_end_matches(".tmp");
+    parse_file_name(stem).is_some() || (stem != name && matches!(stem, "own" | "received"))
 }
