@@ -117,7 +117,8 @@ fn main() -> ExitCode {
 }
 
 fn read_plan(file: &PathBuf) -> Result<Script, String> {
-    let text = fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    let text = fs::File::open(file).and_then(kv_service::text::json::read);
+    let text = text.map_err(|error| format!("{}: {error}", file.display()))?;
     let plan: Script = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
     match plan.validation_error() {
         Some(why) => Err(format!("{}: {why}", file.display())),

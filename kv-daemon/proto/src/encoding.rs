@@ -119,6 +119,7 @@ fn parse_json(text: &[u8]) -> Result<Value, Status> {
     if JSON_DELIMITERS_MAX < text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() {
         return Err(Status::TOO_MANY_OPERATIONS);
     }
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let text = if text.trim_ascii().is_empty() { b"{}" } else { text };
     let mut json = serde_json::from_slice(text).map_err(Status::invalid)?;
     remove_nulls(&mut json);

@@ -16,6 +16,7 @@
 //!   how much history is kept.
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups.
+//! - `text` and `units` read what people write, for all programs.
 //!
 //! The simulator runs this crate just as the server does. To stay deterministic, the crate uses no
 //! sockets, clocks, threads or hash maps; the time is passed in as `raft_core::types::Time`.
@@ -44,6 +45,8 @@ pub mod retention;
 pub mod sharding;
 #[doc(hidden)]
 pub mod store;
+#[doc(hidden)]
+pub mod text;
 #[doc(hidden)]
 pub mod units;
 #[doc(hidden)]

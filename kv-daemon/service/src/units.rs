@@ -25,16 +25,20 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Parses a size such as `4096`, `512B`, `64KiB` or `1.5GiB`. The units `kB`, `MB` and `GB` are
 /// powers of 1000. The error is a sentence that quotes the text and gives a valid example.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 9] = [
+    const UNITS: [(&str, u64); 13] = [
         ("", 1),
         ("B", 1),
         ("kB", 1_000),
-        ("KB", 1_000),
         ("MB", 1_000_000),
         ("GB", 1_000_000_000),
         ("KiB", 1 << 10),
         ("MiB", 1 << 20),
         ("GiB", 1 << 30),
+        ("TiB", 1 << 40),
+        ("TB", 1_000_000_000_000),
+        ("Ki", 1 << 10),
+        ("Mi", 1 << 20),
+        ("Gi", 1 << 30),
     ];
     let error_message = || {
         format!(
@@ -43,7 +47,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     };
     let (number, unit) = split_number_and_unit(text).ok_or_else(error_message)?;
     let (_, bytes_per_unit) =
-        UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error_message)?;
+        UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)).ok_or_else(error_message)?;
     multiply_decimal(number, *bytes_per_unit).ok_or_else(error_message)
 }
 
@@ -58,12 +62,13 @@ pub fn format_size(bytes: u64) -> String {
 
 /// Splits a text into its number, with at most one decimal point, and its unit.
 fn split_number_and_unit(text: &str) -> Option<(&str, &str)> {
+    let text = text.trim();
     let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(number_end);
     let digit_count = number.bytes().filter(u8::is_ascii_digit).count();
     let point_count = number.len() - digit_count;
     (digit_count > 0 && point_count <= 1 && !number.starts_with('.') && !number.ends_with('.'))
-        .then_some((number, unit))
+        .then_some((number, unit.trim_start()))
 }
 
 /// Multiplies `number` by `factor`. Returns `None` if the result is too large or not a whole
@@ -92,8 +97,7 @@ mod tests {
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
         assert_eq!(parse_duration("0s"), Ok(Duration::ZERO));
-        for invalid_text in
-            ["", "5", "s", "-5s", "1..5s", ".5s", "5.s", "5 s", "5S", "1e3s", "999999999h"]
+        for invalid_text in ["", "5", "s", "-5s", "1..5s", ".5s", "5.s", "5S", "1e3s", "999999999h"]
         {
             assert!(parse_duration(invalid_text).unwrap_err().contains("75ms"), "{invalid_text}");
         }
@@ -102,10 +106,12 @@ mod tests {
     #[test]
     fn sizes_without_a_unit_are_bytes() {
         assert_eq!(parse_size("4096"), Ok(4096));
-        assert_eq!(parse_size("64MiB"), Ok(64 << 20));
+        for text in ["64MiB", "64 mib", "64Mi"] {
+            assert_eq!(parse_size(text), Ok(64 << 20));
+        }
         assert_eq!(parse_size("64MB"), Ok(64_000_000));
         assert_eq!(parse_size("1.5KiB"), Ok(1536));
-        for invalid_text in ["", "MiB", "64mib", "64 MiB", "0.3B", "99999999999GiB", "-1"] {
+        for invalid_text in ["", "MiB", "64M", "1,5GiB", "0.3B", "99999999999GiB", "-1"] {
             assert!(parse_size(invalid_text).unwrap_err().contains("64MiB"), "{invalid_text}");
         }
     }
