@@ -75,6 +75,8 @@ mod leases;
 mod list;
 mod members;
 #[doc(hidden)]
+pub mod pem;
+#[doc(hidden)]
 pub mod pool;
 #[doc(hidden)]
 pub mod reloadable;

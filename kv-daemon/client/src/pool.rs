@@ -116,6 +116,8 @@ impl Pool {
     /// it trusts this machine's certificate authorities for `https://` URLs.
     pub fn new(tls: Option<Arc<ClientTls>>, token: Option<&str>) -> Pool {
         let authorization = token.map(|token| {
+            // `$(cat file)` keeps a byte order mark and a carriage return.
+            let token = token.trim_matches(kv_service::text::is_blank);
             // A token with characters that a header cannot carry is invalid anyway. Send an empty
             // token instead, so that the server refuses the request.
             let value = HeaderValue::from_str(&format!("Bearer {token}"));

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use crate::pem::{read_certificates, read_key};
 use crate::reloadable::Reloadable;
 use crate::stream::Stream;
 
@@ -128,6 +128,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 /// # Errors
 /// The file cannot be read, or contains no certificate.
 #[doc(hidden)]
+#[allow(clippy::ptr_arg, reason = "the signature of a release")]
 pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for certificate in read_certificates(path)? {
@@ -144,17 +145,6 @@ pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
 pub fn read_certificate_and_key(
     files: &CertificateFiles,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
-    let key = PrivateKeyDer::from_pem_file(&files.key);
-    let key = key.map_err(|error| format!("{}: no private key: {error}", files.key.display()))?;
+    let key = read_key(&files.key)?;
     Ok((read_certificates(&files.certificate)?, key))
-}
-
-fn read_certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, String> {
-    let describe_error = |error| format!("{}: no certificate: {error}", path.display());
-    let certificates = CertificateDer::pem_file_iter(path).map_err(describe_error)?;
-    let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(describe_error)?;
-    match certificates.is_empty() {
-        true => Err(format!("{} has no certificate in PEM format", path.display())),
-        false => Ok(certificates),
-    }
 }

@@ -4,6 +4,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use kv_service::text::{bare_address, is_blank, without_secrets};
+
 /// The root URL of a server: `http://host:port` or `https://host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServerUrl {
@@ -46,12 +48,13 @@ impl FromStr for ServerUrl {
     /// Accepts `http://host:port`, `http://host` (port 80), `host:port`, and the same forms with
     /// `https://` (default port 443), each with or without a slash at the end.
     fn from_str(text: &str) -> Result<ServerUrl, String> {
-        let invalid_url =
-            || format!("`{text}` is not a server URL; use the form http://127.0.0.1:8001");
-        let uses_tls = text.starts_with("https://");
-        let after_scheme = text.strip_prefix("http://").or(text.strip_prefix("https://"));
-        let rest = after_scheme.unwrap_or(text);
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let invalid_url = || {
+            let text = without_secrets(text);
+            format!("`{text}` is not a server URL; use the form http://127.0.0.1:8001")
+        };
+        let scheme = text.trim_matches(is_blank).split_once("://").map(|it| it.0);
+        let uses_tls = scheme.is_some_and(|it| it.eq_ignore_ascii_case("https"));
+        let rest = bare_address(text);
         let is_visible_ascii = rest.bytes().all(|byte| byte.is_ascii_graphic());
         if rest.is_empty() || !is_visible_ascii || rest.contains(['/', '?', '#', '@', '\\', '"']) {
             return Err(invalid_url());
@@ -66,7 +69,7 @@ impl FromStr for ServerUrl {
                 rest.to_owned()
             }
             None if uses_tls => format!("{rest}:443"),
-            None if after_scheme.is_some() => format!("{rest}:80"),
+            None if scheme.is_some() => format!("{rest}:80"),
             None => return Err(invalid_url()),
         };
         Ok(ServerUrl { authority, uses_tls })
@@ -128,6 +131,7 @@ mod tests {
             ("http://127.0.0.1:8001", "127.0.0.1:8001"),
             ("http://db1.example:8001/", "db1.example:8001"),
             ("localhost:8001", "localhost:8001"),
+            (" HTTP://kv:1/\r", "kv:1"),
             ("http://kv", "kv:80"),
             ("http://[::1]:8001", "[::1]:8001"),
             ("http://[::1]", "[::1]:80"),

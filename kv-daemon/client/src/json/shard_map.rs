@@ -139,3 +139,33 @@ impl MovesProgress {
         self.slots_left == 0 && self.reports().filter(is_idle).count() == self.clusters.len()
     }
 }
+
+/// What has no effect in the file from which `map` was read.
+#[doc(hidden)]
+pub fn warnings_about(json: &[u8], map: &ShardMap) -> Vec<String> {
+    let mut urls = map.members().iter().flat_map(|it| &it.urls);
+    let invalid_url = urls.find_map(|it| it.parse::<crate::ServerUrl>().err());
+    unknown_fields_warning(json, map).into_iter().chain(invalid_url).collect()
+}
+
+/// The parser skips unknown fields, so a misspelled `weight` in a hand-written map would be 1.
+fn unknown_fields_warning(json: &[u8], map: &ShardMap) -> Option<String> {
+    use serde_json::Value;
+    let written: Value = serde_json::from_slice(json).ok()?;
+    if written.get("slot_owners").or(written.get("table")).is_some() {
+        return None;
+    }
+    let mut known: Value = serde_json::from_str(&map.to_json()).ok()?;
+    known["pace"] = serde_json::to_value(map.pace()).ok()?;
+    let members = written["members"].as_array()?.iter().map(|it| (it, &known["members"][0]));
+    let objects =
+        [(&written, &known), (&written["pace"], &known["pace"])].into_iter().chain(members);
+    let unknown = objects.flat_map(|(written, known)| {
+        let names = written.as_object().into_iter().flat_map(|it| it.keys());
+        names
+            .filter(|name| known.get(name).is_none())
+            .map(|name| format!("`{:.40}`", name.escape_debug().to_string()))
+    });
+    let names: Vec<String> = unknown.take(10).collect();
+    (!names.is_empty()).then(|| format!("unknown fields are ignored: {}", names.join(", ")))
+}

@@ -34,6 +34,7 @@ pub fn parse(json: &[u8]) -> Result<Command, String> {
 
 /// Like [`parse`], for a transaction whose values have the given encoding.
 pub fn parse_with_encoding(json: &[u8], encoding: ValueEncoding) -> Result<Command, String> {
+    let json = &*kv_service::text::to_utf8(json)?;
     let command = match encoding {
         ValueEncoding::Text => {
             serde_json::from_slice::<TransactionFields<false>>(json).map(Command::from)
