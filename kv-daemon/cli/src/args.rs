@@ -136,9 +136,11 @@ pub enum FormatArg {
     Table,
     /// For `kv list`: one JSON object per line. For other commands: the same as json
     Ndjson,
+    /// For `kv export`: a table for spreadsheets
+    Csv,
 }
 
-/// The output formats that every command supports: those of [`FormatArg`] without NDJSON.
+/// The output formats that every command supports: those of [`FormatArg`] without NDJSON and CSV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Plain,
@@ -181,9 +183,9 @@ pub enum Command {
     Lock(LockArgs),
     /// Write a backup of the whole cluster to a file, or check one
     Backup(BackupArgs),
-    /// Print keys and values as lines of JSON
+    /// Print keys and values as lines of JSON, or as CSV
     Export(ExportArgs),
-    /// Write keys and values from a file, such as one from `kv export`
+    /// Write keys and values from JSON, CSV, TSV, an env file or a directory
     Import(ImportArgs),
     /// Copy all keys and every later change to another cluster
     Mirror(MirrorArgs),

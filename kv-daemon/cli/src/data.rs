@@ -79,6 +79,7 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
             }
         }
     } else {
+        out.get_mut().is_raw = args.raw;
         out.write_all(&record.value)?;
         // On a terminal, add a newline so that the shell's prompt starts on a new line. A pipe or
         // file gets the exact bytes.
@@ -185,15 +186,8 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// All of standard input.
-pub fn read_stdin() -> Result<Vec<u8>, CliError> {
-    let mut bytes = Vec::new();
-    io::stdin().read_to_end(&mut bytes).map_err(stdin_error)?;
-    Ok(bytes)
-}
-
 /// Reads a value, but no more than any server could take.
-fn read_value(input: impl Read) -> io::Result<Bytes> {
+pub fn read_value(input: impl Read) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     match input.take(VALUE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
         ..=VALUE_BYTES_MAX => Ok(bytes.into()),

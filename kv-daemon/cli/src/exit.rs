@@ -1,7 +1,7 @@
 //! Exit codes and error messages. Scripts rely on the codes; `docs/kv.md` lists them.
 
 use std::fmt::Display;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
 use kv_client::Error;
@@ -65,7 +65,7 @@ impl CliError {
 
     pub fn print(&self) {
         if !self.message.is_empty() {
-            let _ = writeln!(io::stderr(), "kv: {}", self.message);
+            crate::terminal::print_message(&format!("kv: {}", self.message));
         }
     }
 }

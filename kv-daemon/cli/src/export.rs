@@ -1,8 +1,9 @@
-//! `kv export`: prints each key as a line of JSON.
+//! `kv export`: prints each key as a line of JSON, or as a row of CSV.
 
-use std::io::Write as _;
+use std::io::{self, Write};
 
 use kv_client::{Error, Item, ListOptions};
+use kv_service::text::BOM;
 use serde_json::Value;
 
 use crate::args::ExportArgs;
@@ -11,6 +12,7 @@ use crate::data::record_fields;
 use crate::exit::CliError;
 use crate::output::{self, count_with_noun};
 use crate::session::Session;
+use crate::spreadsheet;
 use crate::user_keys::KeyCounts;
 
 pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError> {
@@ -20,10 +22,21 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         ..ListOptions::default()
     });
     let (mut out, mut counts) = (output::stdout(), KeyCounts::default());
+    if args.is_csv {
+        // Without the mark, Excel does not read UTF-8.
+        out.write_all(BOM.as_bytes())?;
+        write_csv(&mut out, [spreadsheet::HEADER.map(str::to_owned)])?;
+    }
     let revision = loop {
         let page = listing.next_page(BATCH_KEYS_MAX as u32).await.map_err(incomplete)?;
-        for Item { key, record } in page.items {
-            if counts.admit(&key, &record) {
+        let items = page.items.into_iter().filter(|it| counts.admit(&it.key, &it.record));
+        if args.is_csv {
+            write_csv(
+                &mut out,
+                items.map(|it| spreadsheet::encode_row(&it.key, &it.record.value)),
+            )?;
+        } else {
+            for Item { key, record } in items {
                 let mut fields = record_fields(&key, &record, true);
                 if record.lease != 0 {
                     fields.insert("lease".to_owned(), record.lease.into());
@@ -47,6 +60,15 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         session.print_note(format!("exported {keys} {moment}, without times to live{remarks}"));
     }
     Ok(())
+}
+
+/// Quotes every cell, so that a spreadsheet that expects another separator splits none.
+fn write_csv(out: &mut impl Write, rows: impl IntoIterator<Item = [String; 3]>) -> io::Result<()> {
+    let mut writer =
+        csv::WriterBuilder::new().quote_style(csv::QuoteStyle::Always).from_writer(Vec::new());
+    rows.into_iter().try_for_each(|row| writer.write_record(row))?;
+    writer.flush()?;
+    out.write_all(writer.get_ref())
 }
 
 fn incomplete(error: Error) -> CliError {

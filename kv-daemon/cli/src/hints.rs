@@ -4,6 +4,7 @@
 use std::io::{self, Write as _};
 
 use clap::error::{ContextKind, Error};
+use kv_service::text::without_secrets;
 
 use crate::exit::USAGE;
 
@@ -21,6 +22,12 @@ const EQUIVALENTS: [(&[&str], &str); 8] = [
 
 /// Reports an error in the command line and ends the process.
 pub fn report_and_exit(error: &Error) -> ! {
+    let message = error.to_string();
+    let redacted = without_secrets(&message);
+    if redacted != message {
+        let _ = writeln!(io::stderr(), "{}", redacted.trim_end());
+        std::process::exit(i32::from(USAGE))
+    }
     let command = error.get(ContextKind::InvalidSubcommand);
     let flag = error.get(ContextKind::InvalidArg).filter(|it| it.to_string().starts_with('-'));
     let unknown_word = command.or(flag).map(ToString::to_string).unwrap_or_default();

@@ -43,8 +43,10 @@ mod serve;
 mod session;
 mod shard_map;
 mod shell;
+mod spreadsheet;
 #[doc(hidden)]
 pub mod svg;
+mod terminal;
 mod token;
 mod transaction;
 mod unescape;
@@ -62,7 +64,7 @@ use std::process::ExitCode;
 use clap::builder::Resettable;
 use clap::{Arg, CommandFactory, FromArgMatches};
 
-use args::{Args, Command, DebugCommand, examples};
+use args::{Args, Command, DebugCommand, FormatArg, ImportFormat, examples};
 use exit::CliError;
 use recover::ReadStoppedCluster;
 use serve::ParentExitFuture;
@@ -137,7 +139,18 @@ fn ignore_empty_variables(command: clap::Command) -> clap::Command {
     command.mut_subcommands(ignore_empty_variables)
 }
 
-fn run(arguments: &[OsString], args: Args, server_hooks: ServerHooks) -> Result<(), CliError> {
+fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Result<(), CliError> {
+    if args.global.format == Some(FormatArg::Csv) {
+        match &mut args.command {
+            Command::Export(export) => export.is_csv = true,
+            Command::Import(import) => import.from = import.from.or(Some(ImportFormat::Csv)),
+            _ => {
+                return Err(CliError::usage(
+                    "--format csv is only for `kv export` and `kv import`",
+                ));
+            }
+        }
+    }
     match args.command {
         Command::Shell => {
             // Each input line runs as a command, with the options that `kv shell` was given.

@@ -2,6 +2,7 @@
 //! and make a member take a snapshot.
 
 use kv_client::Error;
+use kv_service::text::bare_address;
 use serde_json::{Value, json};
 
 use crate::args::{LeaderCommand, MemberCommand};
@@ -16,8 +17,10 @@ pub async fn run(session: &Session, command: MemberCommand) -> Result<(), CliErr
     match command {
         MemberCommand::List => list_members(session).await,
         MemberCommand::Add { name, address, learner } => {
-            let member =
-                client.add_member(&name, &address, !learner).await.map_err(membership_error)?;
+            let member = client
+                .add_member(&name, bare_address(&address), !learner)
+                .await
+                .map_err(membership_error)?;
             report_role(session, &name, &member, learner)
         }
         MemberCommand::Promote { name } => {

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::args::Format;
+use crate::terminal;
 
 /// Rows under headings. Printed as aligned columns, or as plain lines without headings.
 #[derive(Debug, Default)]
@@ -72,16 +73,25 @@ impl Table {
 }
 
 /// A wrapper for stdout. If the reader has closed the pipe, as `head` does, the rest of the output
-/// is dropped. A closed pipe changes neither what a command does nor its exit code.
+/// is dropped. A closed pipe changes neither what a command does nor its exit code. Output for a
+/// terminal is sanitized.
 #[derive(Default)]
 pub struct Stdout {
     /// Whether the reader has closed the pipe.
     pub is_closed: bool,
+    /// Whether even a terminal gets the exact bytes.
+    pub is_raw: bool,
 }
 
 impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match io::stdout().write(bytes) {
+        let result = match *terminal::IS_STDOUT && !self.is_raw {
+            true => {
+                io::stdout().write_all(terminal::sanitize(bytes).as_bytes()).map(|()| bytes.len())
+            }
+            false => io::stdout().write(bytes),
+        };
+        match result {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 self.is_closed = true;
                 Ok(bytes.len())
@@ -151,7 +161,9 @@ pub fn escaped(bytes: &[u8]) -> String {
                 '\t' => text.push_str("\\t"),
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
-                c if c.is_control() => text.push_str(&format!("\\u{{{:x}}}", u32::from(c))),
+                c if c.is_control() || (terminal::changes_layout(c) && *terminal::IS_STDOUT) => {
+                    text.push_str(&format!("\\u{{{:x}}}", u32::from(c)))
+                }
                 c => text.push(c),
             }
         }

@@ -15,6 +15,7 @@ use kv_service::request::ReadLevel;
 use crate::args::{Consistency, Format, FormatArg, GlobalArgs, Protocol};
 use crate::dev;
 use crate::exit::CliError;
+use crate::terminal;
 use crate::unescape::unescape;
 
 /// The client and the options of one run of `kv`.
@@ -69,7 +70,7 @@ impl Session {
             Some(FormatArg::Json | FormatArg::Ndjson) => Format::Json,
             Some(FormatArg::Table) => Format::Table,
             None if io::stdout().is_terminal() => Format::Table,
-            Some(FormatArg::Plain) | None => Format::Plain,
+            Some(FormatArg::Plain | FormatArg::Csv) | None => Format::Plain,
         };
         Ok(Session {
             client: Client::new(settings),
@@ -96,7 +97,7 @@ impl Session {
     /// line. Prints nothing if `--quiet` is set or stderr is not a terminal.
     pub fn show_progress(&self, line: &str) {
         if self.shows_progress() {
-            let _ = write!(io::stderr(), "\r\x1b[K{line}");
+            let _ = write!(io::stderr(), "\r\x1b[K{}", terminal::sanitize(line.as_bytes()));
         }
     }
 
@@ -108,8 +109,7 @@ impl Session {
     /// Prints a message for people to stderr, unless `--quiet` is set.
     pub fn print_note(&self, text: impl AsRef<str>) {
         if !self.quiet {
-            // If stderr is closed, there is nobody to inform.
-            let _ = writeln!(io::stderr(), "{}", text.as_ref());
+            terminal::print_message(text.as_ref());
         }
     }
 }
@@ -125,7 +125,7 @@ impl log::Log for ClusterWarnings {
 
     fn log(&self, record: &log::Record<'_>) {
         if self.enabled(record.metadata()) {
-            let _ = writeln!(io::stderr(), "{}", record.args());
+            terminal::print_message(&record.args().to_string());
         }
     }
 
@@ -167,8 +167,11 @@ fn print_exchange(exchange: &Exchange<'_>) {
         line += &format!(" -H '{name}: {}'", String::from_utf8_lossy(value.as_bytes()));
     }
     if !request.body.is_empty() {
+        // With escapes in it, the command would send another value.
+        let is_printable =
+            |text: &str| !io::stderr().is_terminal() || terminal::sanitize(text.as_bytes()) == text;
         match std::str::from_utf8(&request.body) {
-            Ok(text) if text.len() <= 200 && !text.starts_with('@') => {
+            Ok(text) if text.len() <= 200 && !text.starts_with('@') && is_printable(text) => {
                 line += &format!(" --data-binary '{}'", text.replace('\'', r"'\''"));
             }
             _ => line += &format!(" --data-binary @VALUE_OF_{}_BYTES", request.body.len()),
@@ -180,9 +183,8 @@ fn print_exchange(exchange: &Exchange<'_>) {
         Err(ExchangeError::MaybeSent(why)) => format!("no answer: {why}"),
     };
     let millis = elapsed.as_secs_f64() * 1000.0;
-    let _ = writeln!(
-        io::stderr(),
+    terminal::print_message(&format!(
         "{line} '{server}{}'  # {outcome}, {millis:.1} ms",
         request.path_and_query
-    );
+    ));
 }

@@ -1,10 +1,11 @@
 //! `kv shell`: runs commands line by line, with history and completion on a terminal.
 
 use std::ffi::OsString;
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 
 use clap::CommandFactory;
+use kv_service::text;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::history::DefaultHistory;
@@ -39,7 +40,7 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
         if matches!(line.trim_ascii(), [] | [b'#', ..]) {
             return;
         }
-        let result = match shlex::bytes::split(line.strip_suffix(b"\r").unwrap_or(line)) {
+        let result = match shlex::bytes::split(line) {
             Some(words) => execute(words.into_iter().map(OsString::from_vec).collect()),
             None => Err(CliError::usage("missing closing quote")),
         };
@@ -48,9 +49,9 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
         }
     };
     if !io::stdin().is_terminal() {
-        for line in io::stdin().lock().split(b'\n') {
-            let stdin_error =
-                |error| CliError::other(format!("cannot read standard input: {error}"));
+        let stdin_error = |error| CliError::other(format!("cannot read standard input: {error}"));
+        let (input, _) = text::utf8_reader(io::stdin().lock()).map_err(stdin_error)?;
+        for line in text::lines(input, 2 * kv_client::VALUE_BYTES_MAX) {
             execute_line(&line.map_err(stdin_error)?);
         }
         return Ok(());

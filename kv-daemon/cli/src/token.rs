@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_client::tls::crypto_provider;
 use kv_client::token::check_prefixes;
+use kv_service::text::{self, Encoding};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -34,12 +35,13 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
     // their old tokens. From then on, removing a token from the file would not revoke that token.
     check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
-    let lacks_line_end =
-        fs::read(&file).is_ok_and(|contents| contents.last().is_some_and(|it| *it != b'\n'));
-    let line_end = if lacks_line_end { "\n" } else { "" };
+    let contents = fs::read(&file).unwrap_or_default();
+    let old_text = text::decode(&contents).map_err(|why| CliError::file(&file, why))?;
+    let line_end = if old_text.is_empty() || old_text.ends_with('\n') { "" } else { "\n" };
+    let addition = Encoding::of(&contents).encode(&format!("{line_end}{line}\n"));
     let mut options = OpenOptions::new();
     let open_result = options.append(true).create(true).mode(0o600).open(&file);
-    let append_result = open_result.and_then(|mut file| writeln!(file, "{line_end}{line}"));
+    let append_result = open_result.and_then(|mut file| file.write_all(&addition));
     append_result.map_err(|error| CliError::file(&file, error))?;
     let mut out = output::stdout();
     writeln!(out, "{token}")?;

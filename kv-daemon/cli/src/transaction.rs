@@ -1,6 +1,7 @@
 //! The commands that change keys depending on their current values: `kv txn`, `incr` and `cas`.
 
-use std::fs;
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use kv_client::json::ValueEncoding;
@@ -9,21 +10,24 @@ use kv_client::json::transaction_result::TransactionResultJson;
 use kv_client::{Error, Precondition};
 use kv_service::request::{OperationResult, TransactionResult};
 use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
+use kv_service::text;
 use serde_json::json;
 
 use crate::args::{CasArgs, Format, IncrArgs, TxnArgs};
-use crate::data::read_stdin;
 use crate::exit::{CONDITION_FAILED, CliError};
 use crate::output::{self, escaped};
 use crate::session::Session;
 
 /// `kv txn`: executes a transaction and prints its result as JSON.
 pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
-    let json = match args.file.as_str() {
-        "-" => read_stdin()?,
-        path => fs::read(path).map_err(|error| CliError::file(Path::new(path), error))?,
+    let bytes = match args.file.as_str() {
+        "-" => text::read_bytes(io::stdin()),
+        path => File::open(path).and_then(text::read_bytes),
     };
-    let command = parse(&json)
+    let bytes = bytes.map_err(|error| CliError::file(Path::new(&args.file), error))?;
+    let json = text::json::read(&bytes[..]).map_err(|error| error.to_string());
+    let command = json
+        .and_then(|json| parse(json.as_bytes()))
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;
     let result = session.client.transaction(&command).await?;
     output::print_json(&TransactionResultJson(&result, ValueEncoding::Text))?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use encoding_rs::Encoding;
 use kv_client::ServerUrl;
 use kv_service::units::parse_duration;
 
@@ -46,11 +47,15 @@ pub enum BackupCommand {
 
 /// `kv export`.
 #[derive(Debug, Parser)]
-#[command(after_help = "Example:\n    kv export app/ > keys.ndjson")]
+#[command(
+    after_help = "Examples:\n    kv export app/ > keys.ndjson\n    kv export --format csv > keys.csv"
+)]
 pub struct ExportArgs {
     /// Only keys that start with this prefix
     #[arg(default_value = "")]
     pub prefix: OsString,
+    #[arg(skip)]
+    pub is_csv: bool,
 }
 
 /// `kv import`.
@@ -61,12 +66,49 @@ Examples:
     printf 'color\\tblue\\n' | kv import -
     kv import app.ndjson --replace app/")]
 pub struct ImportArgs {
-    /// The file; - reads standard input. Each line is JSON, or a key and its value with a tab
-    /// between them
+    /// The file, or a directory whose files become keys; - reads standard input
     pub file: String,
+    /// The format of the file [default: recognized from its content and name]
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
+    pub from: Option<ImportFormat>,
+    /// The encoding of a file that is neither UTF-8 nor UTF-16, such as windows-1252 or gbk
+    #[arg(long, value_parser = parse_encoding)]
+    pub encoding: Option<&'static Encoding>,
+    /// Put this before each key
+    #[arg(long)]
+    pub prefix: Option<OsString>,
+    /// Print what would be created, changed and deleted, and write nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// After the import, delete all keys that start with PREFIX and are not in the file
     #[arg(long, value_name = "PREFIX")]
     pub replace: Option<OsString>,
+}
+
+/// The values of `kv import --from`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ImportFormat {
+    /// Each line is JSON from `kv export`, or a key, a tab and a value, byte for byte
+    #[value(aliases = ["ndjson", "jsonl"])]
+    Lines,
+    /// The plain output of `kv list`, with its escapes
+    List,
+    /// A spreadsheet's table, with commas or semicolons
+    Csv,
+    /// A spreadsheet's table, with tabs
+    Tsv,
+    /// The JSON of `kv list`, `consul kv export` or `etcdctl get -w json`, or an object
+    #[value(aliases = ["consul", "etcd", "etcdctl"])]
+    Json,
+    /// A JSON object in which each field is a key, even one named `key`
+    Object,
+    /// Lines of NAME=VALUE
+    #[value(alias = "dotenv")]
+    Env,
+}
+
+fn parse_encoding(name: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label(name.as_bytes()).ok_or("use a name like windows-1252, gbk or shift_jis")
 }
 
 /// `kv check`.

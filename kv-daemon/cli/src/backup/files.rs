@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use futures_util::future::try_join_all;
 use kv_service::backup::set::check_slots;
 use kv_service::backup::{self, VerifiedBackup, read_ownership};
+use kv_service::text;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
@@ -141,11 +142,13 @@ fn keep_previous_set(path: &Path, next: &Manifest) -> Option<PathBuf> {
 pub fn verify(path: &Path) -> Result<Backup, CliError> {
     let error = |why: String| CliError::file(path, why);
     let mut file = open(path)?;
-    if !file.fill_buf().is_ok_and(|start| start.starts_with(b"{")) {
+    if !file.fill_buf().is_ok_and(begins_like_json) {
         let verified = backup::verify(file).map_err(|why| error(why.to_string()))?;
         return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms: None });
     }
-    let manifest: Manifest = serde_json::from_reader(file.take(MANIFEST_BYTES_MAX))
+    let json = text::json::read(file.take(MANIFEST_BYTES_MAX));
+    let manifest: Manifest = json
+        .and_then(|json| Ok(serde_json::from_str(&json)?))
         .map_err(|why| error(format!("this is not a kv backup, nor a manifest of one: {why}")))?;
     if manifest.kv_backup_set != MANIFEST_FORMAT {
         return Err(error("a newer program wrote this manifest: use that one".to_owned()));
@@ -174,6 +177,11 @@ pub fn create_dir(dir: &Path) -> Result<(), CliError> {
 
 pub fn dir_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn begins_like_json(start: &[u8]) -> bool {
+    let start = text::to_utf8(start).unwrap_or_default();
+    matches!(start.trim_ascii_start(), [b'{' | b'/' | b'#' | b'`', ..])
 }
 
 fn verify_file(path: &Path) -> Result<VerifiedBackup, CliError> {

@@ -172,6 +172,7 @@ impl Head {
 }
 
 fn authorization_header(token: Option<&str>) -> String {
+    let token = token.map(|it| it.trim_matches(kv_service::text::is_blank));
     token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default()
 }
 

@@ -55,8 +55,11 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
         ("KV_PEER_KEY", "node-key.pem"),
         ("KV_PEER_CA", "ca.pem"),
     ];
-    let env_line =
-        |(name, file): (&str, &str)| format!("{name}={}\n", absolute_dir.join(file).display());
+    let env_line = |(name, file): (&str, &str)| {
+        let path = absolute_dir.join(file).display().to_string();
+        let quote = if path.contains(['#', '$', ';']) && !path.contains('\'') { "'" } else { "" };
+        format!("{name}={quote}{path}{quote}\n")
+    };
     write_atomically(&dir.join("node.env"), &settings.map(env_line).concat(), 0o644)?;
     session.print_note(format!(
         "{} now contains the certificates node.pem and client.pem, their CAs ca.pem and \
@@ -78,9 +81,8 @@ fn load_or_create_ca(
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     let key_path = dir.join(format!("{file_stem}-key.pem"));
     if key_path.exists() {
-        let text =
-            fs::read_to_string(&key_path).map_err(|error| CliError::file(&key_path, error))?;
-        let key = KeyPair::from_pem(&text).map_err(|error| CliError::file(&key_path, error))?;
+        let der = kv_client::pem::read_key(&key_path).map_err(CliError::other)?;
+        let key = KeyPair::try_from(&der).map_err(|error| CliError::file(&key_path, error))?;
         return Ok(Issuer::new(params, key));
     }
     let key = KeyPair::generate().map_err(CliError::from_library)?;

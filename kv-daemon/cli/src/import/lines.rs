@@ -1,74 +1,113 @@
-//! Parses the input of `kv import`: lines of JSON, or of a key, a tab and a value.
+//! Reads lines of JSON, or of a key, a tab and a value.
 
-use std::io::{BufRead, Read as _};
+use std::io::BufRead;
 
-use bytes::Bytes;
-use kv_client::json::parse_item;
-use kv_client::{Item, KEY_BYTES_MAX, Record, VALUE_BYTES_MAX};
-use serde::Deserialize;
+use kv_client::VALUE_BYTES_MAX;
+use kv_service::text::json::{Fields, strict};
+use kv_service::text::{self, at_line, env};
+
+use super::input::Entry;
+use super::remarks::Remarks;
+use super::{json, table};
+use crate::unescape::unescape;
 
 /// In JSON, a byte takes up to six.
-const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_MAX + (1 << 20);
+pub const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_MAX + (1 << 20);
 
-/// The items of the input. Their records have only a value and a lease. An error names its line.
-pub fn items(mut input: impl BufRead) -> impl Iterator<Item = Result<Item, String>> {
-    let lines = std::iter::from_fn(move || {
-        let mut line = Vec::new();
-        Some(match input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
-            Ok(0) => return None,
-            Ok(length) if length as u64 == LINE_BYTES_MAX => Err("it is too long".to_owned()),
-            Ok(_) => parse_line(&line),
+/// `has_escapes` is for the output of `kv list`.
+pub fn entries(
+    input: impl BufRead,
+    has_escapes: bool,
+    remarks: &Remarks,
+) -> impl Iterator<Item = Result<Entry, String>> {
+    text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
+        let entry = match bytes {
+            Ok(bytes) if is_comment(&bytes) => return None,
+            Ok(bytes) if !has_escapes && is_json(&bytes) => parse_json(line, &bytes, remarks),
+            Ok(bytes) => parse_pair(line, &bytes, has_escapes, remarks),
             Err(error) => Err(error.to_string()),
-        })
-    });
-    lines.zip(1u64..).filter_map(|(item, number)| {
-        item.map_err(|why| format!("line {number}: {why}")).transpose()
+        };
+        Some(entry.map_err(|why| at_line(line, why)))
     })
 }
 
-/// `None` for a blank line.
-fn parse_line(line: &[u8]) -> Result<Option<Item>, String> {
-    if line.trim_ascii().is_empty() {
-        return Ok(None);
+/// Whether the line is blank or a comment. With a tab in it, `#` begins a key.
+pub fn is_comment(line: &[u8]) -> bool {
+    match line.trim_ascii() {
+        [b'#', ..] | [b'/', b'/', ..] => !line.contains(&b'\t'),
+        rest => rest.is_empty(),
     }
-    let line = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(line);
-    // JSON can contain tabs, and a key can begin with a tag: `{user:7}/name`.
-    let is_json = line.strip_prefix(b"{").is_some_and(|it| it.trim_ascii().starts_with(b"\""));
-    let tab = if is_json { None } else { line.iter().position(|byte| *byte == b'\t') };
-    let (key, value, lease) = match tab {
-        Some(at) => {
-            (Bytes::copy_from_slice(&line[..at]), Bytes::copy_from_slice(&line[at + 1..]), 0)
-        }
-        None => {
-            #[derive(Deserialize)]
-            struct LeaseField {
-                lease: u64,
-            }
-            let json = str::from_utf8(line).map_err(|why| why.to_string())?;
-            let (key, value) = parse_item(json)?;
-            (key, value, serde_json::from_str(json).map_or(0, |it: LeaseField| it.lease))
-        }
-    };
-    if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-        return Err(format!("a key must be 1 to {KEY_BYTES_MAX} bytes long"));
-    }
-    let record = Record { value, lease, create_revision: 0, mod_revision: 0, version: 0 };
-    Ok(Some(Item { key, record }))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_line_with_a_tab_is_json_only_if_it_begins_like_an_object() {
-        let input = b"{u}/a\t1\t2\r\n\n\xff\t\xfe\n{\t\"key\":\"k\",\"value\":\"v\"}\n{\"key\":\t\"cut\n\tv";
-        let parsed: Vec<String> = items(&input[..])
-            .map(|item| match item {
-                Ok(it) => format!("{}={}", it.key.escape_ascii(), it.record.value.escape_ascii()),
-                Err(why) => why[..6].to_owned(),
-            })
-            .collect();
-        assert_eq!(parsed, [r"{u}/a=1\t2", r"\xff=\xfe", "k=v", "line 5", "line 6"]);
+/// JSON can contain tabs, and a key can begin with a tag: `{user:7}/name`.
+pub fn is_json(line: &[u8]) -> bool {
+    match line {
+        [b'{', rest @ ..] if rest.trim_ascii().starts_with(b"\"") => true,
+        _ => line.trim_ascii().starts_with(b"{") && !line.contains(&b'\t'),
     }
+}
+
+fn parse_json(line: usize, bytes: &[u8], remarks: &Remarks) -> Result<Entry, String> {
+    let text = str::from_utf8(bytes).map_err(|_| "the text is not UTF-8; name its --encoding")?;
+    let to_entry = |fields| json::item(line, &fields, !remarks.is_format_named, remarks);
+    match Fields::parse(text) {
+        Ok(fields) => to_entry(fields),
+        Err(why) => to_entry(Fields::parse(&strict(text).map_err(|_| why)?)?),
+    }
+}
+
+fn parse_pair(
+    line: usize,
+    bytes: &[u8],
+    has_escapes: bool,
+    remarks: &Remarks,
+) -> Result<Entry, String> {
+    let tab = bytes.iter().position(|byte| *byte == b'\t').ok_or(
+        "there is no tab between a key and a value. Name another format with --from: csv, tsv (for \
+         cells with line breaks), env or json (from etcdctl, use `get -w json`)",
+    )?;
+    let (key, value) = (&bytes[..tab], &bytes[tab + 1..]);
+    if has_escapes {
+        let why = "`kv list` prints no such escape; --from lines keeps backslashes";
+        return Ok(Entry::new(line, unescape(key).ok_or(why)?, unescape(value).ok_or(why)?));
+    }
+    let entry = Entry::new(line, key, value);
+    if !remarks.is_format_named {
+        entry.check_typed_key(remarks);
+        entry.check_for_title(remarks);
+        if let Some(why) = other_reading(line, bytes) {
+            remarks.guess(line, why);
+        } else if value.contains(&b'\t') {
+            remarks.note(line, "further tabs are part of the value; --from tsv reads columns");
+        }
+    }
+    Ok(entry)
+}
+
+/// Why the line may not be meant byte for byte.
+fn other_reading(line: usize, bytes: &[u8]) -> Option<&'static str> {
+    let Ok(text) = str::from_utf8(bytes) else {
+        return Some(
+            "bytes that are not UTF-8 are kept (--from lines); --encoding windows-1252 converts text",
+        );
+    };
+    let (key, value) = text.split_once('\t')?;
+    let is_quoted = |cell: &str| table::inside_quotes(cell).is_some() || cell.rfind('"') == Some(0);
+    Some(if text.contains('\\') && unescape(bytes).is_some() {
+        "backslashes are kept (--from lines); for the output of `kv list`, use --from list"
+    } else if is_quoted(key) || is_quoted(value) {
+        "quotes are kept (--from lines); for a spreadsheet's file, use --from tsv"
+    } else if value.starts_with('\t') || value.ends_with('\t') {
+        "a tab around the value is kept (--from lines); --from tsv reads columns"
+    } else if text.contains('\r') {
+        "a carriage return is kept (--from lines); with --from tsv it ends a row"
+    } else if (2..=table::HEADER_ROW_MAX).contains(&line)
+        && table::Columns::of(text.split('\t')).is_some()
+    {
+        "this is taken as a key (--from lines); if it is a header, remove the rows above it"
+    } else if value.trim_start().starts_with(['#', '=']) && env::split_assignment(text).is_some() {
+        "the key ends at the tab (--from lines); for NAME=VALUE, use --from env"
+    } else {
+        return None;
+    })
 }

@@ -1,28 +1,39 @@
-//! `kv import`: writes the keys and values of a file. The module `lines` knows the file's format.
+//! `kv import`: writes the keys and values of a file. `input` reads them, with one module for each
+//! format.
 
+mod detect;
+mod input;
+mod json;
 mod lines;
+mod preview;
+mod remarks;
+mod table;
+#[cfg(test)]
+mod tests;
+mod tree;
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
 use bytes::Bytes;
 use carp::ShardMap;
 use kv_client::{Client, Error, Item, Settings};
 
+use self::preview::Preview;
+use self::remarks::Remarks;
 use crate::args::ImportArgs;
 use crate::batch::{self, Batch, write_if};
 use crate::exit::CliError;
 use crate::output::count_with_noun;
 use crate::session::Session;
+use crate::terminal;
 use crate::user_keys::{KeyCounts, list_user_keys};
 
 /// The maximum number of attempts for a write whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 10;
 
 pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError> {
-    let replaced_prefix = args.replace.map(|prefix| session.bytes(&prefix)).transpose()?;
+    let replaced_prefix = args.replace.as_ref().map(|prefix| session.bytes(prefix)).transpose()?;
     match replaced_prefix.as_deref() {
         Some([]) => return Err(CliError::usage("--replace needs a prefix")),
         Some(_) if args.file == "-" => {
@@ -32,27 +43,35 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         }
         _ => {}
     }
-    let input: Box<dyn BufRead> = match args.file.as_str() {
-        "-" => Box::new(io::stdin().lock()),
-        path => {
-            let file = File::open(path).map_err(|error| CliError::file(Path::new(path), error));
-            Box::new(BufReader::new(file?))
+    let (path, prefix) =
+        (Path::new(&args.file), session.bytes(args.prefix.as_deref().unwrap_or_default())?);
+    // What can be read twice is checked before anything is written.
+    if args.file != "-" && (path.is_file() || path.is_dir()) {
+        let remarks = Remarks::new(args.from.is_some());
+        let checked = input::items(&args, &prefix, &remarks)
+            .and_then(|mut items| items.try_for_each(|it| it.map(drop)));
+        checked.map_err(|why| CliError::file(path, format!("{why}; nothing was written")))?;
+        if remarks.has_doubts() && replaced_prefix.is_some() {
+            return report(session, &args, &remarks, "written or deleted");
         }
-    };
+    }
+    let remarks = Remarks::new(args.from.is_some());
+    let items = input::items(&args, &prefix, &remarks).map_err(|why| CliError::file(path, why))?;
     // The saved answers of a large import would take all room for idempotency keys, and writing a
     // value twice is harmless.
     let client =
         Client::new(Settings { idempotent_writes: false, ..session.client.settings().clone() });
     let map = client.shard_map().await?;
+    let preview = args.dry_run.then(Preview::default);
     let mut writer =
-        Writer { session, client, map, batch: Batch::default(), written: 0, deleted: 0 };
+        Writer { session, client, map, preview, batch: Batch::default(), written: 0, deleted: 0 };
     let mut to_delete = match &replaced_prefix {
         Some(prefix) => list_user_keys(&session.client, prefix).await?,
         None => BTreeSet::new(),
     };
     let (mut counts, mut has_key_with_prefix) = (KeyCounts::default(), false);
-    for item in lines::items(input) {
-        let line_error = |why| writer.with_count(CliError::other(format!("{}, {why}", args.file)));
+    for item in items {
+        let line_error = |why| writer.with_count(CliError::file(path, why));
         let Item { key, record } = item.map_err(line_error)?;
         if counts.admit(&key, &record) {
             to_delete.remove(&key);
@@ -61,13 +80,14 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         }
     }
     writer.flush().await?;
-    let keys = count_with_noun(writer.written, "key");
     session.show_progress("");
-    session.print_note(format!("wrote {keys}{}", counts.remarks()));
-    if replaced_prefix.is_none() {
-        return Ok(());
+    let reported = report(session, &args, &remarks, "deleted");
+    if !args.dry_run {
+        let keys = count_with_noun(writer.written, "key");
+        session.print_note(format!("wrote {keys}{}", counts.remarks()));
     }
-    if !has_key_with_prefix {
+    reported?;
+    if replaced_prefix.is_some() && !has_key_with_prefix {
         let why = "nothing was deleted, because the file has no key with the --replace prefix";
         return Err(CliError::other(why));
     }
@@ -76,7 +96,32 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     }
     writer.flush().await?;
     session.show_progress("");
-    session.print_note(format!("deleted {}", count_with_noun(writer.deleted, "key")));
+    if let Some(preview) = writer.preview {
+        session.print_note(preview.summary() + &counts.remarks());
+    } else if replaced_prefix.is_some() {
+        session.print_note(format!("deleted {}", count_with_noun(writer.deleted, "key")));
+    }
+    Ok(())
+}
+
+/// Prints the remarks; doubts even with `--quiet`. Fails if they forbid `--replace`.
+fn report(
+    session: &Session,
+    args: &ImportArgs,
+    remarks: &Remarks,
+    not_done: &str,
+) -> Result<(), CliError> {
+    if remarks.has_doubts() || !session.quiet {
+        for message in remarks.messages() {
+            terminal::print_message(&format!("{}: {message}", args.file));
+        }
+    }
+    if remarks.has_doubts() && args.replace.is_some() {
+        return Err(CliError::other(format!(
+            "nothing was {not_done}, because --replace needs a file that leaves no doubt: correct \
+             it, or confirm its format with --from"
+        )));
+    }
     Ok(())
 }
 
@@ -85,6 +130,8 @@ struct Writer<'a> {
     session: &'a Session,
     client: Client,
     map: Option<ShardMap>,
+    /// In a dry run, this gets the batches.
+    preview: Option<Preview>,
     batch: Batch<Option<Bytes>>,
     written: u64,
     deleted: u64,
@@ -98,6 +145,9 @@ impl Writer<'_> {
 
     async fn flush(&mut self) -> Result<(), CliError> {
         let mut unwritten = self.batch.take();
+        if let Some(preview) = &mut self.preview {
+            return preview.show(self.session, unwritten).await;
+        }
         for attempt in 1.. {
             let writes = unwritten.clone().into_iter();
             let writes = writes.map(|(key, value)| (key.clone(), write_if(Vec::new(), key, value)));

@@ -1,0 +1,81 @@
+//! Recognizes the format of a file from its first lines, and from its name where they leave it open.
+
+use kv_service::text::{self, Encoding, env};
+
+use super::remarks::Remarks;
+use super::{json, lines, table};
+use crate::args::ImportFormat;
+
+pub fn format(
+    name: &str,
+    head: &[u8],
+    encoding: Encoding,
+    remarks: &Remarks,
+) -> Result<ImportFormat, String> {
+    match head {
+        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
+            return Err(
+                "this is a workbook or an archive; save the sheet as CSV, or unpack it".to_owned()
+            );
+        }
+        [0x1f, 0x8b, 8, ..] => return Err("this is compressed; unpack it with gunzip".to_owned()),
+        _ => {}
+    }
+    let head = String::from_utf8_lossy(head);
+    text::refuse_code_fence(&head)?;
+    let mut rows = head.split(['\n', '\r']).filter(|it| !lines::is_comment(it.as_bytes()));
+    let Some(first) = rows.next() else { return Ok(ImportFormat::Lines) };
+    let extension = name.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase();
+    let before_tab = first.split_once('\t').map(|it| it.0);
+    let is_assignment = env::split_assignment(first).is_some();
+
+    if json::is_item(first) {
+        return Ok(ImportFormat::Lines);
+    }
+    let is_bracketed = first.trim_start().starts_with(['{', '[']) || first.starts_with("/*");
+    if lines::is_json(first.as_bytes())
+        || (is_bracketed && before_tab.is_none() && extension != "csv")
+    {
+        return Ok(ImportFormat::Json);
+    }
+    if extension == "env" && (is_assignment || before_tab.is_none() || first.starts_with('#')) {
+        return Ok(ImportFormat::Env);
+    }
+    if table::declared_separator(&head).is_some()
+        || (extension == "csv" && before_tab.is_none_or(|it| it.contains([',', ';'])))
+    {
+        return Ok(ImportFormat::Csv);
+    }
+    if before_tab.is_none() {
+        return match first.split_whitespace().collect::<Vec<_>>()[..] {
+            ["key", .., "revision", "version"] => {
+                Err("the table of `kv list` shortens values; use `kv export` or --format json"
+                    .to_owned())
+            }
+            _ if is_assignment => Ok(ImportFormat::Env),
+            _ if table::separator_of_header(&head).is_some() => Ok(ImportFormat::Csv),
+            _ => Ok(ImportFormat::Lines),
+        };
+    }
+
+    // Lines with tabs are taken as they stand, unless they clearly come from a spreadsheet.
+    if table::Columns::of(first.split('\t')).is_some() && rows.next().is_some() {
+        remarks.note(0, "the first row is taken as a header; --from lines stores it too");
+        return Ok(ImportFormat::Tsv);
+    }
+    let quoted_cells =
+        || head.split(['\t', '\n', '\r']).filter(|it| it.contains('"')).map(table::inside_quotes);
+    if quoted_cells().all(|it| it.is_some()) && quoted_cells().flatten().any(|it| it.contains('"'))
+    {
+        remarks.guess(
+            0,
+            "the quotes are taken as a spreadsheet's (--from tsv); --from lines keeps them",
+        );
+        return Ok(ImportFormat::Tsv);
+    }
+    // Spreadsheets write UTF-16, but so does PowerShell for `kv list > file`.
+    if encoding != Encoding::Utf8 && head.contains("\t\"") && !head.contains('\\') {
+        return Ok(ImportFormat::Tsv);
+    }
+    Ok(ImportFormat::Lines)
+}

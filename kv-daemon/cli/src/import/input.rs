@@ -1,0 +1,154 @@
+//! Opens the input of `kv import`, hands it to the reader of its format, and checks the keys.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::hash::BuildHasher;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::path::Path;
+
+use kv_client::{Item, KEY_BYTES_MAX, Record};
+use kv_service::text::{self, at_line, env, is_blank};
+
+use super::lines::LINE_BYTES_MAX;
+use super::remarks::Remarks;
+use super::{detect, json, lines, table, tree};
+use crate::args::{ImportArgs, ImportFormat};
+
+/// The format is recognized from the lines that begin in this many bytes.
+const HEAD_BYTES: u64 = 16 << 10;
+/// Repetitions of later keys are not reported.
+const REMEMBERED_KEYS_MAX: usize = 1_000_000;
+
+/// A key and its value, as a reader finds them.
+pub struct Entry {
+    /// 0 for a file of a directory.
+    pub line: usize,
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    pub lease: u64,
+}
+
+impl Entry {
+    pub fn new(line: usize, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Entry {
+        Entry { line, key: key.into(), value: value.into(), lease: 0 }
+    }
+
+    /// For tables, which need no header.
+    pub fn check_for_title(&self, remarks: &Remarks) {
+        let is_capitalized = matches!(self.key[..], [b'A'..=b'Z', b'a'..=b'z', ..]);
+        if self.line == 1 && is_capitalized && !self.key.contains(&b'/') {
+            remarks.note(1, "this is taken as a key and its value, not as a title or a header");
+        }
+    }
+
+    /// For formats that people type, in which a key can differ unseen from the intended one.
+    pub fn check_typed_key(&self, remarks: &Remarks) {
+        let key = String::from_utf8_lossy(&self.key);
+        if key.trim_matches(is_blank) != key || key.contains(|c: char| is_blank(c) && !c.is_ascii())
+        {
+            remarks.guess(
+                self.line,
+                "the key is taken with the spaces or invisible characters that it has",
+            );
+        } else if key.starts_with('#') {
+            remarks.guess(self.line, "this is taken as a key that begins with #, not as a comment");
+        }
+    }
+}
+
+type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
+
+/// The items of the input. Their records have only a value and a lease. An error names its line.
+pub fn items<'a>(
+    args: &'a ImportArgs,
+    prefix: &'a [u8],
+    remarks: &'a Remarks,
+) -> Result<impl Iterator<Item = Result<Item, String>> + 'a, String> {
+    let path = Path::new(&args.file);
+    let entries: Entries<'a> = match args.file != "-" && path.is_dir() {
+        true if args.from.is_some() || args.encoding.is_some() => {
+            return Err(
+                "the files of a directory are stored as they are: omit --from and --encoding"
+                    .to_owned(),
+            );
+        }
+        true => Box::new(tree::entries(path, remarks)),
+        false => read_file(args, remarks).map_err(|error| match error.to_string() {
+            why if why.contains("neither UTF-8") => {
+                why + ", or name its encoding: --encoding windows-1252"
+            }
+            why => why,
+        })?,
+    };
+    let mut key_hashes = HashSet::new();
+    Ok(entries.map(move |entry| {
+        let Entry { line, key, value, lease } = entry?;
+        if key.is_empty() || KEY_BYTES_MAX < prefix.len() + key.len() {
+            return Err(at_line(line, format!("a key must be 1 to {KEY_BYTES_MAX} bytes long")));
+        }
+        let hash = BuildHasher::hash_one(key_hashes.hasher(), &key);
+        if key_hashes.contains(&hash) {
+            remarks.note(line, "the key is repeated, and its last value counts");
+        } else if key_hashes.len() < REMEMBERED_KEYS_MAX {
+            key_hashes.insert(hash);
+        }
+        let record =
+            Record { value: value.into(), lease, create_revision: 0, mod_revision: 0, version: 0 };
+        Ok(Item { key: [prefix, &key].concat().into(), record })
+    }))
+}
+
+/// Lines are streamed. All other formats are read into memory.
+fn read_file<'a>(
+    args: &ImportArgs,
+    remarks: &'a Remarks,
+) -> Result<Entries<'a>, Box<dyn std::error::Error>> {
+    let mut input: Box<dyn BufRead> = match args.file.as_str() {
+        "-" => Box::new(io::stdin().lock()),
+        path => Box::new(BufReader::new(File::open(path)?)),
+    };
+    if let Some(encoding) = args.encoding {
+        let bytes = text::read_bytes(input)?;
+        let (text, encoding, has_errors) = encoding.decode(&bytes);
+        if has_errors {
+            let line = text::line_at(text.as_bytes(), text.find('\u{fffd}').unwrap_or(0));
+            return Err(at_line(line, format!("the text is not {}", encoding.name())).into());
+        }
+        input = Box::new(Cursor::new(text.into_owned()));
+    }
+    let (mut input, encoding) = text::utf8_reader(input)?;
+    let mut head = Vec::new();
+    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+    // A terminal reports the end of its input only once.
+    if (head.len() as u64) < HEAD_BYTES {
+        input = Box::new(io::empty());
+    }
+    input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
+    let format = match args.from {
+        Some(format) => format,
+        None => detect::format(&args.file, &head, encoding, remarks)?,
+    };
+    let input = Cursor::new(head).chain(input);
+    let entries = match format {
+        ImportFormat::Lines | ImportFormat::List => {
+            return Ok(Box::new(lines::entries(input, format == ImportFormat::List, remarks)));
+        }
+        ImportFormat::Csv | ImportFormat::Tsv => {
+            let separator = (format == ImportFormat::Tsv).then_some(b'\t');
+            table::entries(text::as_str(&text::read_bytes(input)?)?, separator, remarks)?
+        }
+        ImportFormat::Json | ImportFormat::Object => {
+            json::entries(&text::json::read(input)?, format == ImportFormat::Object, remarks)?
+        }
+        ImportFormat::Env => {
+            let to_entry = |it: env::Variable<'_>| {
+                if let Some(why) = it.doubt {
+                    remarks.guess(it.line, why);
+                }
+                Entry::new(it.line, it.name, it.value)
+            };
+            env::parse(&text::read(input)?)?.into_iter().map(to_entry).collect()
+        }
+    };
+    Ok(Box::new(entries.into_iter().map(Ok)))
+}

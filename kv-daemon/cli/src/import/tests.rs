@@ -1,0 +1,127 @@
+//! Files as people save them, and the keys that they give.
+
+use clap::Parser;
+use kv_service::text::Encoding;
+
+use super::*;
+use crate::spreadsheet;
+
+/// The keys as `key=value|...`, and the remarks if one is a doubt. `arguments` begins with a file name.
+fn read(arguments: &str, content: &[u8]) -> Result<(String, String), String> {
+    let dir = tempfile::tempdir().unwrap();
+    let mut args = ImportArgs::parse_from(["import"].into_iter().chain(arguments.split(' ')));
+    args.file = dir.path().join(&args.file).display().to_string();
+    std::fs::write(&args.file, content).unwrap();
+    let remarks = Remarks::new(args.from.is_some());
+    let items: Vec<Item> = input::items(&args, b"", &remarks)?.collect::<Result<_, _>>()?;
+    let pairs: Vec<_> =
+        items.iter().map(|it| [&it.key[..], &it.record.value].join(&b'=')).collect();
+    let doubts = if remarks.has_doubts() { remarks.messages().join("\n") } else { String::new() };
+    Ok((String::from_utf8_lossy(&pairs.join(&b'|')).into_owned(), doubts))
+}
+
+#[test]
+fn each_format_is_recognized_in_each_encoding_and_with_any_line_ends() {
+    for text in [
+        "a\tKöln\n\n# comment\nb\t1.10\n",
+        "Key\tValue\na\t\"Köln\"\nb\t1.10",
+        "key,value\na, Köln\n,\n\"b\",\"1.10\",\n",
+        "# made today\nValue;Owner;Key\nKöln;\"x;\ny\";a\n1.10;;b\n",
+        "sep=|\nkey|value\na|Köln\nb|1.10\n",
+        "# comment\nexport a = 'Köln' # city\nb=1.10 # version\n",
+        "{\t\"key\":\"a\",\"value\":\"Köln\"}\n{\"key\":\"b\",\"value_b64\":\"MS4xMA==\"}\n",
+        "// comment\n{\n\t\"a\": \"Köln\", /* city */\n\t\"b\": 1.10,\n}\n",
+        "{\"items\":[\n{\"key\":\"a\",\"value\":\"Köln\"},\n{\"key\":\"b\",\"value\":\"1.10\"}\n],\"more\":false}",
+        "{\"key\":\"a\",\"flags\":0,\"value\":\"S8O2bG4=\"}\n{\"key\":\"b\",\"flags\":0,\"value\":\"MS4xMA==\"}",
+        r#"[{"key":"a","flags":0,"value":"S8O2bG4="},{"Key":"b","Flags":0,"Value":"MS4xMA=="}]"#,
+        r#"{"kvs":[{"key":"YQ==","mod_revision":2,"value":"S8O2bG4="},
+            {"key":"Yg==","mod_revision":"3","value":"MS4xMA=="}]}"#,
+    ] {
+        for encoding in [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be] {
+            for (mark, end) in [("", "\n"), ("\u{feff}", "\r\n"), ("\u{feff}", "\r")] {
+                let text = format!("{mark}{}", text.replace('\n', end));
+                let expected = Ok(("a=Köln|b=1.10".to_owned(), String::new()));
+                assert_eq!(read("f", &encoding.encode(&text)), expected, "{encoding:?} {text:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_second_possible_reading_is_a_doubt_until_a_flag_settles_it() {
+    let rows: &[(&str, &[u8], &str, &str)] = &[
+        (
+            "f",
+            b"{u}/a\t1\t2\r\n[b]\t C:\\dir \nc\t{\"d\":\"\"}",
+            "{u}/a=1\t2|[b]= C:\\dir |c={\"d\":\"\"}",
+            "",
+        ),
+        ("f", b"key\tvalue\n", "key=value", ""),
+        ("f", b"a\t1\n\xef\xbb\xbfb\t2\n", "a=1|b=2", ""),
+        ("f", b"a\tC:\\\\dir\\n", r"a=C:\\dir\n", "--from list"),
+        ("f --from list", b"a\tC:\\\\dir\\n", "a=C:\\dir\n", ""),
+        ("f", b"a\t\"x, y\"", "a=\"x, y\"", "--from tsv"),
+        ("f --from lines", b"a\t\"x, y\"", "a=\"x, y\"", ""),
+        ("f --from tsv", b"a\t\"x,\ny\"", "a=x,\ny", ""),
+        ("f", b"a\t\"x \"\"y\"\" z\"\r\n", "a=x \"y\" z", "--from lines"),
+        ("f", b"a\tK\xf6ln", "a=K\u{fffd}ln", "--encoding"),
+        ("f --encoding cp1252", b"key;value\na;K\xf6ln", "a=Köln", ""),
+        ("f", b"a\t1\t", "a=1\t", "--from tsv"),
+        ("f", b"a \t1", "a =1", "spaces"),
+        ("f.csv", b"a;1,5", "a=1,5", "--from csv"),
+        ("f", b"A=$B", "A=$B", "not expanded"),
+        ("f", b"A='$B'\nC=#fff\nD=\"1\\n2\n3\"\nE= # none", "A=$B|C=#fff|D=1\n2\n3|E=", ""),
+        ("f", br#"{"a":{"b":1}}"#, r#"a={"b":1}"#, "nested"),
+        ("f --from object", br#"{"key":"a//b"}"#, "key=a//b", ""),
+        ("f --from json", br#"{"items":[{"key":"a","value":""}],"more":true}"#, "a=", "only some"),
+    ];
+    for (arguments, content, expected, doubt) in rows {
+        let (keys, doubts) = read(arguments, content).unwrap();
+        assert_eq!((&*keys, doubts.is_empty()), (*expected, doubt.is_empty()), "{doubts}");
+        assert!(doubts.contains(doubt), "{doubts}");
+    }
+}
+
+#[test]
+fn a_refusal_names_the_line_and_the_cause() {
+    let rows: &[(&[u8], &str)] = &[
+        (b"key,value\r\n\r\na,\"1\r\nb,2\r\n", "line 3: a quote is not closed"),
+        (b"key,value\na,\"1\n2\"\nb,1,5\n", "line 4: the row has too many columns"),
+        (b"Settings,\nkey,value\na,1\n", "line 2: this header must be the first row"),
+        (b"key,value\na,K\xf6ln\n", "line 2: the text is neither"),
+        (b"a\t1\n{\"key\":\t\"cut\n", "line 2: invalid JSON"),
+        (b"a\t1\n\tv", "line 2: a key must be"),
+        (b"{\n\"a\":null}", "line 2: `a`: null"),
+        (b"A=1\nB=\"2\n", "line 2: the quote is never closed"),
+        (b"a\n1\n", "-w json"),
+        (b"\xff\xfea\0\t\0b", "cut short"),
+        (b"PK\x03\x04\t", "workbook"),
+    ];
+    for (content, expected) in rows {
+        let error = read("f", content).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn long_utf16_text_keeps_its_surrogate_pairs() {
+    let value = "🦀x".repeat(9000);
+    let content = Encoding::Utf16Le.encode(&format!("\u{feff}a\t{value}"));
+    assert!(read("f", &content).unwrap().0 == format!("a={value}"));
+}
+
+proptest::proptest! {
+    #[test]
+    fn no_text_causes_a_panic(text in "(key|value|[a\u{feff}ö,;=:#/*'\"{}\\[\\]\\\\ \t\r\n]){0,20}") {
+        for arguments in ["f", "f --from csv", "f --from json", "f --from env"] {
+            proptest::prop_assert_ne!(read(arguments, text.as_bytes()), Err(String::new()));
+        }
+    }
+
+    #[test]
+    fn an_exported_cell_is_no_formula_and_is_read_back(text in "[a1'=+@ \t\r\0-]{0,4}") {
+        let [_, cell, encoding] = spreadsheet::encode_row(b"k", text.as_bytes());
+        proptest::prop_assert!(cell.chars().next().is_none_or(|c| c.is_alphabetic() || c == '\''));
+        proptest::prop_assert_eq!(spreadsheet::decode_cell(&cell, &encoding), Ok(text.into_bytes()));
+    }
+}

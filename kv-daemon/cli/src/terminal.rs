@@ -1,0 +1,35 @@
+//! Keeps keys and values from controlling a terminal. Pipes and files get every byte unchanged.
+
+use std::fmt::Write as _;
+use std::io::{self, IsTerminal, Write as _};
+use std::sync::LazyLock;
+
+pub static IS_STDOUT: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+
+/// Whether this character changes the direction of text, or breaks a line in some programs.
+pub fn changes_layout(c: char) -> bool {
+    matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes what a terminal would obey, except tabs and line ends. JSON stays valid.
+pub fn sanitize(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for (at, c) in chunk.valid().char_indices() {
+            let is_spacing = matches!(c, '\t' | '\n') || chunk.valid()[at..].starts_with("\r\n");
+            if (c.is_control() && !is_spacing) || changes_layout(c) {
+                let _ = write!(text, "\\u{:04x}", u32::from(c));
+            } else {
+                text.push(c);
+            }
+        }
+        let _ = write!(text, "{}", chunk.invalid().escape_ascii());
+    }
+    text
+}
+
+/// Prints a line to stderr. If that is closed, there is nobody to inform.
+pub fn print_message(line: &str) {
+    let line = if io::stderr().is_terminal() { &sanitize(line.as_bytes()) } else { line };
+    let _ = writeln!(io::stderr(), "{line}");
+}
