@@ -3,6 +3,7 @@
 //! is one sentence that says what to do.
 
 pub(crate) mod added;
+mod addresses;
 pub mod security;
 
 use std::net::{IpAddr, ToSocketAddrs};
@@ -262,6 +263,7 @@ impl Config {
     /// Checks the flags and computes the settings that depend on them. The error is one sentence
     /// that names the flag and says what to do.
     pub fn from_flags(mut flags: Flags) -> Result<Config, String> {
+        addresses::normalize(&mut flags)?;
         match (&flags.bind_address, flags.http_port) {
             (Some(address), _) => {
                 let (host, port) = split_address(address).ok_or_else(|| {
@@ -522,7 +524,9 @@ mod tests {
             ("--id=é", "letter or digit"),
             ("--peers localhost", "as in localhost:8002"),
             ("--peers localhost:0", "port 0"),
-            ("--peers http://localhost:8002", "as in localhost:8002"),
+            ("--peers http://localhost:8002/kv", "as in localhost:8002"),
+            ("--peers https://localhost:8002", "no certificate"),
+            ("--host localhost:8002", "--port"),
             ("--peers :8002", "as in localhost:8002"),
             ("--peers ../a=localhost:8002", "not a valid node name"),
             ("--peers 10.1.2.3:8001", "add --host 0.0.0.0 and --advertise"),

@@ -2,24 +2,37 @@
 //! `KV_PORT=8001`. The settings are converted to flags and inserted before the command-line flags.
 //! The precedence, highest first: command line, environment variables, files, defaults.
 
-use std::ffi::{OsStr, OsString};
+mod formats;
+pub mod printed;
+
+use std::ffi::OsString;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Arg;
-use serde_json::{Map, Value};
+use kv_service::text::parse_bool;
 
+use self::formats::Setting;
 use crate::config::added;
 
 /// This environment variable names a fallback directory. If a settings file has a relative path and
 /// is not in the working directory, it is looked up in the fallback directory.
 const CONF_DIR_VARIABLE: &str = "KV_CONF_DIR";
 
+/// A command line with the settings of its files.
+#[derive(Default)]
+pub struct Expanded {
+    pub arguments: Vec<OsString>,
+    /// One for each line that has no effect, or perhaps not the intended one.
+    pub warnings: Vec<String>,
+    /// Each flag that comes from a file, with that file and line.
+    origins: Vec<(String, String)>,
+}
+
 /// Replaces `--config-path FILE` and `--env-file FILE` with the settings in those files. The error
 /// says what is wrong.
-pub fn expand_arguments(
-    arguments: impl IntoIterator<Item = OsString>,
-) -> Result<Vec<OsString>, String> {
-    let mut arguments = arguments.into_iter();
+pub fn expand_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<Expanded, String> {
+    let (mut arguments, mut expanded) = (arguments.into_iter(), Expanded::default());
     let program = arguments.next().unwrap_or_default();
     let (mut command_line, mut settings) = (Vec::new(), Vec::new());
     while let Some(argument) = arguments.next() {
@@ -28,9 +41,9 @@ pub fn expand_arguments(
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (text.as_str(), None),
         };
-        let parse_settings = match name {
-            "--config-path" | "--config" => parse_json,
-            "--env-file" => parse_env,
+        let read = match name {
+            "--config-path" | "--config" => formats::read_json,
+            "--env-file" => formats::read_env,
             _ => {
                 command_line.push(argument);
                 continue;
@@ -40,106 +53,113 @@ pub fn expand_arguments(
         let path = value
             .or_else(next_argument)
             .ok_or_else(|| format!("{name} needs the path of a file"))?;
-        let text = read_file(Path::new(&path)).map_err(|why| format!("{name} {path}: {why}"))?;
-        settings.extend(parse_settings(&text).map_err(|why| format!("{name} {path}: {why}"))?);
+        let in_file = |why: String| format!("{name} {path}: {why}");
+        let mut warnings = Vec::new();
+        let found = open(Path::new(&path)).and_then(|file| read(file, &mut warnings));
+        let found = found.and_then(printed::translate).map_err(in_file)?;
+        warnings.extend(found.is_empty().then(|| "it has no settings".to_owned()));
+        expanded.warnings.extend(warnings.into_iter().map(in_file));
+        settings.extend(found.into_iter().map(|it| (in_file(format!("line {}", it.line)), it)));
     }
-    let command = added::command();
-    let is_on_command_line = |flag: &Arg| {
-        let names = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
-        let names: Vec<String> = names.map(|name| format!("--{name}")).collect();
-        let short_flag = flag.get_short().map(|name| format!("-{name}"));
-        command_line.iter().filter_map(|it| it.to_str()).any(|argument| {
-            names.iter().any(|name| argument.split('=').next() == Some(name))
-                // The value of a short flag may follow without a space: `-p8001`.
-                || short_flag.as_ref().is_some_and(|short| argument.starts_with(short))
-        })
-    };
-    let mut expanded_arguments = vec![program];
-    // If a flag is set twice, the later setting wins. So go through the settings in reverse, and
-    // skip each flag that was seen already.
-    let (mut seen_flags, mut flags_from_files) = (Vec::new(), Vec::new());
-    for Setting { name, value } in settings.into_iter().rev() {
-        let has_name = |flag: &&Arg| {
-            let long = name.replace('_', "-");
-            flag.get_long() == Some(&long)
-                || flag.get_all_aliases().unwrap_or_default().contains(&long.as_str())
-                || flag.get_env() == Some(OsStr::new(&name))
-        };
-        let flag = command.get_arguments().find(has_name);
-        let flag = flag.ok_or_else(|| format!("there is no setting `{name}`"))?;
-        let is_in_environment =
-            flag.get_env().and_then(std::env::var_os).is_some_and(|value| !value.is_empty());
-        let is_overridden_by_later_setting = seen_flags.contains(flag.get_id());
-        seen_flags.push(flag.get_id().clone());
-        if !is_on_command_line(flag) && !is_in_environment && !is_overridden_by_later_setting {
-            let long = flag.get_long().unwrap_or_default();
-            match (flag.get_action().takes_values(), value.as_str()) {
-                (true, _) => flags_from_files.push(format!("--{long}={value}").into()),
-                (false, "true") => flags_from_files.push(format!("--{long}").into()),
-                (false, "false" | "") => {}
-                (false, _) => return Err(format!("`{name}` must be true or false, not `{value}`")),
+    expanded.add_settings(settings, &command_line)?;
+    expanded.arguments.insert(0, program);
+    expanded.arguments.extend(command_line);
+    Ok(expanded)
+}
+
+impl Expanded {
+    /// For the end of an error message: where the flags that it names were set.
+    pub fn origins_in(&self, message: &str) -> String {
+        let words = || message.split(|c: char| !c.is_alphanumeric() && c != '-');
+        let named = self.origins.iter().filter(|(flag, _)| words().any(|it| it == flag));
+        named.map(|(flag, origin)| format!(" ({origin} sets {flag})")).collect()
+    }
+
+    /// Each setting comes with its file and line.
+    fn add_settings(
+        &mut self,
+        settings: Vec<(String, Setting)>,
+        command_line: &[OsString],
+    ) -> Result<(), String> {
+        let (command, mut required) = (added::command(), Vec::new());
+        // In reverse, because the later of two settings wins.
+        for (origin, Setting { name, value, .. }) in settings.into_iter().rev() {
+            let protection = printed::PROTECTIONS.iter().find(|it| it.0 == name);
+            let flag = find_flag(&command, protection.map_or(&name, |it| it.1));
+            let flag = flag.ok_or_else(|| {
+                format!("{origin}: there is no setting `{name}`; --help lists them")
+            })?;
+            let Some(value) = value else { continue };
+            let long = long_name(flag);
+            let is_true = || parse_bool(&value).map_err(|why| format!("{origin}: `{name}` {why}"));
+            if protection.is_some() {
+                required
+                    .extend(is_true()?.then(|| (flag, format!("{origin}: `{name}` needs {long}"))));
+            } else if matches!(&*long, "--config-path" | "--env-file") {
+                self.warnings.push(format!("{origin}: ignored, since files cannot include files"));
+            } else if let Some(source) = self.source_of(flag, command_line) {
+                self.warnings.push(format!("{origin}: `{name}` is overridden by {source}"));
+            } else {
+                if value.starts_with("~/") {
+                    self.warnings
+                        .push(format!("{origin}: `~` is not expanded; write the whole path"));
+                }
+                let argument = match flag.get_action().takes_values() {
+                    // An empty list must not conflict with other flags.
+                    true if value.is_empty() && flag.get_value_delimiter().is_some() => None,
+                    true => Some(format!("{long}={value}")),
+                    false => is_true()?.then(|| long.clone()),
+                };
+                self.arguments.extend(argument.map(OsString::from));
+                self.origins.push((long, origin));
             }
         }
+        self.arguments.reverse();
+        let missing = required.into_iter().find(|it| self.source_of(it.0, command_line).is_none());
+        missing.map_or(Ok(()), |(_, why)| Err(why))
     }
-    expanded_arguments.extend(flags_from_files.into_iter().rev());
-    expanded_arguments.extend(command_line);
-    Ok(expanded_arguments)
+
+    /// What has set this flag so far.
+    fn source_of(&self, flag: &Arg, command_line: &[OsString]) -> Option<String> {
+        let short_flag = flag.get_short().map(|name| format!("-{name}"));
+        let is_on_command_line = command_line.iter().filter_map(|it| it.to_str()).any(|argument| {
+            names_of(flag).any(|name| argument.split('=').next() == Some(&format!("--{name}")))
+                // The value of a short flag may follow without a space: `-p8001`.
+                || short_flag.as_ref().is_some_and(|short| argument.starts_with(short))
+        });
+        if is_on_command_line {
+            Some("the command line".to_owned())
+        } else if flag.get_env().and_then(std::env::var_os).is_some_and(|it| !it.is_empty()) {
+            Some("the environment".to_owned())
+        } else {
+            self.origins.iter().find(|it| it.0 == long_name(flag)).map(|it| it.1.clone())
+        }
+    }
 }
 
-struct Setting {
-    /// The name of a flag or of an environment variable.
-    name: String,
-    value: String,
+/// `data-dir`, `data_dir`, `dataDir` and `KV_DATA_DIR` name the same flag.
+fn find_flag<'a>(command: &'a clap::Command, name: &str) -> Option<&'a Arg> {
+    let letters = |name: &str| name.trim().replace(['_', '-'], "").to_ascii_lowercase();
+    let name = letters(name);
+    let name = name.strip_prefix("kv").unwrap_or(&name);
+    command.get_arguments().find(|flag| names_of(flag).any(|it| letters(it) == name))
 }
 
-fn read_file(path: &Path) -> Result<String, String> {
+fn names_of(flag: &Arg) -> impl Iterator<Item = &str> {
+    flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default())
+}
+
+fn long_name(flag: &Arg) -> String {
+    format!("--{}", flag.get_long().unwrap_or_default())
+}
+
+fn open(path: &Path) -> Result<File, String> {
     let in_conf_dir = std::env::var_os(CONF_DIR_VARIABLE).map(|dir| PathBuf::from(dir).join(path));
     let path = match in_conf_dir {
         Some(fallback) if path.is_relative() && !path.exists() && fallback.exists() => fallback,
         _ => path.to_owned(),
     };
-    std::fs::read_to_string(path).map_err(|error| error.to_string())
-}
-
-/// Parses a JSON object whose keys are flag names:
-/// `{"id": "node1", "port": 8001, "peers": ["localhost:8002"]}`.
-fn parse_json(text: &str) -> Result<Vec<Setting>, String> {
-    let fields: Map<String, Value> = serde_json::from_str(text).map_err(|why| why.to_string())?;
-    let scalar_to_text = |value: &Value| match value {
-        Value::String(text) => Ok(text.clone()),
-        Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-        _ => Err(format!("{value} is not a string, number or boolean")),
-    };
-    let to_setting = |(name, value): (String, Value)| {
-        let value = match &value {
-            Value::Array(items) => {
-                items.iter().map(scalar_to_text).collect::<Result<Vec<_>, _>>()?.join(",")
-            }
-            value => scalar_to_text(value)?,
-        };
-        Ok(Setting { name, value })
-    };
-    fields.into_iter().map(to_setting).collect()
-}
-
-/// Parses `NAME=VALUE` lines. Skips empty lines, comments, and variables whose names do not begin
-/// with `KV_`.
-fn parse_env(text: &str) -> Result<Vec<Setting>, String> {
-    let mut settings = Vec::new();
-    for (line_index, line) in text.lines().enumerate() {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        let (name, value) =
-            line.split_once('=').ok_or_else(|| format!("line {} has no `=`", line_index + 1))?;
-        let (name, value) = (name.trim(), value.trim().trim_matches(['"', '\'']));
-        if name.starts_with("KV_") {
-            settings.push(Setting { name: name.to_owned(), value: value.to_owned() });
-        }
-    }
-    Ok(settings)
+    File::open(path).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -157,13 +177,13 @@ mod tests {
         let path = path.display().to_string();
         let arguments =
             ["kv-daemon", flag, &path].into_iter().chain(more_arguments.iter().copied());
-        let arguments = expand_arguments(arguments.map(OsString::from))?;
+        let arguments = expand_arguments(arguments.map(OsString::from))?.arguments;
         Ok(arguments.into_iter().map(|it| it.into_string().unwrap()).collect())
     }
 
     #[test]
     fn settings_from_files_are_inserted_first_and_flags_override_them() {
-        let json = r#"{"node_id": "n1", "port": 9, "peers": ["a:1", "b:2"], "learner": false}"#;
+        let json = r#"{"node_id": "n1", "peers": ["a:1", "b:2"], "port": 9, "learner": false}"#;
         let arguments =
             expand_with_file(json, "--config-path", &["--http-port=7", "--host", "::1"]).unwrap();
         assert_eq!(
@@ -198,8 +218,8 @@ mod tests {
         for (file_text, flag, expected_text) in [
             ("{", "--config-path", "EOF"),
             (r#"{"prot": 1}"#, "--config-path", "no setting `prot`"),
-            (r#"{"port": {}}"#, "--config-path", "{} is not a string"),
-            ("KV_INSECURE=1", "--env-file", "`KV_INSECURE` must be true or false, not `1`"),
+            (r#"{"port": {}}"#, "--config-path", "line 1: `port` is not a string"),
+            ("KV_INSECURE=2", "--env-file", "`KV_INSECURE` must be true or false"),
             ("KV_ID", "--env-file", "line 1 has no `=`"),
         ] {
             let error = expand_with_file(file_text, flag, &[]).unwrap_err();

@@ -46,11 +46,24 @@ impl DataDirOpener {
 
     /// Wraps the disk so that its files are encrypted and decrypted, if there is a key.
     fn with_encryption(&self, disk: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
-        match &self.secret {
-            Some(secret) => Ok(Arc::new(EncryptedDisk::open(disk, secret)?)),
-            None => Ok(disk),
-        }
+        let Some(secret) = &self.secret else { return Ok(disk) };
+        let open = |secret: &[u8]| EncryptedDisk::open(disk.clone(), secret);
+        let opened = open(secret).or_else(|error| match error {
+            StorageError::WrongSecret { .. } => {
+                other_forms(secret).iter().find_map(|it| open(it.as_bytes()).ok()).ok_or(error)
+            }
+            error => Err(error),
+        });
+        Ok(Arc::new(opened?))
     }
+}
+
+/// What a key file of text may have been before an editor saved it again. Every byte of the file is
+/// part of the secret, even its line ends.
+fn other_forms(secret: &[u8]) -> Vec<String> {
+    let Ok(text) = kv_service::text::decode(secret) else { return Vec::new() };
+    let lines: Vec<&str> = text.trim().lines().map(str::trim).collect();
+    ["\n", "\r\n"].into_iter().flat_map(|end| [lines.join(end), lines.join(end) + end]).collect()
 }
 
 /// Reads the META of a directory at any level that this program supports.

@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use kv_service::text::without_secrets;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::added::{self, AddedFlags};
@@ -32,18 +33,32 @@ pub fn serve(
     arguments: impl IntoIterator<Item = OsString>,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> u8 {
-    let arguments = match config_file::expand_arguments(arguments) {
-        Ok(arguments) => arguments,
+    let expanded = match config_file::expand_arguments(arguments) {
+        Ok(expanded) => expanded,
         Err(why) => {
             let _ = writeln!(std::io::stderr(), "error: {why}");
             return 2;
         }
     };
-    let flags = added::parse(arguments);
-    let flags = flags.unwrap_or_else(|error| kv_cli::hints::report_and_exit(&error));
-    let exit_code = match run_server(flags, parent_ended) {
+    let flags = match added::parse(&expanded.arguments) {
+        Ok(flags) => flags,
+        Err(error) => {
+            let message = without_secrets(&error.to_string());
+            let cause = message.split("\n\n").next().unwrap_or_default();
+            let origins = expanded.origins_in(cause);
+            if origins.is_empty() || !error.use_stderr() {
+                kv_cli::hints::report_and_exit(&error);
+            }
+            let _ = writeln!(std::io::stderr(), "{cause}{origins}");
+            return 2;
+        }
+    };
+    let exit_code = match run_server(flags, &expanded.warnings, parent_ended) {
         Ok(()) => 0,
-        Err(exit) => {
+        Err(mut exit) => {
+            if exit.code == 2 {
+                exit.message = without_secrets(&exit.message) + &expanded.origins_in(&exit.message);
+            }
             if log::log_enabled!(log::Level::Error) {
                 log::error!("{}", exit.message);
             } else {
@@ -69,15 +84,20 @@ pub fn run_cli(default_port: u16) -> ExitCode {
 }
 
 fn run_server(
-    (flags, added): (Flags, AddedFlags),
+    (flags, added, matches): (Flags, AddedFlags, clap::ArgMatches),
+    warnings: &[String],
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
     log_lines::start(flags.log_format)
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
+    for warning in warnings {
+        log::warn!("{warning}");
+    }
     let is_check_only = flags.check;
     let mut config = Config::from_flags(flags).map_err(Exit::usage)?;
     if config.flags.print_config {
-        let _ = writeln!(std::io::stdout(), "{:#}", added.add_to(config.to_json()));
+        let settings = config_file::printed::complete(added.add_to(config.to_json()), &matches);
+        let _ = writeln!(std::io::stdout(), "{settings:#}");
         return Ok(());
     }
     if is_check_only {

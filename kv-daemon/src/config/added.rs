@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use carp::ClusterName;
-use clap::{Args, CommandFactory, FromArgMatches};
+use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
 use kv_client::ServerUrl;
 use kv_service::retention::{HISTORY_AGE, Retention, SMALL_HISTORY_BYTES};
+use kv_service::text::parse_bool;
 use kv_service::units::{parse_duration, parse_size};
 use serde_json::{Value, json};
 
@@ -74,8 +75,19 @@ pub(crate) fn command() -> clap::Command {
 }
 
 pub(crate) fn parse(
-    arguments: Vec<std::ffi::OsString>,
-) -> Result<(Flags, AddedFlags), clap::Error> {
-    let matches = command().try_get_matches_from(arguments)?;
-    Ok((Flags::from_arg_matches(&matches)?, AddedFlags::from_arg_matches(&matches)?))
+    arguments: &[std::ffi::OsString],
+) -> Result<(Flags, AddedFlags, ArgMatches), clap::Error> {
+    let command = command().mut_args(|flag| {
+        if !matches!(flag.get_action(), ArgAction::SetTrue) {
+            return flag.ignore_case(true);
+        }
+        // A switch that is off must neither require nor exclude other flags.
+        let variable = flag.get_env().and_then(|name| std::env::var(name).ok());
+        match variable.map(|it| parse_bool(&it)) {
+            Some(Ok(false)) => flag.env(None),
+            _ => flag.value_parser(parse_bool),
+        }
+    });
+    let matches = command.try_get_matches_from(arguments)?;
+    Ok((Flags::from_arg_matches(&matches)?, AddedFlags::from_arg_matches(&matches)?, matches))
 }

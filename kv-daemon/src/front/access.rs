@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_service::text::{self, json};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use warp::http::HeaderValue;
@@ -62,7 +63,8 @@ pub struct Access {
 impl Tokens {
     pub fn load(path: PathBuf) -> Result<Reloadable<Tokens>, String> {
         Reloadable::load(vec![path.clone()], move || {
-            let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
+            let text =
+                std::fs::File::open(&path).and_then(text::read).map_err(|error| error.to_string());
             text.and_then(|text| Tokens::parse(&text))
                 .map_err(|why| format!("{}: {why}", path.display()))
         })
@@ -80,16 +82,27 @@ impl Tokens {
             prefixes: Vec<String>,
         }
         let mut tokens = BTreeMap::new();
-        for (line_index, line) in
-            text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty())
-        {
-            let line_error = |why: String| format!("line {}: {why}", line_index + 1);
-            let Line { name, role, sha256, prefixes } =
-                serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
-            let digest = parse_sha256_hex(&sha256)
+        let text = json::strict(text)?;
+        let line_of = json::line_finder(&text);
+        let advice = "each token needs a JSON object, as `kv token new` writes it";
+        for value in json::values(&text).map_err(|why| format!("{why}; {advice}"))? {
+            let line_error = |why: String| text::at_line(line_of(value), why);
+            // The parser's message would quote a bare token.
+            if !value.get().starts_with('{') {
+                return Err(line_error(advice.to_owned()));
+            }
+            let Line { name, role, sha256, prefixes } = serde_json::from_str(value.get())
+                .map_err(|error| line_error(json::cause(&error)))?;
+            let digest = parse_sha256_hex(sha256.trim())
                 .ok_or_else(|| line_error("`sha256` is not 64 hex digits".to_owned()))?;
             check_prefixes(&prefixes, role == Role::Admin).map_err(line_error)?;
             let prefixes = prefixes.into_iter().map(Bytes::from).collect();
+            if tokens.contains_key(&digest) {
+                log::warn!(
+                    "--auth-file: line {}: this replaces an earlier line with the same token",
+                    line_of(value)
+                );
+            }
             tokens.insert(digest.clone(), Arc::new(Access { name, digest, role, prefixes }));
         }
         Ok(Tokens(tokens))

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use carp::json::JSON_BYTES_MAX;
 use carp::{ClusterName, ShardMap, ShardMapError};
+use kv_client::json::shard_map::warnings_about;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMap {
@@ -26,9 +27,13 @@ impl InitialMap {
                 ShardMapError::TooLong { length: length as usize }.to_string(),
             ));
         }
-        let text = std::fs::read(path).map_err(|error| error_message(error.to_string()))?;
+        let text = std::fs::File::open(path).and_then(kv_service::text::json::read);
+        let text = text.map_err(|error| error_message(error.to_string()))?.into_bytes();
         let map =
             ShardMap::create_from_json(&text).map_err(|error| error_message(error.to_string()))?;
+        for warning in warnings_about(&text, &map) {
+            log::warn!("{}", error_message(warning));
+        }
         if map.member(cluster_name).is_none() {
             let members: Vec<&str> =
                 map.members().iter().map(|member| member.id.as_str()).collect();
@@ -64,7 +69,8 @@ mod tests {
         };
         let map_json = |list: &str| format!("{{\"carp\":2,\"name\":\"kv\",\"members\":[{list}]}}");
         for (text, expected_text) in [
-            ("".to_owned(), "not a shard map in JSON"),
+            ("".to_owned(), "it is empty"),
+            ("{".to_owned(), "not a shard map in JSON"),
             (map_json(""), "no members"),
             (
                 map_json(r#"{"id":"b"},{"id":"c"}"#),

@@ -78,6 +78,7 @@ mod shutdown;
 mod support;
 mod unreadable_map;
 mod upgrade;
+mod user_files;
 mod version;
 mod watch;
 mod web_cluster;

@@ -229,7 +229,7 @@ pub fn bad_param(message: String) -> HttpError {
 
 /// Parses a JSON body. `example` is a valid body, which the error message shows.
 pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, HttpError> {
-    serde_json::from_slice(body)
+    serde_json::from_slice(&kv_service::text::to_utf8(body).unwrap_or(body.into()))
         .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
 }
 

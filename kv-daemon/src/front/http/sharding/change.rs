@@ -18,7 +18,7 @@ use crate::node::RequestOrigin;
 use crate::sharding::change::{MapChange, first_map, map_refused_failure};
 use crate::sharding::{acceptance, clusters};
 use kv_client::headers::CLUSTER;
-use kv_client::json::shard_map::PlannedChange;
+use kv_client::json::shard_map::{PlannedChange, warnings_about};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::Store;
 
@@ -37,6 +37,9 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_unknown_params_and_conditions()?;
     let text = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
+    let text = kv_service::text::json::read(&text[..])
+        .map(bytes::Bytes::from)
+        .map_err(|why| map_error_to_http(ShardMapError::InvalidJson(why.to_string())))?;
     let raft = context.require_serving_for_change()?;
     if is_dry_run {
         // The dry run counts the keys in slots that this cluster would lose. For an exact count,
@@ -54,9 +57,15 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     })?;
     // Assigning slots to many members is slow, so do it in `spawn_blocking`.
     let (ownership, json) = (current_ownership.clone(), text.clone());
-    let map = tokio::task::spawn_blocking(move || match ownership {
-        Some(ownership) => ownership.shard_map().update_from_json(&json),
-        None => ShardMap::create_from_json(&json),
+    let map = tokio::task::spawn_blocking(move || {
+        let map = match ownership {
+            Some(ownership) => ownership.shard_map().update_from_json(&json),
+            None => ShardMap::create_from_json(&json),
+        }?;
+        for warning in warnings_about(&json, &map) {
+            log::warn!("PUT /carp: {warning}");
+        }
+        Ok(map)
     });
     let map = map.await.map_err(|_| internal_error())?.map_err(map_error_to_http)?;
     if current_ownership.is_none() && map.member(&cluster).is_none() {
