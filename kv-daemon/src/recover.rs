@@ -175,7 +175,8 @@ async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
     if let Ok(hello) = discovery::fetch_hello(address, None).await {
         return Ok(Some(hello));
     }
-    match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+    let candidates = kv_client::connect::look_up(address).await.unwrap_or_default();
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(&candidates[..])).await {
         Ok(Ok(_)) => Err(format!(
             "nothing was changed, because a program at {address}, the address of a member, does not \
              say who it is. If it is this member, stop it. If it is another program, repeat the \

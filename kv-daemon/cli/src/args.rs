@@ -108,6 +108,9 @@ pub struct GlobalArgs {
     #[arg(long, default_value = "5s", value_parser = parse_duration, global = true)]
     pub timeout: Duration,
 
+    #[arg(skip)]
+    pub has_default_timeout: bool,
+
     /// Whether reads may return outdated data
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable, global = true)]
     pub consistency: Consistency,

@@ -62,6 +62,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::builder::Resettable;
+use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory, FromArgMatches};
 
 use args::{Args, Command, DebugCommand, FormatArg, ImportFormat, examples};
@@ -123,7 +124,10 @@ pub fn main(server_hooks: ServerHooks) -> ExitCode {
 fn parse_args(arguments: &[OsString]) -> Result<Args, clap::Error> {
     let mut command = ignore_empty_variables(examples::add_to_help(Args::command()));
     let matches = command.try_get_matches_from_mut(arguments)?;
-    Args::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    let mut args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    args.global.has_default_timeout =
+        matches.value_source("timeout") == Some(ValueSource::DefaultValue);
+    Ok(args)
 }
 
 /// Makes the options of a command and of its subcommands ignore empty environment variables.
@@ -205,8 +209,13 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
         .enable_all()
         .build()
         .map_err(|error| CliError::other(format!("cannot start the runtime: {error}")))?;
-    let session = Session::new(&args.global, server_hooks.default_port)?;
+    let mut session = Session::new(&args.global, server_hooks.default_port)?;
     runtime.block_on(async {
+        let is_local =
+            matches!(args.command, Command::Token(_) | Command::Dev(_) | Command::Recover(_));
+        if args.global.has_default_timeout && !is_local {
+            session.allow_for_slow_lookups().await;
+        }
         match args.command {
             Command::Put(put) => data::put(&session, put).await,
             Command::Get(get) => data::get(&session, get).await,

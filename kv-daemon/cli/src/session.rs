@@ -4,8 +4,11 @@ use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
+use kv_client::connect::look_up;
 use kv_client::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
 use kv_client::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
@@ -83,6 +86,17 @@ impl Session {
             quiet: global.quiet,
             has_escapes: global.escaped,
         })
+    }
+
+    /// Waits until one server has an address. If that takes seconds, the names of other nodes will
+    /// take as long, so the timeout grows.
+    pub async fn allow_for_slow_lookups(&mut self) {
+        let (mut settings, started_at) = (self.client.settings().clone(), Instant::now());
+        let lookups = settings.servers.iter().map(|it| Box::pin(look_up(it.authority())));
+        if select_ok(lookups).await.is_ok() {
+            settings.timeout += 2 * Duration::from_secs(started_at.elapsed().as_secs());
+            self.client = Client::new(settings);
+        }
     }
 
     /// The key or value that an argument stands for.

@@ -5,14 +5,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use raft_core::transport::names::{Found, Lookup};
 use rustix::net::sockopt;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::stream::Stream;
 use crate::tls::ClientTls;
 
-/// The timeout for the DNS lookup, and for connecting to each address that it returns.
+/// Resolvers wait 5 s for each name server that is dead, and again for each search domain.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for connecting to each address of a host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for the TLS handshake. It is longer than `CONNECT_TIMEOUT` because the handshake
 /// needs CPU time.
@@ -42,13 +45,21 @@ pub async fn connect(address: &str, tls: Option<&ClientTls>) -> Result<Stream, C
     encrypted.map_err(|message| ConnectError { is_port_closed: false, message })
 }
 
+/// The addresses of `host:port`. If the future is dropped, the lookup goes on for the next caller.
+pub async fn look_up(address: &str) -> Found {
+    let lookup = Lookup::new(address, LOOKUP_TIMEOUT);
+    loop {
+        match lookup.poll() {
+            Some(found) => return found,
+            None => tokio::time::sleep(lookup.pause()).await,
+        }
+    }
+}
+
 async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
-    let lookup = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
-    let candidates = match lookup {
-        Ok(Ok(candidates)) => candidates,
-        Ok(Err(error)) => return Err(lookup_error(address, &error.to_string())),
-        Err(_) => return Err(lookup_error(address, "no answer in time")),
-    };
+    let candidates = look_up(address)
+        .await
+        .map_err(|message| ConnectError { is_port_closed: false, message })?;
     let mut is_port_closed = true;
     let mut last_error = None;
     for candidate in candidates {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use carp::Epoch;
 use hyper::HeaderMap;
+use raft_core::transport::names;
 
 use crate::Client;
 use crate::cluster_ids::ClusterIds;
@@ -157,6 +158,10 @@ impl Client {
     }
 
     async fn probe(&self, server: &ServerUrl) {
+        // A slow name server does not show that this server hangs.
+        if !matches!(names::known(server.authority()), Some(Ok(_))) {
+            return;
+        }
         let (request, started_at) = (HttpRequest::get("/livez"), Instant::now());
         let result = self.inner.pool.exchange(server, &request, started_at + PROBE_TIMEOUT).await;
         // A server that shuts down refuses connections at once, but completes its requests.

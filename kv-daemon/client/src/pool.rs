@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use raft_core::transport::names;
 use tokio::time::timeout_at;
 
 use crate::connect::connect;
@@ -96,7 +98,10 @@ pub enum ExchangeError {
     MaybeSent(String),
 }
 
-type Sender = http1::SendRequest<Full<Bytes>>;
+struct Sender {
+    requests: http1::SendRequest<Full<Bytes>>,
+    address: SocketAddr,
+}
 
 /// An idle connection, and the time at which it became idle.
 type IdleConnection = (Sender, Instant);
@@ -153,11 +158,9 @@ impl Pool {
             let mut sender = match open_result {
                 Ok(Ok(sender)) => sender,
                 Ok(Err(why)) => return Err(NothingSent(why)),
-                Err(_) => {
-                    return Err(NothingSent("no connection in time".to_owned()));
-                }
+                Err(_) => return Err(NothingSent(no_connection_text(server))),
             };
-            match timeout_at(deadline.into(), sender.ready()).await {
+            match timeout_at(deadline.into(), sender.requests.ready()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) if !is_new_connection => continue,
                 Ok(Err(error)) => return Err(NothingSent(error_text(&error))),
@@ -168,7 +171,7 @@ impl Pool {
             let unsent_request =
                 request.take().expect("the loop repeats only while the request is unsent");
             let send_result =
-                timeout_at(deadline.into(), sender.try_send_request(unsent_request)).await;
+                timeout_at(deadline.into(), sender.requests.try_send_request(unsent_request)).await;
             let response = match send_result {
                 Ok(Ok(response)) => response,
                 Ok(Err(mut error)) => match error.take_message() {
@@ -214,21 +217,28 @@ impl Pool {
         let open_result = timeout_at(deadline.into(), self.open_sender(server)).await;
         let mut sender = match open_result {
             Ok(sender) => sender.map_err(NothingSent)?,
-            Err(_) => return Err(NothingSent("no connection in time".to_owned())),
+            Err(_) => return Err(NothingSent(no_connection_text(server))),
         };
-        match timeout_at(deadline.into(), sender.send_request(request)).await {
+        match timeout_at(deadline.into(), sender.requests.send_request(request)).await {
             Ok(response) => response.map_err(|error| MaybeSent(error_text(&error))),
             Err(_) => Err(MaybeSent("no answer in time".to_owned())),
         }
     }
 
     /// Takes the most recently used idle connection to `server`. Discards connections that were
-    /// idle for too long or are known to be closed.
+    /// idle for too long, are known to be closed, or lead to a former address of the host.
     fn take_idle(&self, server: &ServerUrl) -> Option<Sender> {
+        let addresses = names::known(server.authority()).and_then(Result::ok);
+        // A connection to `0.0.0.0` reports another address.
+        let is_current = |address| {
+            addresses
+                .as_ref()
+                .is_none_or(|all| all.iter().any(|it| *it == address || it.ip().is_unspecified()))
+        };
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let connections = idle.get_mut(server)?;
         while let Some(connection) = connections.pop() {
-            if is_usable(&connection) {
+            if is_usable(&connection) && is_current(connection.0.address) {
                 return Some(connection.0);
             }
         }
@@ -236,7 +246,7 @@ impl Pool {
     }
 
     fn return_to_pool(&self, server: &ServerUrl, sender: Sender) {
-        if sender.is_closed() {
+        if sender.requests.is_closed() {
             return;
         }
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
@@ -275,7 +285,8 @@ impl Pool {
 
     async fn open_sender(&self, server: &ServerUrl) -> Result<Sender, String> {
         let stream = self.connect(server).await?;
-        let (sender, connection) =
+        let address = stream.socket().peer_addr().map_err(|error| error.to_string())?;
+        let (requests, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         // This task ends when the sender is dropped or the server closes the connection.
         tokio::spawn(async move {
@@ -283,7 +294,7 @@ impl Pool {
                 log::debug!("a connection ended: {error}");
             }
         });
-        Ok(sender)
+        Ok(Sender { requests, address })
     }
 
     /// Opens a connection that is not part of the pool.
@@ -311,12 +322,21 @@ impl fmt::Debug for Pool {
     }
 }
 
+/// Why there is no connection to `server` by the deadline.
+pub(crate) fn no_connection_text(server: &ServerUrl) -> String {
+    match names::known(server.authority()) {
+        None => names::timeout_message(server.authority()),
+        Some(Err(why)) => why,
+        Some(Ok(_)) => "no connection in time".to_owned(),
+    }
+}
+
 fn connection_count(idle: &HashMap<ServerUrl, Vec<IdleConnection>>) -> usize {
     idle.values().map(Vec::len).sum()
 }
 
 fn is_usable((sender, idle_since): &IdleConnection) -> bool {
-    idle_since.elapsed() < IDLE_TIME_MAX && !sender.is_closed()
+    idle_since.elapsed() < IDLE_TIME_MAX && !sender.requests.is_closed()
 }
 
 /// The message for an error, with hyper's jargon for a closed connection replaced by plain words.

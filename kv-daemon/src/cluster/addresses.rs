@@ -11,12 +11,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::{HeaderMap, Method};
+use kv_client::ServerUrl;
 use kv_client::tls::ClientTls;
 use raft_core::bootstrap::address::canonical_address;
 use raft_core::bootstrap::{NodeState, PeerSpec};
 use raft_core::consensus::event::MembershipChange;
 use raft_core::membership::Member;
+use raft_core::transport::names;
 use tokio::time::{Instant, sleep};
 
 use super::discovery;
@@ -39,6 +42,7 @@ pub async fn run(
     while !node.is_stopping() {
         sleep(RETRY_INTERVAL).await;
         let Some(raft) = node.raft() else { return };
+        keep_names_known(raft);
         let status = raft.handle.status();
         let has_leader = status.leader().is_some();
         if has_leader {
@@ -66,6 +70,19 @@ pub async fn run(
                 announce_address(&node, raft, &configured_peers, address).await;
             }
         }
+    }
+}
+
+/// Looks up the names of other nodes before they are needed. A follower connects to the other
+/// followers only for an election, which should not depend on the name server.
+fn keep_names_known(raft: &RunningRaft) {
+    for (_, member) in raft.handle.status().core.membership.members() {
+        names::known(&member.address);
+    }
+    let Some(ownership) = raft.store.ownership() else { return };
+    let urls = ownership.shard_map().members().iter().flat_map(|it| &it.urls);
+    for url in urls.filter_map(|url| url.parse::<ServerUrl>().ok()) {
+        names::known(url.authority());
     }
 }
 
@@ -123,8 +140,11 @@ async fn search_for_members(
     let member_addresses = membership.members().map(|(_, member)| member.address.clone());
     let configured_addresses = configured_peers.iter().map(|spec| spec.address.clone());
     let mut listed_address = None;
-    for address in member_addresses.chain(configured_addresses).collect::<BTreeSet<String>>() {
-        let Ok(hello) = discovery::fetch_hello(&address, tls).await else { continue };
+    let addresses: BTreeSet<String> = member_addresses.chain(configured_addresses).collect();
+    let mut hellos =
+        FuturesUnordered::from_iter(addresses.iter().map(|it| discovery::fetch_hello(it, tls)));
+    while let Some(hello) = hellos.next().await {
+        let Ok(hello) = hello else { continue };
         let id = hello.identity.node_id;
         if id == own_id || hello.state != (NodeState::Formed { cluster: raft.cluster }) {
             continue;
@@ -134,9 +154,8 @@ async fn search_for_members(
         }
         // An empty list proves nothing: the peer has not read its log yet.
         raft.set_listed_as_member(hello.known_nodes.is_empty() || listed_address.is_some());
-        if membership.member(id).is_some_and(|member| member.address != address) {
-            raft.peers.set_address(id, address);
-        }
+        // Not the address that was dialled: while DNS is stale, that can be another member's name.
+        raft.peers.set_address(id, hello.identity.address);
     }
     listed_address
 }

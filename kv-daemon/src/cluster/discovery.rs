@@ -19,10 +19,11 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::transport::PeerServer;
 use crate::cluster::transport::headers::{JSON_CONTENT_TYPE, problem_detail};
 use crate::cluster::transport::http1::{full_body, open, unexpected_status_message};
+use kv_client::connect::look_up;
 use kv_client::tls::ClientTls;
 use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Formation, Hello, Identity};
 
-/// How long a peer may take to answer, including the time to connect.
+/// How long a peer may take to answer, including the time to connect, but not to look up its name.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
@@ -201,6 +202,7 @@ pub async fn send_request(
 
 /// Asks the node at `host:port` for its identity and state. The error is a human-readable reason.
 pub async fn fetch_hello(address: &str, tls: Option<&ClientTls>) -> Result<Hello, String> {
+    look_up(address).await?;
     let (path, headers) = ("/raft/hello", HeaderMap::new());
     let answer =
         send_request(address, tls, Method::GET, path, Bytes::new(), headers, HELLO_TIMEOUT);

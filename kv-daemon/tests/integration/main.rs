@@ -59,6 +59,8 @@ mod membership;
 mod membership_load;
 mod memory;
 mod mirror;
+#[cfg(target_os = "linux")]
+mod names;
 mod no_space;
 #[cfg(target_os = "linux")]
 mod partial_partition;

@@ -41,6 +41,8 @@
 
 pub mod conformance;
 mod in_memory;
+#[doc(hidden)]
+pub mod names;
 pub mod stream;
 mod tcp;
 

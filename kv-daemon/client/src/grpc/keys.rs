@@ -9,6 +9,7 @@ use super::{Channel, StreamingCall};
 use crate::classify::RequestKind;
 use crate::headers::{CLUSTER_ID, cluster_id_value};
 use crate::health::Round;
+use crate::pool::no_connection_text;
 use crate::{
     Client, DeleteResult, Error, Item, ListOptions, ListPage, Precondition, Problem, PutOptions,
     PutResult, ServerUrl,
@@ -223,7 +224,7 @@ impl CallAttempt<'_> {
         let attempt = self.client.begin_attempt(self.server);
         let opened = self.wait(self.open(method), true).await;
         let mut stream = opened
-            .unwrap_or_else(|| Err("no connection in time".to_owned()))
+            .unwrap_or_else(|| Err(no_connection_text(self.server)))
             .map_err(Error::Unavailable)?;
         let result = self.wait(stream.exchange(request), request_kind == RequestKind::Read).await;
         let result = result.ok_or_else(|| error_of(Status::TIMED_OUT, request_kind))?;

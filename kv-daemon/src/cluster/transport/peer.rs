@@ -128,6 +128,10 @@ impl Peer {
 
     /// Records why a request to the peer failed.
     pub(super) fn record_request_error(&self, error: PeerError) {
+        if matches!(error, PeerError::Failed(_) | PeerError::Refused(_)) {
+            // The peer may have returned to the address in the membership.
+            *lock(&self.address_change) = None;
+        }
         match error {
             PeerError::NoAddress => self.reachability.retry_soon(),
             PeerError::NotReady(why) => self.reachability.record_not_ready(&why),

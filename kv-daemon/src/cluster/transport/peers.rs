@@ -123,7 +123,7 @@ impl Peers {
     }
 
     /// Overrides the address that the membership lists for a peer, because the peer was found at
-    /// `address`. New connections use `address` until the address in the membership changes.
+    /// `address`. New connections use `address` until it fails, or the membership has another one.
     pub fn set_address(&self, id: NodeId, address: String) {
         let Some(local_node) = self.shared.local_node.get() else { return };
         if let Some(member) = local_node.membership().member(id) {

@@ -15,6 +15,7 @@
 //! | `browser` | a headless Chromium, for the web page |
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
+//! | `name_server` | a simulated host with a name server that the test controls |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
 
 pub mod background;
@@ -32,6 +33,8 @@ pub mod http;
 pub mod kv;
 pub mod load;
 pub mod members;
+#[cfg(target_os = "linux")]
+pub mod name_server;
 pub mod one_node;
 pub mod peers;
 pub mod random;

@@ -178,8 +178,12 @@ fn read_messages(
             let decoded = decoder.decode(&mut buffer);
             let decoded = decoded.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
             let Some((cluster, message)) = decoded else { break };
-            // Drop messages meant for a node that had this address before.
-            if node.cluster() == Some(cluster) && node.id() == message.to {
+            // The message is for a node that had this address before. Closing the connection makes
+            // the sender look up the name again.
+            if node.id() != message.to {
+                return Err(io::Error::other(format!("its messages are for {}", message.to)));
+            }
+            if node.cluster() == Some(cluster) {
                 *peer = Some(message.from);
                 messages.push(message);
             }

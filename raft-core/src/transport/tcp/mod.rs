@@ -16,13 +16,14 @@ mod listener;
 mod requests;
 mod sender;
 
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
 
+use super::names::Lookup;
 use super::{Endpoint, MemberTransport, RequestError, Transport};
 use crate::bootstrap::PeerSpec;
 use crate::bootstrap::address::split_address;
@@ -269,7 +270,7 @@ impl fmt::Debug for TcpTransport {
 fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     use io::ErrorKind::{AddrNotAvailable, ConnectionRefused};
     let mut errors = Vec::new();
-    for resolved in address.to_socket_addrs()? {
+    for resolved in Lookup::new(address, timeout).wait().map_err(io::Error::other)? {
         match TcpStream::connect_timeout(&resolved, timeout) {
             Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
             Err(error) => errors.push(error),

@@ -18,6 +18,7 @@ use super::{PING, PING_INTERVAL, Shared, is_retryable};
 use crate::codec::FrameBuffer;
 use crate::message::Message;
 use crate::node::{lock, wait_timeout};
+use crate::transport::names;
 use crate::transport::stream::{StreamKind, message_size};
 use crate::types::NodeId;
 
@@ -48,6 +49,7 @@ struct Sender {
 struct Connection {
     stream: TcpStream,
     address: String,
+    opened_at: Instant,
     last_checked_at: Instant,
     last_pong_at: Instant,
 }
@@ -121,7 +123,10 @@ impl Sender {
             }
             match self.write(connection.take(), messages) {
                 Ok(open_connection) => {
-                    (connection, is_failure_logged) = (Some(open_connection), false)
+                    // Another node at the peer's address accepts the connection, but closes it.
+                    is_failure_logged &=
+                        open_connection.opened_at.elapsed() < self.shared.options.timeout;
+                    connection = Some(open_connection);
                 }
                 Err(error) => {
                     // To avoid repeated warnings about one peer, warn only for its control
@@ -191,6 +196,7 @@ impl Sender {
         Ok(Connection {
             stream,
             address,
+            opened_at: Instant::now(),
             last_checked_at: Instant::now(),
             last_pong_at: Instant::now(),
         })
@@ -202,6 +208,8 @@ impl Sender {
         if self.address()? != connection.address {
             return Err(io::Error::other("it has moved to another address"));
         }
+        // Have a recent answer ready for the next connection.
+        names::known(&connection.address);
         connection.last_checked_at = Instant::now();
         connection.stream.set_nonblocking(true)?;
         let read_result = connection.stream.read(&mut [0; 256]);
