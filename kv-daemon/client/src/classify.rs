@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use carp::Moved;
+use hyper::header::LOCATION;
 use serde::Deserialize;
 
 use crate::error::{Error, Problem};
@@ -100,9 +101,10 @@ fn temporary_error(request_kind: RequestKind, problem: Problem) -> Error {
 /// Handles an error response that comes from a proxy or another program, not from a kv server.
 fn classify_non_kv_error(request_kind: RequestKind, response: &HttpResponse) -> NextStep {
     let status = response.status.as_u16();
-    let problem = Problem { status, ..Problem::default() };
+    let problem = foreign_problem(response);
     match (status, request_kind) {
         (401 | 403, _) => NextStep::Fail(Error::Denied(problem)),
+        (413 | 414, _) => NextStep::Fail(Error::TooLarge(problem)),
         (502..=504, RequestKind::Read) => {
             NextStep::Retry { delay: None, error: Error::Unavailable(problem.to_string()) }
         }
@@ -158,13 +160,23 @@ fn parse_problem(response: &HttpResponse) -> Option<ParsedProblem> {
     })
 }
 
-/// The problem that an answer reports. If the body is not a kv server's `problem+json`, only the
-/// status is set.
+/// The problem that an answer reports. If the body is not a kv server's `problem+json`, it has
+/// no `kind`.
 pub fn problem_from_response(response: &HttpResponse) -> Problem {
     match parse_problem(response) {
         Some(parsed) => parsed.problem,
-        None => Problem { status: response.status.as_u16(), ..Problem::default() },
+        None => foreign_problem(response),
     }
+}
+
+fn foreign_problem(response: &HttpResponse) -> Problem {
+    let status = response.status.as_u16();
+    let title = match (status, response.header(&LOCATION)) {
+        (413, _) => "too large for a proxy: raise its limit (client_max_body_size in nginx)".into(),
+        (300..=399, Some(url)) => format!("status {status}, a redirect to {url}"),
+        _ => String::new(),
+    };
+    Problem { status, title, ..Problem::default() }
 }
 
 #[cfg(test)]

@@ -56,7 +56,10 @@ pub fn cluster_id_value(id: Option<u64>) -> HeaderValue {
 /// Parses the revisions in an `If-Match` or `If-None-Match` header, such as `"7", W/"9"`. `None` if
 /// the header is not a list of ETags. Weak tags (`W/`) are skipped unless `accepts_weak` is set.
 pub fn parse_etags(header_value: &str, accepts_weak: bool) -> Option<Vec<u64>> {
-    let (mut revisions, mut rest) = (Vec::new(), header_value.trim());
+    // A list may have empty elements (RFC 9110, 5.6.1).
+    let separators = [',', ' ', '\t'];
+    let (mut revisions, mut rest) =
+        (Vec::new(), header_value.trim().trim_start_matches(separators));
     while !rest.is_empty() {
         let after_weak_prefix = rest.strip_prefix("W/");
         let (tag, after_tag) =
@@ -66,7 +69,7 @@ pub fn parse_etags(header_value: &str, accepts_weak: bool) -> Option<Vec<u64>> {
         revisions.extend(tag_revision.filter(|_| accepts_weak || after_weak_prefix.is_none()));
         rest = after_tag.trim_start();
         if !rest.is_empty() {
-            rest = Some(rest.strip_prefix(',')?.trim_start()).filter(|it| !it.is_empty())?;
+            rest = rest.strip_prefix(',')?.trim_start_matches(separators);
         }
     }
     Some(revisions)

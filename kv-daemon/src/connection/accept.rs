@@ -20,7 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, ORIGIN, RETRY_AFTER};
+use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
@@ -32,12 +32,13 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use warp::filters::BoxedFilter;
-use warp::http::{self, HeaderMap, Method, Request, StatusCode};
+use warp::http::{self, HeaderMap, Request, StatusCode};
 use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
 use crate::connection::body::{Cancellation, ReservedMemory, with_reservation};
+use crate::connection::browsers::{is_event_source, is_from_another_site, reconnect_response};
 use crate::connection::http2::{self, StreamHandlerFactory};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES_ERROR};
@@ -51,7 +52,8 @@ const TOO_MANY_CONNECTIONS_BODY: &str = "{\"type\":\"urn:kv:connections\",\
 
 const CROSS_SITE_DENIED_BODY: &str = "{\"type\":\"urn:kv:denied\",\
 \"title\":\"cross-site requests from a web page are not allowed\",\
-\"status\":403,\"detail\":\"Send it from a program, without an Origin header.\",\
+\"status\":403,\"detail\":\"Send it from a program, without Origin and Sec-Fetch-Site. \
+If the page is your own, let your proxy pass on the Host header.\",\
 \"outcome\":\"not_applied\"}\n";
 
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
@@ -403,6 +405,7 @@ async fn serve_http1(
                 .then(|| (StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_CONNECTIONS_BODY.into()))
         };
         let is_fast = is_fast(path, request.headers());
+        let is_event_source = is_event_source(&request);
         let peer_or_etcd_service = if path.starts_with(PEER_PATH_PREFIX) {
             Some(&peer_service)
         } else {
@@ -427,6 +430,11 @@ async fn serve_http1(
                     if has_body {
                         timer.mark_body_possibly_unread();
                     }
+                    if is_event_source && let Some(response) = reconnect_response(status) {
+                        return Ok(
+                            response.map(|it| ResponseBody::new(Either::Right(it), None, guard))
+                        );
+                    }
                     return Ok(refusal_response(status, problem_body, guard));
                 }
             };
@@ -435,6 +443,9 @@ async fn serve_http1(
             } else {
                 spawn_on(background_runtime, response_future).await
             }?;
+            if is_event_source && let Some(reconnect) = reconnect_response(response.status()) {
+                response = reconnect;
+            }
             if allowed_requests == AllowedRequests::PeersAndLiveness
                 && response.status() != StatusCode::SWITCHING_PROTOCOLS
             {
@@ -523,19 +534,10 @@ async fn serve_http1(
 /// the handler must return its error response before the connection closes. A handler on another
 /// thread could be too late, and the client would get no response.
 fn is_fast(path: &str, headers: &HeaderMap) -> bool {
-    let mentions_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
+    let mentions_json =
+        |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part.eq_ignore_ascii_case(b"json"));
     let wants_json = || headers.get_all(ACCEPT).iter().any(mentions_json);
     FAST_PATH_PREFIXES.iter().any(|it| path.starts_with(it)) && !wants_json()
-}
-
-/// Whether a browser sent this write on behalf of a page from another site (cross-site request
-/// forgery). Only POST is checked: other write methods need a CORS preflight, which this server
-/// never approves.
-fn is_from_another_site(request: &Request<Incoming>) -> bool {
-    let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
-    request.method() == Method::POST
-        && header(ORIGIN)
-            .is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != header(HOST))
 }
 
 /// Tells the timer when hyper has taken the whole response, or has dropped it.

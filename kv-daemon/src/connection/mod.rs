@@ -5,6 +5,7 @@
 //! accept         accepts connections, limits their number, and closes them
 //! tls            performs the TLS handshake, and tells clients and other nodes apart
 //! http2          serves a connection that uses HTTP/2, for gRPC
+//! browsers       refuses writes from other sites, and keeps event streams going
 //! allowance      limits the memory and the work of all calls of one connection
 //! open_files     limits client connections, so that file descriptors remain for the node's files
 //! workers        the threads that serve connections
@@ -17,6 +18,7 @@ pub mod accept;
 pub mod allowance;
 pub mod batched_wake;
 pub mod body;
+pub mod browsers;
 pub mod http2;
 pub mod open_files;
 pub mod timeouts;

@@ -123,6 +123,56 @@ fn reads_can_be_conditional() {
 }
 
 #[test]
+fn a_partial_or_compressed_body_does_not_replace_the_value() {
+    let node = OneNode::start("");
+    node.put("/kv/a", b"hello world");
+    for (header, status) in [("Content-Range: bytes 6-10/11", 400), ("Content-Encoding: GZIP", 415)]
+    {
+        let reply = node.request("PUT", "/kv/a", &[header], b"world");
+        assert_eq!((reply.status, &reply.json()["outcome"]), (status, &json!("not_applied")));
+    }
+    let mut connection = node.connect();
+    let head = "PUT /kv/a HTTP/1.1\r\nhost: x\r\ntransfer-encoding: gzip, chunked\r\n\r\n";
+    connection.send(format!("{head}0\r\n\r\n").as_bytes()).unwrap();
+    assert_eq!(connection.receive("PUT").unwrap().status, 501);
+    assert_eq!(node.get("/kv/a").text(), "hello world");
+}
+
+#[test]
+fn headers_are_read_as_rfc_9110_says() {
+    let node = OneNode::start("");
+    node.put("/kv/a", b"x");
+    for (method, target, header, status) in [
+        ("GET", "/kv/a", "If-Modified-Since: Sat, 29 Oct 2094 19:43:31 GMT", 200),
+        ("GET", "/ui", "If-Modified-Since: Sat, 29 Oct 2094 19:43:31 GMT", 200),
+        ("GET", "/kv/a", "If-Range: \"1\"", 200),
+        ("GET", "/kv/a", "Range: bytes=5-", 200),
+        ("GET", "/kv/a", "If-Unknown: 1", 200),
+        ("GET", "/kv", "If-None-Match: \"2\"", 200),
+        ("GET", "/kv/a", "If-None-Match: , \"é\",, \"2\",", 304),
+        ("GET", "/kv/b", "If-Match: \"2\"", 404),
+        ("PUT", "/kv/a", "If-Match: ,", 412),
+        ("PUT", "/kv/a", "If-Unmodified-Since: Sat, 29 Oct 1994 19:43:31 GMT", 200),
+        ("PUT", "/kv/a", "Content-Encoding: identity", 200),
+        ("PUT", "/kv/a", "Prefer: respond-async,, Return = \"minimal\"; x", 204),
+        ("PUT", "/kv/a", "Prefer: return=representation", 200),
+    ] {
+        assert_eq!(node.request(method, target, &[header], b"").status, status, "{header}");
+    }
+    for (target, accept, subtype) in [
+        ("/kv/a", "application/json;q=0", "octet-stream"),
+        ("/kv/a", "application/json; Q=0.5, application/octet-stream", "octet-stream"),
+        ("/kv/a", "*/*", "octet-stream"),
+        ("/kv/a", "text/html,, Application/JSON;q=0.9", "json"),
+        ("/kv/a", "application/json, text/plain, */*", "json"),
+        ("/kv", "application/x-ndjson;q=0.000", "json"),
+    ] {
+        let reply = node.request("GET", target, &[&format!("Accept: {accept}")], b"");
+        assert_eq!(reply.header("content-type"), format!("application/{subtype}"), "{accept}");
+    }
+}
+
+#[test]
 fn an_error_names_the_invalid_parameter_or_header() {
     let node = OneNode::start("");
     let cases: [(&str, &str, &[&str], &str); 16] = [
@@ -131,7 +181,7 @@ fn an_error_names_the_invalid_parameter_or_header() {
         ("PUT", "/kv/a?cas=x", &[], "`cas`"),
         ("PUT", "/kv/a?cas=1&cas=2", &[], "twice"),
         ("PUT", "/kv/a", &["if-match: 1"], "if-match"),
-        ("PUT", "/kv/a", &["if-unmodified-since: Sat, 29 Oct 1994 19:43:31 GMT"], "if-unmod"),
+        ("PUT", "/kv/a", &["if-matches: 1"], "if-matches"),
         ("PUT", "/kv/a?ttl=10ms", &[], "1 second"),
         ("PUT", "/kv/a?cas=1", &["if-match: \"1\""], "not both"),
         ("PUT", "/kv/a?timeout=5", &[], "75ms"),
@@ -139,7 +189,7 @@ fn an_error_names_the_invalid_parameter_or_header() {
         ("GET", "/kv/a?consistency=eventual", &[], "`eventual`"),
         ("GET", "/kv/a?max_stale=1s", &[], "consistency=stale"),
         ("GET", "/kv?limit=10001", &[], "between 1 and 10000"),
-        ("GET", "/kv?prefix=a", &["if-none-match: \"1\""], "if-none-match"),
+        ("DELETE", "/kv?prefix=a", &["if-none-match: \"1\""], "if-none-match"),
         ("GET", "/health?prety", &[], "`prety`"),
         ("GET", "/kv?prefix=%zz", &[], "hex digits"),
     ];

@@ -72,6 +72,7 @@ mod peers_messages;
 mod peers_silence;
 mod preflight;
 mod process_limits;
+mod proxy;
 mod recover;
 mod release_ac9c422;
 mod releases;

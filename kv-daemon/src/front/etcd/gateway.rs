@@ -24,6 +24,7 @@ use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::accept::EndlessResponse;
 use crate::connection::body::{self, Body, BodyStream, into_bytes};
+use crate::connection::browsers::unbuffered;
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
 use kv_proto::encoding::{Encoding, take_json_message};
@@ -89,7 +90,7 @@ async fn serve_call(
     if method.is_endless() {
         response.extensions_mut().insert(EndlessResponse);
     }
-    Ok(response)
+    Ok(unbuffered(response))
 }
 
 struct JsonTransport {

@@ -1,9 +1,11 @@
 //! Conditional requests: `If-Match`, `If-None-Match` and `?cas=`. The ETag of a key is its
-//! `mod_revision` in quotes. Unknown conditional headers are refused, because ignoring one could
-//! overwrite a value that the client wants to keep.
+//! `mod_revision` in quotes. A write with an unknown conditional header is refused, because ignoring
+//! it could overwrite a value that the client wants to keep.
 
-use warp::http::header::{IF_MATCH, IF_NONE_MATCH};
-use warp::http::{HeaderMap, HeaderValue};
+use warp::http::header::{
+    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE,
+};
+use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use kv_client::headers::parse_etags;
 use kv_service::params::BadParam;
@@ -23,6 +25,11 @@ pub fn etag(revision: u64) -> HeaderValue {
 /// The condition of a write, from its headers and its query parameter `cas` (compare-and-swap).
 /// `cas` is the revision that the key must have; 0 means that the key must not exist.
 pub fn from_write_request(headers: &HeaderMap, cas: Option<u64>) -> Result<Condition, BadParam> {
+    if let Some(name) =
+        conditional_headers(headers).find(|it| *it != IF_MATCH && *it != IF_NONE_MATCH)
+    {
+        return Err(BadParam(format!("`{name}` is not supported; use If-Match or If-None-Match")));
+    }
     let condition = from_headers(headers)?;
     match cas {
         None => Ok(condition),
@@ -40,15 +47,8 @@ pub fn from_write_request(headers: &HeaderMap, cas: Option<u64>) -> Result<Condi
 }
 
 pub fn from_headers(headers: &HeaderMap) -> Result<Condition, BadParam> {
-    let mut conditional_headers =
-        headers.keys().filter(|name| name.as_str().starts_with("if-")).peekable();
-    if conditional_headers.peek().is_none() {
+    if conditional_headers(headers).next().is_none() {
         return Ok(Condition::default());
-    }
-    if let Some(name) =
-        conditional_headers.find(|name| **name != IF_MATCH && **name != IF_NONE_MATCH)
-    {
-        return Err(BadParam(format!("`{name}` is not supported; use If-Match or If-None-Match")));
     }
     // RFC 9110: a weak ETag such as `W/"7"` never matches in If-Match, but can in If-None-Match.
     Ok(Condition {
@@ -58,9 +58,18 @@ pub fn from_headers(headers: &HeaderMap) -> Result<Condition, BadParam> {
     })
 }
 
-/// Refuses conditional headers, for requests that do not support them.
-pub fn refuse_conditional_headers(headers: &HeaderMap) -> Result<(), BadParam> {
-    match headers.keys().find(|name| name.as_str().starts_with("if-")) {
+/// Without those that RFC 9110 (13.1) says to ignore where there are neither dates nor ranges.
+fn conditional_headers(headers: &HeaderMap) -> impl Iterator<Item = &HeaderName> {
+    let names = headers.keys().filter(|name| name.as_str().starts_with("if-"));
+    names.filter(|name| ![IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE].contains(name))
+}
+
+/// Refuses conditional headers, for requests that do not support them. A read may have those that
+/// hold for anything without an ETag.
+pub fn refuse_conditional_headers(headers: &HeaderMap, is_read: bool) -> Result<(), BadParam> {
+    let fails =
+        |name: &HeaderName| name == if headers[name] == "*" { IF_NONE_MATCH } else { IF_MATCH };
+    match conditional_headers(headers).find(|name| !is_read || fails(name)) {
         None => Ok(()),
         Some(name) => {
             Err(BadParam(format!("`{name}` does not apply to this request; leave it out")))
@@ -79,7 +88,7 @@ pub fn matches(wanted: &RevisionMatch, revision: Option<u64>) -> bool {
 
 fn parse_etag_header(
     headers: &HeaderMap,
-    name: warp::http::HeaderName,
+    name: HeaderName,
     accepts_weak: bool,
 ) -> Result<Option<RevisionMatch>, BadParam> {
     if !headers.contains_key(&name) {
@@ -89,11 +98,11 @@ fn parse_etag_header(
         || BadParam(format!("`{name}` must be * or a list of revisions in quotes, like \"7\""));
     let mut revisions = Vec::new();
     for value in headers.get_all(&name) {
-        let line = value.to_str().map_err(|_| syntax_error())?;
+        let line = String::from_utf8_lossy(value.as_bytes());
         if line.trim() == "*" && headers.get_all(&name).iter().count() == 1 {
             return Ok(Some(RevisionMatch::Any));
         }
-        revisions.extend(parse_etags(line, accepts_weak).ok_or_else(syntax_error)?);
+        revisions.extend(parse_etags(&line, accepts_weak).ok_or_else(syntax_error)?);
     }
     Ok(Some(RevisionMatch::Revisions(revisions)))
 }
@@ -125,7 +134,7 @@ mod tests {
         assert_eq!(if_match("*"), Ok(Some(RevisionMatch::Any)));
         assert_eq!(if_match("\"abc\""), revisions(&[]));
         assert_eq!(if_match("\"07\""), revisions(&[]));
-        for malformed in ["7", "\"7", "\"7\" \"8\"", "\"7\",", "*, \"7\"", "w/\"7\""] {
+        for malformed in ["7", "\"7", "\"7\" \"8\"", "*, \"7\"", "w/\"7\""] {
             assert!(if_match(malformed).unwrap_err().0.contains("in quotes"), "{malformed}");
         }
     }
@@ -162,15 +171,15 @@ mod tests {
 
     #[test]
     fn unknown_conditions_are_refused_by_name() {
-        let unsupported = headers(&[("if-unmodified-since", "Sat, 29 Oct 1994 19:43:31 GMT")]);
-        assert!(from_headers(&unsupported).unwrap_err().0.contains("if-unmodified-since"));
+        let unsupported = headers(&[("if-matches", "7")]);
+        assert!(from_write_request(&unsupported, None).unwrap_err().0.contains("if-matches"));
         assert!(
-            refuse_conditional_headers(&headers(&[("if-match", "*")]))
+            refuse_conditional_headers(&headers(&[("if-match", "*")]), false)
                 .unwrap_err()
                 .0
                 .contains("if-match")
         );
-        assert!(refuse_conditional_headers(&headers(&[("accept", "*/*")])).is_ok());
+        assert!(refuse_conditional_headers(&headers(&[("accept", "*/*")]), false).is_ok());
     }
 
     #[test]

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use hyper::body::Body as _;
-use warp::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use warp::http::header::{ACCEPT_ENCODING, ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use warp::{Filter, Rejection};
 
+use super::negotiation::require_plain_body;
 use super::redirect;
 use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param, has_only_basic_headers};
@@ -78,6 +79,9 @@ async fn handle_request<'a>(
             problem.outcome.get_or_insert(outcome);
         }
         let mut response = problem.into_response(&ProblemContext::of(&api.shared.node), pretty);
+        if response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
+            response.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        }
         // A 401 response normally offers `Basic` authentication, which makes a browser open its
         // login dialog. A script in a web page asks the user for the token itself, and does not
         // want that dialog. So offer only `Bearer` to scripts, which send `x-requested-with`.
@@ -158,6 +162,10 @@ fn dispatch<'a>(
         response.headers_mut().insert(ALLOW, allowed_methods);
         return Ok(Box::pin(std::future::ready(Ok(response))));
     };
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
+    if !is_read && !can_skip_header_lookups {
+        require_plain_body(headers)?;
+    }
     let mut params = Params::parse(query)?;
     *pretty = params.take_flag("pretty")?;
     let deadline = received_at + take_timeout(route, &mut params)?;
@@ -172,6 +180,7 @@ fn dispatch<'a>(
         node,
         headers,
         can_skip_header_lookups,
+        is_read,
         path_param,
         params,
         deadline,

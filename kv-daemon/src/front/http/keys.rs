@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::Either;
 use serde_json::{Map, json};
-use warp::http::header::{ACCEPT, ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
+use warp::http::header::{ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::connection::body::{Cancellation, SMALL_BODY_BYTES, with_reservation};
@@ -18,6 +18,7 @@ use crate::front::access::Role;
 use crate::front::http::api_v1;
 use crate::front::http::condition;
 use crate::front::http::json_body::JsonBody;
+use crate::front::http::negotiation::{accepts, prefers};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::watch;
@@ -37,7 +38,6 @@ use kv_service::units::parse_duration;
 /// copying 64 MiB takes a tenth of a second or more.
 pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
-static PREFER: HeaderName = HeaderName::from_static("prefer");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 
@@ -73,11 +73,12 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     };
     let Answer::Got { record, revision } = answer else { return Err(internal_error()) };
 
-    let current_mod_revision = record.as_ref().map(|record| record.mod_revision);
+    // A condition does not replace a 404 (RFC 9110, 13.2.1).
+    let Some(record) = record else { return Err(Problem::no_key(revision, level)) };
+    let current_mod_revision = Some(record.mod_revision);
     if if_match.is_some_and(|wanted| !condition::matches(&wanted, current_mod_revision)) {
         return Err(Problem::condition_failed(current_mod_revision, revision));
     }
-    let Some(record) = record else { return Err(Problem::no_key(revision, level)) };
     let is_unchanged =
         if_none_match.is_some_and(|wanted| condition::matches(&wanted, current_mod_revision));
     let etag = condition::etag(record.mod_revision);
@@ -85,7 +86,9 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let encoding = context.encoding;
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
-    } else if encoding == ValueEncoding::Base64 || accepts(context.headers, "application/json") {
+    } else if encoding == ValueEncoding::Base64
+        || accepts(context.headers, "application/json", "application/octet-stream")
+    {
         context.json_with_values(&ItemJson {
             key: Some(&key),
             record: &record,
@@ -411,24 +414,6 @@ fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
     Some(response)
 }
 
-/// Whether the header `Prefer` (RFC 7240) lists the preference `wanted`. Unknown preferences are
-/// ignored, as the RFC says.
-pub fn prefers(headers: &HeaderMap, wanted: &str) -> bool {
-    let lists_wanted = |value: &str| {
-        value.split(',').any(|preference| preference.trim().eq_ignore_ascii_case(wanted))
-    };
-    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(lists_wanted))
-}
-
-/// Whether `Accept` names the media type `wanted` explicitly. Wildcards do not count.
-pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
-    headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).any(|value| {
-        value.split(',').any(|media_range| {
-            media_range.split(';').next().is_some_and(|media_type| media_type.trim() == wanted)
-        })
-    })
-}
-
 /// The body of the answer to a PUT: `{"key","revision","version","created"}`. This is by far the
 /// most frequent JSON body, so it is formatted by hand, which is five times faster than serde.
 fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool) -> Vec<u8> {
@@ -502,16 +487,5 @@ mod tests {
         }
         let compact = put_json(b"k", 7, 1, false, false);
         assert_eq!(compact, b"{\"key\":\"k\",\"revision\":7,\"version\":1,\"created\":false}\n");
-    }
-
-    #[test]
-    fn prefer_and_accept_may_contain_lists() {
-        let mut headers = HeaderMap::new();
-        headers.insert("prefer", "respond-async, return=minimal".parse().unwrap());
-        headers.insert(ACCEPT, "text/html, application/json;q=0.9".parse().unwrap());
-        assert!(prefers(&headers, "return=minimal") && accepts(&headers, "application/json"));
-        headers.insert("prefer", "return=representation".parse().unwrap());
-        headers.insert(ACCEPT, "*/*".parse().unwrap());
-        assert!(!prefers(&headers, "return=minimal") && !accepts(&headers, "application/json"));
     }
 }

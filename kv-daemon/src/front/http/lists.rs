@@ -13,7 +13,8 @@ use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::json_body::json_length;
-use super::keys::{accepts, add_freshness_headers, serve_in_background, take_read_level};
+use super::keys::{add_freshness_headers, serve_in_background, take_read_level};
+use super::negotiation::accepts;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use super::watch::MEMORY_RETRY_INTERVAL;
@@ -51,7 +52,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let wants_all_clusters = context.params.take_flag("scatter")?;
     let separator = context.params.take("separator");
     let limit = context.params.take_number("limit")?;
-    let wants_ndjson = accepts(context.headers, "application/x-ndjson");
+    let wants_ndjson = accepts(context.headers, "application/x-ndjson", "application/json");
     let query = take_list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
     context.refuse_unknown_params_and_conditions()?;
     context.check_range_access(&query.range)?;

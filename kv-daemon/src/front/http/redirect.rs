@@ -4,7 +4,7 @@
 use warp::http::header::LOCATION;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::keys::prefers;
+use super::negotiation::prefers;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext};
 

@@ -58,6 +58,8 @@ pub struct RequestContext<'a> {
     /// True if the request has only basic headers, such as `Host`. The busiest handlers then save
     /// time by not looking for optional headers, such as `KV-Forwarded`.
     pub can_skip_header_lookups: bool,
+    /// Whether the method is GET or HEAD.
+    pub is_read: bool,
     /// The part of the path that matches `{...}` of the route, still percent-encoded.
     pub path_param: &'a str,
     /// The query parameters that have not been read yet. The handler removes those that it knows,
@@ -133,7 +135,7 @@ impl<'a> RequestContext<'a> {
     /// conditional headers such as `If-Match`.
     pub fn refuse_unknown_params_and_conditions(&mut self) -> Result<(), BadParam> {
         self.refuse_unknown_params()?;
-        condition::refuse_conditional_headers(self.headers)
+        condition::refuse_conditional_headers(self.headers, self.is_read)
     }
 
     /// The JSON response to a read of stored values.

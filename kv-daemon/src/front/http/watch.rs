@@ -22,6 +22,7 @@ use super::lists::take_key_range;
 use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
+use crate::connection::browsers::unbuffered;
 use crate::front::access::Access;
 use crate::node::{KvNode, RunningRaft};
 use crate::watches::WatchRegistration;
@@ -110,7 +111,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         let (event, events) = events?.next().await?;
         Some((Ok::<_, Infallible>(event), events))
     });
-    let mut response = sse::reply(events).into_response();
+    let mut response = unbuffered(sse::reply(events).into_response());
     // The client can resume from this revision if the connection breaks before the first event.
     let resume_revision = start.revision.saturating_sub(1);
     response.headers_mut().insert(&REVISION, HeaderValue::from(resume_revision));

@@ -21,6 +21,7 @@ use warp::{Reply, sse};
 use self::leader_status::LeaderStatusCache;
 use super::reply::Response;
 use super::request::{HttpApi, HttpError, RequestContext};
+use crate::connection::browsers::unbuffered;
 use crate::front::access::{Access, Role};
 use crate::node::{KvNode, RunningRaft};
 use crate::observe::status;
@@ -75,7 +76,7 @@ pub async fn stream_events(mut context: RequestContext<'_>) -> Result<Response, 
         let events = sampler.next_sample().await?;
         Some((stream::iter(events), sampler))
     });
-    Ok(sse::reply(samples.flatten().map(Ok::<_, Infallible>)).into_response())
+    Ok(unbuffered(sse::reply(samples.flatten().map(Ok::<_, Infallible>)).into_response()))
 }
 
 /// The state of one stream.

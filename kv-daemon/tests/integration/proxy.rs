@@ -1,0 +1,119 @@
+//! Clients and browsers, behind nginx with nothing but `proxy_pass`.
+
+use std::fs;
+use std::process::Command;
+
+use crate::support::background::Background;
+use crate::support::cluster::Cluster;
+use crate::support::etcd::is_installed;
+use crate::support::http::{Connection, Request, send_once};
+use crate::support::kv::{kv, kv_with_stdin};
+use crate::support::wait_until;
+
+const NGINX: &str = "/usr/sbin/nginx";
+
+/// One node, nginx, and its port.
+fn start() -> Option<(Cluster, Background, u16)> {
+    let cluster = is_installed(NGINX, &["-v"]).then(|| Cluster::start(1, &[]))?;
+    let (sandbox, node_port) = (&cluster.sandbox, cluster.ports()[0]);
+    let port = sandbox.reserve_port();
+    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let paths = paths.map(|it| format!("{it}_temp_path {it};")).concat();
+    let config = format!(
+        "daemon off; master_process off; pid nginx.pid; events {{}}
+         http {{ access_log off; {paths} server {{
+             listen 127.0.0.1:{port};
+             location / {{ proxy_pass http://127.0.0.1:{node_port}; }}
+         }} }}"
+    );
+    fs::write(sandbox.path("nginx.conf"), config).unwrap();
+    let arguments = ["-e", "stderr", "-c", "nginx.conf", "-p"];
+    let nginx = Background::start(Command::new(NGINX).args(arguments).arg(sandbox.root()));
+    wait_until("nginx serves", || {
+        send_once(port, &Request::get("/readyz")).is_ok_and(|it| it.status == 200)
+    });
+    Some((cluster, nginx, port))
+}
+
+#[test]
+fn streams_pass_through_nginx_at_once() {
+    let Some((_cluster, _nginx, port)) = start() else { return };
+    for (request, body, first_text) in [
+        ("GET /watch?key=a", "", "progress"),
+        ("GET /events", "", "event:"),
+        ("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#, "created"),
+    ] {
+        let (mut connection, length) = (Connection::to_port(port), body.len());
+        let text =
+            format!("{request} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{body}");
+        connection.send(text.as_bytes()).unwrap();
+        connection.read_head().unwrap();
+        let chunk = String::from_utf8(connection.read_chunk().unwrap()).unwrap();
+        assert!(chunk.contains(first_text), "{request}: {chunk}");
+    }
+}
+
+#[test]
+fn kv_works_through_nginx() {
+    let Some((cluster, _nginx, port)) = start() else { return };
+    let port = &port.to_string();
+    let wait_for_watchers = |count| {
+        wait_until("the watch has begun", || {
+            count <= cluster.call(0, &Request::get("/metrics")).metric("kv_watchers")
+        });
+    };
+    let watch = Background::kv(&["-p", port, "watch", "color"]);
+    wait_for_watchers(1);
+    assert_eq!(kv(&["-p", port, "put", "color", "blue"]).code, Some(0));
+    watch.wait_for_text("blue");
+
+    let lock = |job| Background::kv(&["-p", port, "lock", "x", "--", "sh", "-c", job]);
+    let holder = lock("echo first job; exec sleep 300");
+    holder.wait_for_text("first job");
+    // The holder watches its own key.
+    wait_for_watchers(2);
+    let mut waiter = lock("true");
+    wait_for_watchers(3);
+    holder.signal(rustix::process::Signal::TERM);
+    assert_eq!(waiter.wait(), Some(0));
+
+    let file = cluster.sandbox.path("backup").display().to_string();
+    assert_eq!(kv(&["-p", port, "backup", &file]).code, Some(0));
+    let large = kv_with_stdin(&["-p", port, "put", "a", "-"], &vec![0; (1 << 20) + 1]);
+    assert!(large.code == Some(1) && large.stderr.contains("client_max_body_size"), "{large:?}");
+}
+
+#[test]
+fn only_the_own_page_may_post_through_nginx() {
+    let Some((_cluster, _nginx, port)) = start() else { return };
+    for (header, status) in [
+        ("Sec-Fetch-Site: same-origin", 200),
+        ("X-Requested-With: fetch", 200),
+        ("X-Forwarded-Host: kv.example", 200),
+        ("Sec-Fetch-Site: same-site", 403),
+        ("Sec-Fetch-Site: cross-site", 403),
+        ("X-Requested-With: com.example.app", 403),
+        ("X-Forwarded-Host: other.example", 403),
+    ] {
+        let headers = ["Origin: http://kv.example", header];
+        let reply = send_once(port, &Request::post("/txn", b"{}").with_headers(&headers));
+        assert_eq!(reply.unwrap().status, status, "{header}");
+    }
+}
+
+#[test]
+fn an_event_source_is_told_to_come_back_while_the_node_starts() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    cluster.start_node(0);
+    cluster.daemon(0).wait_alive();
+    let as_browser = |target| {
+        cluster.call(0, &Request::get(target).with_headers(&["Accept: text/event-stream"]))
+    };
+    for target in ["/watch?key=a", "/api/v1/watch", "/events"] {
+        let reply = as_browser(target);
+        assert_eq!((reply.status, reply.header("content-type")), (200, "text/event-stream"));
+        assert!(reply.text().starts_with("retry: 1000\n"), "{reply:?}");
+        assert_eq!(cluster.call(0, &Request::get(target)).status, 503);
+    }
+    assert_eq!(as_browser("/watch?unknown").status, 400);
+}
