@@ -12,6 +12,7 @@ use serde::Deserialize;
 use crate::error::{Error, Problem};
 use crate::headers::ANOTHER_CLUSTER;
 use crate::pool::{ExchangeError, HttpResponse};
+use crate::tls_errors::{NEEDS_TLS, asks_for_tls};
 
 /// Whether a request changes something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,6 +173,7 @@ pub fn problem_from_response(response: &HttpResponse) -> Problem {
 fn foreign_problem(response: &HttpResponse) -> Problem {
     let status = response.status.as_u16();
     let title = match (status, response.header(&LOCATION)) {
+        _ if asks_for_tls(response) => NEEDS_TLS.to_owned(),
         (413, _) => "too large for a proxy: raise its limit (client_max_body_size in nginx)".into(),
         (300..=399, Some(url)) => format!("status {status}, a redirect to {url}"),
         _ => String::new(),

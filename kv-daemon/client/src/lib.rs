@@ -87,6 +87,8 @@ mod shard_map;
 pub mod stream;
 pub mod tls;
 #[doc(hidden)]
+pub mod tls_errors;
+#[doc(hidden)]
 pub mod token;
 pub mod transaction;
 #[doc(hidden)]
@@ -160,6 +162,7 @@ pub struct Settings {
     /// The certificates for `https://` URLs. Default: those that this machine trusts.
     pub tls: Option<Arc<ClientTls>>,
     /// The token that is sent with every request, for servers that need one (`docs/secure.md`).
+    /// If all `servers` are `https://` URLs, it is never sent without TLS.
     pub token: Option<String>,
     /// Called after every exchange (one request to one server) over HTTP, except for probes and
     /// the search for members.
@@ -208,6 +211,13 @@ impl Settings {
             observer: None,
             protocol: Protocol::Http,
         }
+    }
+
+    /// Whether `http://` URLs that servers name must not be used, since they would expose the token.
+    fn requires_tls(&self) -> bool {
+        self.token.is_some()
+            && self.servers.iter().all(ServerUrl::uses_tls)
+            && !self.tls.as_ref().is_some_and(|tls| tls.always_encrypt)
     }
 }
 
@@ -260,8 +270,9 @@ impl Client {
     /// # Panics
     /// If there is no server in the settings.
     pub fn new(settings: Settings) -> Client {
-        let routes = RouteCache::new(settings.servers.clone());
-        let pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
+        let routes = RouteCache::new(settings.servers.clone(), settings.requires_tls());
+        let mut pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
+        pool.requires_tls = settings.requires_tls();
         let inner = Inner {
             settings,
             pool,
@@ -283,6 +294,18 @@ impl Client {
     #[doc(hidden)]
     pub async fn connect(&self, server: &ServerUrl) -> Result<stream::Stream, String> {
         self.inner.pool.connect(server).await
+    }
+
+    /// A new client with the same settings, for a server that this one has learned of.
+    ///
+    /// # Errors
+    /// This client would not send its token there.
+    #[doc(hidden)]
+    pub fn for_server(&self, server: &ServerUrl) -> Result<Client, Error> {
+        if self.settings().requires_tls() && !server.uses_tls() {
+            return Err(Error::Unavailable(format!("{server}: {}", pool::NO_DOWNGRADE)));
+        }
+        Ok(Client::new(Settings { servers: vec![server.clone()], ..self.settings().clone() }))
     }
 
     fn uses_grpc(&self) -> bool {

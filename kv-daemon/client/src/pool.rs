@@ -16,11 +16,13 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raft_core::transport::names;
-use tokio::time::timeout_at;
+use tokio::task::JoinHandle;
+use tokio::time::{timeout, timeout_at};
 
 use crate::connect::connect;
 use crate::stream::Stream;
 use crate::tls::{ALPN_HTTP, ClientTls, TlsFiles};
+use crate::tls_errors::{NEEDS_TLS, PREFIX, Side, asks_for_tls};
 use crate::url::ServerUrl;
 use kv_service::request::VALUE_BYTES_MAX;
 
@@ -35,6 +37,9 @@ pub const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// The longest body that is read: the largest possible value, with room for its JSON encoding.
 const BODY_BYTES_MAX: usize = (VALUE_BYTES_MAX as usize).saturating_mul(7);
+
+pub(crate) const NO_DOWNGRADE: &str = "the token is not sent to an http:// URL, because only \
+    https:// URLs were given: start that node with --tls-cert, or give its URL too";
 
 /// An HTTP request.
 #[derive(Clone, Debug)]
@@ -101,6 +106,50 @@ pub enum ExchangeError {
 struct Sender {
     requests: http1::SendRequest<Full<Bytes>>,
     address: SocketAddr,
+    task: ConnectionTask,
+}
+
+/// The task that reads and writes a connection. It ends when the sender is dropped or the server
+/// closes the connection.
+pub(crate) struct ConnectionTask {
+    side: Side,
+    refusal: JoinHandle<Option<String>>,
+}
+
+impl ConnectionTask {
+    pub(crate) fn spawn<E: std::error::Error + 'static>(
+        side: Side,
+        connection: impl Future<Output = Result<(), E>> + Send + 'static,
+    ) -> ConnectionTask {
+        let refusal = tokio::spawn(async move {
+            let error = connection.await.err()?;
+            log::debug!("a connection ended: {error}");
+            side.refusal(&error)
+        });
+        ConnectionTask { side, refusal }
+    }
+
+    /// Whether a request has failed because our certificate was refused. Depending on when the
+    /// refusal arrives, either the request or the task gets it.
+    pub(crate) async fn refusal(
+        self,
+        error: &(impl std::error::Error + 'static),
+    ) -> Option<String> {
+        let of_request = self.side.refusal(error);
+        match of_request {
+            None => timeout(Duration::from_millis(100), self.refusal).await.ok()?.ok()?,
+            refusal => refusal,
+        }
+    }
+
+    async fn failure(
+        self,
+        error: hyper::Error,
+        otherwise: fn(String) -> ExchangeError,
+    ) -> ExchangeError {
+        let refusal = self.refusal(&error).await;
+        refusal.map_or_else(|| otherwise(error_text(&error)), ExchangeError::NothingSent)
+    }
 }
 
 /// An idle connection, and the time at which it became idle.
@@ -112,6 +161,8 @@ pub struct Pool {
     tls: Option<Arc<ClientTls>>,
     /// The `Authorization` header that is sent with every request.
     authorization: Option<HeaderValue>,
+    /// Whether `http://` URLs are refused.
+    pub(crate) requires_tls: bool,
     /// The idle connections to each server. The most recently used one is last.
     idle: Mutex<HashMap<ServerUrl, Vec<IdleConnection>>>,
 }
@@ -130,7 +181,7 @@ impl Pool {
             value.set_sensitive(true);
             value
         });
-        Pool { tls, authorization, idle: Mutex::default() }
+        Pool { tls, authorization, requires_tls: false, idle: Mutex::default() }
     }
 
     /// Sends `http_request` to `server` and reads the response. Gives up at `deadline`.
@@ -163,7 +214,7 @@ impl Pool {
             match timeout_at(deadline.into(), sender.requests.ready()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) if !is_new_connection => continue,
-                Ok(Err(error)) => return Err(NothingSent(error_text(&error))),
+                Ok(Err(error)) => return Err(sender.task.failure(error, NothingSent).await),
                 Err(_) => {
                     return Err(NothingSent("no connection in time".to_owned()));
                 }
@@ -182,9 +233,9 @@ impl Pool {
                         continue;
                     }
                     Some(_) => {
-                        return Err(NothingSent(error.into_error().to_string()));
+                        return Err(sender.task.failure(error.into_error(), NothingSent).await);
                     }
-                    None => return Err(MaybeSent(error_text(&error.into_error()))),
+                    None => return Err(sender.task.failure(error.into_error(), MaybeSent).await),
                 },
                 Err(_) => return Err(MaybeSent(timeout_message())),
             };
@@ -195,8 +246,12 @@ impl Pool {
                 Ok(Err(error)) => return Err(MaybeSent(error.to_string())),
                 Err(_) => return Err(MaybeSent(timeout_message())),
             };
+            let response = HttpResponse { status: head.status, headers: head.headers, body };
+            if asks_for_tls(&response) {
+                return Err(NothingSent(format!("{PREFIX}: {NEEDS_TLS}")));
+            }
             self.return_to_pool(server, sender);
-            return Ok(HttpResponse { status: head.status, headers: head.headers, body });
+            return Ok(response);
         }
     }
 
@@ -220,7 +275,8 @@ impl Pool {
             Err(_) => return Err(NothingSent(no_connection_text(server))),
         };
         match timeout_at(deadline.into(), sender.requests.send_request(request)).await {
-            Ok(response) => response.map_err(|error| MaybeSent(error_text(&error))),
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(sender.task.failure(error, MaybeSent).await),
             Err(_) => Err(MaybeSent("no answer in time".to_owned())),
         }
     }
@@ -228,17 +284,11 @@ impl Pool {
     /// Takes the most recently used idle connection to `server`. Discards connections that were
     /// idle for too long, are known to be closed, or lead to a former address of the host.
     fn take_idle(&self, server: &ServerUrl) -> Option<Sender> {
-        let addresses = names::known(server.authority()).and_then(Result::ok);
-        // A connection to `0.0.0.0` reports another address.
-        let is_current = |address| {
-            addresses
-                .as_ref()
-                .is_none_or(|all| all.iter().any(|it| *it == address || it.ip().is_unspecified()))
-        };
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let connections = idle.get_mut(server)?;
         while let Some(connection) = connections.pop() {
-            if is_usable(&connection) && is_current(connection.0.address) {
+            if is_usable(&connection) && !names::has_moved(server.authority(), connection.0.address)
+            {
                 return Some(connection.0);
             }
         }
@@ -288,13 +338,8 @@ impl Pool {
         let address = stream.socket().peer_addr().map_err(|error| error.to_string())?;
         let (requests, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-        // This task ends when the sender is dropped or the server closes the connection.
-        tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                log::debug!("a connection ended: {error}");
-            }
-        });
-        Ok(Sender { requests, address })
+        let side = self.tls.as_deref().map_or(Side::CLIENT, ClientTls::side);
+        Ok(Sender { requests, address, task: ConnectionTask::spawn(side, connection) })
     }
 
     /// Opens a connection that is not part of the pool.
@@ -309,6 +354,7 @@ impl Pool {
                 let read_system_tls = || ClientTls::read(TlsFiles::default(), ALPN_HTTP, false);
                 Some(SYSTEM_TLS.get_or_init(read_system_tls).as_ref().map_err(String::clone)?)
             }
+            _ if self.requires_tls => return Err(NO_DOWNGRADE.to_owned()),
             _ => None,
         };
         connect(server.authority(), tls).await.map_err(|error| error.message)

@@ -15,7 +15,7 @@ use crate::health::Round;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::route_cache::{MapFetch, Route};
 use crate::url::{ServerUrl, push_param};
-use crate::{Client, Exchange};
+use crate::{Client, Exchange, tls_errors};
 
 /// Extra time for the server's answer to arrive. Each request carries a timeout, after which the
 /// server gives up and answers with an error. That error can tell the client that a write was not
@@ -79,6 +79,8 @@ impl Client {
         // once the outcome of an attempt is unknown.
         let (mut has_idempotency_key, mut may_be_applied) =
             (request.headers.contains_key(&IDEMPOTENCY_KEY), false);
+        // A server that is down must not hide that the others refuse the handshake.
+        let mut tls_error = None;
         loop {
             let route = match key {
                 Some(key) => routes.route(key),
@@ -160,6 +162,9 @@ impl Client {
                 }
                 NextStep::Retry { delay, error } => (delay, error),
             };
+            if matches!(&error, Error::Unavailable(why) if why.starts_with(tls_errors::PREFIX)) {
+                tls_error = Some(add_server_url(server, error.clone()));
+            }
             let is_round_over = round.is_complete(servers);
             if is_round_over {
                 self.on_round_failed(servers);
@@ -172,7 +177,9 @@ impl Client {
                 backoff_count += 1;
             }
             if deadline <= Instant::now() + wait {
-                return Err(to_final_error(error));
+                let tls_error =
+                    tls_error.filter(|_| !may_be_applied && matches!(error, Error::Unavailable(_)));
+                return Err(tls_error.unwrap_or_else(|| to_final_error(error)));
             }
             tokio::time::sleep(wait).await;
             // No server of the cluster that owns the key could answer: perhaps another cluster owns

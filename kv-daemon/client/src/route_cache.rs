@@ -79,6 +79,8 @@ pub(super) enum MapFetch {
 pub(super) struct RouteCache {
     /// The servers the client was given.
     given_servers: Arc<Servers>,
+    /// Whether `http://` URLs are left out of the routes.
+    requires_tls: bool,
     state: RwLock<CacheState>,
 }
 
@@ -104,9 +106,13 @@ struct CacheState {
 }
 
 impl RouteCache {
-    pub(super) fn new(servers: Vec<ServerUrl>) -> RouteCache {
+    pub(super) fn new(servers: Vec<ServerUrl>, requires_tls: bool) -> RouteCache {
         assert!(!servers.is_empty(), "a client needs at least one server");
-        RouteCache { given_servers: Arc::new(Servers::new(servers)), state: RwLock::default() }
+        RouteCache {
+            given_servers: Arc::new(Servers::new(servers)),
+            requires_tls,
+            state: RwLock::default(),
+        }
     }
 
     /// All known servers, for requests that are not about a single key.
@@ -200,12 +206,18 @@ impl RouteCache {
         let mut cached = self.write();
         let Some(router) = &cached.router else { return via_given_servers(&cached) };
         let target = router.route(key);
-        let Some(servers) = Servers::from_urls(target.urls) else {
+        let Some(servers) = self.usable_servers(target.urls) else {
             return via_given_servers(&cached);
         };
         let (owner, epoch, servers) = (target.owner.clone(), Some(target.epoch), Arc::new(servers));
         cached.servers_by_cluster.insert(owner, Arc::clone(&servers));
         Route { servers, epoch }
+    }
+
+    fn usable_servers(&self, urls: &[String]) -> Option<Servers> {
+        let mut servers = Servers::from_urls(urls)?;
+        servers.list.retain(|url| url.uses_tls() || !self.requires_tls);
+        (!servers.list.is_empty()).then_some(servers)
     }
 
     /// Records the shard map epoch from the `Carp-Epoch` header of an answer.
@@ -278,7 +290,7 @@ impl RouteCache {
     /// Brings `all_servers` up to date.
     fn merge_servers(&self, cached: &mut CacheState) {
         let members = cached.router.iter().flat_map(|it| it.shard_map().members());
-        let in_map = members.flat_map(|member| &member.urls).filter_map(|url| url.parse().ok());
+        let in_map = members.filter_map(|it| self.usable_servers(&it.urls)).flat_map(|it| it.list);
         let all = Servers::new(self.home_of(cached).list.iter().cloned().chain(in_map));
         cached.all_servers = Some(Arc::new(all));
     }
@@ -362,7 +374,7 @@ mod tests {
     }
 
     fn new_cache() -> RouteCache {
-        RouteCache::new(vec!["127.0.0.1:9".parse().unwrap()])
+        RouteCache::new(vec!["127.0.0.1:9".parse().unwrap()], false)
     }
 
     fn preferred_address(route: &Route) -> &str {

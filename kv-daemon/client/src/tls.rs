@@ -13,6 +13,7 @@ use tokio_rustls::TlsConnector;
 use crate::pem::{read_certificates, read_key};
 use crate::reloadable::Reloadable;
 use crate::stream::Stream;
+use crate::tls_errors::{PREFIX, Side};
 
 /// The name of HTTP in the TLS handshake (ALPN).
 #[doc(hidden)]
@@ -37,10 +38,19 @@ pub struct TlsFiles {
     pub client_certificate: Option<CertificateFiles>,
 }
 
+/// A further check of certificates that the handshake has verified.
+#[doc(hidden)]
+pub trait ChainCheck: std::fmt::Debug + Send + Sync {
+    /// The error says why the other side is refused.
+    fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String>;
+}
+
 /// Makes encrypted connections.
 #[derive(Debug)]
 pub struct ClientTls {
     config: Reloadable<ClientConfig>,
+    /// Set on a node, for its connections to other nodes.
+    node_check: Option<Arc<dyn ChainCheck>>,
     /// Whether to encrypt all connections, also to servers with an `http://` URL.
     pub always_encrypt: bool,
 }
@@ -61,7 +71,17 @@ impl ClientTls {
         let paths = files.authorities.iter().chain(client_paths).cloned().collect();
         let protocol = protocol.to_vec();
         let config = Reloadable::load(paths, move || client_config(&files, &protocol))?;
-        Ok(ClientTls { config, always_encrypt })
+        Ok(ClientTls { config, node_check: None, always_encrypt })
+    }
+
+    /// For connections between nodes.
+    #[doc(hidden)]
+    pub fn between_nodes(self, check: Arc<dyn ChainCheck>) -> ClientTls {
+        ClientTls { node_check: Some(check), ..self }
+    }
+
+    pub(crate) fn side(&self) -> Side {
+        if self.node_check.is_some() { Side::NODE } else { Side::CLIENT }
     }
 
     /// Reads the files again if they have changed, and returns whether they were read. See
@@ -85,7 +105,12 @@ impl ClientTls {
         let name = name.map_err(|_| format!("`{host}` is not a valid host name for TLS"))?;
         let connector = TlsConnector::from(self.config.get());
         let stream = connector.connect(name, stream).await;
-        let stream = stream.map_err(|error| format!("no secure connection: {error}"))?;
+        let stream =
+            stream.map_err(|error| format!("{PREFIX}: {}", self.side().explain(&error)))?;
+        if let Some(node_check) = &self.node_check {
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            node_check.check(chain).map_err(|why| format!("{PREFIX}: {why}"))?;
+        }
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 }

@@ -4,6 +4,7 @@
 //! ```text
 //! accept         accepts connections, limits their number, and closes them
 //! tls            performs the TLS handshake, and tells clients and other nodes apart
+//! node_authority decides which certificates are those of nodes
 //! http2          serves a connection that uses HTTP/2, for gRPC
 //! browsers       refuses writes from other sites, and keeps event streams going
 //! allowance      limits the memory and the work of all calls of one connection
@@ -20,6 +21,7 @@ pub mod batched_wake;
 pub mod body;
 pub mod browsers;
 pub mod http2;
+mod node_authority;
 pub mod open_files;
 pub mod timeouts;
 pub mod tls;

@@ -14,18 +14,20 @@ use std::time::{Duration, Instant};
 
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, WebPkiClientVerifier};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
+use super::node_authority::{Authorities, NodeAuthority};
 use crate::config::security::{PeerCertificates, SecurityConfig};
 use kv_client::reloadable::Reloadable;
 use kv_client::stream::Stream;
 use kv_client::tls::{
-    ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles, crypto_provider, read_authorities,
-    read_certificate_and_key,
+    ALPN_HTTP, CertificateFiles, ChainCheck, ClientTls, TlsFiles, crypto_provider,
+    read_authorities, read_certificate_and_key,
 };
+use kv_client::tls_errors::{NEEDS_TLS, Side};
 
 /// The ALPN protocol of connections between nodes.
 pub const PEER_ALPN: &[u8] = b"raft-kv";
@@ -44,17 +46,19 @@ const TLS_FIRST_BYTE: u8 = 0x16;
 /// second, and would otherwise flood the log.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-const NEEDS_TLS_MESSAGE: &str = "This port needs TLS: use an https:// URL.\n";
+/// How long a refused caller may take to send its request and read the refusal.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The TLS and authentication settings for accepted connections.
 pub struct ConnectionSecurity {
     tls_for_clients: Option<Reloadable<ServerConfig>>,
     tls_for_nodes: Option<Reloadable<ServerConfig>>,
+    node_authority: Arc<NodeAuthority>,
     /// Whether everybody who can connect may send node-to-node requests.
     trusts_all_peers: bool,
     needs_tokens: bool,
-    /// The time of the last log line about a failed handshake with a node.
-    refusal_logged_at: Mutex<Option<Instant>>,
+    /// The time of the last log line about a failed handshake with a client, and with a node.
+    refusal_logged_at: [Mutex<Option<Instant>>; 2],
 }
 
 /// Who has opened a connection.
@@ -82,7 +86,7 @@ impl ConnectionSecurity {
                 let (own_certificate, authorities, config) =
                     (own_certificate.clone(), authorities.cloned(), config.clone());
                 Reloadable::load(paths.collect(), move || {
-                    check_authorities_differ(&config)?;
+                    Authorities::read(&config)?;
                     server_config(&own_certificate, authorities.as_ref(), protocol)
                 })
             };
@@ -100,10 +104,11 @@ impl ConnectionSecurity {
             .transpose()?;
         let trusts_all_peers = config.trusts_all_peers();
         let needs_tokens = config.token_file.is_some();
-        let refusal_logged_at = Mutex::default();
+        let refusal_logged_at = Default::default();
         Ok(ConnectionSecurity {
             tls_for_clients,
             tls_for_nodes,
+            node_authority: Arc::new(NodeAuthority::read(config)?),
             trusts_all_peers,
             needs_tokens,
             refusal_logged_at,
@@ -112,6 +117,8 @@ impl ConnectionSecurity {
 
     /// Reads the certificates again if they have changed.
     pub fn reload_if_changed(&self) {
+        // The other two read the same files, and log the result.
+        let _ = self.node_authority.0.reload_if_changed();
         for tls_config in [&self.tls_for_clients, &self.tls_for_nodes].into_iter().flatten() {
             log_reload_result("the certificates", tls_config.reload_if_changed());
         }
@@ -138,9 +145,7 @@ impl ConnectionSecurity {
             return match self.tls_for_clients {
                 None => Ok((Stream::Plain(stream), caller)),
                 Some(_) => {
-                    // Ignore a timeout: a client that is slow to read the explanation is not worth
-                    // waiting for.
-                    let _ = timeout(Duration::from_secs(1), reply_tls_required(stream)).await;
+                    close_after(stream, &bad_request(NEEDS_TLS)).await;
                     Err(io::Error::other("the client does not use TLS"))
                 }
             };
@@ -150,56 +155,78 @@ impl ConnectionSecurity {
             .client_hello()
             .alpn()
             .is_some_and(|mut names| names.any(|it| it == PEER_ALPN));
-        let config = if is_node { &self.tls_for_nodes } else { &self.tls_for_clients };
-        let Some(config) = config else {
-            let caller_kind = if is_node { "nodes" } else { "clients" };
-            return Err(io::Error::other(format!(
-                "no certificate is configured for {caller_kind}"
-            )));
+        let (config, side, flag) = match is_node {
+            true => (&self.tls_for_nodes, Side::NODE, "--peer-cert"),
+            false => (&self.tls_for_clients, Side::SERVER, "--tls-cert"),
         };
-        let handshake_result = handshake.into_stream(config.get()).await;
-        if let (true, Err(error)) = (is_node, &handshake_result) {
-            self.log_refused_node(address, error);
+        let Some(config) = config else {
+            let why = format!("this node has no {flag}");
+            // Answer as a node without any certificates does.
+            close_after(handshake.io, &bad_request(&why)).await;
+            return Err(self.log_refusal(address, is_node, why));
+        };
+        let stream = match handshake.into_stream(config.get()).into_fallible().await {
+            Ok(stream) => stream,
+            Err((error, stream)) if error.kind() == io::ErrorKind::InvalidData => {
+                let error = self.log_refusal(address, is_node, side.explain(&error));
+                close_after(stream, "").await;
+                return Err(error);
+            }
+            Err((error, _)) => return Err(error),
+        };
+        if is_node {
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            self.node_authority.check(chain).map_err(|why| self.log_refusal(address, true, why))?;
         }
         caller.has_node_certificate = is_node;
         caller.may_use_node_routes |= is_node;
-        Ok((Stream::Tls(Box::new(handshake_result?.into())), caller))
+        Ok((Stream::Tls(Box::new(stream.into())), caller))
     }
 
-    fn log_refused_node(&self, address: SocketAddr, error: &io::Error) {
-        let mut logged_at = self.refusal_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+    fn log_refusal(&self, address: SocketAddr, is_node: bool, why: String) -> io::Error {
+        let logged_at = &self.refusal_logged_at[usize::from(is_node)];
+        let mut logged_at = logged_at.lock().unwrap_or_else(PoisonError::into_inner);
         if logged_at.is_none_or(|last| REFUSAL_LOG_INTERVAL < last.elapsed()) {
             *logged_at = Some(Instant::now());
-            log::warn!(
-                "the TLS handshake with the node at {address} failed: both nodes need a valid \
-                 certificate from the same authority ({error})"
-            );
+            let (caller, rule) = match is_node {
+                true => ("node", "; both nodes need a valid certificate from the same authority"),
+                false => ("client", ""),
+            };
+            log::warn!("the TLS handshake with the {caller} at {address} failed: {why}{rule}");
         }
+        io::Error::other(why)
     }
 }
 
-/// Tells a client that sent plain text to use TLS. Reads until the client has closed the
-/// connection, because closing a socket with unread data resets the connection, and the client
-/// might then lose the answer.
-async fn reply_tls_required(mut stream: TcpStream) -> io::Result<()> {
-    let length = NEEDS_TLS_MESSAGE.len();
-    let head = format!(
+fn bad_request(line: &str) -> String {
+    format!(
         "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\
-         content-length: {length}\r\n\r\n"
-    );
-    stream.write_all(&[head.as_bytes(), NEEDS_TLS_MESSAGE.as_bytes()].concat()).await?;
-    stream.shutdown().await?;
-    let mut discarded = [0; 4096];
-    while stream.read(&mut discarded).await? != 0 {}
-    Ok(())
+         content-length: {}\r\n\r\n{line}\n",
+        line.len() + 1
+    )
+}
+
+/// Sends `answer`, and reads until the caller has closed the connection. Closing a socket with
+/// unread data resets the connection, and the caller might then lose the reason for its refusal.
+async fn close_after(mut stream: TcpStream, answer: &str) {
+    let close = async {
+        stream.write_all(answer.as_bytes()).await?;
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    let _ = timeout(LINGER_TIMEOUT, close).await;
 }
 
 /// The TLS settings for connecting to other nodes; `None` if nodes do not use TLS.
-pub fn read_outgoing_node_tls(config: &SecurityConfig) -> Result<Option<Arc<ClientTls>>, String> {
+pub fn read_outgoing_node_tls(
+    config: &SecurityConfig,
+    incoming: &ConnectionSecurity,
+) -> Result<Option<Arc<ClientTls>>, String> {
     let Some(PeerCertificates { own, ca_file }) = &config.node_tls else { return Ok(None) };
     let files =
         TlsFiles { authorities: Some(ca_file.clone()), client_certificate: Some(own.clone()) };
-    ClientTls::read(files, PEER_ALPN, true).map(|tls| Some(Arc::new(tls)))
+    let tls = ClientTls::read(files, PEER_ALPN, true)?;
+    Ok(Some(Arc::new(tls.between_nodes(incoming.node_authority.clone()))))
 }
 
 /// Logs the result of reloading the files described by `what`. `Ok(true)` means that they changed.
@@ -209,28 +236,6 @@ pub fn log_reload_result(what: &str, result: Result<bool, String>) {
         Ok(true) => log::info!("{what} have changed, and the new ones are in use"),
         Err(error) => log::error!("cannot reload {what}, keeping the old ones: {error}"),
     }
-}
-
-/// Checks that clients and nodes have different CAs. With a shared CA, every client with a
-/// certificate could act as a node, and would need no token.
-fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
-    let (Some((_, Some(client_ca_path))), Some(peer_certificates)) =
-        (&config.client_tls, &config.node_tls)
-    else {
-        return Ok(());
-    };
-    let read_ca_keys = |path| {
-        read_authorities(path).map(|it| it.roots.into_iter().map(|it| it.subject_public_key_info))
-    };
-    let node_ca_keys: Vec<_> = read_ca_keys(&peer_certificates.ca_file)?.collect();
-    if read_ca_keys(client_ca_path)?.any(|key| node_ca_keys.contains(&key)) {
-        return Err(
-            "--tls-client-ca and --peer-ca have the same authority, so every client could \
-                    act as a node: sign client certificates with a different authority"
-                .to_owned(),
-        );
-    }
-    Ok(())
 }
 
 fn server_config(

@@ -29,13 +29,14 @@ impl StartupFiles {
     pub fn read(config: &Config) -> Result<StartupFiles, Exit> {
         let read = || -> Result<StartupFiles, String> {
             let security = &config.security;
+            let incoming = ConnectionSecurity::read(security)?;
             Ok(StartupFiles {
                 initial_map: match (&config.flags.carp, &config.cluster_name) {
                     (Some(path), Some(cluster_name)) => Some(InitialMap::read(path, cluster_name)?),
                     (_, _) => None,
                 },
-                security: ConnectionSecurity::read(security)?,
-                node_tls: read_outgoing_node_tls(security)?,
+                node_tls: read_outgoing_node_tls(security, &incoming)?,
+                security: incoming,
                 tokens: security.token_file.clone().map(Tokens::load).transpose()?,
                 data_dir_opener: DataDirOpener::new(security.encryption_key_file.as_deref())?,
             })

@@ -37,6 +37,7 @@ mod etcd_comparison;
 mod etcd_floods;
 mod etcd_programs;
 mod etcd_watch;
+mod handshakes;
 mod http_admin;
 mod http_api_v1;
 mod http_events;

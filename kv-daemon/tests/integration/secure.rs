@@ -441,11 +441,8 @@ fn certificates_are_renewed_under_load() {
     // Three clients fail: one has no certificate, one does not trust the node's authority, and one
     // uses no TLS.
     let url = format!("https://127.0.0.1:{port}");
-    // In TLS 1.3, a client without a certificate learns of the refusal only after the handshake.
-    // The refusal can arrive before the client sends its request (exit code 3) or afterwards (exit
-    // code 6).
     let refused = kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]);
-    assert!(matches!(refused.code, Some(3 | 6)) && refused.stdout.is_empty(), "{refused:?}");
+    assert!(refused.code == Some(3) && refused.stdout.is_empty(), "{refused:?}");
     assert_eq!(kv(&["-s", &url, "--timeout", "1s", "get", "a"]).code, Some(3));
     let plain_http_response = node.get("/kv/a").unwrap();
     assert!(

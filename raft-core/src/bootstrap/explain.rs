@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rounds::Bootstrap;
+use super::rounds::{Bootstrap, Peer};
 use super::{Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION};
 
 /// A mistake in the configuration that an operator has to correct before a cluster can form.
@@ -153,12 +153,7 @@ fn all_peers_are_this_node(bootstrap: &Bootstrap) -> Option<String> {
 fn missing_answers(bootstrap: &Bootstrap) -> Option<String> {
     let silent_peers =
         bootstrap.peers.iter().filter(|peer| peer.answer.is_none() || peer.last_error.is_some());
-    let silent_addresses: Vec<String> = silent_peers
-        .map(|peer| match &peer.last_error {
-            Some(error) => format!("{} ({error})", peer.spec.address),
-            None => peer.spec.address.clone(),
-        })
-        .collect();
+    let silent_addresses: Vec<String> = silent_peers.map(address_and_error).collect();
     (!silent_addresses.is_empty()).then(|| {
         format!(
             "all nodes must be running to form the cluster: waiting for {}",
@@ -226,7 +221,12 @@ fn comma_separated<'a>(set: impl IntoIterator<Item = &'a Identity>) -> String {
 }
 
 fn peer_addresses(bootstrap: &Bootstrap) -> String {
-    let addresses: Vec<&str> =
-        bootstrap.peers.iter().map(|peer| peer.spec.address.as_str()).collect();
-    addresses.join(",")
+    Vec::from_iter(bootstrap.peers.iter().map(address_and_error)).join(",")
+}
+
+fn address_and_error(peer: &Peer) -> String {
+    match &peer.last_error {
+        Some(error) => format!("{} ({error})", peer.spec.address),
+        None => peer.spec.address.clone(),
+    }
 }

@@ -220,7 +220,7 @@ fn a_node_that_finds_no_cluster_says_what_to_do() {
     };
     for (address, options, expected) in [
         ("a:1", MemberOptions::form(THREE_ADDRESSES), "waiting for b:1"),
-        ("a:1", MemberOptions::join(["b:1"]), "at the address of MemberOptions::join (b:1)"),
+        ("a:1", MemberOptions::join(["b:1"]), "at the address of MemberOptions::join (b:1"),
         ("a:1", MemberOptions::join(["a:1"]), "cannot join itself"),
         ("a:1", MemberOptions::form(["b"]), "neither host:port"),
         ("a:1", MemberOptions::form(["b:1", "B:1"]), "an address twice"),

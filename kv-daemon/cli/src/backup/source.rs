@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
-use kv_client::{Client, Error, HttpRequest, ServerUrl, Settings, problem_from_response};
+use kv_client::{Client, Error, HttpRequest, ServerUrl, problem_from_response};
 use kv_service::store::control::CONTROL_LEVEL;
 
 use crate::cluster::{get_json, member_url};
@@ -105,8 +105,7 @@ impl Sources {
 }
 
 async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<Source, Error> {
-    let servers = vec![server.clone()];
-    let client = Client::new(Settings { servers, ..session.client.settings().clone() });
+    let client = session.client.for_server(server)?;
     // A linearizable read shows that the node has a leader, and is not far behind.
     let reply = client.request_to_server(server, HttpRequest::get("/kv?limit=1&keys")).await?;
     let problem = problem_from_response(&reply);

@@ -179,7 +179,9 @@ fn with_target_hint(error: Error) -> CliError {
         Error::Denied(_) => {
             format!("the other cluster: {error} (set its token with KV_DEST_TOKEN or --dest-token)")
         }
-        _ => format!("the other cluster: {error} (for TLS, see --dest-ca and --dest-cert)"),
+        _ => format!("the other cluster: {error}")
+            .replace("--ca", "--dest-ca")
+            .replace("--cert", "--dest-cert"),
     };
     CliError::new(CliError::from(error).code, message)
 }

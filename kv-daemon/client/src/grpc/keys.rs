@@ -12,7 +12,7 @@ use crate::health::Round;
 use crate::pool::no_connection_text;
 use crate::{
     Client, DeleteResult, Error, Item, ListOptions, ListPage, Precondition, Problem, PutOptions,
-    PutResult, ServerUrl,
+    PutResult, ServerUrl, tls_errors,
 };
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::encoding::Message;
@@ -191,6 +191,7 @@ async fn call_with_retries<R: Message>(
         let can_fail_over = 1 < servers.list().len();
         let call = CallAttempt { client, server, cluster, deadline, can_fail_over };
         match call.run(method, request, request_kind).await {
+            Err(Error::Unavailable(_)) if last_error.contains(tls_errors::PREFIX) => {}
             Err(Error::Unavailable(error)) => last_error = format!("{server}: {error}"),
             result => return result.inspect(|_| client.on_served(server)),
         }
@@ -229,6 +230,10 @@ impl CallAttempt<'_> {
         let result = self.wait(stream.exchange(request), request_kind == RequestKind::Read).await;
         let result = result.ok_or_else(|| error_of(Status::TIMED_OUT, request_kind))?;
         let found = attempt.on_answer(&stream.response_headers);
+        if self.cluster.zip(found).is_some_and(|(expected, found)| expected != found) {
+            // The name may have led to an outdated address.
+            self.client.inner.grpc_channels.lock().await.remove(self.server);
+        }
         result.map_err(|status| match self.cluster.zip(found) {
             Some((expected, found)) if expected != found => {
                 Error::Unavailable(status.message.into_owned())

@@ -12,6 +12,8 @@ use hyper::{HeaderMap, Request};
 
 #[doc(hidden)]
 pub use self::unvectored::Unvectored;
+use crate::pool::ConnectionTask;
+use crate::tls_errors::Side;
 use crate::{Client, ServerUrl};
 use kv_proto::encoding::{Encoding, Message, take_frame};
 use kv_proto::status::{Code, Status};
@@ -68,14 +70,15 @@ impl Client {
         let mut ping_pong = connection.ping_pong().expect("`ping_pong` is called only once");
         // This task ends when the channel and its calls are dropped, or when the server closes the
         // connection.
-        tokio::spawn(connection);
+        let task = ConnectionTask::spawn(Side::CLIENT, connection);
         // Check with a ping that the server responds. An open connection does not prove that,
         // because the kernel accepts connections even for a server that hangs. If the client sent a
         // write to such a server, the client could not know whether the write takes effect.
-        ping_pong
-            .ping(Ping::opaque())
-            .await
-            .map_err(|error| format!("the server does not speak gRPC, or requires TLS: {error}"))?;
+        if let Err(error) = ping_pong.ping(Ping::opaque()).await {
+            let refusal = task.refusal(&error).await;
+            let why = "the server does not speak gRPC, or requires TLS (an https:// URL)";
+            return Err(refusal.unwrap_or_else(|| format!("{why}: {error}")));
+        }
         let mut metadata = HeaderMap::from_iter([
             (CONTENT_TYPE, GRPC_CONTENT_TYPE.clone()),
             (TE, HeaderValue::from_static("trailers")),

@@ -17,6 +17,7 @@ use crate::cluster::transport::shared::Shared;
 use kv_client::connect::connect;
 use kv_client::stream::Stream;
 use kv_client::tls::ClientTls;
+use kv_client::tls_errors::{NEEDS_TLS, Side};
 
 pub(crate) type RequestBody = BoxBody<Bytes, std::convert::Infallible>;
 pub(crate) type RequestSender = hyper::client::conn::http1::SendRequest<RequestBody>;
@@ -56,7 +57,15 @@ impl PeerError {
 }
 
 pub(crate) fn unexpected_status_message(status: StatusCode, detail: &str) -> String {
+    if detail == NEEDS_TLS {
+        return "that node needs TLS: give all nodes --peer-cert, --peer-key and --peer-ca".into();
+    }
     format!("the node answered {status}: {detail}")
+}
+
+/// The text of an error, or of the refused certificate that has caused it.
+pub(super) fn error_text(error: &(impl std::error::Error + 'static)) -> String {
+    Side::NODE.refusal(error).unwrap_or_else(|| error.to_string())
 }
 
 impl OpenConnection {
@@ -69,7 +78,7 @@ impl OpenConnection {
     ) -> Result<(StatusCode, Bytes), String> {
         let exchange = async {
             let response = self.sender.send_request(request).await;
-            let response = response.map_err(|error| error.to_string())?;
+            let response = response.map_err(|error| error_text(&error))?;
             let status = response.status();
             Ok((status, read_body(response.into_body(), bytes_max).await?))
         };
@@ -105,18 +114,21 @@ pub(crate) async fn drive_connection<C, E, F>(
 ) -> Result<F::Output, String>
 where
     C: Future<Output = Result<(), E>> + Unpin,
-    E: std::fmt::Display,
+    E: std::error::Error + 'static,
     F: Future,
 {
+    // After a refused certificate, `work` would report only that it was canceled.
+    let is_refusal =
+        |result: &Result<(), E>| result.as_ref().is_err_and(|it| Side::NODE.refusal(it).is_some());
     tokio::pin!(work);
     tokio::select! {
         biased;
         output = &mut work => Ok(output),
-        connection_result = connection => match work.now_or_never() {
+        connection_result = connection => match work.now_or_never().filter(|_| !is_refusal(&connection_result)) {
             Some(output) => Ok(output),
             None => Err(match connection_result {
                 Ok(()) => "the connection was closed".to_owned(),
-                Err(error) => format!("the connection broke: {error}"),
+                Err(error) => format!("the connection broke: {}", error_text(&error)),
             }),
         },
     }

@@ -25,7 +25,8 @@ use crate::cluster::discovery::fetch_hello;
 use crate::cluster::transport::config::PeersConfig;
 use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_peer_headers};
 use crate::cluster::transport::http1::{
-    OpenConnection, PeerError, drive_connection, full_body, open_to_peer, read_refusal_reason,
+    OpenConnection, PeerError, drive_connection, error_text, full_body, open_to_peer,
+    read_refusal_reason,
 };
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::Peer;
@@ -180,7 +181,7 @@ async fn upgrade(
     let mut connection = connection.with_upgrades();
     let response = drive_connection(&mut connection, sender.send_request(request)).await;
     let response =
-        response.map_err(|error| to_peer_error(&error))?.map_err(|error| to_peer_error(&error))?;
+        response.and_then(|it| it.map_err(|it| error_text(&it))).map_err(PeerError::Failed)?;
     let status = response.status();
     if status != StatusCode::SWITCHING_PROTOCOLS {
         let detail =

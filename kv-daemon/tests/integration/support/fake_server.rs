@@ -112,6 +112,10 @@ impl FakeServer {
         format!("http://{}", self.address)
     }
 
+    pub fn requests(&self) -> Vec<ReceivedRequest> {
+        self.requests.lock().expect("no panic").clone()
+    }
+
     /// All requests to this path, whatever their query.
     pub fn requests_to(&self, path: &str) -> Vec<ReceivedRequest> {
         let requests = self.requests.lock().expect("no panic");

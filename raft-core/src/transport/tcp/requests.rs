@@ -19,7 +19,7 @@ use super::handshake::{self, DeadlineStream, Purpose};
 use crate::codec::FRAME_BYTES_MAX;
 use crate::membership::MEMBERS_MAX;
 use crate::node::lock;
-use crate::transport::RequestError;
+use crate::transport::{RequestError, names};
 
 /// How long a connection is kept for the next request. The longer a connection is idle, the more
 /// likely it is to have broken unnoticed. A request on a broken connection would have an unknown
@@ -89,7 +89,7 @@ impl IdleConnections {
         stream.set_nonblocking(true).ok()?;
         let is_open = stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
         stream.set_nonblocking(false).ok()?;
-        is_open.then_some(stream)
+        (is_open && !names::has_moved(address, stream.peer_addr().ok()?)).then_some(stream)
     }
 
     fn put_back(&self, address: &str, stream: TcpStream) {

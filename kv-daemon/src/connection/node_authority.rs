@@ -1,0 +1,117 @@
+//! Keeps clients from passing for nodes, and checks this node's own certificates.
+//!
+//! The CA of the clients may be signed by `--peer-ca`, or the other way round. So a certificate is a
+//! node's only if it leads to `--peer-ca` without passing through `--tls-client-ca`.
+
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CertificateError, Error, RootCertStore};
+
+use crate::config::security::SecurityConfig;
+use kv_client::reloadable::Reloadable;
+use kv_client::tls::{ChainCheck, crypto_provider, read_authorities, read_certificate_and_key};
+use kv_client::tls_errors::certificate_problem;
+
+#[derive(Debug)]
+pub struct NodeAuthority(pub Reloadable<Authorities>);
+
+pub struct Authorities {
+    of_nodes: RootCertStore,
+    of_clients: RootCertStore,
+}
+
+impl NodeAuthority {
+    pub fn read(config: &SecurityConfig) -> Result<NodeAuthority, String> {
+        let of_clients = config
+            .client_tls
+            .iter()
+            .flat_map(|(own, ca)| ca.iter().chain([&own.certificate, &own.key]));
+        let of_nodes =
+            config.node_tls.iter().flat_map(|it| [&it.ca_file, &it.own.certificate, &it.own.key]);
+        let (paths, config) = (of_clients.chain(of_nodes).cloned().collect(), config.clone());
+        let load = move || Authorities::read(&config).inspect(|it| it.warn_about_own(&config));
+        Reloadable::load(paths, load).map(NodeAuthority)
+    }
+}
+
+impl ChainCheck for NodeAuthority {
+    fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        match self.0.get().is_client(chain) {
+            true => Err("its certificate is from --tls-client-ca, so it is a client".to_owned()),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Authorities {
+    /// Fails if clients and nodes have a CA in common, and so cannot be told apart.
+    pub fn read(config: &SecurityConfig) -> Result<Authorities, String> {
+        let read = |path: Option<_>| path.map_or(Ok(RootCertStore::empty()), read_authorities);
+        let authorities = Authorities {
+            of_nodes: read(config.node_tls.as_ref().map(|it| &it.ca_file))?,
+            of_clients: read(config.client_tls.as_ref().and_then(|(_, ca)| ca.as_ref()))?,
+        };
+        if authorities.has_client_key(&authorities.of_nodes) {
+            let why = "--tls-client-ca and --peer-ca have the same authority, so every client could \
+                act as a node: sign client certificates with a different authority";
+            return Err(why.to_owned());
+        }
+        Ok(authorities)
+    }
+
+    fn has_client_key(&self, store: &RootCertStore) -> bool {
+        let mut keys = store.roots.iter().map(|it| &it.subject_public_key_info);
+        keys.any(|key| self.of_clients.roots.iter().any(|it| it.subject_public_key_info == *key))
+    }
+
+    /// For a chain that leads to `--peer-ca`.
+    fn is_client(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let is_client_ca = |certificate: &CertificateDer<'_>| {
+            let mut store = RootCertStore::empty();
+            store.add(certificate.clone()).is_err() || self.has_client_key(&store)
+        };
+        let others = Vec::from_iter(chain.iter().filter(|it| !is_client_ca(it)).cloned());
+        chain.first().is_none_or(is_client_ca)
+            || (others.len() < chain.len() && self.verify_node(&others).is_err())
+    }
+
+    /// A node is both a server and a client of the other nodes.
+    fn verify_node(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        verify_server(chain, &self.of_nodes)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            self.of_nodes.clone().into(),
+            crypto_provider(),
+        );
+        let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
+        verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map(drop)
+    }
+
+    /// Only warns, because the other side decides: it may have other CAs, or another clock.
+    fn warn_about_own(&self, config: &SecurityConfig) {
+        if let Some((own, _)) = &config.client_tls
+            && let Ok((chain, _)) = read_certificate_and_key(own)
+            && let Err(Error::InvalidCertificate(why)) =
+                verify_server(&chain, &RootCertStore::empty())
+            && why != CertificateError::UnknownIssuer
+        {
+            let problem = certificate_problem(&why, "the clients' --ca");
+            log::warn!("--tls-cert {} {problem}", own.certificate.display());
+        }
+        let Some(own) = config.node_tls.as_ref().map(|it| &it.own) else { return };
+        let Ok((chain, _)) = read_certificate_and_key(own) else { return };
+        let problem = match self.verify_node(&chain) {
+            Err(Error::InvalidCertificate(why)) => certificate_problem(&why, "--peer-ca"),
+            _ if self.is_client(&chain) => "is from --tls-client-ca: nodes need another CA".into(),
+            _ => return,
+        };
+        log::warn!("--peer-cert {} {problem}", own.certificate.display());
+    }
+}
+
+fn verify_server(chain: &[CertificateDer<'_>], roots: &RootCertStore) -> Result<(), Error> {
+    let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+    let (own, now) = (ParsedCertificate::try_from(own)?, UnixTime::now());
+    let algorithms = crypto_provider().signature_verification_algorithms.all;
+    verify_server_cert_signed_by_trust_anchor(&own, roots, intermediates, now, algorithms)
+}
