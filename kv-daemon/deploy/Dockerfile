@@ -27,9 +27,11 @@ ENV KV_HOST=0.0.0.0 KV_ADVERTISE=localhost:8001 KV_INSECURE=true
 # A directory inside the volume, so that a node with damaged data can put a new directory in its place.
 ENV KV_DATA_DIR=/data/node
 VOLUME /data
+# For probes and metrics. It needs neither TLS nor a token, and serves no keys.
+ENV KV_METRICS_PORT=9001
 EXPOSE 8001
-# Whether this node belongs to a cluster and can read its data, without asking other nodes: a container must not
+# Whether this node belongs to a cluster and has read its log, without asking other nodes: a container must not
 # be restarted because another one has failed. `kv health` would check all nodes.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
-    CMD ["kv", "--timeout", "3s", "--consistency", "stale", "list", "--keys", "--limit", "1", "health/"]
+    CMD ["kv", "--timeout", "3s", "probe"]
 ENTRYPOINT ["kv-daemon"]

@@ -86,6 +86,33 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvMemberSilent"}', value: 1}
 
+  - name: a silent read replica costs no failure tolerance, and a silent voter does
+    interval: 1m
+    input_series:
+      - {series: 'kv_raft_voters{job="kv", instance="b"}', values: 3x30}
+      - {series: 'kv_peer_last_contact_seconds{job="kv", instance="b", peer="replica"}', values: 0+60x30}
+      - {series: 'kv_peer_is_voter{job="kv", instance="b", peer="replica"}', values: 0x30}
+      - {series: 'kv_peer_last_contact_seconds{job="kv", instance="b", peer="node1"}', values: 0x15 0+60x15}
+      - {series: 'kv_peer_is_voter{job="kv", instance="b", peer="node1"}', values: 1x30}
+    promql_expr_test:
+      - {expr: 'ALERTS{severity="critical"}', eval_time: 15m}
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="KvNoFailureTolerance"}', value: 1}
+
+  - name: all pods are lost, and with them the scrape targets
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kv", instance="a"}', values: 1x9 stale}
+      - {series: 'kv_build_info{job="kv", instance="a", version="1"}', values: 1x9 stale}
+      - {series: 'kv_raft_has_leader{job="kv", instance="a"}', values: 1x9 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="KvNoLeader"}', value: 1}
+
   - name: a cluster without a majority has no leader, and neither has one that is down
     interval: 1m
     input_series:

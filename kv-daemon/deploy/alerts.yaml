@@ -7,10 +7,11 @@ groups:
   - name: kv
     rules:
       # A node that does not answer has no metrics, so the first two rules take it from those of the last day
-      # which scrape targets are nodes.
+      # which scrape targets are nodes. Lost pods are not even targets any more. So a cluster that is removed on
+      # purpose needs a silence for one day.
       - alert: KvNoLeader
         expr: |
-          group by (job) (up and on (job, instance) last_over_time(kv_build_info[1d]))
+          group by (job) (last_over_time(kv_build_info[1d]))
             unless on (job) (kv_raft_has_leader == 1)
         for: 15s
         labels: {severity: critical}
@@ -40,13 +41,13 @@ groups:
       # Only the leader has the metrics of its peers. Of n voters, (n - 1) / 2 may fail.
       - alert: KvNoFailureTolerance
         expr: |
-          count by (job) (kv_peer_last_contact_seconds > 10)
+          count by (job) (kv_peer_last_contact_seconds > 10 unless kv_peer_is_voter == 0)
             >= on (job) floor((max by (job) (kv_raft_voters) - 1) / 2)
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: >-
-            {{ $value }} members of the cluster {{ $labels.job }} are silent. If one more fails, all writes fail.
+            {{ $value }} voters of the cluster {{ $labels.job }} are silent. If one more fails, all writes fail.
           action: Start the silent members, or replace them. Stop no other node before that.
           runbook: docs/operations.md#change-the-members
 

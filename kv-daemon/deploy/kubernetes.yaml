@@ -29,6 +29,7 @@ spec:
   selector: {app: kv}
   ports:
     - {name: http, port: 8001}
+    - {name: metrics, port: 9001}
 ---
 # Without this, an upgrade of the machines may stop a majority of the nodes at the same time.
 apiVersion: policy/v1
@@ -88,11 +89,15 @@ spec:
           image: kv-daemon:0.2.0
           ports:
             - {name: http, containerPort: 8001}
+            # Stays plain HTTP when the nodes get certificates and tokens.
+            - {name: metrics, containerPort: 9001}
           env:
             - name: KV_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: KV_METRICS_PORT
+              value: "9001"
             - name: KV_ADVERTISE
               value: $(KV_ID).kv-nodes.$(NAMESPACE).svc:8001
             # The first three nodes. If you add replicas later, add them with `kv member add`.
@@ -106,11 +111,11 @@ spec:
             limits: {memory: 2Gi}
           # Does not depend on other nodes. Reading a large log does not make it fail.
           livenessProbe:
-            httpGet: {path: /livez, port: http}
+            httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:

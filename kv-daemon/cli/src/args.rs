@@ -219,6 +219,12 @@ pub enum Command {
     },
     /// Check the health of each node
     Health,
+    /// Check that the node on this machine has started, without certificates, tokens or other nodes
+    Probe {
+        /// The node's --metrics-port
+        #[arg(long, env = "KV_METRICS_PORT", value_name = "PORT")]
+        metrics_port: u16,
+    },
     /// Show the members of each cluster, as reported by its leader
     #[command(visible_alias = "status")]
     ClusterStatus,

@@ -38,6 +38,7 @@ mod manual;
 mod member;
 mod mirror;
 mod output;
+mod probe;
 pub mod recover;
 mod serve;
 mod session;
@@ -171,6 +172,7 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
             })
         }
         Command::Completions { shell } => manual::print_completions(shell),
+        Command::Probe { metrics_port } => probe::probe(metrics_port, args.global.timeout),
         Command::Man { dir } => manual::write_man_pages(&dir),
         Command::Debug(command) => {
             let mut out = output::stdout();
@@ -249,6 +251,7 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             Command::Shell
             | Command::Completions { .. }
             | Command::Man { .. }
+            | Command::Probe { .. }
             | Command::Debug(_) => unreachable!("`run` handles these commands"),
             Command::Serve => {
                 Err(CliError::usage("`serve` must come first: kv serve --id node1 ..."))

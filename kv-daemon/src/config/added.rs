@@ -20,6 +20,9 @@ pub(crate) struct AddedFlags {
     /// version 0.1.0. Default: the highest level of this program
     #[arg(long, env = "KV_MAX_LEVEL", value_name = "LEVEL")]
     pub max_level: Option<u32>,
+    /// Also serve /livez, /readyz, /health and /metrics on this port, without TLS and tokens
+    #[arg(long, env = "KV_METRICS_PORT", value_name = "PORT")]
+    pub metrics_port: Option<u16>,
     /// With --restore: where each cluster of the set runs now. Give all of them the same list
     #[arg(long, env = "KV_RESTORE_URLS", value_name = "CLUSTER=URL,...", requires = "restore")]
     #[arg(value_delimiter = ',', value_parser = parse_cluster_url)]
@@ -47,6 +50,7 @@ impl AddedFlags {
     /// Adds these settings to those of [`Config::to_json`](super::Config::to_json).
     pub fn add_to(&self, mut settings: Value) -> Value {
         settings["max_level"] = json!(self.max_level);
+        settings["metrics_port"] = json!(self.metrics_port);
         let urls = self.restore_urls.iter().map(|(cluster, url)| format!("{cluster}={url}"));
         settings["restore_urls"] = urls.collect();
         settings["restore_alone"] = json!(self.restore_alone);

@@ -213,7 +213,10 @@ fn add_peer_families(text: &mut MetricsWriter, raft: &RunningRaft) {
     let status = raft.handle.status();
     let now = raft.handle.now();
     let label = |id| peer_label(&status, id);
-    let gauges: [(&str, &str, ReadGauge); 4] = [
+    let gauges: [(&str, &str, ReadGauge); 5] = [
+        ("kv_peer_is_voter", "1 if the peer has a vote. Only on the leader.", |peer, leader, _| {
+            Some(leader.membership.is_voter(peer.id).into())
+        }),
         (
             "kv_peer_match_index",
             "Last log entry known to be durable on the peer. Only on the leader.",

@@ -5,13 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use crate::support::cluster::Cluster;
-use crate::support::http::Request;
-use crate::support::kv::kv;
+use crate::support::files::find_in_log;
+use crate::support::http::{Connection, Request, send_once};
+use crate::support::kv::{kv, kv_command, new_token};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
@@ -153,7 +155,8 @@ fn the_settings_of_the_containers_are_valid() {
     while let Some(line) = lines.next() {
         let Some(name) = line.strip_prefix("- name: KV_") else { continue };
         let value = lines.peek().and_then(|next| next.strip_prefix("value: ")).unwrap_or("kv-0");
-        let value = value.replace("$(KV_ID)", "kv-0").replace("$(NAMESPACE)", "default");
+        let value =
+            value.trim_matches('"').replace("$(KV_ID)", "kv-0").replace("$(NAMESPACE)", "default");
         settings.insert(format!("KV_{name}"), value);
     }
     let [a, b, c] = [0, 1, 2].map(|node| format!("kv-{node}.kv-nodes.default.svc:8001"));
@@ -165,23 +168,81 @@ fn the_settings_of_the_containers_are_valid() {
 /// The health check of the Docker image tests only its own node: the check succeeds even while the
 /// other nodes are down.
 #[test]
-fn the_health_check_of_the_image_asks_one_node() {
+fn the_probes_of_the_containers_work_with_tls_and_tokens() {
     let dockerfile = read_deploy_file("Dockerfile");
     let command = dockerfile.lines().find_map(|line| line.trim().strip_prefix("CMD "));
     let command: Vec<String> = serde_json::from_str(command.unwrap()).unwrap();
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    for other in cluster.others(leader) {
-        cluster.kill(other);
-    }
-    let port = cluster.ports()[leader].to_string();
-    let mut args = vec!["-p", &port];
-    args.extend(command[1..].iter().map(String::as_str));
     assert_eq!(command[0], "kv");
+    let mut cluster = Cluster::prepare(2, &[]);
+    let dir = cluster.sandbox.path("certs").display().to_string();
+    let (settings, tokens) = (format!("{dir}/node.env"), format!("{dir}/tokens"));
+    assert_eq!(kv(&["dev", "certs", &dir]).code, Some(0));
+    new_token(&tokens, "ada", &[]);
+    let port = cluster.sandbox.reserve_port();
+    let mut setups = [0, 1].map(|i| cluster.node_setup_mut(i).clone());
+    for setup in &mut setups {
+        setup.flags.extend(["--env-file", &settings, "--auth-file", &tokens].map(str::to_owned));
+    }
+    setups[0].flags.push(format!("--metrics-port={port}"));
+    let health_check = || {
+        let mut check = kv_command(&Vec::from_iter(command[1..].iter().map(String::as_str)));
+        check.env("KV_METRICS_PORT", port.to_string()).env("KV_CA", format!("{dir}/ca.pem"));
+        check.output().unwrap().status.code()
+    };
+    let status = |path: &str| send_once(port, &Request::get(path)).unwrap().status;
+
+    let node = setups[0].start();
+    wait_until("the node waits for its peer", || health_check() == Some(8));
+    let peer = setups[1].start();
+    let _idle = Vec::from_iter((0..50).map(|_| Connection::to_port(port)));
+    let kubernetes = read_deploy_file("kubernetes.yaml");
+    let image_port = &parse_settings(&dockerfile)["KV_METRICS_PORT"];
+    assert!(kubernetes.contains(&format!("name: metrics, containerPort: {image_port}")));
+    for path in ["/livez", "/readyz"] {
+        assert!(kubernetes.contains(&format!("path: {path}, port: metrics")));
+        wait_until("the probe succeeds", || status(path) == 200);
+    }
+    assert_eq!(status("/metrics"), 200);
+    for path in ["/kv", "/api/v1/kv", "/metrics/../kv", "/backup", "/config", "/raft/hello"] {
+        assert_eq!(status(path), 404, "{path}");
+    }
+    drop(peer);
+    wait_until("the node has no leader", || status("/readyz") == 503);
     // A busy machine can be too slow for the timeout of the health check, so retry.
-    wait_until("the node is healthy", || kv(&args).code == Some(0));
-    cluster.kill(leader);
-    assert_eq!(kv(&args).code, Some(3));
+    wait_until("the node is healthy", || health_check() == Some(0));
+    drop(node);
+    assert_eq!(health_check(), Some(3));
+}
+
+#[test]
+fn a_node_that_replaces_its_directory_does_not_tell_systemd_that_it_stops() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.put(0, "/kv/a", b"the value that gets damaged");
+    cluster.put(0, "/kv/b", b"1");
+    cluster.wait_synced(0);
+    cluster.kill(0);
+    let setup = cluster.node_setup_mut(0).clone();
+    find_in_log(&setup.data_dir, b"the value that gets damaged").flip_bit();
+    let (path, port) = (cluster.sandbox.path("notify"), cluster.sandbox.reserve_port());
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let mut messages = String::new();
+    let mut has_received = |text| {
+        let mut buffer = [0; 256];
+        while let Ok(length) = systemd.recv(&mut buffer) {
+            messages += &String::from_utf8_lossy(&buffer[..length]);
+        }
+        messages.contains(text)
+    };
+    let mut command = setup.command();
+    command.env("NOTIFY_SOCKET", path).env("KV_METRICS_PORT", port.to_string());
+    let mut node = setup.start_with_command(command);
+    node.wait_ready();
+    wait_until("systemd knows of the start", || has_received("READY=1"));
+    assert!(!has_received("STOPPING=1"));
+    assert_eq!(send_once(port, &Request::get("/livez")).unwrap().status, 200);
+    node.terminate();
+    assert!(has_received("STOPPING=1"));
 }
 
 /// The names of metrics in a text.

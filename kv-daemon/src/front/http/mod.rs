@@ -15,6 +15,7 @@ mod lists;
 pub mod members;
 mod memory_metrics;
 mod metrics;
+pub mod metrics_port;
 mod negotiation;
 mod openapi;
 mod redirect;

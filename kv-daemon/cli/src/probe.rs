@@ -1,0 +1,22 @@
+//! `kv probe`: the health check of a container. It ignores the options for servers, certificates and
+//! tokens, which the container's environment may set for other commands.
+
+use std::time::Duration;
+
+use kv_client::{Client, HttpRequest, ServerUrl, Settings};
+
+use crate::exit::{CliError, NO_SERVER, UNHEALTHY};
+
+/// Leaves out what a restart would not mend: a lost majority, lag, and a full disk.
+const TARGET: &str = "/readyz?exclude=leader,applied,storage";
+
+pub fn probe(port: u16, timeout: Duration) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (runtime, server) = (runtime.map_err(CliError::from_library)?, ServerUrl::local(port));
+    let client = Client::new(Settings { timeout, ..Settings::new(vec![server.clone()]) });
+    match runtime.block_on(client.request_to_server(&server, HttpRequest::get(TARGET))) {
+        Ok(reply) if reply.status.is_success() => Ok(()),
+        Ok(reply) => Err(CliError::new(UNHEALTHY, String::from_utf8_lossy(&reply.body).trim())),
+        Err(error) => Err(CliError::new(NO_SERVER, error.to_string())),
+    }
+}

@@ -1,0 +1,64 @@
+//! `--metrics-port`: probes and metrics over plain HTTP, without a token. It serves nothing else,
+//! and has connections of its own, so that neither port can use up those of the other.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use super::request::HttpApi;
+use super::{dispatch, reply};
+
+const PATHS: [&str; 6] =
+    ["/livez", "/readyz", "/health", "/health/live", "/health/ready", "/metrics"];
+/// A further connection closes the oldest one, so that idle connections cannot make a probe fail.
+const CONNECTIONS_MAX: usize = 32;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs until it is dropped.
+pub async fn serve(listener: TcpListener, api: Arc<HttpApi>) {
+    let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(Duration::from_millis(50)).await;
+            continue;
+        };
+        while tasks.try_join_next().is_some() {}
+        open.retain(|it| !it.is_finished());
+        if CONNECTIONS_MAX <= open.len()
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+            tasks.join_next().await;
+        }
+        open.push_back(tasks.spawn(answer(stream, Arc::clone(&api))));
+    }
+}
+
+async fn answer(stream: TcpStream, api: Arc<HttpApi>) {
+    let handlers = TowerToHyperService::new(warp::service(dispatch::client_filter(api)));
+    let service = service_fn(move |request: Request<Incoming>| {
+        if PATHS.contains(&request.uri().path()) {
+            // A request without a `Caller` needs no token.
+            return handlers.call(request).left_future();
+        }
+        let text = format!("This is --metrics-port. It serves only {}.\n", PATHS.join(", "));
+        std::future::ready(Ok(reply::text(StatusCode::NOT_FOUND, text))).right_future()
+    });
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .half_close(true)
+        .max_buf_size(16 << 10)
+        .serve_connection(TokioIo::new(stream), service);
+    let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+}
