@@ -24,7 +24,10 @@ impl DataDirOpener {
         let Some(path) = key_file else { return Ok(DataDirOpener::default()) };
         match std::fs::read(path) {
             Ok(secret) => Ok(DataDirOpener { secret: Some(secret.into()) }),
-            Err(error) => Err(format!("--encryption-key-file {}: {error}", path.display())),
+            Err(error) => {
+                let path = kv_service::text::without_secrets(&path.to_string_lossy());
+                Err(format!("--encryption-key-file {path}: {error}"))
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use clap::error::{ContextKind, Error};
 use kv_service::text::without_secrets;
 
 use crate::exit::USAGE;
+use crate::terminal;
 
 /// Commands and flags of other tools, each with its `kv` equivalent.
 const EQUIVALENTS: [(&[&str], &str); 8] = [
@@ -20,12 +21,25 @@ const EQUIVALENTS: [(&[&str], &str); 8] = [
     (&["--user", "--password"], "--token TOKEN"),
 ];
 
+/// Keeps `--help` from showing a secret that a variable has in place of a path.
+#[doc(hidden)]
+pub fn hide_secret_variable(flag: clap::Arg) -> clap::Arg {
+    match flag.get_env().and_then(|name| std::env::var(name).ok()) {
+        Some(value) if without_secrets(&value) != value => flag.hide_env_values(true),
+        _ => flag,
+    }
+}
+
 /// Reports an error in the command line and ends the process.
 pub fn report_and_exit(error: &Error) -> ! {
     let message = error.to_string();
     let redacted = without_secrets(&message);
-    if redacted != message {
-        let _ = writeln!(io::stderr(), "{}", redacted.trim_end());
+    // The plain message lacks the escape sequences of an argument, which the colored one has.
+    let has_controls = error.context().any(|(_, value)| {
+        matches!(value, clap::error::ContextValue::String(text) if terminal::sanitize(text.as_bytes()) != *text)
+    });
+    if error.use_stderr() && (redacted != message || has_controls) {
+        terminal::print_message(redacted.trim_end());
         std::process::exit(i32::from(USAGE))
     }
     let command = error.get(ContextKind::InvalidSubcommand);

@@ -139,7 +139,7 @@ fn ignore_empty_variables(command: clap::Command) -> clap::Command {
     };
     let command = command.mut_args(|arg| match has_empty_variable(&arg) {
         true => arg.env(Resettable::Reset),
-        false => arg,
+        false => hints::hide_secret_variable(arg),
     });
     command.mut_subcommands(ignore_empty_variables)
 }

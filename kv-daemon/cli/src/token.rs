@@ -37,6 +37,9 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
     let contents = fs::read(&file).unwrap_or_default();
     let old_text = text::decode(&contents).map_err(|why| CliError::file(&file, why))?;
+    let checked =
+        text::json::strict(&old_text).and_then(|json| text::json::values(&json).map(drop));
+    checked.map_err(|why| CliError::file(&file, format!("{why}; servers refuse this file")))?;
     let line_end = if old_text.is_empty() || old_text.ends_with('\n') { "" } else { "\n" };
     let addition = Encoding::of(&contents).encode(&format!("{line_end}{line}\n"));
     let mut options = OpenOptions::new();

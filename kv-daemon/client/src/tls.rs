@@ -171,5 +171,15 @@ pub fn read_certificate_and_key(
     files: &CertificateFiles,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
     let key = read_key(&files.key)?;
-    Ok((read_certificates(&files.certificate)?, key))
+    let chain = read_certificates(&files.certificate)?;
+    let pair =
+        rustls::sign::CertifiedKey::from_der(chain.clone(), key.clone_key(), &crypto_provider());
+    if let Err(rustls::Error::InconsistentKeys(_)) = pair {
+        let (certificate, key) = (files.certificate.display(), files.key.display());
+        return Err(format!(
+            "{certificate}: its first certificate does not belong to the key {key} (KeyMismatch); \
+             give the key that it was issued for, and put CAs after it"
+        ));
+    }
+    Ok((chain, key))
 }

@@ -83,7 +83,7 @@ pub(crate) fn parse(
 ) -> Result<(Flags, AddedFlags, ArgMatches), clap::Error> {
     let command = command().mut_args(|flag| {
         if !matches!(flag.get_action(), ArgAction::SetTrue) {
-            return flag.ignore_case(true);
+            return kv_cli::hints::hide_secret_variable(flag).ignore_case(true);
         }
         // A switch that is off must neither require nor exclude other flags.
         let variable = flag.get_env().and_then(|name| std::env::var(name).ok());

@@ -59,8 +59,17 @@ pub fn read_env(file: File, warnings: &mut Vec<String>) -> Result<Vec<Setting>, 
         return Err("this is JSON, which needs --config-path".to_owned());
     }
     let mut settings = Vec::new();
-    for env::Variable { line, name, value, doubt } in env::parse(&text)? {
-        if name.to_ascii_uppercase().replace('-', "_").starts_with("KV_") {
+    let is_setting = |name: &str| name.to_ascii_uppercase().replace('-', "_").starts_with("KV_");
+    for env::Variable { line, name, value, doubt } in env::parse(&text, false)? {
+        let mut later_words = value.split(|c| c == ';' || is_blank(c)).skip(1);
+        if (is_setting(name) || doubt.is_some() || value.contains('\n'))
+            && later_words.any(|word| word.starts_with("KV_") && word.contains('='))
+        {
+            let why =
+                "this value contains another setting; give each its own line, and close all quotes";
+            return Err(at_line(line, why));
+        }
+        if is_setting(name) {
             warnings.extend(doubt.map(|why| at_line(line, why)));
             settings.push(Setting { line, name: name.to_owned(), value: Some(value) });
         } else {

@@ -63,6 +63,15 @@ fn no_line_is_ignored_or_refused_without_its_place_and_cause() {
         ("--env-file", "KV_ID=a\nAUTH_FILE=t", 0, "f: line 2: AUTH_FILE is ignored"),
         ("--env-file", "KV_ID=a\nKV_ID=b", 0, "f: line 1: `KV_ID` is overridden"),
         ("--env-file", "KV_DATA_DIR=$HOME/d", 0, "f: line 1: `$` is not expanded"),
+        (
+            "--env-file",
+            "export KV_ID=a KV_AUTH_FILE=t",
+            2,
+            "f: line 1: this value contains another",
+        ),
+        ("--env-file", "A=\"a\nKV_AUTH_FILE=t\nB=c\"", 2, "f: line 1: this value contains another"),
+        ("--env-file", r#"KV_AUTH_FILE="a\new""#, 2, r"a\new"),
+        ("--env-file", "KV_ENCRYPTION_KEY_FILE=secret+secret/secret+secret/secret0=", 2, "hidden"),
         ("--env-file", "\nKV_PORT=x", 2, "f: line 2 sets --port"),
         ("--env-file", "\nKV_PEERS=x", 2, "f: line 2 sets --peers"),
         ("--env-file", "KV_JOIN=http://me:secret@x:1", 2, "me:***@x:1"),
@@ -198,6 +207,11 @@ fn an_import_changes_nothing_in_a_dry_run_and_replaces_nothing_in_doubt() {
     write(&dir, "f", csv.stdout);
     let summary = "would create 0 keys, change 0, delete 0 and leave 7 unchanged\n";
     assert_eq!(kv("import f --dry-run", 0).stderr, summary);
+
+    write(&dir, "f", Vec::from_iter((0..1001).map(|it| format!("many/{it}\t1"))).join("\n"));
+    kv("import f", 0);
+    write(&dir, "f", kv("list many/", 0).stdout);
+    assert!(kv("import f --replace many/", 1).stderr.contains("without --all"));
 }
 
 #[cfg(target_os = "linux")]
@@ -205,7 +219,7 @@ fn an_import_changes_nothing_in_a_dry_run_and_replaces_nothing_in_doubt() {
 fn keys_and_values_do_not_control_a_terminal() {
     let (dir, node, text) = (Sandbox::new(), OneNode::start(""), "a\x1b[2J\u{9b}\u{202e}z");
     let commands = r#"for c in "--verbose put $T $T" "get $T" list "--format json list" export \
-        "cas $T 1 2" "watch --from 1 --count 1"; do "$KV" --timeout 100s -p $PORT $c; done"#;
+        "put a b $T" "cas $T 1 2" "watch --from 1 --count 1"; do "$KV" --timeout 100s -p $PORT $c; done"#;
     let mut script = Command::new("script");
     script.args(["-qc", commands, "/dev/null"]).env("SHELL", "/bin/sh").env("T", text);
     script.env("KV", env!("CARGO_BIN_EXE_kv")).env("PORT", node.port().to_string());

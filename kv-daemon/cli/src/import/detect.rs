@@ -30,6 +30,9 @@ pub fn format(
     let is_assignment = env::split_assignment(first).is_some();
 
     if json::is_item(first) {
+        if rows.next().is_none() {
+            json::check_single_item(first, remarks);
+        }
         return Ok(ImportFormat::Lines);
     }
     let is_bracketed = first.trim_start().starts_with(['{', '[']) || first.starts_with("/*");
@@ -38,7 +41,9 @@ pub fn format(
     {
         return Ok(ImportFormat::Json);
     }
-    if extension == "env" && (is_assignment || before_tab.is_none() || first.starts_with('#')) {
+    let is_named_env =
+        extension == "env" || name.rsplit('/').next().is_some_and(|it| it.starts_with(".env."));
+    if is_named_env && (is_assignment || before_tab.is_none() || first.starts_with('#')) {
         return Ok(ImportFormat::Env);
     }
     if table::declared_separator(&head).is_some()

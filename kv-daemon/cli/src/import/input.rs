@@ -147,7 +147,7 @@ fn read_file<'a>(
                 }
                 Entry::new(it.line, it.name, it.value)
             };
-            env::parse(&text::read(input)?)?.into_iter().map(to_entry).collect()
+            env::parse(&text::read(input)?, true)?.into_iter().map(to_entry).collect()
         }
     };
     Ok(Box::new(entries.into_iter().map(Ok)))

@@ -43,6 +43,9 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
                 entries.push(entry);
             }
         } else {
+            if is_alone {
+                check_single_item(value.get(), remarks);
+            }
             entries.push(to_entry(value)?);
         }
     }
@@ -52,6 +55,21 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
 /// Whether the line is a whole object that describes one key.
 pub fn is_item(line: &str) -> bool {
     Fields::parse(line).is_ok_and(|fields| has_key(&fields))
+}
+
+/// A file with one object that has a field `key` could also mean each field as a key.
+pub fn check_single_item(json: &str, remarks: &Remarks) {
+    let is_of_item = |name: &str| {
+        let parts =
+            ["key", "value", "revision", "version", "lease", "flags", "index", "cluster", "b64"];
+        parts.iter().any(|part| name.to_ascii_lowercase().ends_with(part))
+    };
+    if Fields::parse(json).is_ok_and(|Fields(fields)| !fields.iter().all(|it| is_of_item(&it.0))) {
+        remarks.guess(
+            0,
+            "only `key` and `value` are read (--from json); --from object makes each field a key",
+        );
+    }
 }
 
 /// Reads an object that describes one key. Consul's and etcd's are told by their other fields.
@@ -76,7 +94,10 @@ pub fn item(
         )),
     };
     let key = own_field("key", "key_b64")?;
-    let is_etcd = get(fields, "mod_revision").is_some();
+    // Many a short word is valid base64, but seldom that of a text.
+    let is_etcd = get(fields, "mod_revision").is_some()
+        && (get(fields, "create_revision").is_some()
+            || STANDARD.decode(&key).is_ok_and(|it| str::from_utf8(&it).is_ok()));
     let is_consul = fields.0.iter().any(|it| it.0.eq_ignore_ascii_case("flags"));
     if may_be_foreign && (is_etcd || is_consul) && get(fields, "value_b64").is_none() {
         let key = if is_etcd { STANDARD.decode(&key).ok() } else { Some(key.clone()) };
@@ -86,6 +107,12 @@ pub fn item(
         {
             remarks
                 .note(0, if is_etcd { "decoded etcd's base64" } else { "decoded Consul's base64" });
+            if str::from_utf8(if is_etcd { &key } else { &value }).is_err() {
+                remarks.guess(
+                    line,
+                    "as base64, this gives binary data (--from json); --from lines keeps the text",
+                );
+            }
             if get(fields, "flags").is_some_and(|it| it != "0") {
                 remarks.note(line, "the flags are not copied");
             }

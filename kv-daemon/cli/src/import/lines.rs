@@ -21,7 +21,7 @@ pub fn entries(
     remarks: &Remarks,
 ) -> impl Iterator<Item = Result<Entry, String>> {
     text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
-        let entry = match bytes {
+        let entry = match if has_escapes { bytes } else { bytes.map(text::without_bom) } {
             Ok(bytes) if is_comment(&bytes) => return None,
             Ok(bytes) if !has_escapes && is_json(&bytes) => parse_json(line, &bytes, remarks),
             Ok(bytes) => parse_pair(line, &bytes, has_escapes, remarks),
@@ -67,6 +67,7 @@ fn parse_pair(
          cells with line breaks), env or json (from etcdctl, use `get -w json`)",
     )?;
     let (key, value) = (&bytes[..tab], &bytes[tab + 1..]);
+    remarks.tab_lines.set(remarks.tab_lines.get() + 1);
     if has_escapes {
         let why = "`kv list` prints no such escape; --from lines keeps backslashes";
         return Ok(Entry::new(line, unescape(key).ok_or(why)?, unescape(value).ok_or(why)?));

@@ -21,7 +21,7 @@ use kv_client::{Client, Error, Item, Settings};
 
 use self::preview::Preview;
 use self::remarks::Remarks;
-use crate::args::ImportArgs;
+use crate::args::{ImportArgs, ImportFormat};
 use crate::batch::{self, Batch, write_if};
 use crate::exit::CliError;
 use crate::output::count_with_noun;
@@ -31,6 +31,9 @@ use crate::user_keys::{KeyCounts, list_user_keys};
 
 /// The maximum number of attempts for a write whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 10;
+
+/// How many keys `kv list` prints by default.
+const LIST_LIMIT: u64 = 1000;
 
 pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError> {
     let replaced_prefix = args.replace.as_ref().map(|prefix| session.bytes(prefix)).transpose()?;
@@ -70,9 +73,11 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         None => BTreeSet::new(),
     };
     let (mut counts, mut has_key_with_prefix) = (KeyCounts::default(), false);
+    let (mut last_key, mut is_sorted) = (Bytes::new(), true);
     for item in items {
         let line_error = |why| writer.with_count(CliError::file(path, why));
         let Item { key, record } = item.map_err(line_error)?;
+        is_sorted &= std::mem::replace(&mut last_key, key.clone()) < key;
         if counts.admit(&key, &record) {
             to_delete.remove(&key);
             has_key_with_prefix |= replaced_prefix.as_ref().is_some_and(|it| key.starts_with(it));
@@ -81,6 +86,13 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     }
     writer.flush().await?;
     session.show_progress("");
+    if remarks.tab_lines.get() == LIST_LIMIT
+        && is_sorted
+        && Some(&last_key) < to_delete.last()
+        && args.from != Some(ImportFormat::Lines)
+    {
+        remarks.doubt(0, "this looks like the first page of `kv list` without --all; --from lines takes it as whole");
+    }
     let reported = report(session, &args, &remarks, "deleted");
     if !args.dry_run {
         let keys = count_with_noun(writer.written, "key");
@@ -119,7 +131,7 @@ fn report(
     if remarks.has_doubts() && args.replace.is_some() {
         return Err(CliError::other(format!(
             "nothing was {not_done}, because --replace needs a file that leaves no doubt: correct \
-             it, or confirm its format with --from"
+             it, or follow the advice above"
         )));
     }
     Ok(())

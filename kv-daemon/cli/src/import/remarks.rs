@@ -1,6 +1,6 @@
 //! What the user should know about how the input was read. Each kind of remark is printed once.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use crate::output::count_with_noun;
@@ -8,6 +8,8 @@ use crate::output::count_with_noun;
 pub struct Remarks {
     /// Whether the user has named the format, so that nothing is a guess.
     pub is_format_named: bool,
+    /// How many lines had a key, a tab and a value.
+    pub tab_lines: Cell<u64>,
     by_text: RefCell<BTreeMap<String, Remark>>,
 }
 
@@ -20,7 +22,7 @@ struct Remark {
 
 impl Remarks {
     pub fn new(is_format_named: bool) -> Remarks {
-        Remarks { is_format_named, by_text: RefCell::default() }
+        Remarks { is_format_named, tab_lines: Cell::new(0), by_text: RefCell::default() }
     }
 
     /// Something was left out or converted, by a rule.

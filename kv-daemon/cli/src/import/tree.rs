@@ -26,7 +26,13 @@ pub fn entries(root: &Path, remarks: &Remarks) -> impl Iterator<Item = Result<En
     walk.into_iter().filter_entry(is_wanted).filter_map(move |entry| match entry {
         Ok(entry) if entry.file_type().is_dir() => None,
         Ok(entry) => Some(read(root, &entry)),
-        Err(error) => Some(Err(error.to_string())),
+        Err(error) => Some(Err(match error.path().zip(error.io_error()) {
+            Some((path, cause)) if path.is_symlink() => {
+                format!("the link {} cannot be followed: {cause}", path.display())
+            }
+            Some((path, cause)) => format!("{}: {cause}", path.display()),
+            None => error.to_string(),
+        })),
     })
 }
 

@@ -14,8 +14,9 @@ pub struct Variable<'a> {
     pub doubt: Option<&'static str>,
 }
 
-/// Parses a [decoded](super::decode) text.
-pub fn parse(text: &str) -> Result<Vec<Variable<'_>>, String> {
+/// Parses a [decoded](super::decode) text. With `has_escapes`, `\n` and the like count in double
+/// quotes, as in dotenv files. Otherwise only `\"` does.
+pub fn parse(text: &str, has_escapes: bool) -> Result<Vec<Variable<'_>>, String> {
     let (mut variables, mut lines) = (Vec::new(), text.lines().zip(1..));
     while let Some((text, line)) = lines.next() {
         if is_comment(text) {
@@ -29,7 +30,7 @@ pub fn parse(text: &str) -> Result<Vec<Variable<'_>>, String> {
         let (value, doubt) = match start.chars().next() {
             Some(quote @ ('"' | '\'')) => {
                 let lines = [&start[1..]].into_iter().chain(lines.by_ref().map(|it| it.0));
-                parse_quoted(quote, lines).map_err(|why| at_line(line, why))?
+                parse_quoted(quote, has_escapes, lines).map_err(|why| at_line(line, why))?
             }
             _ => parse_unquoted(rest),
         };
@@ -69,6 +70,10 @@ fn parse_unquoted(text: &str) -> ValueAndDoubt {
         Some("these quotes are part of the value; only \" and ' enclose one")
     } else if value.contains(" ;") || value.contains(" //") {
         Some("the rest of the line is part of the value; only # begins a comment there")
+    } else if value.split(is_blank).skip(1).any(|word| split_assignment(word).is_some()) {
+        Some(
+            "the rest of the line is one value; put it in quotes, or each NAME=VALUE on its own line",
+        )
     } else if value.ends_with('\\') {
         Some("a backslash does not continue a line; put the value in quotes")
     } else {
@@ -80,6 +85,7 @@ fn parse_unquoted(text: &str) -> ValueAndDoubt {
 /// Takes lines up to the closing quote. The first one begins after the opening quote.
 fn parse_quoted<'a>(
     quote: char,
+    has_escapes: bool,
     lines: impl Iterator<Item = &'a str>,
 ) -> Result<ValueAndDoubt, &'static str> {
     let (mut value, mut doubt) = (String::new(), None);
@@ -87,6 +93,11 @@ fn parse_quoted<'a>(
         let mut chars = line.chars();
         while let Some(c) = chars.next() {
             match c {
+                // How a shell quotes an apostrophe.
+                '\'' if c == quote && chars.as_str().starts_with("\\''") => {
+                    value.extend(chars.nth(2))
+                }
+                '\\' if !has_escapes && !chars.as_str().starts_with('"') => value.push(c),
                 _ if c == quote
                     && is_comment(chars.as_str())
                     && !chars.as_str().starts_with([';', '/']) =>

@@ -80,11 +80,16 @@ pub fn lines(mut input: impl BufRead, bytes_max: u64) -> impl Iterator<Item = io
             return only_line.insert(io::Cursor::new(line).split(b'\r')).next();
         }
         is_first = false;
-        if line.starts_with(BOM.as_bytes()) {
-            line.drain(..BOM.len());
-        }
         Some(Ok(line))
     })
+}
+
+/// A line of [`lines`], without the mark that it has where files were joined.
+pub fn without_bom(mut line: Vec<u8>) -> Vec<u8> {
+    if line.starts_with(BOM.as_bytes()) {
+        line.drain(..BOM.len());
+    }
+    line
 }
 
 /// The number of the line that has this offset, from 1.
@@ -122,8 +127,8 @@ pub fn bare_address(text: &str) -> &str {
     url.map_or(text, |(_, rest)| rest).trim_end_matches('/')
 }
 
-/// Removes what a message must not repeat from an argument: PEM text, also in base64, that was
-/// given in place of a path, and the password in a URL.
+/// Removes what a message must not repeat from an argument: PEM text, or a key in base64 or hex, that
+/// was given in place of a path, and the password in a URL.
 pub fn without_secrets(message: &str) -> String {
     if let Some(start) = ["-----BEGIN", "LS0tLS1CRUdJTi"].iter().find_map(|it| message.find(it)) {
         return format!(
@@ -137,6 +142,17 @@ pub fn without_secrets(message: &str) -> String {
         let colon = user_start + before[user_start..].find(':')?;
         Some(format!("{}:***@{host}", &before[..colon]))
     };
+    let hide_key = |word: &str| {
+        let key = word.trim_matches(|c: char| c.is_whitespace() || ":'`".contains(c));
+        let is_base64 = key.ends_with('=')
+            && key.bytes().all(|it| it.is_ascii_alphanumeric() || b"+/=".contains(&it));
+        let is_key = 32 <= key.len() && (is_base64 || key.bytes().all(|it| it.is_ascii_hexdigit()));
+        is_key.then(|| word.replace(key, "(hidden, since it looks like a key and not like a path)"))
+    };
     let words = message.split_inclusive(char::is_whitespace);
-    words.map(|word| hide_password(word).unwrap_or_else(|| word.to_owned())).collect()
+    words
+        .map(|word| {
+            hide_password(word).or_else(|| hide_key(word)).unwrap_or_else(|| word.to_owned())
+        })
+        .collect()
 }
