@@ -95,6 +95,9 @@ fn run_server(
     }
     let is_check_only = flags.check;
     let mut config = Config::from_flags(flags).map_err(Exit::usage)?;
+    if added.metrics_port.is_some_and(|port| port != 0 && port == config.flags.port) {
+        return Err(Exit::usage("--metrics-port must differ from --port".to_owned()));
+    }
     if config.flags.print_config {
         let settings = config_file::printed::complete(added.add_to(config.to_json()), &matches);
         let _ = writeln!(std::io::stdout(), "{settings:#}");

@@ -224,6 +224,9 @@ pub enum Command {
         /// The node's --metrics-port
         #[arg(long, env = "KV_METRICS_PORT", value_name = "PORT")]
         metrics_port: u16,
+        /// The node's --host
+        #[arg(long, env = "KV_HOST", default_value = "127.0.0.1")]
+        host: String,
     },
     /// Show the members of each cluster, as reported by its leader
     #[command(visible_alias = "status")]

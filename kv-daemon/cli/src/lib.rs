@@ -172,7 +172,9 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
             })
         }
         Command::Completions { shell } => manual::print_completions(shell),
-        Command::Probe { metrics_port } => probe::probe(metrics_port, args.global.timeout),
+        Command::Probe { metrics_port, host } => {
+            probe::probe(&host, metrics_port, args.global.timeout)
+        }
         Command::Man { dir } => manual::write_man_pages(&dir),
         Command::Debug(command) => {
             let mut out = output::stdout();

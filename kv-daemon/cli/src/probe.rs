@@ -10,9 +10,16 @@ use crate::exit::{CliError, NO_SERVER, UNHEALTHY};
 /// Leaves out what a restart would not mend: a lost majority, lag, and a full disk.
 const TARGET: &str = "/readyz?exclude=leader,applied,storage";
 
-pub fn probe(port: u16, timeout: Duration) -> Result<(), CliError> {
+pub fn probe(host: &str, port: u16, timeout: Duration) -> Result<(), CliError> {
+    let address = match host.trim_matches(['[', ']']) {
+        "0.0.0.0" => format!("127.0.0.1:{port}"),
+        "::" => format!("[::1]:{port}"),
+        host if host.contains(':') => format!("[{host}]:{port}"),
+        host => format!("{host}:{port}"),
+    };
+    let server: ServerUrl = address.parse().map_err(CliError::usage)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let (runtime, server) = (runtime.map_err(CliError::from_library)?, ServerUrl::local(port));
+    let runtime = runtime.map_err(CliError::from_library)?;
     let client = Client::new(Settings { timeout, ..Settings::new(vec![server.clone()]) });
     match runtime.block_on(client.request_to_server(&server, HttpRequest::get(TARGET))) {
         Ok(reply) if reply.status.is_success() => Ok(()),

@@ -174,12 +174,16 @@ pub fn read_certificate_and_key(
     let chain = read_certificates(&files.certificate)?;
     let pair =
         rustls::sign::CertifiedKey::from_der(chain.clone(), key.clone_key(), &crypto_provider());
-    if let Err(rustls::Error::InconsistentKeys(_)) = pair {
-        let (certificate, key) = (files.certificate.display(), files.key.display());
-        return Err(format!(
-            "{certificate}: its first certificate does not belong to the key {key} (KeyMismatch); \
-             give the key that it was issued for, and put CAs after it"
-        ));
-    }
-    Ok((chain, key))
+    let why = match pair {
+        Err(rustls::Error::InconsistentKeys(_)) => format!(
+            "does not belong to the key {} (KeyMismatch): give the key that it was issued for, and \
+             put CAs after it",
+            files.key.display()
+        ),
+        Err(rustls::Error::InvalidCertificate(why)) => {
+            crate::tls_errors::certificate_problem(&why, "--ca")
+        }
+        _ => return Ok((chain, key)),
+    };
+    Err(format!("{}: the first certificate {why}", files.certificate.display()))
 }

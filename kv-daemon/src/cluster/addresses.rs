@@ -40,9 +40,9 @@ pub async fn run(
 ) {
     let mut leader_seen_at = Instant::now();
     while !node.is_stopping() {
+        node.raft().into_iter().for_each(keep_names_known);
         sleep(RETRY_INTERVAL).await;
         let Some(raft) = node.raft() else { return };
-        keep_names_known(raft);
         let status = raft.handle.status();
         let has_leader = status.leader().is_some();
         if has_leader {

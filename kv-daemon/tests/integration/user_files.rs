@@ -113,6 +113,8 @@ fn a_pem_key_is_read_in_any_layout_and_never_printed() {
     run(&dir, "dev certs certs", 0);
     let key = fs::read_to_string(dir.path("certs/node-key.pem")).unwrap();
     let check = "serve --check --tls-cert certs/node.pem";
+    let other_key = run(&dir, &format!("{check} --tls-key certs/client-key.pem"), 2);
+    assert!(other_key.stderr.contains("does not belong to the key certs/client-key.pem"));
     for content in saved_forms(&key)
         .into_iter()
         .chain(["\\n", " ", "\n  "].map(|it| key.replace('\n', it).into()))
