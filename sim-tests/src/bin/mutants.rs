@@ -95,7 +95,7 @@ fn run(args: &Args) -> io::Result<bool> {
 fn read_mutants(folder: &Path) -> io::Result<Vec<Mutant>> {
     let mut patches: Vec<PathBuf> =
         fs::read_dir(folder)?.map(|it| Ok(it?.path())).collect::<io::Result<_>>()?;
-    patches.sort();
+    patches.sort_by_key(|path| (path.as_os_str().len(), path.clone()));
     let read = |patch: PathBuf| {
         let text = fs::read_to_string(&patch)?;
         let title = text.lines().next().and_then(|it| it.split_once(": "));

@@ -103,6 +103,8 @@ impl Watches {
             let mut expected: Vec<&Event> =
                 relevant_changes.flat_map(|(_, events)| events).collect();
             expected.retain(|event| watch.range().contains(&event.key));
+            // Only leaders write these keys, to get a new revision.
+            expected.retain(|event| !event.key.starts_with(b".kv-compact/"));
             // A slot's revisions keep rising when it moves, so sorting by id gives the true order.
             expected.sort_by_key(|event| event.id);
             let ends = parts.iter().skip(1).map(|next| next.previous_end).chain([watch.next_id()]);

@@ -60,14 +60,18 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
     let mut reads = reads_by_index(history);
     let mut references = ReferenceStores::default();
     let (mut operation_order, mut pauses) = (Vec::new(), BTreeMap::new());
-    for entry in history.log() {
+    // A read is ordered right after the previous entry of its cluster. If it stood before the next
+    // one, it could follow writes to other clusters that were made long after it.
+    let mut last_numbers = BTreeMap::new();
+    for (number, entry) in (1..).zip(history.log()) {
+        let previous_number = last_numbers.insert(entry.log_index.cluster, number);
         let (cluster, reads) =
             (entry.log_index.cluster, reads.entry(entry.log_index.cluster).or_default());
         let earlier_read_count = reads.iter().take_while(|(at, _)| *at < entry.log_index).count();
         for (_, read) in reads.drain(..earlier_read_count) {
             check_read(references.store_mut(cluster), read)?;
             check_read_is_current(read, entry)?;
-            operation_order.push(read.id);
+            operation_order.push((previous_number, read.id));
         }
         if matches!(decode_raise(&entry.command), Some(Ok(_))) {
             continue;
@@ -102,13 +106,15 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
         }
         if is_first_execution && (origin.answer_and_index().is_some() || changed_something(&answer))
         {
-            operation_order.push(origin.id);
+            operation_order.push((Some(number), origin.id));
         }
     }
     for (at, read) in reads.into_values().flatten() {
         check_read(references.store_mut(at.cluster), read)?;
-        operation_order.push(read.id);
+        operation_order.push((last_numbers.get(&at.cluster).copied(), read.id));
     }
+    operation_order.sort_by_key(|(number, _)| *number);
+    let operation_order = operation_order.into_iter().map(|(_, id)| id).collect();
     origins.check_all_found()?;
     Ok(Replay { operation_order, events: references.into_events() })
 }

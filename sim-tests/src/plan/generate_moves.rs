@@ -56,6 +56,15 @@ fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
             op.key += OTHER_SLOT_KEY_OFFSET;
         }
     }
+    if has_two_lease_slots && rng.coin() {
+        // One lease keeps gaining and losing its second slot, so that this also happens in the
+        // middle of a move. In `kv/app.rs`, the size selects what a lease operation does.
+        let (grant, attach, detach, other) = (57, 31, 15, 3 + OTHER_SLOT_KEY_OFFSET);
+        let steps = [(3, grant), (3, attach), (other, attach), (other, detach)];
+        for (op, step) in plan.ops.iter_mut().step_by(3).zip(steps.into_iter().cycle()) {
+            (op.what.kind, (op.what.key, op.what.size)) = (OpKind::Lease, step);
+        }
+    }
 }
 
 /// Changes the shard map every few seconds, often while the moves from the previous change are
