@@ -91,8 +91,10 @@ impl Retention {
             let (change_count, bytes) = store.history_size();
             let is_large_delete = 1 < change_count && self.small_bytes < bytes;
             let (newest, first_seen_at, now) = self.newest;
-            let had_time = newest == revision && LARGE_DELETE_KEPT_FOR <= now.since(first_seen_at);
-            let is_urgent = is_large_delete && had_time || disks.iter().any(DiskReport::is_full);
+            let was_kept_for = |time| newest == revision && time <= now.since(first_seen_at);
+            let is_urgent = is_large_delete && was_kept_for(LARGE_DELETE_KEPT_FOR)
+                || allowed_by_disks < bytes && was_kept_for(LARGE_DELETE_KEPT_FOR / 10)
+                || disks.iter().any(DiskReport::is_full);
             let is_due = is_urgent && bytes_max < bytes
                 || revision <= self.aged_revision && aged_bytes_max < bytes;
             return (is_due && HISTORY_BYTES_MIN < bytes).then(|| revision_step(&store.view()))?;

@@ -254,7 +254,8 @@ impl DiskUsage {
         let Demand { state_bytes, own_snapshot_bytes, .. } = self.demand;
         let for_snapshot = match (files.fallback_bytes, own_snapshot_bytes) {
             _ if self.is_full => state_bytes + unit_bytes,
-            (0, 0) => state_bytes.min(files.snapshot_bytes),
+            // In steps, so that not every write makes the file grow.
+            (0, 0) => state_bytes / RESERVE_BYTES_MIN * RESERVE_BYTES_MIN + for_start,
             _ => 0,
         };
         let wanted_bytes = for_start.max(for_snapshot).max(RESERVE_BYTES_MIN);

@@ -79,6 +79,14 @@ impl Node {
 
     /// Without `watches_space`, the node uses its disk as release 21019b6f did.
     fn try_start(disk: &SimulatedDisk, watches_space: bool) -> Result<Node, StorageError> {
+        Node::start_with(disk, watches_space, 1 << 20)
+    }
+
+    fn start_with(
+        disk: &SimulatedDisk,
+        watches_space: bool,
+        snapshot_bytes: u64,
+    ) -> Result<Node, StorageError> {
         let options = StorageOptions {
             segment_bytes_first: 64 << 10,
             segment_bytes_max: 512 << 10,
@@ -90,7 +98,7 @@ impl Node {
             form(&mut dir, &Membership::of_voters([(NodeId(1), member)]), &options).unwrap();
         }
         let (storage, recovered) = Storage::open(Arc::clone(dir.disk()), dir.meta(), options)?;
-        let config = Config { snapshot_bytes: 1 << 20, ..Config::new(NodeId(1)) };
+        let config = Config { snapshot_bytes, ..Config::new(NodeId(1)) };
         let mut replica = Replica::new(config, recovered, Values(0), 10, Time(0));
         let reader = SnapshotFileReader::new(storage.snapshots().clone());
         let writer = LogWriter::new(storage);
@@ -205,6 +213,18 @@ fn a_full_node_is_idle_and_useless_deletes_do_not_block_its_way_out() {
     node.idle();
     assert_eq!(disk.op_count(), op_count, "{:?}", disk.recent_ops());
     assert!(0 < node.repeat(DELETE_NOTHING, 1500));
+    assert!(node.write(DELETE));
+    node.idle();
+    assert!(node.write(ADD), "{:?}", node.replica.disk_usage());
+}
+
+#[test]
+fn a_node_without_a_snapshot_has_a_way_out_too() {
+    let disk = disk_of(64 << 20);
+    let mut node = Node::start_with(&disk, true, 64 << 20).unwrap();
+    assert_eq!(node.repeat(ADD, 320), 320);
+    disk.resize(0);
+    node.idle();
     assert!(node.write(DELETE));
     node.idle();
     assert!(node.write(ADD), "{:?}", node.replica.disk_usage());
