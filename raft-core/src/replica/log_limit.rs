@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Replica;
+use super::{PieceRequest, Replica};
 use crate::consensus::event::{Event, ProposalRefusal, RoleName};
 use crate::membership::Membership;
 use crate::message::{Body, Message};
@@ -57,6 +57,8 @@ pub(super) struct LogLimit {
     pub snapshot_index: Index,
     /// Whether a snapshot is needed but cannot begin, for example because the last one has failed.
     is_snapshot_missing: bool,
+    /// The request with which a restore begins, until there is memory for the new state.
+    pub first_piece: Option<PieceRequest>,
     /// The time that the entries admitted so far take at their rate.
     busy_until: Time,
     /// Proposals that wait for room, oldest first, with their deadlines.
@@ -185,7 +187,9 @@ impl<S: StateMachine> Replica<S> {
             return None;
         }
         let covered = self.bytes_between(self.raft.newest_snapshot().index, applied);
-        let is_due = bytes_max? / 16 <= covered && !self.raft.is_sending_snapshot();
+        let is_due = bytes_max? / 16 <= covered
+            && !self.raft.is_sending_snapshot()
+            && !self.is_receiving_snapshot();
         if is_due { self.raft.snapshot_point() } else { None }
     }
 
@@ -194,6 +198,14 @@ impl<S: StateMachine> Replica<S> {
         self.log_limit.is_snapshot_missing = !self.is_writing_snapshot
             && !self.is_snapshot_waiting_for_room()
             && self.snapshot_for_room().is_some();
+    }
+
+    /// A snapshot that is being written keeps the old state alive, so a restore waits for it.
+    pub(super) fn request_first_piece(&mut self) {
+        let must_wait = self.is_writing_snapshot && self.log_limit.bytes_max.is_some();
+        if let Some(request) = self.log_limit.first_piece.take_if(|_| !must_wait) {
+            self.work.restore_piece_request = Some(request);
+        }
     }
 
     /// A node that does not lead refuses a proposal at once.

@@ -267,6 +267,7 @@ impl<S: StateMachine> Replica<S> {
             self.maybe_start_snapshot();
             self.maybe_answer_snapshot_request();
             self.note_missing_snapshot();
+            self.request_first_piece();
         }
         self.membership_changes.drain_answers_into(&mut self.work.membership_results);
     }
@@ -450,7 +451,7 @@ impl<S: StateMachine> Replica<S> {
         if let Err(error) = self.state.restore(RestoreStep::Begin) {
             return self.fail_restore(position, &error.to_string());
         }
-        self.work.restore_piece_request = Some(PieceRequest { meta: meta.clone(), number: 0 });
+        self.log_limit.first_piece = Some(PieceRequest { meta: meta.clone(), number: 0 });
         self.restore_progress = Some(RestoreProgress { meta, requested_piece: 0 });
     }
 

@@ -249,6 +249,10 @@ impl<S: StateMachine> Replica<S> {
         if is_due && is_reading_current { self.raft.snapshot_point() } else { None }
     }
 
+    pub(super) fn is_receiving_snapshot(&self) -> bool {
+        self.space.incoming.is_some()
+    }
+
     /// Whether a snapshot begins as soon as the log writer has removed some files.
     pub(super) fn is_snapshot_waiting_for_room(&self) -> bool {
         self.space.waiting_since.is_some()

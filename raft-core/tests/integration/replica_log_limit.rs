@@ -96,3 +96,17 @@ fn an_idle_node_replaces_its_log_by_a_snapshot() {
         }
     }
 }
+
+#[test]
+fn a_restore_waits_for_the_snapshot_that_holds_the_old_state() {
+    let (mut cluster, leader) = limited_cluster();
+    let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    cluster.node(follower).set_held(&[Hold::Snapshot], true);
+    (0..3).for_each(|_| drop(write(&mut cluster, leader)));
+    cluster.run(5 * SECOND);
+    assert!(cluster.replica(follower).is_restoring());
+
+    cluster.node(follower).set_held(&[Hold::Snapshot], false);
+    cluster.run(10 * SECOND);
+    assert_eq!(cluster.replica(follower).applied(), cluster.replica(leader).applied());
+}
