@@ -39,6 +39,11 @@ impl Entry {
         if self.line == 1 && is_capitalized && !self.key.contains(&b'/') {
             remarks.note(1, "this is taken as a key and its value, not as a title or a header");
         }
+        let label = self.key.strip_suffix(b":").unwrap_or(&self.key);
+        let totals = ["total", "totals", "subtotal", "grand total", "sum"];
+        if totals.iter().any(|it| label.eq_ignore_ascii_case(it.as_bytes())) {
+            remarks.note(self.line, "this is taken as a key and its value, not as a row of totals");
+        }
     }
 
     /// For formats that people type, in which a key can differ unseen from the intended one.

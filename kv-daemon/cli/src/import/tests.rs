@@ -110,6 +110,15 @@ fn a_refusal_names_the_line_and_the_cause() {
 }
 
 #[test]
+fn a_row_of_totals_gets_a_remark() {
+    for (key, count) in [("Total", 1), ("Grand Total:", 1), ("app/total", 0)] {
+        let remarks = Remarks::new(false);
+        input::Entry::new(3, key, "12").check_for_title(&remarks);
+        assert_eq!(remarks.messages().len(), count, "{key}");
+    }
+}
+
+#[test]
 fn long_utf16_text_keeps_its_surrogate_pairs() {
     let value = "🦀x".repeat(9000);
     let content = Encoding::Utf16Le.encode(&format!("\u{feff}a\t{value}"));
