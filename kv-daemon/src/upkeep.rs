@@ -1,6 +1,6 @@
 //! Periodic maintenance. The leader proposes maintenance commands, such as ending expired leases
-//! and compacting history; `kv_service::upkeep` decides which commands are due. Every node measures
-//! how full the store is, drops abandoned checkpoints (copies of the store kept for
+//! and compacting history; `upkeep` and `retention` of `kv_service` decide which are due. Every node
+//! measures how full the store is, drops abandoned checkpoints (copies of the store kept for
 //! `kv check consistency`), and ends its watches when the shard map gains or loses a cluster.
 
 use std::sync::Arc;

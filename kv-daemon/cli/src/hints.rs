@@ -1,5 +1,5 @@
-//! Suggests our equivalent when a user types a command or flag from another tool. Without these
-//! hints, clap would treat the unknown word as a typo.
+//! Reports errors in the command line, without the secrets in it. Suggests our equivalent for a
+//! command or flag from another tool, which clap would treat as a typo.
 
 use std::io::{self, Write as _};
 

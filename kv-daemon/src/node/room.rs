@@ -1,4 +1,4 @@
-//! Whether the node has memory for a write.
+//! Watches the memory of the process, and says whether there is enough for a write.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -7,6 +7,9 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use kv_service::units::parse_duration;
 
+/// How many keys `kv list` prints by default.
+pub const LIST_LIMIT: u64 = 1000;
+
 /// `kv put`.
 #[derive(Debug, Parser)]
 pub struct PutArgs {
@@ -217,7 +220,7 @@ pub struct ListArgs {
     #[arg(long)]
     pub keys: bool,
     /// List at most this many keys
-    #[arg(long, default_value_t = 1000, conflicts_with = "all")]
+    #[arg(long, default_value_t = LIST_LIMIT, conflicts_with = "all")]
     pub limit: u64,
     /// List all keys
     #[arg(long)]

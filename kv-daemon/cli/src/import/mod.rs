@@ -21,7 +21,7 @@ use kv_client::{Client, Error, Item, Settings};
 
 use self::preview::Preview;
 use self::remarks::Remarks;
-use crate::args::{ImportArgs, ImportFormat};
+use crate::args::{ImportArgs, ImportFormat, LIST_LIMIT};
 use crate::batch::{self, Batch, write_if};
 use crate::exit::CliError;
 use crate::output::count_with_noun;
@@ -31,9 +31,6 @@ use crate::user_keys::{KeyCounts, list_user_keys};
 
 /// The maximum number of attempts for a write whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 10;
-
-/// How many keys `kv list` prints by default.
-const LIST_LIMIT: u64 = 1000;
 
 pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError> {
     let replaced_prefix = args.replace.as_ref().map(|prefix| session.bytes(prefix)).transpose()?;
