@@ -5,7 +5,7 @@ use carp::Ownership;
 use serde_json::{Value, json};
 use warp::http::{HeaderMap, HeaderValue};
 
-use crate::observe::prometheus::MetricsWriter;
+use crate::telemetry::prometheus::MetricsWriter;
 
 /// `GET /carp`. A map names a new owner only after the old one has given the slot up, so every
 /// epoch is settled.

@@ -4,6 +4,11 @@
 
 pub(crate) mod added;
 mod addresses;
+pub(crate) mod data_dir_opener;
+pub(crate) mod file;
+pub(crate) mod memory;
+#[doc(hidden)]
+pub mod preflight;
 pub mod security;
 
 use std::net::{IpAddr, ToSocketAddrs};
@@ -17,9 +22,8 @@ use raft_core::types::NodeId;
 use serde_json::{Value, json};
 
 use self::security::{SecurityConfig, SecurityFlags};
-use crate::memory;
-pub use crate::preflight::format_host_port;
-use crate::preflight::{check_reachability, is_local_only, own_address};
+pub use crate::config::preflight::format_host_port;
+use crate::config::preflight::{check_reachability, is_local_only, own_address};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use kv_service::units::{format_size, parse_duration, parse_size};
 use raft_core::bootstrap::address::split_address;

@@ -13,40 +13,37 @@
 //!
 //! `front::etcd` takes the place of `front::http` for the clients of etcd.
 //!
-//! `cluster` connects the nodes of one cluster, `sharding` connects this cluster to others, and
-//! `observe` reports status and metrics. `watches` wakes the clients that watch keys, and
-//! `upkeep` proposes maintenance commands, such as ending expired leases. A process starts in
-//! `program`, checks its flags in `config` and `preflight`, and runs the node in `run`. `recover`
-//! and `inspect` work on the files of stopped nodes. The Raft logic is in `raft-core`, and the
-//! logic for serving a request is in `kv-service`.
+//! Each folder is a layer, and `docs/architecture.md` lists them. A process starts in `program`,
+//! checks its flags in `config`, and runs the node in `run`. The Raft logic is in `raft-core`, and
+//! the logic for serving a request is in `kv-service`.
 
-#[doc(hidden)]
-pub mod cluster;
+mod admin;
 mod compat;
 pub mod config;
-mod config_file;
 mod connection;
-mod data_dir_opener;
 mod front;
-#[doc(hidden)]
-pub mod inspect;
-mod legacy;
-mod memory;
 mod node;
 mod observe;
-#[doc(hidden)]
-pub mod preflight;
+mod offline;
 pub mod program;
-mod quota;
-#[doc(hidden)]
-pub mod recover;
 pub mod run;
 mod sharding;
-mod upgrade;
-mod upkeep;
-mod watches;
+mod tasks;
+mod telemetry;
+
+/// Communication with the other nodes of this node's cluster.
+#[doc(hidden)]
+pub mod cluster {
+    pub mod discovery;
+    pub mod transport;
+
+    pub use crate::tasks::membership as addresses;
+}
 
 #[doc(hidden)]
-pub use compat::{client, kv, units};
-#[doc(hidden)]
-pub use kv_cli::version;
+pub use {
+    compat::{client, kv, units},
+    config::preflight,
+    kv_cli::version,
+    offline::{inspect, recover},
+};

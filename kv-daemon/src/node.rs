@@ -2,7 +2,12 @@
 //! cluster, and how it serves a request. The rules for serving a request are in `kv_service::call`;
 //! that module chooses each step, and this file carries it out.
 
+pub mod clusters;
+pub mod legacy;
+pub mod quota;
 mod room;
+pub mod scatter;
+pub mod watches;
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -19,16 +24,15 @@ use tokio::sync::watch;
 
 use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
+use crate::config::memory::Shares;
 use crate::connection::batched_wake::with_batched_wake;
-use crate::legacy;
-use crate::memory::Shares;
-use crate::observe::log_lines::node_names;
-use crate::observe::prometheus::Histogram;
-use crate::observe::role_history::RoleHistory;
-use crate::quota::Quota;
+use crate::node::quota::Quota;
+use crate::node::watches::Watches;
 use crate::sharding::ShardingState;
 use crate::sharding::read_details::ReadDetails;
-use crate::watches::{self, Watches};
+use crate::telemetry::log_lines::node_names;
+use crate::telemetry::prometheus::Histogram;
+use crate::telemetry::role_history::RoleHistory;
 use kv_client::tls::ClientTls;
 use kv_service::call::{
     Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,

@@ -11,11 +11,13 @@ use kv_service::text::without_secrets;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::added::{self, AddedFlags};
+use crate::config::file as config_file;
 use crate::config::{Config, Flags};
 use crate::connection::open_files;
-use crate::observe::log_lines;
+use crate::offline::inspect;
+use crate::offline::recover;
 use crate::run::{Exit, check_files, run_with};
-use crate::{config_file, inspect, recover};
+use crate::telemetry::log_lines;
 
 /// mimalloc replaces glibc's allocator, which is slow with this server's mix of lifetimes: the
 /// store's history keeps each command for a long time, while the other allocations of a request are

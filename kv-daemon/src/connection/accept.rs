@@ -37,13 +37,13 @@ use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
+use crate::config::memory;
 use crate::connection::body::{Cancellation, ReservedMemory, with_reservation};
 use crate::connection::browsers::{is_event_source, is_from_another_site, reconnect_response};
 use crate::connection::http2::{self, StreamHandlerFactory};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES_ERROR};
 use crate::connection::workers::{Workers, spawn_on};
-use crate::memory;
 
 const TOO_MANY_CONNECTIONS_BODY: &str = "{\"type\":\"urn:kv:connections\",\
 \"title\":\"too many connections\",\

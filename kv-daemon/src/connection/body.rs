@@ -13,7 +13,7 @@ use tokio::time::{self, Instant};
 use warp::http::HeaderMap;
 use warp::http::header::CONTENT_LENGTH;
 
-use crate::memory::{self, Shares};
+use crate::config::memory::{self, Shares};
 
 /// Bodies up to this size do not count against the `MemoryBudget`, because the limit on the number
 /// of connections already bounds their total size. Uploads do count while memory is tight.

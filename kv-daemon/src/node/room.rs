@@ -8,7 +8,7 @@ use kv_service::quota::needs_more_memory;
 use kv_service::request::Request;
 
 use super::{KvNode, RunningRaft};
-use crate::memory;
+use crate::config::memory;
 
 /// How often the memory of the process is measured, and freed memory is returned.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,7 +1,7 @@
 //! Shows where the space of the disk goes, and warns before it is full.
 
-use super::prometheus::MetricsWriter;
 use crate::node::RunningRaft;
+use crate::telemetry::prometheus::MetricsWriter;
 
 /// From this share of the capacity on, `/health` has a warning.
 const WARN_PERCENT: u64 = 80;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::prometheus::MetricsWriter;
+use crate::telemetry::prometheus::MetricsWriter;
 use kv_proto::status::Code;
 
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use raft_core::types::NodeId;
 use serde::Serialize;
 use twox_hash::XxHash64;
 
-use crate::legacy;
+use crate::node::legacy;
 use crate::node::{KvNode, RunningRaft};
 use crate::observe::members::{MemberStatus, member_statuses, will_become_voter};
 
@@ -384,7 +384,7 @@ mod tests {
     use raft_core::types::ClusterId;
 
     use super::*;
-    use crate::memory::Shares;
+    use crate::config::memory::Shares;
     use crate::node::{NodeTls, RequestOrigin};
     use crate::sharding::ShardingState;
 

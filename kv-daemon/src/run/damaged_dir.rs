@@ -25,7 +25,7 @@ use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Me
 
 use super::exit::{Exit, storage_error_exit};
 use super::parent_of;
-use crate::data_dir_opener::{DataDirOpener, load_meta};
+use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {

@@ -7,8 +7,8 @@ use kv_client::tls::ClientTls;
 
 use super::exit::Exit;
 use crate::config::Config;
+use crate::config::data_dir_opener::DataDirOpener;
 use crate::connection::tls::{ConnectionSecurity, read_outgoing_node_tls};
-use crate::data_dir_opener::DataDirOpener;
 use crate::front::access::Tokens;
 use crate::sharding::initial_map::InitialMap;
 

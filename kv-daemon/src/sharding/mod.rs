@@ -9,27 +9,14 @@
 //!   started with.
 //! - [`acceptance`] checks, before this cluster installs its first shard map, that the other
 //!   clusters would accept that map too.
-//! - [`change`] changes the map at an operator's request.
-//! - [`map_sync`] notices new maps in the log. If another cluster has a newer map, the leader
-//!   writes that map to the log. The leader also records completed slot moves in the map.
-//! - [`own_urls`] keeps this cluster's URLs in the map current, and finds out whether the cluster
-//!   is only a copy ([`identity`]).
-//! - [`import`] moves slots to this cluster.
-//! - [`clusters`] sends requests to any cluster in the map, including this one. For the other
-//!   clusters, it uses [`remote`].
-//! - [`scatter`] lists the keys of all clusters.
+//! - [`identity`] knows whether this cluster is the one that the map names, or only a copy.
+//! - [`remote`] sends requests to the other clusters.
 
 pub mod acceptance;
-pub mod change;
-pub mod clusters;
 pub mod identity;
-pub mod import;
 pub mod initial_map;
-pub mod map_sync;
-pub mod own_urls;
 pub mod read_details;
 pub mod remote;
-pub mod scatter;
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
@@ -43,7 +30,7 @@ use kv_client::tls::ClientTls;
 use self::identity::ClusterIdentity;
 use self::initial_map::InitialMap;
 use self::remote::RemoteClusters;
-use crate::observe::prometheus::Histogram;
+use crate::telemetry::prometheus::Histogram;
 
 /// How many shard maps are kept, including the current map. A client that already has one of these
 /// maps can fetch just the changes since then.
@@ -75,7 +62,7 @@ pub struct ShardingState {
     /// The current map and those before it, the newest last. Each map is held as part of an
     /// [`Ownership`], which also has the state of this cluster's slots.
     recent_maps: Mutex<VecDeque<Arc<Ownership>>>,
-    scatter_permits: Semaphore,
+    pub scatter_permits: Semaphore,
 }
 
 impl ShardingState {
@@ -115,7 +102,7 @@ impl ShardingState {
     }
 
     /// Records the current map and publishes its epoch to the receivers from `subscribe_to_epochs`.
-    fn set_current_map(&self, ownership: &Arc<Ownership>) {
+    pub fn set_current_map(&self, ownership: &Arc<Ownership>) {
         let mut maps = self.recent_maps.lock().unwrap_or_else(PoisonError::into_inner);
         if maps.back().is_none_or(|last| last.shard_map().epoch() < ownership.shard_map().epoch()) {
             maps.push_back(Arc::clone(ownership));

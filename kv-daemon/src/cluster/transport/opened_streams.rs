@@ -32,7 +32,7 @@ use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
-use crate::legacy;
+use crate::node::legacy;
 
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
 /// failure.

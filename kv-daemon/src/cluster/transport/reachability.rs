@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::transport::shared::lock;
-use crate::legacy;
+use crate::node::legacy;
 
 /// The delay between attempts after the first failure. It doubles with each further failure, up to
 /// `BACKOFF_MAX`.

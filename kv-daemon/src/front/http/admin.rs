@@ -10,8 +10,8 @@ use warp::http::StatusCode;
 
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
-use crate::observe::prometheus::MetricsWriter;
 use crate::observe::{metrics, status};
+use crate::telemetry::prometheus::MetricsWriter;
 use kv_service::request::{Failure, Reason};
 
 pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpError> {

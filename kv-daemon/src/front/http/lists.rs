@@ -21,7 +21,7 @@ use super::watch::MEMORY_RETRY_INTERVAL;
 use crate::connection::body::with_reservation;
 use crate::front::shared::{Shared, cancelled};
 use crate::node::KvNode;
-use crate::sharding::scatter;
+use crate::node::scatter;
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};

@@ -1,7 +1,7 @@
 //! The metrics that show where the memory goes: each share, and how much of it is used.
 
 use crate::front::shared::Shared;
-use crate::observe::prometheus::MetricsWriter;
+use crate::telemetry::prometheus::MetricsWriter;
 
 pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     let Shared { node, body_budget, response_budget, call_budget, .. } = shared;

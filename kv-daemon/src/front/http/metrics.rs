@@ -6,7 +6,7 @@ use std::time::Duration;
 use warp::http::{Method, StatusCode};
 
 use super::routes::{ROUTES, Route};
-use crate::observe::prometheus::{BUCKET_BOUNDS_MICROS, Histogram, MetricsWriter};
+use crate::telemetry::prometheus::{BUCKET_BOUNDS_MICROS, Histogram, MetricsWriter};
 
 /// The methods that are counted separately. All others are counted as `other`.
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS", "other"];

@@ -9,7 +9,7 @@ use warp::http::{Method, StatusCode};
 use super::leader_request::{LeaderRequest, proposal_error};
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext};
-use crate::upgrade::{self, FINISH_PATH, Survey};
+use crate::admin::upgrade::{self, FINISH_PATH, Survey};
 
 pub async fn status(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;

@@ -19,7 +19,7 @@ use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
 use crate::front::etcd::errors::{canceled, status_from_reason};
 use crate::front::etcd::keys::RESPONSE_BYTES_MAX;
-use crate::watches::WatchRegistration;
+use crate::node::watches::WatchRegistration;
 use kv_proto::event::EventType;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_create_request::FilterType;

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 use warp::http::{HeaderValue, StatusCode};
 
+use crate::admin::map_change::{MapChange, first_map, map_refused_failure};
 use crate::compat;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, internal_error, parse_json};
@@ -15,8 +16,8 @@ use crate::front::http::sharding::moves::change_map_and_respond;
 use crate::front::http::sharding::require_shard_map;
 use crate::front::http::sharding::show::map_digest;
 use crate::node::RequestOrigin;
-use crate::sharding::change::{MapChange, first_map, map_refused_failure};
-use crate::sharding::{acceptance, clusters};
+use crate::node::clusters;
+use crate::sharding::acceptance;
 use kv_client::headers::CLUSTER;
 use kv_client::json::shard_map::{PlannedChange, warnings_about};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};

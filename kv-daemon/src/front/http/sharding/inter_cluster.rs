@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use carp::{MapRefused, ShardMap};
 use warp::http::StatusCode;
 
+use crate::admin::map_change::map_refused_failure;
 use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
-use crate::sharding::change::map_refused_failure;
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
 use kv_client::headers::SHARD_MAP;

@@ -9,10 +9,10 @@ use warp::http::StatusCode;
 
 use super::change::{CHANGE_BYTES_MAX, NewMember};
 use super::require_shard_map;
+use crate::admin::map_change::{ChangedMap, MapChange, change_map, newest_map_of};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, parse_json};
-use crate::sharding::change::{ChangedMap, MapChange, change_map, newest_map_of};
-use crate::sharding::clusters;
+use crate::node::clusters;
 use kv_client::json::shard_map::{
     ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedMove,
 };

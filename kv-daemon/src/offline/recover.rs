@@ -22,8 +22,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cluster::discovery;
-use crate::data_dir_opener::DataDirOpener;
-use crate::legacy;
+use crate::config::data_dir_opener::DataDirOpener;
+use crate::node::legacy;
 
 pub use crate::sharding::identity::REVISION_BUMP;
 

@@ -4,7 +4,7 @@
 //! Any node can change the map. The node fetches the newest map, applies the change, and sends the
 //! result to the coordinator (the cluster that orders all map changes). The coordinator's log
 //! accepts only one map for each epoch (version number), so if another change came first, the node
-//! starts over. The slots (groups of keys) then move in the background ([`super::import`]).
+//! starts over. The slots (groups of keys) then move in the background ([`crate::tasks::import`]).
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap};
 use futures_util::future::join_all;
 
-use super::clusters;
-use super::identity::COPY_ADVICE;
-use super::own_urls::{find_targets, wanted_urls};
+use crate::admin::own_urls::{find_targets, wanted_urls};
+use crate::node::clusters;
 use crate::node::{KvNode, RunningRaft};
+use crate::sharding::identity::COPY_ADVICE;
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::sharding::Report;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use carp::Member;
 use raft_core::proposals::Outcome;
 
-use super::clusters;
+use crate::node::clusters;
 use crate::node::{KvNode, RunningRaft};
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;

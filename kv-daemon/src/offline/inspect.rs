@@ -13,7 +13,7 @@ use kv_service::store::{LogCommand, legacy};
 use raft_core::node::{RecoverError, StoppedNode};
 use raft_core::types::Payload;
 
-use crate::data_dir_opener::DataDirOpener;
+use crate::config::data_dir_opener::DataDirOpener;
 
 /// The description of a command in the Raft log is truncated to this many characters.
 const DESCRIPTION_CHARS_MAX: usize = 200;

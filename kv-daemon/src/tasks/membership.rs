@@ -22,7 +22,7 @@ use raft_core::membership::Member;
 use raft_core::transport::names;
 use tokio::time::{Instant, sleep};
 
-use super::discovery;
+use crate::cluster::discovery;
 use crate::node::{KvNode, RunningRaft};
 
 /// How often this node announces its new address, or searches for members.

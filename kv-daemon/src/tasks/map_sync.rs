@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMapError};
 
-use super::change::{ANNOUNCE_TIMEOUT, send_map};
-use super::clusters;
+use crate::admin::map_change::{ANNOUNCE_TIMEOUT, send_map};
+use crate::node::clusters;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_service::request::{Failure, Reason, Request};
 use kv_service::sharding::Report;

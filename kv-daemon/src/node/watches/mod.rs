@@ -243,7 +243,7 @@ mod tests {
     use raft_core::types::{LogPosition, NodeId};
 
     use super::*;
-    use crate::memory::Shares;
+    use crate::config::memory::Shares;
     use crate::node::NodeTls;
     use crate::sharding::ShardingState;
     use kv_service::request::{Condition, Request};

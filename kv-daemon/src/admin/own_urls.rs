@@ -13,10 +13,10 @@ use kv_service::request::{Answer, Failure, Reason};
 use kv_service::sharding::own_urls::{Standing, Target, after_change};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 
-use super::change::{MapChange, change_map, fetch_newest_map};
-use super::identity::COPY_ADVICE;
+use crate::admin::map_change::{MapChange, change_map, fetch_newest_map};
 use crate::cluster::discovery::fetch_hello;
 use crate::node::{KvNode, RunningRaft};
+use crate::sharding::identity::COPY_ADVICE;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the URLs are tried again while something is left to find out or to change.

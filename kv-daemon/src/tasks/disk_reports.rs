@@ -8,9 +8,9 @@ use hyper::{HeaderMap, Method};
 use kv_service::retention::concerns_leader;
 use raft_core::transport::stream::PeerLink;
 
-use super::discovery::send_request;
-use super::transport::PeerServer;
-use super::transport::headers::insert_peer_headers;
+use crate::cluster::discovery::send_request;
+use crate::cluster::transport::PeerServer;
+use crate::cluster::transport::headers::insert_peer_headers;
 use crate::node::KvNode;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);

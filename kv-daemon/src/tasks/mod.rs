@@ -1,0 +1,8 @@
+//! What a running node does in the background.
+
+pub mod disk_reports;
+pub mod import;
+pub mod joining;
+pub mod map_sync;
+pub mod membership;
+pub mod upkeep;
