@@ -1,71 +1,45 @@
-//! The state of this node that the rest of the server shares: its identity, whether it belongs to a
-//! cluster, and how it serves a request. The rules for serving a request are in `kv_service::call`;
-//! that module chooses each step, and this file carries it out.
+//! The state of this node that the rest of the server shares.
 
 pub mod clusters;
+mod events;
 pub mod legacy;
 pub mod quota;
+mod readiness;
 mod room;
 pub mod scatter;
+mod serving;
 pub mod watches;
 
 use std::collections::VecDeque;
-use std::num::NonZeroU64;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use carp::{ClusterName, Ownership, ShardMap};
-use raft_core::consensus::event::{RoleName, Status};
-use raft_core::node::{Handle, NodeEvent, NodeStatus};
-use raft_core::types::{ClusterId, Index, NodeId, Term, Time};
+use carp::{ClusterName, ShardMap};
+use raft_core::node::{Handle, NodeStatus};
+use raft_core::types::{ClusterId, Index, NodeId, Time};
 use tokio::sync::watch;
 
+pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
 use crate::config::memory::Shares;
-use crate::connection::batched_wake::with_batched_wake;
 use crate::node::quota::Quota;
 use crate::node::watches::Watches;
 use crate::sharding::ShardingState;
-use crate::sharding::read_details::ReadDetails;
-use crate::telemetry::log_lines::node_names;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
 use kv_client::tls::ClientTls;
-use kv_service::call::{
-    Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
-};
-use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
+use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{
     BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec, identities_of,
 };
 
-/// How often the commit index is recorded, to check whether this node applies commits within
-/// [`APPLY_DELAY_MAX`].
-const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// How many samples of the commit index are kept. Five samples span [`APPLY_DELAY_MAX`], and three
-/// more are a margin for a timer that fires late.
-const COMMIT_SAMPLES_MAX: usize = 8;
-/// A node that has not applied a commit after this time is reported as not ready.
-const APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
 /// Polling is needed because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// How long past the deadline this node waits for the answer to a forwarded request. The other node
-/// might answer as late as the deadline, and that answer can still tell whether a write was
-/// applied.
-pub const FORWARD_GRACE: Duration = Duration::from_millis(200);
-/// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
-/// is elected. An old leader that is still running soon learns the outcome of these requests, and
-/// can report that outcome. With a smaller value, more writes end with an unknown outcome when
-/// leadership is transferred. With a larger value, clients wait longer for a leader that has
-/// crashed.
-const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The state of this node, from the start of the process to its end.
 pub struct KvNode {
     /// This node's name and id, and the address at which clients and other nodes reach it.
@@ -83,7 +57,7 @@ pub struct KvNode {
     /// What this node knows of the shard map and of the other clusters.
     pub sharding: ShardingState,
     /// The clients that wait for changes.
-    pub watches: Watches,
+    pub watches: Arc<Watches>,
     /// How nodes and clients connect.
     pub tls: NodeTls,
     /// The settings, as `/config` shows them.
@@ -129,15 +103,6 @@ impl NodeTls {
     }
 }
 
-/// Where a request comes from. The default is a client without a shard map.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RequestOrigin {
-    /// How many times other nodes have forwarded the request.
-    pub hops: u8,
-    /// The epoch (version number) of the client's own shard map, if it keeps one.
-    pub map_epoch: Option<NonZeroU64>,
-}
-
 /// The Raft node once it has started, with its store and its connections to peers.
 pub struct RunningRaft {
     pub cluster: ClusterId,
@@ -178,7 +143,7 @@ impl KvNode {
             elections_won: AtomicU64::new(0),
             role_history: RoleHistory::default(),
             sharding,
-            watches: Watches::default(),
+            watches: Arc::default(),
             tls,
             settings,
             cluster: OnceLock::new(),
@@ -283,16 +248,16 @@ impl KvNode {
     pub fn set_raft(self: &Arc<KvNode>, raft: RunningRaft) {
         let events = raft.handle.events();
         let pins = Arc::clone(raft.store.pins());
-        let weak_node = Arc::downgrade(self);
+        let (watches, pinned_bytes_max) = (Arc::clone(&self.watches), self.shares.pinned);
         raft.store.set_listener(move |notice| {
-            if let Some(node) = weak_node.upgrade() {
-                node.watches.on_store_notice(notice, pins.compacted_bytes(), node.shares.pinned);
-            }
+            watches.on_store_notice(notice, pins.compacted_bytes(), pinned_bytes_max)
         });
+        let waking =
+            watches::run(Arc::clone(&self.watches), raft.handle.clone(), raft.store.clone());
         assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
-        tokio::spawn(handle_raft_events(Arc::clone(self), events));
-        tokio::spawn(sample_commit_index(Arc::clone(self)));
-        tokio::spawn(watches::run(Arc::clone(self)));
+        tokio::spawn(events::handle_raft_events(Arc::clone(self), events));
+        tokio::spawn(readiness::sample_commit_index(Arc::clone(self)));
+        tokio::spawn(waking);
     }
 
     /// Called when the node starts to form a cluster with its peers, or to join one.
@@ -373,7 +338,7 @@ impl KvNode {
     /// Refuses new requests from now on. Requests in progress continue until the Raft node stops.
     pub fn refuse_new_requests(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        self.watches.end_all();
+        self.watches.close();
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -397,258 +362,6 @@ impl KvNode {
     pub fn cluster_name(&self) -> Option<ClusterName> {
         let ownership = self.raft().and_then(|raft| raft.store.ownership());
         ownership.map(|it| it.cluster().clone()).or_else(|| self.sharding.cluster_name.clone())
-    }
-
-    /// Serves a request of a client or of another node, and answers by `deadline`, or up to
-    /// [`FORWARD_GRACE`] later if this node forwards the request.
-    pub fn serve_request(
-        &self,
-        request: Request,
-        deadline: Instant,
-        origin: RequestOrigin,
-    ) -> impl Future<Output = Result<Answer, Failure>> {
-        self.serve_with_details(request, deadline, origin, drop)
-    }
-
-    /// Like [`serve_request`](KvNode::serve_request). Calls `on_details` if another cluster answers.
-    pub async fn serve_with_details(
-        &self,
-        request: Request,
-        deadline: Instant,
-        origin: RequestOrigin,
-        mut on_details: impl FnMut(ReadDetails),
-    ) -> Result<Answer, Failure> {
-        let Some(raft) = self.raft() else {
-            return self.serve_when_started(request, deadline, origin).await;
-        };
-        if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
-            return Err(not_applied_failure(&request, reason));
-        }
-        let limits = Limits { value_bytes_max: self.value_bytes_max };
-        let mut call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
-            .with_client_epoch(origin.map_epoch.map(NonZeroU64::get));
-        let mut input = Input::Begin;
-        // Read the clock only once per step, because reading it takes longer than a typical step.
-        let mut now = raft.handle.now();
-        loop {
-            let (step, leader) = {
-                let ownership = raft.store.ownership();
-                let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
-                (call.step(now, &view, input), view.leader)
-            };
-            input = match step {
-                Step::Answer(result) => {
-                    if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
-                        self.require_original()
-                            .map_err(|it| not_applied_failure(call.request(), it))?;
-                        self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
-                    }
-                    self.count_if_delayed_by_move(&call);
-                    return result;
-                }
-                Step::Read => match call.read(now, &raft.store) {
-                    Some(result) => {
-                        self.count_if_delayed_by_move(&call);
-                        return result;
-                    }
-                    None => Input::WrongCluster,
-                },
-                Step::Propose(_) if !self.has_room_for_answer(raft, call.request()) => {
-                    return Err(not_applied_failure(
-                        call.request(),
-                        Reason::TooManyIdempotencyKeys,
-                    ));
-                }
-                Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
-                    Input::QuotaReached
-                }
-                Step::Propose(command) => {
-                    if let Request::SetMap { map_json, .. } = call.request()
-                        && let Some(why) = self.legacy_map_refusal(map_json)
-                    {
-                        return Err(not_applied_failure(
-                            call.request(),
-                            Reason::MapRefused { why },
-                        ));
-                    }
-                    if let Request::SetMap { map_json, .. } = call.request() {
-                        self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
-                    }
-                    // A new cluster moves its lease ids when it rises.
-                    if let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request()
-                    {
-                        Box::pin(wait_while(|| self.is_raising_level(), deadline)).await;
-                    }
-                    Input::Proposed(
-                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
-                    )
-                }
-                Step::ReadBarrier => Input::ReadBarrier(
-                    with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
-                ),
-                Step::Forward { to, hops } => {
-                    let forwarding = self.forward(raft, to, call.request(), deadline, hops);
-                    // The futures of rare steps are boxed, here and below, to keep the future of
-                    // each request small.
-                    Input::Forwarded(Box::pin(forwarding).await)
-                }
-                Step::ForwardToCluster { cluster, urls, hops } => {
-                    self.require_original()
-                        .map_err(|it| not_applied_failure(call.request(), it))?;
-                    self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
-                    let (request, give_up_at) = (call.request(), deadline + FORWARD_GRACE);
-                    let remote = &self.sharding.remote_clusters;
-                    let forwarding =
-                        remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
-                    let answer = Box::pin(forwarding).await;
-                    if let ForwardResult::Answered(Ok(_)) = answer.result {
-                        on_details(answer.details);
-                    }
-                    Input::Forwarded(answer.result)
-                }
-                Step::WaitToRetry { until } => {
-                    // A removed node will never learn of a leader, so fail now. No proposal or
-                    // forwarded request is pending, so the request was not applied.
-                    if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
-                        return Err(not_applied_failure(call.request(), reason));
-                    }
-                    let time_left = until.since(raft.handle.now());
-                    Box::pin(self.wait_for_leader_change(raft, leader, time_left)).await;
-                    // Each attempt during the pause of a backup would only lengthen the log.
-                    if call.has_waited_for_move() && call.request().is_write() {
-                        let limit = deadline.min(Instant::now() + LEADER_WAIT_MAX);
-                        Box::pin(wait_while(|| raft.store.paused_at().is_some(), limit)).await;
-                    }
-                    Input::Waited
-                }
-            };
-            let step_started_at = std::mem::replace(&mut now, raft.handle.now());
-            if matches!(input, Input::Proposed(_)) {
-                self.commit_durations.observe(now.since(step_started_at));
-            }
-        }
-    }
-
-    /// Counts the call in `kv_carp_held_total` if it had to wait while its keys moved between
-    /// clusters.
-    #[inline]
-    fn count_if_delayed_by_move(&self, call: &Call) {
-        if call.has_waited_for_move() {
-            self.sharding.requests_delayed_by_moves.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Like [`serve_request`](KvNode::serve_request), while the Raft node has not started yet.
-    fn serve_when_started(
-        &self,
-        request: Request,
-        deadline: Instant,
-        origin: RequestOrigin,
-    ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send + '_>> {
-        Box::pin(async move {
-            match self.wait_for_raft(deadline).await {
-                Ok(_) => self.serve_request(request, deadline, origin).await,
-                Err(reason) => Err(not_applied_failure(&request, reason)),
-            }
-        })
-    }
-
-    /// Whether this node keeps up with applying the log. The node samples the commit index
-    /// regularly, and must have applied the index that it sampled [`APPLY_DELAY_MAX`] ago. Just
-    /// after a start no sample is that old, so the first commit index that the node learned is
-    /// used.
-    pub fn is_applying_in_time(&self, status: &NodeStatus) -> bool {
-        let Some(raft) = self.raft() else { return false };
-        let samples = raft.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let old_sample = samples.iter().rev().find(|(at, _)| APPLY_DELAY_MAX <= at.elapsed());
-        let sampled_commit_index = old_sample.or(samples.front()).map(|(_, committed)| *committed);
-        let is_in_time = match sampled_commit_index.or_else(|| known_commit_index(&status.core)) {
-            Some(committed) => committed <= status.core.applied,
-            // Without a leader, this node cannot learn the commit index, so this check passes.
-            // `/readyz` has a separate check for a missing leader, which an operator can skip.
-            None => status.leader().is_none(),
-        };
-        is_in_time && !status.is_restoring
-    }
-
-    /// Waits until the leader differs from `known_leader`, or until `timeout` has passed. Returns
-    /// early if this node has stopped or was removed from the cluster.
-    pub async fn wait_for_leader_change(
-        &self,
-        raft: &RunningRaft,
-        known_leader: Option<NodeId>,
-        timeout: Duration,
-    ) {
-        // Subscribe before checking, so no change is missed.
-        let mut changes = self.leadership_changes.subscribe();
-        let deadline = tokio::time::Instant::now() + timeout;
-        loop {
-            let status = raft.handle.status();
-            if status.leader() != known_leader
-                || status.is_stop_requested
-                || raft.is_removed(&status)
-            {
-                return;
-            }
-            let next_check = deadline.min(tokio::time::Instant::now() + RECHECK_INTERVAL);
-            let wait_result = tokio::time::timeout_at(next_check, changes.changed()).await;
-            if deadline <= tokio::time::Instant::now() || matches!(wait_result, Ok(Err(_))) {
-                return;
-            }
-        }
-    }
-
-    /// Forwards a request to the leader. Stops waiting when the answer is overdue, or when
-    /// another node leads.
-    async fn forward(
-        &self,
-        raft: &RunningRaft,
-        leader: NodeId,
-        request: &Request,
-        deadline: Instant,
-        hops: u8,
-    ) -> ForwardResult {
-        let give_up = async {
-            tokio::select! {
-                () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
-                () = self.wait_for_leader_replacement(raft, leader) => {}
-            }
-        };
-        raft.peers.forward(leader, request, deadline, give_up, hops).await
-    }
-
-    /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
-    async fn wait_for_leader_replacement(&self, raft: &RunningRaft, leader: NodeId) {
-        let mut changes = self.leadership_changes.subscribe();
-        while raft.handle.status().leader().is_none_or(|current| current == leader) {
-            if changes.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-        tokio::time::sleep(REPLACED_LEADER_TIMEOUT).await;
-    }
-
-    /// Collects the state of this node that `Call::step` needs to choose the next step.
-    fn local_view<'a>(
-        &self,
-        raft: &RunningRaft,
-        status: &NodeStatus,
-        ownership: Option<&'a Ownership>,
-    ) -> LocalView<'a> {
-        // The phase follows the Raft node, not `self.is_stopping`, which is set earlier. In
-        // between, a leader that shuts down transfers its leadership, and must still forward the
-        // requests that it has already accepted to the next leader.
-        let phase = if status.is_stop_requested || status.failure.is_some() {
-            Phase::Stopping
-        } else if status.is_restoring {
-            Phase::Restoring
-        } else {
-            Phase::Serving
-        };
-        let last_leader_contact = raft.last_leader_contact(status);
-        let leader_term = status.core.is_ready_leader.then_some(status.core.term);
-        let (me, leader) = (self.me.node_id, status.leader());
-        LocalView { me, leader, leader_term, last_leader_contact, phase, ownership }
     }
 }
 
@@ -716,116 +429,8 @@ impl RunningRaft {
     }
 }
 
-/// Waits for the end of a state that lasts for a few commits.
-async fn wait_while(condition: impl Fn() -> bool, deadline: Instant) {
-    while condition() && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
-/// The failure for a request that had no effect. Only the failure of a write has an outcome.
-fn not_applied_failure(request: &Request, reason: Reason) -> Failure {
-    Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
-}
-
 /// The name of a node, or its id if it is not a member any more.
 pub fn name_of(status: &NodeStatus, id: NodeId) -> String {
     let member = status.core.membership.member(id);
     member.map_or_else(|| id.to_string(), |member| member.name.clone())
-}
-
-/// Logs the events of the Raft node, and notifies requests that wait for a leader.
-async fn handle_raft_events(
-    node: Arc<KvNode>,
-    mut events: raft_core::node::EventReceiver<NodeEvent>,
-) {
-    let Some(handle) = node.raft().map(|raft| &raft.handle) else { return };
-    let record_role = |term: Term, role, leader: Option<NodeId>| {
-        node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
-    };
-    // In a single-node cluster, the node elected itself before we subscribed to its events.
-    let Status { term, role, leader, .. } = handle.status().core;
-    record_role(term, role, leader);
-    let mut last_won_term = None;
-    while let Some(event) = events.next().await {
-        match event {
-            NodeEvent::LeadershipChanged { term, role, leader, ready } => {
-                node.leadership_changes.send_replace(());
-                if role == RoleName::Leader && last_won_term != Some(term) {
-                    last_won_term = Some(term);
-                    node.elections_won.fetch_add(1, Ordering::Relaxed);
-                }
-                record_role(term, role, leader);
-                log_leadership(term.0, role, leader, ready);
-            }
-            NodeEvent::MembershipChanged(membership) => {
-                node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
-                let addresses = membership.members().map(|(_, member)| &member.address);
-                node.sharding.identity.record_addresses(addresses);
-                log::info!("members: {membership}");
-            }
-            NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),
-            NodeEvent::Restored(at) => log::info!("restored the snapshot at {at}"),
-            NodeEvent::SnapshotTaken(at) => log::info!("took a snapshot at {at}"),
-            NodeEvent::SnapshotFailed(why) => {
-                log::warn!("taking a snapshot failed, trying again later: {why}");
-            }
-            NodeEvent::DiskHasRoom(true) => {
-                log::info!("the disk has free space again: accepting writes")
-            }
-            NodeEvent::DiskHasRoom(false) => {
-                log::error!(
-                    "the disk is full: refusing writes, still serving reads; delete keys, or free some space"
-                );
-            }
-            NodeEvent::SlowSync(took) => log::warn!("slow disk: syncing the log took {took:?}"),
-            NodeEvent::Failed(_) | NodeEvent::Stopped => break,
-        }
-    }
-    // The Raft node has stopped. Wake the requests that wait for a leader, so that they fail at
-    // once.
-    node.leadership_changes.send_replace(());
-}
-
-/// Logs the result of an election. The Raft library logs the details.
-fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, is_ready: bool) {
-    match (role, leader) {
-        (RoleName::Leader, _) if is_ready => log::info!("this node is the leader in term {term}"),
-        (RoleName::Follower, Some(leader)) => {
-            log::info!("{leader} is the leader in term {term}");
-        }
-        (RoleName::Follower, None) => log::info!("no known leader in term {term}"),
-        (RoleName::Leader | RoleName::PreCandidate | RoleName::Candidate, _) => {}
-    }
-}
-
-/// Records the commit index regularly, so that [`KvNode::is_applying_in_time`] can check whether
-/// the committed entries were applied in time.
-async fn sample_commit_index(node: Arc<KvNode>) {
-    let mut tick = tokio::time::interval(COMMIT_SAMPLE_INTERVAL);
-    while !node.is_stopping() {
-        tick.tick().await;
-        let Some(raft) = node.raft() else { return };
-        let status = raft.handle.status();
-        raft.last_leader_contact(&status);
-        let mut samples = raft.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let committed = match (samples.back(), known_commit_index(&status.core)) {
-            // An election makes this node forget how far the last leader had committed, so do not
-            // go below the previous sample.
-            (Some((_, previous_sample)), _) => status.core.leader_commit.max(*previous_sample),
-            (None, Some(first)) => first,
-            (None, None) => continue,
-        };
-        samples.push_back((Instant::now(), committed));
-        while COMMIT_SAMPLES_MAX < samples.len() {
-            samples.pop_front();
-        }
-    }
-}
-
-/// The commit index of the cluster, or `None` if it is unknown. This node knows the index when it
-/// has a leader and has itself committed an entry of the current term (Raft thesis, section 6.4).
-fn known_commit_index(status: &Status) -> Option<Index> {
-    let is_known = status.leader.is_some() && status.committed_term == status.term;
-    is_known.then_some(status.leader_commit)
 }

@@ -78,7 +78,8 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         (None, Some(revision)) => EventId { revision, number: 0 },
         (None, None) => EventId { revision: raft.store.revision() + 1, number: 0 },
     };
-    let registration = WatchRegistration::new(Arc::clone(&context.api.shared.node), range.clone());
+    let registration =
+        WatchRegistration::new(Arc::clone(&context.api.shared.node.watches), range.clone());
     // Read the first events before the response begins, while the status can still be chosen. If
     // the start position has been compacted (removed from the history), the client gets status 410.
     let mut watch = Watch::starting_at(range, start);
@@ -136,7 +137,8 @@ pub async fn wait_for_change(
     if raft.store.get(key).is_err() {
         return Err(moved_error(context.node, raft, &range));
     }
-    let registration = WatchRegistration::new(Arc::clone(&context.api.shared.node), range.clone());
+    let registration =
+        WatchRegistration::new(Arc::clone(&context.api.shared.node.watches), range.clone());
     let (record, current_revision) = raft.store.get(key).unwrap_or_default();
     let after_revision = match record {
         Some(record) if known_revision < record.mod_revision => return Ok(()),
@@ -250,7 +252,7 @@ impl EventStream {
                 drop(event);
                 tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
             }
-            let raft = self.registration.node().raft()?;
+            let raft = self.api.shared.node.raft()?;
             let store = &raft.store;
             match self.registration.read(&mut self.watch, store) {
                 Ok(events) if !events.is_empty() => {

@@ -9,16 +9,16 @@ mod index;
 mod pre_compaction_copies;
 mod signal;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use raft_core::node::Handle;
 use tokio::sync::Notify;
 
 use self::index::WatchIndex;
 use self::pre_compaction_copies::PreCompactionCopies;
 use self::signal::Signal;
-use crate::node::KvNode;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::shared::{SharedStore, StoreNotice};
@@ -41,6 +41,7 @@ pub struct Watches {
     /// `end_all` increments this number. A watch has ended if the number has changed since the
     /// watch was opened.
     generation: AtomicU64,
+    is_closed: AtomicBool,
     /// For every change up to this revision, the affected watches have been woken.
     woken_up_to_revision: AtomicU64,
     /// Notified when the store has changed and there are watches.
@@ -53,7 +54,7 @@ pub struct Watches {
 /// The registration that lets a watch be woken. The watch's position is kept separately, in a
 /// [`Watch`]. Dropping this value ends the watch.
 pub struct WatchRegistration {
-    node: Arc<KvNode>,
+    watches: Arc<Watches>,
     range: KeyRange,
     id: u64,
     /// The value of `Watches::generation` when this watch was opened.
@@ -79,6 +80,12 @@ impl Watches {
         }
     }
 
+    /// Ends all watches, also those that are opened later.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+        self.end_all();
+    }
+
     /// Ends all watches.
     pub fn end_all(&self) {
         self.generation.fetch_add(1, Ordering::Relaxed);
@@ -93,17 +100,12 @@ impl Watches {
 impl WatchRegistration {
     /// Registers a watch. Only later changes wake the watch, so register first and read the store
     /// afterwards.
-    pub fn new(node: Arc<KvNode>, range: KeyRange) -> WatchRegistration {
-        let watches = &node.watches;
+    pub fn new(watches: Arc<Watches>, range: KeyRange) -> WatchRegistration {
         let id = watches.next_id.fetch_add(1, Ordering::Relaxed);
         let (signal, generation) = (Arc::default(), watches.generation.load(Ordering::Relaxed));
         watches.lock_index().add(&range, id, Arc::clone(&signal));
         watches.count.fetch_add(1, Ordering::Relaxed);
-        WatchRegistration { node, range, id, generation, opened_at: Instant::now(), signal }
-    }
-
-    pub fn node(&self) -> &KvNode {
-        &self.node
+        WatchRegistration { watches, range, id, generation, opened_at: Instant::now(), signal }
     }
 
     /// Waits until a key of the range might have changed, or the watch has ended.
@@ -121,18 +123,15 @@ impl WatchRegistration {
         //
         // Load `woken_up_to_revision` before taking the signal. In the opposite order, `run` could
         // raise the signal and advance the revision in between, and the watch would miss a change.
-        let woken_up_to_revision = self.node.watches.woken_up_to_revision.load(Ordering::Acquire);
+        let woken_up_to_revision = self.watches.woken_up_to_revision.load(Ordering::Acquire);
         watch.skip_to(EventId {
             revision: self.signal.take_first_unread_revision().min(woken_up_to_revision + 1),
             number: 0,
         });
         let events = watch.read(store).or_else(|interruption| {
             let Interruption::Compacted(_) = interruption else { return Err(interruption) };
-            let history = self
-                .node
-                .watches
-                .pre_compaction_copies
-                .find(watch.next_id().revision, self.opened_at);
+            let history =
+                self.watches.pre_compaction_copies.find(watch.next_id().revision, self.opened_at);
             watch.read_view(&history.ok_or(interruption)?)
         });
         if watch.next_id().revision <= store.revision() {
@@ -156,60 +155,62 @@ impl WatchRegistration {
 
     /// Whether this node has ended the watch. The client then has to continue on another node.
     pub fn has_ended(&self) -> bool {
-        self.generation != self.node.watches.generation.load(Ordering::Relaxed)
-            || self.node.is_stopping()
+        self.generation != self.watches.generation.load(Ordering::Relaxed)
+            || self.watches.is_closed.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for WatchRegistration {
     fn drop(&mut self) {
-        self.node.watches.lock_index().remove(&self.range, self.id);
-        self.node.watches.count.fetch_sub(1, Ordering::Relaxed);
+        self.watches.lock_index().remove(&self.range, self.id);
+        self.watches.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Wakes the watches whose keys have changed.
-pub async fn run(node: Arc<KvNode>) {
-    let Some(raft) = node.raft() else { return };
-    let mut next_change = EventId { revision: raft.store.revision() + 1, number: 0 };
+pub async fn run(watches: Arc<Watches>, raft: Handle<SharedStore>, store: SharedStore) {
+    let started_at = Instant::now();
+    let mut next_change = EventId { revision: store.revision() + 1, number: 0 };
     // This task skips the changes before `next_change`. A watch that is already open may be waiting
     // for one of those changes, so wake all watches once.
-    node.watches.lock_index().wake_all();
+    watches.lock_index().wake_all();
     let mut leaderless_since = None;
-    while !raft.handle.status().is_stop_requested {
-        node.watches.pre_compaction_copies.drop_expired();
-        let changed = node.watches.store_changed.notified();
+    while !raft.status().is_stop_requested {
+        watches.pre_compaction_copies.drop_expired();
+        let changed = watches.store_changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            next_change = wake_for_changes(&node, &raft.store, next_change);
-            node.watches.woken_up_to_revision.store(next_change.revision - 1, Ordering::Release);
+            next_change = wake_for_changes(&watches, started_at, &store, next_change);
+            watches.woken_up_to_revision.store(next_change.revision - 1, Ordering::Release);
             leaderless_since = None;
             continue;
         }
         // Nothing has changed for a second. Check whether this node is cut off from the leader.
-        let since = match raft.handle.status().leader() {
+        let since = match raft.status().leader() {
             Some(_) => None,
             None => leaderless_since.or_else(|| Some(Instant::now())),
         };
         leaderless_since = since;
-        if since.is_some_and(|since| LEADERLESS_TIMEOUT < since.elapsed())
-            && node.watches.count() != 0
-        {
-            node.watches.end_all();
+        if since.is_some_and(|since| LEADERLESS_TIMEOUT < since.elapsed()) && watches.count() != 0 {
+            watches.end_all();
         }
     }
-    node.watches.end_all();
+    watches.end_all();
 }
 
 /// Wakes the watches for all changes from `next` on. Returns the id of the first change that has
 /// not been processed yet.
-fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> EventId {
+fn wake_for_changes(
+    watches: &Watches,
+    started_at: Instant,
+    store: &SharedStore,
+    mut next: EventId,
+) -> EventId {
     loop {
-        let index = node.watches.lock_index();
+        let index = watches.lock_index();
         let wake = |key: &[u8]| index.wake(key, next);
         let visit_result =
             store.visit_changes(next, CHANGES_PER_LOCK_MAX, wake).or_else(|compacted| {
-                let history =
-                    node.watches.pre_compaction_copies.find(next.revision, node.started_at);
+                let history = watches.pre_compaction_copies.find(next.revision, started_at);
                 history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_LOCK_MAX, wake)
             });
         // The history does not record that keys have moved to another cluster, so the affected
@@ -238,14 +239,10 @@ fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> Ev
 mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt;
-    use raft_core::bootstrap::Identity;
     use raft_core::state_machine::StateMachine;
-    use raft_core::types::{LogPosition, NodeId};
+    use raft_core::types::LogPosition;
 
     use super::*;
-    use crate::config::memory::Shares;
-    use crate::node::NodeTls;
-    use crate::sharding::ShardingState;
     use kv_service::request::{Condition, Request};
     use kv_service::store::Compacted;
     use kv_service::store::command::Command;
@@ -260,23 +257,14 @@ mod tests {
 
     #[test]
     fn a_watch_gets_writes_that_were_compacted_before_it_was_woken() {
-        let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
-        let (sharding, tls) = (ShardingState::new(None, None, None, 1), NodeTls::default());
-        let node = Arc::new(KvNode::new(
-            me,
-            1,
-            Shares::new(1 << 30, None),
-            sharding,
-            tls,
-            serde_json::Value::Null,
-        ));
-        let (mut store, notified_node) = (SharedStore::new(), Arc::clone(&node));
-        store.set_listener(move |notice| notified_node.watches.on_store_notice(notice, 0, 0));
+        let (watches, started_at) = (Arc::new(Watches::default()), Instant::now());
+        let (mut store, listener) = (SharedStore::new(), Arc::clone(&watches));
+        store.set_listener(move |notice| listener.on_store_notice(notice, 0, 0));
         let start = EventId { revision: 2, number: 0 };
         let open_watch = |key: &[u8]| {
             let range = KeyRange::of_key(key);
             (
-                WatchRegistration::new(Arc::clone(&node), range.clone()),
+                WatchRegistration::new(Arc::clone(&watches), range.clone()),
                 Watch::starting_at(range, start),
             )
         };
@@ -288,7 +276,7 @@ mod tests {
         }
         assert_eq!(store.view().oldest_revision(), 3);
 
-        wake_for_changes(&node, &store, start);
+        wake_for_changes(&watches, started_at, &store, start);
         assert!(registration_a.changed().now_or_never().is_some());
         assert!(
             registration_c.changed().now_or_never().is_none(),

@@ -100,8 +100,10 @@ impl Watcher {
         }
         let memory =
             context.reserve(WATCH_OVERHEAD_BYTES + 2 * key.len() + request.range_end.len())?;
-        let registration =
-            Arc::new(WatchRegistration::new(Arc::clone(&context.shared.node), range.clone()));
+        let registration = Arc::new(WatchRegistration::new(
+            Arc::clone(&context.shared.node.watches),
+            range.clone(),
+        ));
         let changes = stream::unfold(Arc::clone(&registration), move |registration| async move {
             registration.changed().await;
             Some((id, registration))

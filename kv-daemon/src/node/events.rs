@@ -1,0 +1,76 @@
+//! Follows the events of the Raft node.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_core::consensus::event::{RoleName, Status};
+use raft_core::node::NodeEvent;
+use raft_core::types::{NodeId, Term};
+
+use super::{KvNode, name_of};
+use crate::telemetry::log_lines::node_names;
+
+/// Logs the events of the Raft node, and notifies requests that wait for a leader.
+pub(super) async fn handle_raft_events(
+    node: Arc<KvNode>,
+    mut events: raft_core::node::EventReceiver<NodeEvent>,
+) {
+    let Some(handle) = node.raft().map(|raft| &raft.handle) else { return };
+    let record_role = |term: Term, role, leader: Option<NodeId>| {
+        node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
+    };
+    // In a single-node cluster, the node elected itself before we subscribed to its events.
+    let Status { term, role, leader, .. } = handle.status().core;
+    record_role(term, role, leader);
+    let mut last_won_term = None;
+    while let Some(event) = events.next().await {
+        match event {
+            NodeEvent::LeadershipChanged { term, role, leader, ready } => {
+                node.leadership_changes.send_replace(());
+                if role == RoleName::Leader && last_won_term != Some(term) {
+                    last_won_term = Some(term);
+                    node.elections_won.fetch_add(1, Ordering::Relaxed);
+                }
+                record_role(term, role, leader);
+                log_leadership(term.0, role, leader, ready);
+            }
+            NodeEvent::MembershipChanged(membership) => {
+                node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
+                let addresses = membership.members().map(|(_, member)| &member.address);
+                node.sharding.identity.record_addresses(addresses);
+                log::info!("members: {membership}");
+            }
+            NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),
+            NodeEvent::Restored(at) => log::info!("restored the snapshot at {at}"),
+            NodeEvent::SnapshotTaken(at) => log::info!("took a snapshot at {at}"),
+            NodeEvent::SnapshotFailed(why) => {
+                log::warn!("taking a snapshot failed, trying again later: {why}");
+            }
+            NodeEvent::DiskHasRoom(true) => {
+                log::info!("the disk has free space again: accepting writes")
+            }
+            NodeEvent::DiskHasRoom(false) => {
+                log::error!(
+                    "the disk is full: refusing writes, still serving reads; delete keys, or free some space"
+                );
+            }
+            NodeEvent::SlowSync(took) => log::warn!("slow disk: syncing the log took {took:?}"),
+            NodeEvent::Failed(_) | NodeEvent::Stopped => break,
+        }
+    }
+    // The Raft node has stopped. Wake the requests that wait for a leader, so that they fail at
+    // once.
+    node.leadership_changes.send_replace(());
+}
+
+/// Logs the result of an election. The Raft library logs the details.
+fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, is_ready: bool) {
+    match (role, leader) {
+        (RoleName::Leader, _) if is_ready => log::info!("this node is the leader in term {term}"),
+        (RoleName::Follower, Some(leader)) => {
+            log::info!("{leader} is the leader in term {term}");
+        }
+        (RoleName::Follower, None) => log::info!("no known leader in term {term}"),
+        (RoleName::Leader | RoleName::PreCandidate | RoleName::Candidate, _) => {}
+    }
+}

@@ -1,0 +1,310 @@
+//! Serves a request: `kv_service::call` chooses each step, and this file carries it out.
+
+use std::future::ready;
+use std::num::NonZeroU64;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use carp::Ownership;
+use kv_service::call::{
+    Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
+};
+use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
+use raft_core::node::NodeStatus;
+use raft_core::types::NodeId;
+
+use super::{KvNode, RECHECK_INTERVAL, RunningRaft};
+use crate::cluster::transport::Service;
+use crate::connection::batched_wake::with_batched_wake;
+use crate::sharding::read_details::ReadDetails;
+
+/// How long past the deadline this node waits for the answer to a forwarded request. The other node
+/// might answer as late as the deadline, and that answer can still tell whether a write was
+/// applied.
+pub const FORWARD_GRACE: Duration = Duration::from_millis(200);
+/// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
+/// is elected. An old leader that is still running soon learns the outcome of these requests, and
+/// can report that outcome. With a smaller value, more writes end with an unknown outcome when
+/// leadership is transferred. With a larger value, clients wait longer for a leader that has
+/// crashed.
+const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Where a request comes from. The default is a client without a shard map.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestOrigin {
+    /// How many times other nodes have forwarded the request.
+    pub hops: u8,
+    /// The epoch (version number) of the client's own shard map, if it keeps one.
+    pub map_epoch: Option<NonZeroU64>,
+}
+
+impl KvNode {
+    /// Serves a request of a client or of another node, and answers by `deadline`, or up to
+    /// [`FORWARD_GRACE`] later if this node forwards the request.
+    pub fn serve_request(
+        &self,
+        request: Request,
+        deadline: Instant,
+        origin: RequestOrigin,
+    ) -> impl Future<Output = Result<Answer, Failure>> {
+        self.serve_with_details(request, deadline, origin, drop)
+    }
+
+    /// Like [`serve_request`](KvNode::serve_request). Calls `on_details` if another cluster answers.
+    pub async fn serve_with_details(
+        &self,
+        request: Request,
+        deadline: Instant,
+        origin: RequestOrigin,
+        mut on_details: impl FnMut(ReadDetails),
+    ) -> Result<Answer, Failure> {
+        let Some(raft) = self.raft() else {
+            return self.serve_when_started(request, deadline, origin).await;
+        };
+        if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
+            return Err(not_applied_failure(&request, reason));
+        }
+        let limits = Limits { value_bytes_max: self.value_bytes_max };
+        let mut call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
+            .with_client_epoch(origin.map_epoch.map(NonZeroU64::get));
+        let mut input = Input::Begin;
+        // Read the clock only once per step, because reading it takes longer than a typical step.
+        let mut now = raft.handle.now();
+        loop {
+            let (step, leader) = {
+                let ownership = raft.store.ownership();
+                let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
+                (call.step(now, &view, input), view.leader)
+            };
+            input = match step {
+                Step::Answer(result) => {
+                    if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
+                        self.require_original()
+                            .map_err(|it| not_applied_failure(call.request(), it))?;
+                        self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
+                    }
+                    self.count_if_delayed_by_move(&call);
+                    return result;
+                }
+                Step::Read => match call.read(now, &raft.store) {
+                    Some(result) => {
+                        self.count_if_delayed_by_move(&call);
+                        return result;
+                    }
+                    None => Input::WrongCluster,
+                },
+                Step::Propose(_) if !self.has_room_for_answer(raft, call.request()) => {
+                    return Err(not_applied_failure(
+                        call.request(),
+                        Reason::TooManyIdempotencyKeys,
+                    ));
+                }
+                Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
+                    Input::QuotaReached
+                }
+                Step::Propose(command) => {
+                    if let Request::SetMap { map_json, .. } = call.request()
+                        && let Some(why) = self.legacy_map_refusal(map_json)
+                    {
+                        return Err(not_applied_failure(
+                            call.request(),
+                            Reason::MapRefused { why },
+                        ));
+                    }
+                    if let Request::SetMap { map_json, .. } = call.request() {
+                        self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
+                    }
+                    // A new cluster moves its lease ids when it rises.
+                    if let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request()
+                    {
+                        Box::pin(wait_while(|| self.is_raising_level(), deadline)).await;
+                    }
+                    Input::Proposed(
+                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
+                    )
+                }
+                Step::ReadBarrier => Input::ReadBarrier(
+                    with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
+                ),
+                Step::Forward { to, hops } => {
+                    let forwarding = self.forward(raft, to, call.request(), deadline, hops);
+                    // The futures of rare steps are boxed, here and below, to keep the future of
+                    // each request small.
+                    Input::Forwarded(Box::pin(forwarding).await)
+                }
+                Step::ForwardToCluster { cluster, urls, hops } => {
+                    self.require_original()
+                        .map_err(|it| not_applied_failure(call.request(), it))?;
+                    self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
+                    let (request, give_up_at) = (call.request(), deadline + FORWARD_GRACE);
+                    let remote = &self.sharding.remote_clusters;
+                    let forwarding =
+                        remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
+                    let answer = Box::pin(forwarding).await;
+                    if let ForwardResult::Answered(Ok(_)) = answer.result {
+                        on_details(answer.details);
+                    }
+                    Input::Forwarded(answer.result)
+                }
+                Step::WaitToRetry { until } => {
+                    // A removed node will never learn of a leader, so fail now. No proposal or
+                    // forwarded request is pending, so the request was not applied.
+                    if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
+                        return Err(not_applied_failure(call.request(), reason));
+                    }
+                    let time_left = until.since(raft.handle.now());
+                    Box::pin(self.wait_for_leader_change(raft, leader, time_left)).await;
+                    // Each attempt during the pause of a backup would only lengthen the log.
+                    if call.has_waited_for_move() && call.request().is_write() {
+                        let limit = deadline.min(Instant::now() + LEADER_WAIT_MAX);
+                        Box::pin(wait_while(|| raft.store.paused_at().is_some(), limit)).await;
+                    }
+                    Input::Waited
+                }
+            };
+            let step_started_at = std::mem::replace(&mut now, raft.handle.now());
+            if matches!(input, Input::Proposed(_)) {
+                self.commit_durations.observe(now.since(step_started_at));
+            }
+        }
+    }
+
+    /// Counts the call in `kv_carp_held_total` if it had to wait while its keys moved between
+    /// clusters.
+    #[inline]
+    fn count_if_delayed_by_move(&self, call: &Call) {
+        if call.has_waited_for_move() {
+            self.sharding.requests_delayed_by_moves.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Like [`serve_request`](KvNode::serve_request), while the Raft node has not started yet.
+    fn serve_when_started(
+        &self,
+        request: Request,
+        deadline: Instant,
+        origin: RequestOrigin,
+    ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send + '_>> {
+        Box::pin(async move {
+            match self.wait_for_raft(deadline).await {
+                Ok(_) => self.serve_request(request, deadline, origin).await,
+                Err(reason) => Err(not_applied_failure(&request, reason)),
+            }
+        })
+    }
+
+    /// Waits until the leader differs from `known_leader`, or until `timeout` has passed. Returns
+    /// early if this node has stopped or was removed from the cluster.
+    pub async fn wait_for_leader_change(
+        &self,
+        raft: &RunningRaft,
+        known_leader: Option<NodeId>,
+        timeout: Duration,
+    ) {
+        // Subscribe before checking, so no change is missed.
+        let mut changes = self.leadership_changes.subscribe();
+        let deadline = tokio::time::Instant::now() + timeout;
+        loop {
+            let status = raft.handle.status();
+            if status.leader() != known_leader
+                || status.is_stop_requested
+                || raft.is_removed(&status)
+            {
+                return;
+            }
+            let next_check = deadline.min(tokio::time::Instant::now() + RECHECK_INTERVAL);
+            let wait_result = tokio::time::timeout_at(next_check, changes.changed()).await;
+            if deadline <= tokio::time::Instant::now() || matches!(wait_result, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+
+    /// Forwards a request to the leader. Stops waiting when the answer is overdue, or when
+    /// another node leads.
+    async fn forward(
+        &self,
+        raft: &RunningRaft,
+        leader: NodeId,
+        request: &Request,
+        deadline: Instant,
+        hops: u8,
+    ) -> ForwardResult {
+        let give_up = async {
+            tokio::select! {
+                () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
+                () = self.wait_for_leader_replacement(raft, leader) => {}
+            }
+        };
+        raft.peers.forward(leader, request, deadline, give_up, hops).await
+    }
+
+    /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
+    async fn wait_for_leader_replacement(&self, raft: &RunningRaft, leader: NodeId) {
+        let mut changes = self.leadership_changes.subscribe();
+        while raft.handle.status().leader().is_none_or(|current| current == leader) {
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+        tokio::time::sleep(REPLACED_LEADER_TIMEOUT).await;
+    }
+
+    /// Collects the state of this node that `Call::step` needs to choose the next step.
+    fn local_view<'a>(
+        &self,
+        raft: &RunningRaft,
+        status: &NodeStatus,
+        ownership: Option<&'a Ownership>,
+    ) -> LocalView<'a> {
+        // The phase follows the Raft node, not `self.is_stopping`, which is set earlier. In
+        // between, a leader that shuts down transfers its leadership, and must still forward the
+        // requests that it has already accepted to the next leader.
+        let phase = if status.is_stop_requested || status.failure.is_some() {
+            Phase::Stopping
+        } else if status.is_restoring {
+            Phase::Restoring
+        } else {
+            Phase::Serving
+        };
+        let last_leader_contact = raft.last_leader_contact(status);
+        let leader_term = status.core.is_ready_leader.then_some(status.core.term);
+        let (me, leader) = (self.me.node_id, status.leader());
+        LocalView { me, leader, leader_term, last_leader_contact, phase, ownership }
+    }
+}
+
+/// Serves the requests that other nodes forward to this one.
+pub struct ForwardedRequests(pub Arc<KvNode>);
+
+impl Service for ForwardedRequests {
+    fn call(
+        &self,
+        request: Request,
+        time_left: Duration,
+        hops: u8,
+    ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
+        let node = Arc::clone(&self.0);
+        if node.is_stopping() {
+            return Box::pin(ready(Err(not_applied_failure(&request, Reason::ShuttingDown))));
+        }
+        Box::pin(async move {
+            let origin = RequestOrigin { hops, map_epoch: None };
+            node.serve_request(request, Instant::now() + time_left, origin).await
+        })
+    }
+}
+
+/// Waits for the end of a state that lasts for a few commits.
+async fn wait_while(condition: impl Fn() -> bool, deadline: Instant) {
+    while condition() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The failure for a request that had no effect. Only the failure of a write has an outcome.
+fn not_applied_failure(request: &Request, reason: Reason) -> Failure {
+    Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
+}
