@@ -241,6 +241,7 @@ struct FormatHeader {
 }
 
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 struct MapJson {
     /// The format version.
     carp: u32,
@@ -264,8 +265,20 @@ struct MapJson {
     pace: Option<Pace>,
 }
 
-/// The epoch of each slot, packed as described at the top of this file.
+#[cfg(feature = "schema")]
+impl schemars::JsonSchema for ShardMap {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "ShardMap".into()
+    }
+
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        MapJson::json_schema(generator)
+    }
+}
+
+/// The epoch of each slot minus `min`, packed into `bits` bits.
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 struct PackedSlotEpochs {
     min: u32,
     bits: u32,
@@ -273,6 +286,7 @@ struct PackedSlotEpochs {
 }
 
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ShardMapMember"))]
 struct MemberJson {
     id: String,
     #[serde(default = "default_weight")]

@@ -158,6 +158,7 @@ impl Plan {
 
 /// A member of a shard map before and after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberComparison {
     /// Its name.
     pub id: ClusterName,

@@ -36,6 +36,7 @@ const FRACTION_BITS: u32 = 32;
 /// The number of a slot, from 0. A slot is a part of the key space: it has one owner and moves as a
 /// whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(transparent)]
 pub struct Slot(pub u16);
 

@@ -13,22 +13,6 @@ pub fn add_map_headers(headers: &mut HeaderMap, ownership: &Ownership) {
     headers.insert("carp-settled", HeaderValue::from(ownership.shard_map().epoch().0));
 }
 
-/// `GET /carp/route` and `GET /carp/slots/{n}`.
-pub fn slot(mut body: Value) -> Value {
-    body["served_by"] = body["owner"].clone();
-    body
-}
-
-/// `GET /carp/stats`.
-pub fn stats(mut body: Value, ownership: &Ownership) -> Value {
-    body["array"] = body["map"].clone();
-    body["settled"] = body["epoch"].clone();
-    body["slots_owned"] = body["slots_serving"].clone();
-    body["slots_coming"] = json!(slots_coming(ownership));
-    body["slots_in_use"] = json!(body["slots_with_keys"].as_u64().unwrap_or(0));
-    body
-}
-
 /// `POST /carp/check`.
 pub fn check(mut body: Value) -> Value {
     for cluster in body["clusters"].as_array_mut().into_iter().flatten() {
@@ -54,7 +38,7 @@ pub fn add_metrics(text: &mut MetricsWriter, ownership: Option<&Ownership>) {
 }
 
 /// How many slots still have to move to this cluster, whether or not their move has begun.
-fn slots_coming(ownership: &Ownership) -> usize {
+pub fn slots_coming(ownership: &Ownership) -> usize {
     let moves = ownership.shard_map().moves();
     let incoming = moves.iter().filter(|it| it.to == *ownership.cluster()).flat_map(|it| &it.slots);
     incoming.filter(|slot| !ownership.slot_state(**slot).serves_reads()).count()

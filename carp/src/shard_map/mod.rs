@@ -41,6 +41,7 @@ pub const URL_BYTES_MAX: usize = 256;
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
@@ -53,6 +54,7 @@ impl fmt::Display for Epoch {
 /// The stable name of a cluster: 1 to 128 of the characters `a-z A-Z 0-9 . - _ :`. It must not be
 /// an address that can change, because the name decides which slots the cluster gets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(try_from = "String", into = "String")]
 pub struct ClusterName(String);
 
@@ -91,6 +93,7 @@ impl fmt::Display for ClusterName {
 
 /// Whether a member gets slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
     /// It owns slots in proportion to its weight.

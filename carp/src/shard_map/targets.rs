@@ -15,6 +15,7 @@ use crate::slots::Slot;
 
 /// How fast slots move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Pace {
     /// How many bytes each member may send in a second; 0 for no limit.
     pub limit_bytes_per_s: u64,

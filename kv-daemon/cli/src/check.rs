@@ -9,9 +9,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kv_client::json::status::{AppendedEntry, ClusterStatus, Digest, Health, NodeConfig, Version};
 use kv_client::pool::HttpRequest;
 use kv_client::{ServerUrl, problem_from_response};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::{BenchArgs, CheckCommand, Format};
 use crate::cluster::{
@@ -56,19 +57,21 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
         }
         let index = request_digests(session, &members).await.map_err(CliError::no_server)?;
         let digest_path = format!("/cluster/digest?index={index}");
-        let fetch_digest =
-            async |server: &ServerUrl| get_json(&session.client, server, &digest_path).await;
+        let fetch_digest = async |server: &ServerUrl| {
+            get_json::<Digest>(&session.client, server, &digest_path).await
+        };
         let answers = join_all(members.iter().map(|(_, server)| fetch_digest(server))).await;
         let mut digests = Vec::new();
         for ((member, _), answer) in members.iter().zip(answers) {
-            let (report, digest_or_error) = match answer {
-                Ok(body) => (body.clone(), field_text(&body["digest"])),
+            let (report, digest_or_error) = match &answer {
+                Ok(body) => (Some(body), body.digest.clone()),
                 Err(why) => {
                     problems.push(format!("cannot get the digest of {member}: {why}"));
-                    (Value::Null, why)
+                    (None, why.clone())
                 }
             };
-            let index_and_revision = ["index", "revision"].map(|name| field_text(&report[name]));
+            let index_and_revision =
+                [report.map(|it| it.index), report.map(|it| it.revision)].map(field_text);
             table.add_row(
                 [name.clone(), member.clone()]
                     .into_iter()
@@ -76,7 +79,7 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
                     .chain([digest_or_error.clone()]),
             );
             reports.push(json!({ "cluster": cluster.name, "member": member, "result": report }));
-            if !report.is_null() {
+            if report.is_some() {
                 digests.push(digest_or_error);
             }
         }
@@ -98,11 +101,11 @@ async fn check_consistency(session: &Session) -> Result<(), CliError> {
 
 /// The names and URLs of the members in a cluster's status, and an error message for each member
 /// that is left out because its URL is invalid.
-fn names_and_urls(status: &Value) -> (Vec<(String, ServerUrl)>, Vec<String>) {
+fn names_and_urls(status: &ClusterStatus) -> (Vec<(String, ServerUrl)>, Vec<String>) {
     let (mut members, mut errors) = (Vec::new(), Vec::new());
-    for member in status["members"].as_array().into_iter().flatten() {
+    for member in &status.members {
         match member_url(member) {
-            Ok(url) => members.push((field_text(&member["id"]), url)),
+            Ok(url) => members.push((member.id.clone(), url)),
             Err(why) => errors.push(why),
         }
     }
@@ -119,8 +122,8 @@ async fn request_digests(
         let request = HttpRequest::new(hyper::Method::POST, "/cluster/digest");
         let reply = session.client.request_to_server(server, request).await;
         let reply = reply.map_err(|error| error.to_string())?;
-        let answer: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-        answer["index"].as_u64().ok_or_else(|| problem_from_response(&reply).to_string())
+        let entry = serde_json::from_slice::<AppendedEntry>(&reply.body);
+        entry.map(|it| it.index).map_err(|_| problem_from_response(&reply).to_string())
     };
     ask_until_success(&servers, request_from).await
 }
@@ -173,7 +176,7 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
     let mut usages = Vec::new();
     let configured_servers = &session.client.settings().servers;
     let fetch_version =
-        async |server: &ServerUrl| get_json(&session.client, server, "/version").await;
+        async |server: &ServerUrl| get_json::<Version>(&session.client, server, "/version").await;
     findings.extend(
         join_all(configured_servers.iter().map(fetch_version))
             .await
@@ -193,7 +196,7 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
         };
         findings.extend(find_cluster_problems(&name, &status));
         // Without a leader there is no answer, and that is a finding already.
-        if !status["leader"].is_null()
+        if status.leader.is_some()
             && let Ok((_, levels)) = upgrade::fetch_status(session, &cluster).await
             && levels.level < levels.max_level
         {
@@ -201,11 +204,12 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
         }
         let (members, url_errors) = names_and_urls(&status);
         findings.extend(url_errors.iter().map(|why| format!("{name}: {why}")));
-        let fetch_config =
-            async |server: &ServerUrl| get_json(&session.client, server, "/config").await;
+        let fetch_config = async |server: &ServerUrl| {
+            get_json::<NodeConfig>(&session.client, server, "/config").await
+        };
         let configs = join_all(members.iter().map(|(_, server)| fetch_config(server))).await;
         let quotas: BTreeSet<u64> =
-            configs.iter().flatten().filter_map(|config| config["quota"].as_u64()).collect();
+            configs.iter().flatten().filter_map(|config| config.settings.quota).collect();
         if 1 < quotas.len() {
             findings.push(format!(
                 "{name}: the nodes have different quotas ({quotas:?}), so the limit depends on \
@@ -264,18 +268,17 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
 
 /// Finds problems in a cluster's status. The status comes from the leader, or from another node if
 /// there is no leader.
-fn find_cluster_problems(name: &str, status: &Value) -> Vec<String> {
+fn find_cluster_problems(name: &str, status: &ClusterStatus) -> Vec<String> {
     let mut findings = Vec::new();
-    if status["leader"].is_null() {
+    if status.leader.is_none() {
         // A node that runs an incompatible release has a finding of its own, with the remedy.
-        let mut members = status["members"].as_array().into_iter().flatten();
-        let has_old_node = members.any(|it| field_text(&it["problem"]).contains("release ac9c422"));
+        let mut members = status.members.iter();
+        let has_old_node = members.any(|it| field_text(&it.problem).contains("release ac9c422"));
         let advice = if has_old_node { "" } else { ": start more of its nodes" };
         findings.push(format!("{name} has no leader{advice}"));
     }
-    let members = status["members"].as_array().cloned().unwrap_or_default();
-    let voter_count = members.iter().filter(|member| member["voter"] == true).count();
-    match (voter_count, status["failure_tolerance"].as_u64()) {
+    let voter_count = status.members.iter().filter(|member| member.voter).count();
+    match (voter_count, status.failure_tolerance) {
         (1, _) => findings.push(format!(
             "{name} has one voter, so one failed disk loses all data: add two nodes"
         )),
@@ -289,11 +292,9 @@ fn find_cluster_problems(name: &str, status: &Value) -> Vec<String> {
         )),
         _ => {}
     }
-    for member in &members {
-        if !member["problem"].is_null() {
-            let [reporter, member, problem] =
-                [&status["id"], &member["id"], &member["problem"]].map(field_text);
-            findings.push(format!("{reporter} has a problem with {member}: {problem}"));
+    for member in &status.members {
+        if let Some(problem) = &member.problem {
+            findings.push(format!("{} has a problem with {}: {problem}", status.id, member.id));
         }
     }
     findings
@@ -305,19 +306,19 @@ async fn find_node_problems(session: &Session, server: &ServerUrl) -> Vec<String
         Ok(reply) => reply,
         Err(error) => return vec![format!("does not answer: {error}")],
     };
-    let health: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
+    let health: Health = serde_json::from_slice(&reply.body).unwrap_or_default();
     let mut findings = Vec::new();
-    match health["status"].as_str() {
-        Some("ok") => {}
-        Some(status) => findings.push(status.to_owned()),
+    match health.status.as_str() {
+        "ok" => {}
         // For example, the node rejected our token.
-        None => return vec![problem_from_response(&reply).to_string()],
+        "" => return vec![problem_from_response(&reply).to_string()],
+        status => findings.push(status.to_owned()),
     }
-    findings.extend(health["warning"].as_str().map(str::to_owned));
-    if health["version"] != env!("CARGO_PKG_VERSION") {
+    findings.extend(health.warning);
+    if health.version != env!("CARGO_PKG_VERSION") {
         findings.push(format!(
             "runs version {}, but this program is version {}",
-            field_text(&health["version"]),
+            health.version,
             env!("CARGO_PKG_VERSION")
         ));
     }
@@ -358,7 +359,8 @@ mod tests {
         let member = |id: &str, problem: Option<&str>| json!({ "id": id, "voter": true, "problem": problem });
         let members = [member("a", None), member("b", Some("silent")), member("c", Some("silent"))];
         let status = json!({ "id": "a", "leader": null, "members": members });
-        let findings = find_cluster_problems("the cluster", &status);
+        let findings =
+            find_cluster_problems("the cluster", &serde_json::from_value(status).unwrap());
         assert_eq!(findings[0], "the cluster has no leader: start more of its nodes");
         assert_eq!(findings[1], "a has a problem with b: silent");
     }

@@ -6,12 +6,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::headers::EPOCH;
+use kv_client::json::status::{ClusterStatus, Health, MemberStatus};
 use kv_client::pool::{HttpRequest, HttpResponse};
 use kv_client::{Client, Error, ServerUrl, problem_from_response};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::exit::{CliError, UNHEALTHY, require_all_answers};
 use crate::output::{self, Table, field_text};
+use crate::received::Received;
 use crate::session::Session;
 use crate::shard_map;
 
@@ -36,7 +39,16 @@ struct CheckedNode {
 impl CheckedNode {
     /// The JSON object in the answer; `None` if the node did not answer with one.
     fn health_json(&self) -> Option<Value> {
-        self.reply.as_ref().ok().and_then(json_object)
+        self.reply
+            .as_ref()
+            .ok()
+            .and_then(|reply| serde_json::from_slice(&reply.body).ok())
+            .filter(Value::is_object)
+    }
+
+    /// `None` also if the node has answered with a problem, such as a missing token.
+    fn health(&self) -> Option<Health> {
+        serde_json::from_value(self.health_json()?).ok()
     }
 }
 
@@ -50,28 +62,29 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     let mut nodes_json = Vec::new();
     let (mut answered_count, mut healthy_count) = (0, 0);
     for node in &nodes {
-        let (health, server) = (node.health_json(), &node.url);
-        answered_count += usize::from(health.is_some());
-        let is_healthy = health.as_ref().is_some_and(|health| health["status"] == "ok");
+        let (health, json, server) = (node.health(), node.health_json(), &node.url);
+        answered_count += usize::from(json.is_some());
+        let is_healthy = health.as_ref().is_some_and(Health::is_ok);
         healthy_count += usize::from(is_healthy);
         let status = match (&health, &node.reply) {
-            (Some(health), _) => field_text(&health["status"]),
+            (Some(health), _) => health.status.clone(),
+            (None, Ok(reply)) if json.is_some() => reply.status.as_u16().to_string(),
             (None, Ok(reply)) => format!("unexpected status {}", reply.status.as_u16()),
             (None, Err(why)) => why.clone(),
         };
-        let health_fields = health.clone().unwrap_or_default();
+        let health = health.as_ref();
         table.add_row([
             node.cluster.clone().unwrap_or_else(|| "-".to_owned()),
             server.clone(),
-            field_text(&health_fields["id"]),
-            field_text(&health_fields["role"]),
-            field_text(&health_fields["leader"]),
-            field_text(&health_fields["term"]),
+            field_text(health.map(|it| &it.id)),
+            field_text(health.map(|it| &it.role)),
+            field_text(health.map(|it| &it.leader)),
+            field_text(health.map(|it| &it.term)),
             status.clone(),
         ]);
         nodes_json.push(json!({
             "cluster": node.cluster, "server": server, "ok": is_healthy,
-            "status": status, "health": health,
+            "status": status, "health": json,
         }));
     }
     output::print_data(
@@ -101,15 +114,15 @@ async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
         leader_status(session, &cluster.servers)
     );
     let status = status.unwrap_or_default();
-    let health_bodies: Vec<Value> = nodes.iter().filter_map(CheckedNode::health_json).collect();
+    let health_bodies: Vec<Health> = nodes.iter().filter_map(CheckedNode::health).collect();
     let is_unchecked =
-        |member: &&Value| health_bodies.iter().all(|it| it["node_id"] != member["node_id"]);
-    let unchecked_members = status["members"].as_array().into_iter().flatten().filter(is_unchecked);
-    let check_member = async |member: &Value| match member_url(member) {
+        |member: &&MemberStatus| health_bodies.iter().all(|it| it.node_id != member.node_id);
+    let unchecked_members = status.members.iter().filter(is_unchecked);
+    let check_member = async |member: &MemberStatus| match member_url(member) {
         Ok(url) if cluster.servers.contains(&url) => None,
         Ok(url) => Some(check_node(url).await),
         Err(why) => {
-            let url = field_text(&member["url"]);
+            let url = member.url.clone();
             Some(CheckedNode { cluster: cluster.name.clone(), url, reply: Err(why) })
         }
     };
@@ -118,9 +131,9 @@ async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
 }
 
 /// The URL of a member in a cluster's status.
-pub fn member_url(member: &Value) -> Result<ServerUrl, String> {
-    let url = field_text(&member["url"]).parse();
-    url.map_err(|why| format!("cannot contact {}: {why}", field_text(&member["id"])))
+pub fn member_url(member: &MemberStatus) -> Result<ServerUrl, String> {
+    let url = member.url.parse();
+    url.map_err(|why| format!("cannot contact {}: {why}", member.id))
 }
 
 /// `kv cluster-status`: exit code 0 if every cluster has a leader that reaches all members.
@@ -136,11 +149,18 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
         match answer {
             Ok(status) => {
-                for member in status["members"].as_array().into_iter().flatten() {
-                    let fields = ["id", "role", "url", "reachable", "match_index", "lag", "rtt_ms"];
-                    let fields = fields.map(|name| field_text(&member[name]));
-                    let problem = field_text(&member["problem"]);
-                    table.add_row([name.clone()].into_iter().chain(fields).chain([problem]));
+                for member in &status.members {
+                    table.add_row([
+                        name.clone(),
+                        member.id.clone(),
+                        member.role.clone(),
+                        member.url.clone(),
+                        field_text(member.reachable),
+                        field_text(member.match_index),
+                        field_text(member.lag),
+                        field_text(member.rtt_ms),
+                        field_text(&member.problem),
+                    ]);
                 }
                 session.print_note(format!("{name}: {}", summary(status)));
             }
@@ -160,15 +180,15 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
 }
 
 /// Checks that a cluster has a leader that reaches all members. The error says what is wrong.
-pub fn require_healthy(status: &Value) -> Result<(), String> {
-    if status["leader"].is_null() {
+pub fn require_healthy(status: &ClusterStatus) -> Result<(), String> {
+    if status.leader.is_none() {
         return Err("there is no leader".to_owned());
     }
-    let members = status["members"].as_array().into_iter().flatten();
+    let members = status.members.iter();
     let unreachable_members =
-        members.filter(|it| it["reachable"] == false || !it["problem"].is_null());
+        members.filter(|it| it.reachable == Some(false) || it.problem.is_some());
     let unreachable_members: Vec<String> =
-        unreachable_members.map(|member| field_text(&member["id"])).collect();
+        unreachable_members.map(|member| member.id.clone()).collect();
     match unreachable_members.is_empty() {
         true => Ok(()),
         false => Err(format!("the leader does not reach {}", unreachable_members.join(", "))),
@@ -177,25 +197,24 @@ pub fn require_healthy(status: &Value) -> Result<(), String> {
 
 /// A one-line summary: the leader and how many more node failures the cluster survives, or why
 /// there is no leader.
-fn summary(status: &Value) -> String {
-    let field_text = |name: &str| field_text(&status[name]);
-    if status["leader"].is_null() {
-        let members = status["members"].as_array().into_iter().flatten();
-        let voters: Vec<&Value> = members.filter(|member| member["voter"] == true).collect();
-        let reachable_count = voters.iter().filter(|member| member["reachable"] == true).count();
+fn summary(status: &ClusterStatus) -> String {
+    if status.leader.is_none() {
+        let members = status.members.iter();
+        let voters: Vec<_> = members.filter(|member| member.voter).collect();
+        let reachable_count = voters.iter().filter(|member| member.reachable == Some(true)).count();
         return format!(
             "no leader: {} reaches {reachable_count} of {} voters, and {} are needed",
-            field_text("id"),
+            status.id,
             voters.len(),
-            field_text("quorum")
+            status.quorum
         );
     }
     format!(
         "leader {}, term {}, revision {}, failure tolerance: {}",
-        field_text("leader"),
-        field_text("term"),
-        field_text("revision"),
-        field_text("failure_tolerance")
+        field_text(&status.leader),
+        status.term,
+        status.revision,
+        field_text(status.failure_tolerance)
     )
 }
 
@@ -242,18 +261,23 @@ async fn has_no_map(session: &Session) -> bool {
 
 /// The status reported by the leader of a cluster, or by another node if the leader does not
 /// answer.
-pub async fn leader_status(session: &Session, servers: &[ServerUrl]) -> Result<Value, String> {
+pub async fn leader_status(
+    session: &Session,
+    servers: &[ServerUrl],
+) -> Result<Received<ClusterStatus>, String> {
     let (client, path) = (&session.client, "/cluster/status");
-    let mut status = get_json_from_any(client, servers, path).await?;
+    let mut status = get_json_from_any::<ClusterStatus>(client, servers, path).await?;
     // While a leader does not answer, the others elect a new one. So ask a second time.
     for _ in 0..2 {
-        let leader_url = status["leader_url"].as_str().and_then(|url| url.parse().ok());
-        let Some(url) = leader_url.filter(|_| status["leader"] != status["id"]) else { break };
+        let leader_url = status.leader_url.as_ref().and_then(|url| url.parse().ok());
+        let Some(url) = leader_url.filter(|_| status.leader.as_ref() != Some(&status.id)) else {
+            break;
+        };
         if let Ok(of_leader) = get_json(client, &url, path).await {
             return Ok(of_leader);
         }
-        match get_json_from_any(client, servers, path).await {
-            Ok(newer) if newer["leader"] != status["leader"] => status = newer,
+        match get_json_from_any::<ClusterStatus>(client, servers, path).await {
+            Ok(newer) if newer.leader != status.leader => status = newer,
             _ => break,
         }
     }
@@ -262,11 +286,11 @@ pub async fn leader_status(session: &Session, servers: &[ServerUrl]) -> Result<V
 
 /// Like [`get_json`], from the first of `servers` that answers. A server that hangs does not hold
 /// up the others.
-pub async fn get_json_from_any(
+pub async fn get_json_from_any<T: DeserializeOwned>(
     client: &Client,
     servers: &[ServerUrl],
     path_and_query: &str,
-) -> Result<Value, String> {
+) -> Result<Received<T>, String> {
     let mut last_error = "no node URL is known for the cluster".to_owned();
     let (mut unasked, mut pending) = (servers.iter(), FuturesUnordered::new());
     loop {
@@ -298,20 +322,15 @@ pub async fn ask_until_success<T>(
 
 /// The JSON object that a server returns for a `GET` of `path_and_query`. An error message begins
 /// with the server's URL.
-pub async fn get_json(
+pub async fn get_json<T: DeserializeOwned>(
     client: &Client,
     server: &ServerUrl,
     path_and_query: &str,
-) -> Result<Value, String> {
+) -> Result<Received<T>, String> {
     let reply = client.request_to_server(server, HttpRequest::get(path_and_query)).await;
     let reply = reply.map_err(|error| format!("{server}: {}", message_without_url(&error)))?;
-    let object = json_object(&reply).filter(|_| reply.status.is_success());
+    let object = serde_json::from_slice(&reply.body).ok().filter(|_| reply.status.is_success());
     object.ok_or_else(|| format!("{server}: {}", problem_from_response(&reply)))
-}
-
-/// The JSON object in an answer.
-fn json_object(reply: &HttpResponse) -> Option<Value> {
-    serde_json::from_slice(&reply.body).ok().filter(Value::is_object)
 }
 
 /// The message of an error, without the server's URL at its beginning.

@@ -39,6 +39,7 @@ mod member;
 mod mirror;
 mod output;
 mod probe;
+mod received;
 pub mod recover;
 mod serve;
 mod session;

@@ -2,8 +2,10 @@
 //! and make a member take a snapshot.
 
 use kv_client::Error;
+use kv_client::json::status::{Leader, MemberStatus, Snapshot};
 use kv_service::text::bare_address;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::args::{LeaderCommand, MemberCommand};
 use crate::cluster::{get_json_from_any, leader_status, require_healthy};
@@ -69,34 +71,43 @@ pub async fn run_snapshot(session: &Session) -> Result<(), CliError> {
         other => other.into(),
     })?;
     let mut table = Table::new(&[">index", ">bytes", ">took ms"]);
-    table.add_row(["index", "bytes", "took_ms"].map(|name| field_text(&snapshot_info[name])));
+    let snapshot = Snapshot::deserialize(&snapshot_info).map_err(CliError::from_library)?;
+    table.add_row([snapshot.index, snapshot.bytes, snapshot.took_ms].map(field_text));
     Ok(output::print_data(session.format, &table, &snapshot_info)?)
 }
 
 async fn show_leader(session: &Session) -> Result<(), CliError> {
     let client = &session.client;
-    let leader = get_json_from_any(client, &client.settings().servers, "/cluster/leader")
+    let leader = get_json_from_any::<Leader>(client, &client.settings().servers, "/cluster/leader")
         .await
         .map_err(CliError::no_server)?;
     let mut table = Table::new(&["leader", "url", ">term"]);
-    table.add_row(["id", "url", "term"].map(|name| field_text(&leader[name])));
+    table.add_row([leader.id.clone(), leader.url.clone(), leader.term.to_string()]);
     Ok(output::print_data(session.format, &table, &leader)?)
 }
 
 async fn list_members(session: &Session) -> Result<(), CliError> {
+    #[derive(Serialize, Deserialize)]
+    struct MemberList {
+        members: Option<Value>,
+    }
     let servers = &session.client.settings().servers;
     let status = leader_status(session, servers).await.map_err(CliError::no_server)?;
-    let json_fields = ["id", "role", "becomes", "address", "reachable", "lag"];
     let headings = ["member", "role", "becomes", "address", "reachable", ">lag", "problem"];
     let mut table = Table::new(&headings);
-    for member in status["members"].as_array().into_iter().flatten() {
-        let problem = Some(&member["problem"]).filter(|it| !it.is_null());
-        let problem = field_text(problem.unwrap_or(&member["waiting"]));
-        table.add_row(
-            json_fields.map(|name| field_text(&member[name])).into_iter().chain([problem]),
-        );
+    for member in &status.members {
+        table.add_row([
+            member.id.clone(),
+            member.role.clone(),
+            field_text(&member.becomes),
+            member.address.clone(),
+            field_text(member.reachable),
+            field_text(member.lag),
+            field_text(member.problem.as_ref().or(member.waiting_reason.as_ref())),
+        ]);
     }
-    output::print_data(session.format, &table, &json!({ "members": status["members"] }))?;
+    let list = MemberList::deserialize(&status.json).map_err(CliError::from_library)?;
+    output::print_data(session.format, &table, &list)?;
     require_healthy(&status).map_err(|why| CliError::new(UNHEALTHY, why))
 }
 
@@ -123,12 +134,13 @@ fn report_role(
     member: &Value,
     wants_learner: bool,
 ) -> Result<(), CliError> {
-    if wants_learner || member["voter"] == true {
+    let member = MemberStatus::deserialize(member).map_err(CliError::from_library)?;
+    if wants_learner || member.voter {
         let role = if wants_learner { "a read replica" } else { "a voter" };
         session.print_note(format!("{name} is {role}"));
         return Ok(());
     }
-    let why = ["waiting", "problem"].iter().find_map(|field| member[field].as_str());
+    let why = member.waiting_reason.as_deref().or(member.problem.as_deref());
     let why = why.unwrap_or("it has not caught up yet");
     let message = format!("{name} is not a voter yet: {why}");
     Err(CliError::new(UNHEALTHY, message))

@@ -133,11 +133,11 @@ pub fn print_data(format: Format, table: &Table, document: &impl Serialize) -> i
     }
 }
 
-/// A JSON value as a field of a table; `-` if it is null.
-pub fn field_text(value: &Value) -> String {
-    match value {
+/// A value as a field of a table; `-` if it is null.
+pub fn field_text(value: impl Serialize) -> String {
+    match serde_json::json!(value) {
         Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text,
         Value::Number(number) if number.is_f64() => {
             format!("{:.2}", number.as_f64().unwrap_or_default())
         }

@@ -2,10 +2,11 @@
 
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
+use kv_client::json::problem::{ProblemJson, WriteOutcome};
 use kv_client::json::upgrade::UpgradeStatus;
 use kv_client::pool::{HttpRequest, HttpResponse};
 use kv_client::{Error, ServerUrl, problem_from_response};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::UpgradeCommand;
 use crate::cluster::{Cluster, discover_clusters, leader_status, member_url};
@@ -87,7 +88,7 @@ pub async fn fetch_status(
     cluster: &Cluster,
 ) -> Result<(ServerUrl, UpgradeStatus), CliError> {
     let cluster_status = leader_status(session, &cluster.servers).await.unwrap_or_default();
-    let members = cluster_status["members"].as_array().into_iter().flatten();
+    let members = cluster_status.members.iter();
     let other_members =
         members.filter_map(|it| member_url(it).ok()).filter(|it| !cluster.servers.contains(it));
     let mut first_error = None;
@@ -118,11 +119,11 @@ fn parse_status(
     if reply.status.is_success() {
         return serde_json::from_slice(&reply.body).map_err(CliError::from_library);
     }
-    let body: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
+    let outcome = ProblemJson::parse(&reply.body).outcome;
     let code = match reply.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => DENIED,
         StatusCode::CONFLICT => UNHEALTHY,
-        _ if body["outcome"] == "unknown" => OUTCOME_UNKNOWN,
+        _ if outcome == Some(WriteOutcome::Unknown) => OUTCOME_UNKNOWN,
         _ => NO_SERVER,
     };
     Err(CliError::new(code, format!("{server}: {}", problem_from_response(&reply))))

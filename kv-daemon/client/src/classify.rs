@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use carp::Moved;
 use hyper::header::LOCATION;
-use serde::Deserialize;
 
 use crate::error::{Error, Problem};
 use crate::headers::ANOTHER_CLUSTER;
+use crate::json::problem::{ProblemJson, WriteOutcome};
 use crate::pool::{ExchangeError, HttpResponse};
 use crate::tls_errors::{NEEDS_TLS, asks_for_tls};
 
@@ -63,10 +63,11 @@ pub(super) fn classify(
     if problem.kind == "no-key" {
         return NextStep::Return(response);
     }
-    if request_kind == RequestKind::Write && outcome == Outcome::Unknown {
+    if request_kind == RequestKind::Write && outcome == Some(WriteOutcome::Unknown) {
         return NextStep::Fail(Error::OutcomeUnknown(problem.to_string()));
     }
-    let may_send_again = request_kind == RequestKind::Read || outcome == Outcome::NotApplied;
+    let may_send_again =
+        request_kind == RequestKind::Read || outcome == Some(WriteOutcome::NotApplied);
     match problem.status {
         409 if may_send_again && problem.kind == ANOTHER_CLUSTER => {
             NextStep::Retry { delay: None, error: Error::Unavailable(problem.to_string()) }
@@ -117,20 +118,9 @@ fn classify_non_kv_error(request_kind: RequestKind, response: &HttpResponse) -> 
     }
 }
 
-/// Whether a write was applied, as the server reports it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Outcome {
-    NotApplied,
-    Unknown,
-    #[default]
-    #[serde(other)]
-    Unspecified,
-}
-
 struct ParsedProblem {
     problem: Problem,
-    outcome: Outcome,
+    outcome: Option<WriteOutcome>,
     current_revision: Option<u64>,
     retry_after_ms: Option<u64>,
 }
@@ -138,20 +128,8 @@ struct ParsedProblem {
 /// Parses the body of an error answer, which a kv server sends as `application/problem+json`.
 /// Returns `None` if the answer does not come from a kv server.
 fn parse_problem(response: &HttpResponse) -> Option<ParsedProblem> {
-    #[derive(Deserialize)]
-    struct ProblemJson {
-        r#type: String,
-        #[serde(default)]
-        title: String,
-        #[serde(default)]
-        detail: String,
-        #[serde(default)]
-        outcome: Outcome,
-        current_revision: Option<u64>,
-        retry_after_ms: Option<u64>,
-    }
-    let json: ProblemJson = serde_json::from_slice(&response.body).ok()?;
-    let kind = json.r#type.strip_prefix("urn:kv:")?.to_owned();
+    let json = ProblemJson::parse(&response.body);
+    let kind = json.kind()?.to_owned();
     let (status, title, detail) = (response.status.as_u16(), json.title, json.detail);
     Some(ParsedProblem {
         problem: Problem { status, kind, title, detail },

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use serde::Deserialize;
 
 use crate::Client;
 use crate::failover::PROBE_TIMEOUT;
 use crate::health::Round;
+use crate::json::status::ClusterStatus;
 use crate::keys::parse_json;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::route_cache::Servers;
@@ -22,21 +22,6 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(2);
 const MEMBERS_MAX: usize = 64;
 const STATUS_PATH: &str = "/cluster/status";
-
-#[derive(Deserialize)]
-struct Status {
-    cluster: String,
-    /// The name of the node that answers.
-    id: String,
-    leader: Option<String>,
-    members: Vec<Member>,
-}
-
-#[derive(Deserialize)]
-struct Member {
-    id: String,
-    url: String,
-}
 
 impl Client {
     /// The given servers, then the other members of their cluster that the client has found.
@@ -72,7 +57,10 @@ impl Client {
         let Some((server, reply)) = self.ask_in_turn(known.list(), STATUS_PATH).await else {
             return;
         };
-        let Ok(mut status) = parse_json::<Status>(&reply) else { return };
+        let Ok(mut status) = parse_json::<ClusterStatus>(&reply) else { return };
+        if status.cluster.is_empty() {
+            return;
+        }
         // A node that is cut off does not hear of new members.
         if status.leader.is_none() {
             return self.on_refused(&server);
@@ -96,7 +84,7 @@ impl Client {
     async fn belongs_to(&self, server: &ServerUrl, cluster: &str) -> bool {
         let (request, deadline) = (HttpRequest::get(STATUS_PATH), Instant::now() + PROBE_TIMEOUT);
         let reply = self.inner.pool.exchange(server, &request, deadline).await;
-        reply.is_ok_and(|it| parse_json::<Status>(&it).is_ok_and(|it| it.cluster == cluster))
+        reply.is_ok_and(|it| parse_json::<ClusterStatus>(&it).is_ok_and(|it| it.cluster == cluster))
     }
 
     /// Learned servers are used only until a given one is ready again.

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::classify::RequestKind;
 use crate::error::{Error, Problem};
 use crate::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, LEASE, VERSION};
+use crate::json::keys::DeletedKeys;
 use crate::json::{transaction, transaction_result};
 use crate::list::ListOptions;
 use crate::pool::{HttpRequest, HttpResponse};
@@ -229,12 +230,6 @@ impl Client {
         end: Option<&[u8]>,
         is_sharded: bool,
     ) -> Result<(DeleteResult, Option<String>), Error> {
-        #[derive(Deserialize)]
-        struct RangeDeleteResponse {
-            #[serde(flatten)]
-            deleted: DeleteResult,
-            cluster: Option<String>,
-        }
         let mut request = HttpRequest::new(Method::DELETE, "/kv");
         push_param(&mut request.path_and_query, "prefix", prefix);
         if let Some(end) = end {
@@ -243,9 +238,9 @@ impl Client {
         if is_sharded {
             push_param(&mut request.path_and_query, "scatter", b"true");
         }
-        let RangeDeleteResponse { deleted, cluster } =
+        let DeletedKeys { deleted, revision, cluster, .. } =
             parse_json(&self.request(None, RequestKind::Write, request).await?)?;
-        Ok((deleted, cluster))
+        Ok((DeleteResult { deleted, revision }, cluster.map(String::from)))
     }
 
     /// Reads and writes several keys atomically.

@@ -4,14 +4,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::json;
 
 use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
 use crate::headers::{CLUSTER_ID, parse_cluster_id};
-use crate::json::lease::{GrantRequest, LeaseJson};
+use crate::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use crate::keys::{DeleteResult, parse_json};
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::Target;
@@ -50,16 +49,12 @@ impl Client {
         ttl: Duration,
         id: u64,
     ) -> Result<u64, Error> {
-        #[derive(Deserialize)]
-        struct GrantResponse {
-            id: u64,
-        }
         let mut call = lease_request(Method::POST, "/leases", key);
         let ttl = format!("{}ms", ttl.as_millis());
         call.body = json!(GrantRequest { ttl, id }).to_string().into();
         self.add_idempotency_key(&mut call);
         let reply = self.request_for(lease_target(key, 0), RequestKind::Write, call).await?;
-        let response: GrantResponse = parse_json(&reply)?;
+        let response: GrantedLease = parse_json(&reply)?;
         self.remember_cluster(key, response.id, &reply);
         Ok(response.id)
     }
@@ -111,16 +106,11 @@ impl Client {
     /// # Errors
     /// The leases could not be listed.
     pub async fn leases(&self, key: &[u8]) -> Result<Vec<u64>, Error> {
-        #[derive(Deserialize)]
-        struct Page {
-            leases: Vec<u64>,
-            next: Option<u64>,
-        }
         let (mut ids, mut cursor) = (Vec::new(), Some(0));
         while let Some(last_id) = cursor {
             let mut call = lease_request(Method::GET, "/leases", key);
             push_param(&mut call.path_and_query, "after", last_id.to_string().as_bytes());
-            let page: Page = parse_json(
+            let page: LeasePage = parse_json(
                 &self.request_for(lease_target(key, 0), RequestKind::Read, call).await?,
             )?;
             ids.extend(page.leases);

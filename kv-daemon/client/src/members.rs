@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 
 use crate::Client;
 use crate::error::Error;
-use crate::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
+use crate::json::members::{
+    AddMemberRequest, TransferLeaderRequest, TransferredLeader, UpdateMemberRequest,
+};
 use crate::keys::parse_json;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::url::node_path;
@@ -75,9 +77,9 @@ impl Client {
     /// As [`Client::add_member`].
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<NewLeader, Error> {
         let body = json!(TransferLeaderRequest { id: to.map(str::to_owned) });
-        parse_json(
-            &self.send_to_first_reachable(Method::POST, "/cluster/leader", Some(&body)).await?,
-        )
+        let reply =
+            self.send_to_first_reachable(Method::POST, "/cluster/leader", Some(&body)).await?;
+        parse_json(&reply).map(|TransferredLeader { changed, id }| NewLeader { id, changed })
     }
 
     /// Makes the first configured server that can be reached take a snapshot and compact its log.

@@ -3,14 +3,17 @@
 //! the servers decide whether a change is possible.
 
 use bytes::Bytes;
-use carp::{Change, ClusterName, Member, ShardMap};
+use carp::{Change, ClusterName, Member, MemberState, ShardMap};
 use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
+use crate::json::map_changes::{
+    AddClusterRequest, LimitRequest, PlanRequest, UpdateClusterRequest,
+};
 use crate::json::shard_map::{MovesProgress, PlannedChange};
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
@@ -51,11 +54,11 @@ impl Client {
     /// # Errors
     /// [`Error::InvalidRequest`] if the change is not possible.
     pub async fn plan_change(&self, change: &Change) -> Result<PlannedChange, Error> {
-        let body = match change {
-            Change::Add(member) => json!({ "add": member_json(member) }),
-            Change::Drain(id) => json!({ "drain": id }),
-            Change::Remove(id) => json!({ "remove": id }),
-            Change::Weight(id, weight) => json!({ "weight": { "id": id, "weight": weight } }),
+        let body = match change.clone() {
+            Change::Add(member) => PlanRequest::Add(member_json(&member)),
+            Change::Drain(id) => PlanRequest::Drain(id),
+            Change::Remove(id) => PlanRequest::Remove(id),
+            Change::Weight(id, weight) => PlanRequest::Weight { id, weight },
         };
         let request = json_request(Method::POST, "/carp/plan", &body);
         parse_json(&self.request(None, RequestKind::Read, request).await?)
@@ -73,10 +76,13 @@ impl Client {
                 json_request(Method::POST, "/carp/members", &member_json(member))
             }
             MapChange::Members(Change::Drain(id)) => {
-                json_request(Method::PATCH, &member_path(id), &json!({ "state": "draining" }))
+                let body =
+                    UpdateClusterRequest { weight: None, state: Some(MemberState::Draining) };
+                json_request(Method::PATCH, &member_path(id), &body)
             }
             MapChange::Members(Change::Weight(id, weight)) => {
-                json_request(Method::PATCH, &member_path(id), &json!({ "weight": weight }))
+                let body = UpdateClusterRequest { weight: Some(*weight), state: None };
+                json_request(Method::PATCH, &member_path(id), &body)
             }
             MapChange::Members(Change::Remove(id)) => {
                 HttpRequest::new(Method::DELETE, member_path(id))
@@ -87,8 +93,8 @@ impl Client {
             MapChange::Pause => HttpRequest::new(Method::POST, "/carp/moves/pause"),
             MapChange::Resume => HttpRequest::new(Method::POST, "/carp/moves/resume"),
             MapChange::Cancel => HttpRequest::new(Method::POST, "/carp/moves/cancel"),
-            MapChange::LimitCopyRate(bytes_per_s) => {
-                json_request(Method::PUT, "/carp/limit", &json!({ "bytes_per_s": bytes_per_s }))
+            &MapChange::LimitCopyRate(bytes_per_s) => {
+                json_request(Method::PUT, "/carp/limit", &LimitRequest { bytes_per_s })
             }
         };
         parse_json(&self.request(None, RequestKind::Write, request).await?)
@@ -139,13 +145,13 @@ impl Client {
     }
 }
 
-fn member_json(member: &Member) -> Value {
-    json!({ "id": member.id, "urls": member.urls, "weight": member.weight })
+fn member_json(member: &Member) -> AddClusterRequest {
+    AddClusterRequest { id: member.id.clone(), urls: member.urls.clone(), weight: member.weight }
 }
 
-fn json_request(method: Method, path: &str, body: &Value) -> HttpRequest {
+fn json_request(method: Method, path: &str, body: &impl Serialize) -> HttpRequest {
     let mut request = HttpRequest::new(method, path);
-    request.body = body.to_string().into();
+    request.body = json!(body).to_string().into();
     request
 }
 

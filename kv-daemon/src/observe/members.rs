@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use kv_client::json::status::MemberStatus;
 use raft_core::consensus::event::{PeerStatus, Status};
 use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::types::{NodeId, Time};
-use serde::Serialize;
 
 use super::status::{node_id_hex, role_name};
 use crate::cluster::transport::PeerStats;
@@ -16,43 +16,6 @@ use crate::node::{KvNode, RunningRaft, name_of};
 
 /// The leader reports a member as reachable if its last answer is at most this old.
 const REACHABLE_WITHIN: Duration = Duration::from_secs(1);
-
-/// One member in `/cluster/status`.
-#[derive(Debug, Serialize)]
-pub struct MemberStatus {
-    /// The member's name, such as `node1`.
-    pub id: String,
-    /// The member's Raft node id, in hexadecimal.
-    pub node_id: String,
-    pub address: String,
-    url: String,
-    role: &'static str,
-    voter: bool,
-    learner: bool,
-    /// What a learner becomes when it has caught up: `voter`, or `voter instead of node3`.
-    becomes: Option<String>,
-    /// Why a learner that has caught up is not a voter yet, and what the operator can do about it.
-    #[serde(rename = "waiting")]
-    pub waiting_reason: Option<String>,
-    pub reachable: Option<bool>,
-    version: Option<String>,
-    /// The highest level that the member supports.
-    max_level: Option<u32>,
-    term: Option<u64>,
-    /// The index up to which the member has synced the log to its disk.
-    match_index: Option<u64>,
-    commit_index: Option<u64>,
-    applied_index: Option<u64>,
-    /// How many entries of the leader's log the member has not acknowledged yet.
-    lag: Option<u64>,
-    inflight_bytes: Option<u64>,
-    /// How the leader replicates to the member: `probe`, `replicate` or `snapshot`.
-    replication: Option<&'static str>,
-    last_contact_ms: Option<u64>,
-    rtt_ms: Option<f64>,
-    /// Why the member does not answer, or why it refuses this node's messages.
-    problem: Option<String>,
-}
 
 /// All members, in the order of their names.
 pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
@@ -102,7 +65,8 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
                 "follower"
             } else {
                 "learner"
-            },
+            }
+            .to_owned(),
             voter,
             learner: !voter,
             becomes: core.membership.learners().get(&id).and_then(|goal| match goal {
@@ -124,7 +88,7 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
             applied_index: log_indexes.map(|[_, _, applied]| applied.0),
             lag: fresh_progress.map(|peer| core.last_entry.index.0.saturating_sub(peer.matched.0)),
             inflight_bytes: fresh_progress.map(|peer| peer.inflight_bytes),
-            replication: progress.map(|peer| peer.replication_state),
+            replication: progress.map(|peer| peer.replication_state.to_owned()),
             last_contact_ms: silence.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
             rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1000.0),
             problem: describe_problem(reachable, silence, connection),

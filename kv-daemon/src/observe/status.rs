@@ -1,57 +1,20 @@
 //! Reports the status of a node: the bodies of `/health`, `/cluster/status`, `/config` and `/`, and
 //! the checks of `/readyz`. These functions only read the current state, and wait for nothing.
 
-use carp::ClusterName;
+use kv_client::json::status::{ClusterStatus, Health, MemberStatus, NodeConfig};
 use kv_service::request::Reason;
 use raft_core::consensus::event::RoleName;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
-use serde::Serialize;
 use twox_hash::XxHash64;
 
 use crate::node::legacy;
 use crate::node::{KvNode, RunningRaft};
-use crate::observe::members::{MemberStatus, member_statuses, will_become_voter};
+use crate::observe::members::{member_statuses, will_become_voter};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// The body of `/health`.
-#[derive(Debug, Serialize)]
-pub struct Health {
-    /// `ok`, or the first problem.
-    status: String,
-    /// Something that needs attention, but does not fail a check yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<String>,
-    /// The name of this node.
-    id: String,
-    /// The Raft id of this node, in hexadecimal.
-    node_id: String,
-    /// The id of the cluster; `None` until the node belongs to one.
-    cluster: Option<String>,
-    role: &'static str,
-    leader: Option<String>,
-    leader_url: Option<String>,
-    term: u64,
-    commit_index: u64,
-    applied_index: u64,
-    last_log_index: u64,
-    revision: u64,
-    version: &'static str,
-    uptime_s: u64,
-    /// Whether the node is healthy, as the string `true` or `false`. Programs that were written for
-    /// etcd read this field.
-    health: String,
-}
-
-impl Health {
-    /// Whether the HTTP status is 200.
-    pub fn is_ok(&self) -> bool {
-        self.status == "ok"
-    }
-}
 
 /// One check of `/readyz`.
 #[derive(Debug)]
@@ -75,20 +38,15 @@ pub fn health(node: &KvNode) -> Health {
         id: node.me.name.clone(),
         node_id: node_id_hex(node.me.node_id),
         cluster: node.cluster().map(|cluster| cluster.to_string()),
-        role: startup_role(node),
-        leader: None,
-        leader_url: None,
-        term: 0,
-        commit_index: 0,
-        applied_index: 0,
-        last_log_index: 0,
+        role: startup_role(node).to_owned(),
         revision: node.revision(),
-        version: VERSION,
+        version: VERSION.to_owned(),
         uptime_s: node.started_at.elapsed().as_secs(),
+        ..Health::default()
     };
     if let Some(raft) = node.raft() {
         let status = raft.handle.status();
-        health.role = role_name(&status, node.me.node_id);
+        health.role = role_name(&status, node.me.node_id).to_owned();
         health.leader = leader(&status).map(|(_, member)| member.name.clone());
         health.leader_url = node.tls.leader_url(&status);
         health.term = status.core.term.0;
@@ -233,41 +191,6 @@ pub fn fatal_failure(node: &KvNode) -> Option<String> {
     status.failure.as_ref().map(ToString::to_string)
 }
 
-/// The body of `/cluster/status`.
-#[derive(Debug, Serialize)]
-pub struct ClusterStatus {
-    cluster: String,
-    /// The name of the cluster in the shard map, which assigns keys to clusters.
-    cluster_name: Option<ClusterName>,
-    /// The version number of the shard map, if there is a map.
-    carp_epoch: Option<u64>,
-    /// The name of this node.
-    id: String,
-    term: u64,
-    leader: Option<String>,
-    leader_url: Option<String>,
-    commit_index: u64,
-    applied_index: u64,
-    last_log_index: u64,
-    snapshot_index: u64,
-    revision: u64,
-    version: &'static str,
-    /// The level of the cluster, as far as this node has applied the log.
-    level: u32,
-    /// The highest level that this node supports.
-    max_level: u32,
-    /// The number of voters that must agree.
-    quorum: usize,
-    /// On the leader, how many more voters can fail: the number of reachable voters minus the
-    /// quorum. `None` on other nodes, and if the leader cannot reach a quorum.
-    failure_tolerance: Option<usize>,
-    /// A digest that is equal on all nodes with the same membership.
-    config_digest: String,
-    /// Whether a change of the membership is in progress.
-    changing: bool,
-    members: Vec<MemberStatus>,
-}
-
 pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
     let status = raft.handle.status();
     let core = &status.core;
@@ -290,7 +213,7 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
         last_log_index: core.last_entry.index.0,
         snapshot_index: core.snapshot.index.0,
         revision: raft.store.revision(),
-        version: VERSION,
+        version: VERSION.to_owned(),
         level: raft.store.cluster_level(),
         max_level: raft.handle.level_mark().report().level_max(),
         quorum,
@@ -316,12 +239,14 @@ fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Optio
 }
 
 /// The body of `/config`.
-pub fn config(node: &KvNode) -> serde_json::Value {
-    let epoch = node.raft().and_then(|raft| raft.store.map_epoch());
-    serde_json::json!({
-        "name": node.me.name, "address": node.me.address, "cluster_name": node.cluster_name(),
-        "carp_epoch": epoch, "settings": node.settings,
-    })
+pub fn config(node: &KvNode) -> NodeConfig<&serde_json::Value> {
+    NodeConfig {
+        address: node.me.address.clone(),
+        carp_epoch: node.raft().and_then(|raft| raft.store.map_epoch()),
+        cluster_name: node.cluster_name(),
+        name: node.me.name.clone(),
+        settings: &node.settings,
+    }
 }
 
 /// The body of `/`: name, version, role, and examples of requests.
@@ -414,12 +339,12 @@ mod tests {
             let health = health(&node);
             (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
         };
-        assert_eq!(refusal_and_health(), (Reason::Forming, "forming", None));
+        assert_eq!(refusal_and_health(), (Reason::Forming, "forming".into(), None));
         let cluster = ClusterId(7);
         node.set_cluster(cluster);
         assert_eq!(
             refusal_and_health(),
-            (Reason::Restoring, "starting", Some(cluster.to_string()))
+            (Reason::Restoring, "starting".into(), Some(cluster.to_string()))
         );
     }
 }

@@ -10,10 +10,10 @@ use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
 use futures_util::future::{join_all, try_join_all};
 use hyper::Method;
+use kv_client::json::status::AppendedEntry;
 use kv_client::{BackupStream, Error, HttpRequest, problem_from_response};
 use kv_service::backup::read_ownership;
 use kv_service::backup::set::{check_pause, check_slots};
-use serde_json::Value;
 
 use super::ATTEMPTS_MAX;
 use super::source::{Source, Sources};
@@ -105,7 +105,7 @@ async fn try_moment(sources: &[Source]) -> Result<Vec<BegunBackup>, Miss> {
 async fn pause(Source { client, server, .. }: &Source) -> Result<Option<u64>, Miss> {
     let request = HttpRequest::new(Method::POST, "/backup/pause");
     let reply = client.request_to_server(server, request).await.map_err(Miss::Node)?;
-    let index = serde_json::from_slice::<Value>(&reply.body).unwrap_or_default()["index"].as_u64();
+    let index = serde_json::from_slice::<AppendedEntry>(&reply.body).ok().map(|it| it.index);
     let problem = problem_from_response(&reply);
     match problem.status {
         200 if index.is_some() => Ok(index),

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
+use kv_client::json::status::ClusterStatus;
 use kv_client::{Client, Error, HttpRequest, ServerUrl, problem_from_response};
 use kv_service::store::control::CONTROL_LEVEL;
+use serde::de::IgnoredAny;
 
 use crate::cluster::{get_json, member_url};
 use crate::exit::CliError;
-use crate::output::field_text;
 use crate::session::Session;
 use crate::shard_map::server_urls;
 
@@ -116,16 +117,19 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
     }
     // A copy of the cluster refuses this.
     if !cluster.is_empty() {
-        get_json(&client, server, "/carp/slots/0").await.map_err(Error::Unavailable)?;
+        get_json::<IgnoredAny>(&client, server, "/carp/slots/0")
+            .await
+            .map_err(Error::Unavailable)?;
     }
-    let status = get_json(&client, server, "/cluster/status").await.map_err(Error::Unavailable)?;
-    let members = status["members"].as_array().into_iter().flatten();
+    let status = get_json::<ClusterStatus>(&client, server, "/cluster/status")
+        .await
+        .map_err(Error::Unavailable)?;
     Ok(Source {
         cluster: cluster.to_owned(),
         server: server.clone(),
         client,
-        can_pause: Some(u64::from(CONTROL_LEVEL)) <= status["level"].as_u64(),
-        cluster_id: field_text(&status["cluster"]),
-        members: members.filter_map(|member| member_url(member).ok()).collect(),
+        can_pause: CONTROL_LEVEL <= status.level,
+        cluster_id: status.cluster.clone(),
+        members: status.members.iter().filter_map(|member| member_url(member).ok()).collect(),
     })
 }

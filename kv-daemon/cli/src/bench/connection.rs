@@ -7,6 +7,7 @@
 
 use std::io;
 
+use kv_client::json::problem::ProblemJson;
 use kv_client::stream::Stream;
 use kv_client::{Client, ServerUrl};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -189,9 +190,7 @@ fn find_head_length(buffer: &[u8]) -> io::Result<Option<usize>> {
 
 /// The `type` field of a JSON error body, without the prefix `urn:kv:`; empty if there is none.
 fn parse_problem_type(body: &[u8]) -> String {
-    let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
-    let r#type = parsed.as_ref().and_then(|problem| problem["type"].as_str());
-    r#type.map_or_else(String::new, |text| text.trim_start_matches("urn:kv:").to_owned())
+    ProblemJson::parse(body).kind().unwrap_or_default().to_owned()
 }
 
 fn parse_number(digits: &[u8]) -> Option<usize> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_client::json::status::ClusterStatus;
 use kv_client::transaction::{Command, Operation, OperationResult, TransactionResult};
 use kv_client::{
     Client, Error, Event, EventId, KeyRange, Protocol, Record, Settings, WatchOptions, Watcher,
@@ -120,11 +121,12 @@ impl Remote {
     async fn fetch_id(&self) -> Result<String, Error> {
         let client = self.new_client();
         let servers = client.settings().servers.iter();
-        let mut answers: FuturesUnordered<_> =
-            servers.map(|server| get_json(&client, server, "/cluster/status")).collect();
+        let mut answers: FuturesUnordered<_> = servers
+            .map(|server| get_json::<ClusterStatus>(&client, server, "/cluster/status"))
+            .collect();
         let (mut other_id, mut last_error) = (None, "no server names its cluster".to_owned());
         while let Some(answer) = answers.next().await {
-            match answer.map(|status| status["cluster"].as_str().map(str::to_owned)) {
+            match answer.map(|status| Some(status.cluster.clone()).filter(|id| !id.is_empty())) {
                 Ok(Some(id)) if self.id.is_empty() || id == self.id => return Ok(id),
                 Ok(id) => other_id = other_id.or(id),
                 Err(why) => last_error = why,

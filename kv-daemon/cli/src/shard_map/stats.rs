@@ -2,12 +2,13 @@
 //! The command asks one node of each cluster.
 
 use futures_util::future::join_all;
+use kv_client::json::map_reports::ClusterStats;
 use serde_json::json;
 
 use crate::args::StatsArgs;
 use crate::cluster::get_json_from_any;
 use crate::exit::{CliError, require_all_answers};
-use crate::output::{self, Table};
+use crate::output::{self, Table, field_text};
 use crate::session::Session;
 
 pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> {
@@ -15,7 +16,7 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
     let stats_path = format!("/carp/stats?top={}", args.top.max(1));
     let answers = join_all(map.members().iter().map(async |member| {
         let servers = super::server_urls(member);
-        get_json_from_any(&session.client, &servers, &stats_path).await
+        get_json_from_any::<ClusterStats>(&session.client, &servers, &stats_path).await
     }))
     .await;
 
@@ -34,22 +35,20 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
     let mut largest_slots = Table::new(&["cluster", ">slot", ">keys", ">bytes"]);
     let mut reports = Vec::new();
     for (member, answer) in map.members().iter().zip(&answers) {
-        let field_names = [
-            "epoch",
-            "slots_serving",
-            "slots_importing",
-            "slots_with_keys",
-            "keys",
-            "bytes",
-            "forwarded",
-            "misdirected",
-        ];
         let stats = answer.as_ref().ok();
-        let format_field =
-            |name| stats.map_or_else(|| "-".to_owned(), |stats| output::field_text(&stats[name]));
-        totals.add_row([member.id.to_string()].into_iter().chain(field_names.map(format_field)));
-        for slot in stats.and_then(|stats| stats["top"].as_array()).into_iter().flatten() {
-            let numbers = ["slot", "keys", "bytes"].map(|name| output::field_text(&slot[name]));
+        totals.add_row([
+            member.id.to_string(),
+            field_text(stats.map(|it| it.epoch)),
+            field_text(stats.map(|it| it.slots_serving)),
+            field_text(stats.map(|it| it.slots_importing)),
+            field_text(stats.map(|it| it.slots_with_keys)),
+            field_text(stats.map(|it| it.keys)),
+            field_text(stats.map(|it| it.bytes)),
+            field_text(stats.map(|it| it.forwarded)),
+            field_text(stats.map(|it| it.misdirected)),
+        ]);
+        for slot in stats.iter().flat_map(|stats| &stats.top) {
+            let numbers = [slot.slot as u64, slot.keys, slot.bytes].map(field_text);
             largest_slots.add_row([member.id.to_string()].into_iter().chain(numbers));
         }
         if let Err(why) = answer {

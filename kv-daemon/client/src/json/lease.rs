@@ -2,12 +2,12 @@
 
 use kv_service::request::LeaseInfo;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
-use super::{decode_bytes, insert_bytes};
+use super::keys::KeyJson;
 
 /// The body of `POST /leases`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GrantRequest {
     /// The time to live, such as `30s`.
@@ -20,23 +20,41 @@ pub struct GrantRequest {
 /// The JSON form of a lease in a response. [`LeaseInfo`] describes the fields. Each element of
 /// `keys` is `{"key":...}` with the key as text, or `{"key_b64":...}` with the key in base64.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Lease"))]
+#[cfg_attr(feature = "schema", schemars(description = "A lease and its keys."))]
 pub struct LeaseJson {
     id: u64,
     ttl_ms: u64,
     left_ms: Option<u64>,
-    keys: Vec<Map<String, Value>>,
+    keys: Vec<KeyJson>,
     key_count: u64,
+}
+
+/// The answer to `POST /leases`.
+#[doc(hidden)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GrantedLease {
+    pub id: u64,
+    #[serde(default)]
+    pub ttl_ms: u64,
+}
+
+/// The answer to `GET /leases`.
+#[doc(hidden)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LeasePage {
+    pub leases: Vec<u64>,
+    /// The `after` of the following page, if there is one.
+    pub next: Option<u64>,
 }
 
 impl From<LeaseInfo> for LeaseJson {
     fn from(lease: LeaseInfo) -> LeaseJson {
         let LeaseInfo { id, ttl_ms, left_ms, keys, key_count } = lease;
-        let encode_key = |key: &bytes::Bytes| {
-            let mut fields = Map::new();
-            insert_bytes(&mut fields, "key", key);
-            fields
-        };
-        LeaseJson { id, ttl_ms, left_ms, keys: keys.iter().map(encode_key).collect(), key_count }
+        let keys = keys.iter().map(|key| KeyJson::new(key)).collect();
+        LeaseJson { id, ttl_ms, left_ms, keys, key_count }
     }
 }
 
@@ -45,11 +63,8 @@ impl LeaseJson {
     pub(crate) fn parse(json: &[u8]) -> Result<LeaseInfo, String> {
         let received: LeaseJson = serde_json::from_slice(json).map_err(|why| why.to_string())?;
         let LeaseJson { id, ttl_ms, left_ms, keys, key_count } = received;
-        let decode_key = |fields: &Map<String, Value>| {
-            let text_field = |name| fields.get(name).and_then(Value::as_str);
-            decode_bytes(text_field("key"), text_field("key_b64")).ok_or("a key is missing")
-        };
-        let keys = keys.iter().map(decode_key).collect::<Result<_, _>>()?;
+        let keys =
+            keys.iter().map(KeyJson::decode).collect::<Option<_>>().ok_or("a key is missing")?;
         Ok(LeaseInfo { id, ttl_ms, left_ms, keys, key_count })
     }
 }

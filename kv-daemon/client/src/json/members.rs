@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The body of `POST /cluster/nodes`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AddMemberRequest {
     /// The address of the node to add, as `host:port`.
@@ -18,6 +19,7 @@ pub struct AddMemberRequest {
 
 /// The body of `PATCH /cluster/nodes/{id}`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMemberRequest {
     /// The member's new address. The node must answer there.
@@ -28,10 +30,22 @@ pub struct UpdateMemberRequest {
 
 /// The body of `POST /cluster/leader`.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TransferLeaderRequest {
     /// The name or node id of the new leader. If `None`, the most up-to-date follower is chosen.
     pub id: Option<String>,
+}
+
+/// The answer to `POST /cluster/leader`.
+#[doc(hidden)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TransferredLeader {
+    /// False if that node was already the leader.
+    pub changed: bool,
+    /// The name of the leader.
+    pub id: String,
 }
 
 fn default_voter() -> bool {

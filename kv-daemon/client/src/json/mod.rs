@@ -4,9 +4,19 @@
 //! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
 //! Alternatively, all values can be base64: see [`ValueEncoding`].
 
+#[doc(hidden)]
+pub mod keys;
 pub mod lease;
+#[doc(hidden)]
+pub mod map_changes;
+#[doc(hidden)]
+pub mod map_reports;
 pub mod members;
+#[doc(hidden)]
+pub mod problem;
 pub mod shard_map;
+#[doc(hidden)]
+pub mod status;
 pub mod transaction;
 pub mod transaction_result;
 #[doc(hidden)]
@@ -192,6 +202,8 @@ pub fn decode_cursor(cursor: &[u8]) -> Option<Bytes> {
 
 /// The deserialized form of an [`ItemJson`].
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Record"))]
+#[cfg_attr(feature = "schema", schemars(description = "A key and its value. A folder has only a key.", extend("required" = [])))]
 pub(crate) struct ReceivedItem {
     key: Option<String>,
     key_b64: Option<String>,
@@ -236,11 +248,6 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
     struct PreviousField {
         previous: Option<ReceivedItem>,
     }
-    #[derive(Deserialize)]
-    struct KeyFields {
-        key: Option<String>,
-        key_b64: Option<String>,
-    }
     let id = id.parse().ok()?;
     let PreviousField { previous } = serde_json::from_str(json).ok()?;
     let previous = match previous {
@@ -251,16 +258,18 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
         let (key, record) = serde_json::from_str::<ReceivedItem>(json).ok()?.decode()?;
         return Some(Event { id, key, record: Some(record), previous });
     }
-    let KeyFields { key, key_b64 } = serde_json::from_str(json).ok()?;
-    let key = decode_bytes(key.as_deref(), key_b64.as_deref())?;
+    let key = serde_json::from_str::<keys::KeyJson>(json).ok()?.decode()?;
     Some(Event { id, key, record: None, previous })
 }
 
 /// The deserialized form of a [`PageJson`].
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Page"))]
+#[cfg_attr(feature = "schema", schemars(description = "A page of a list."))]
 pub(crate) struct ReceivedPage {
     #[serde(default)]
     pub items: Vec<ReceivedItem>,
+    /// The `cursor` of the following page, if there is one.
     pub next: Option<String>,
     pub count: u64,
     pub revision: u64,

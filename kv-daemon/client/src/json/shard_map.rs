@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a change of the shard map would do (`POST /carp/plan`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedChange {
     /// The epoch of the map before the change; `None` if there is no map yet.
     pub epoch: Option<u64>,
@@ -25,6 +26,7 @@ pub struct PlannedChange {
 
 /// Slots that have to move from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedMove {
     /// The member that owns the slots now.
     pub from: ClusterName,
@@ -36,6 +38,7 @@ pub struct PlannedMove {
 
 /// The progress of the planned moves (`GET /carp/moves`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MovesProgress {
     /// The epoch of the newest map that any member has reported.
     pub epoch: u64,
@@ -55,6 +58,7 @@ pub struct MovesProgress {
 
 /// One member's report, or the reason why it is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(untagged)]
 pub enum ClusterProgress {
     /// The cluster has answered.
@@ -71,6 +75,7 @@ pub enum ClusterProgress {
 /// What one member (a cluster) reports about its slots and about the keys it has copied from other
 /// clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterReport {
     /// Its name.
     pub id: ClusterName,
@@ -93,6 +98,7 @@ pub struct ClusterReport {
 
 /// A move that is in progress, as its destination sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ImportInProgress {
     /// The source.
     pub from: ClusterName,

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The answer to `GET /cluster/upgrade` and `POST /cluster/upgrade/finish`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct UpgradeStatus {
     /// The level of the cluster.
@@ -29,6 +30,7 @@ impl UpgradeStatus {
 
 /// A member in an [`UpgradeStatus`]. If it does not answer, only `id` and `problem` are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct MemberLevels {
     /// The member's name.

@@ -4,14 +4,13 @@
 use std::time::Instant;
 
 use raft_core::replica::SnapshotFailure;
-use serde::Serialize;
-use serde_json::json;
 use warp::http::StatusCode;
 
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
+use kv_client::json::status::{Leader, Snapshot, Version};
 use kv_service::request::{Failure, Reason};
 
 pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
@@ -79,24 +78,16 @@ pub async fn cluster_status(mut context: RequestContext<'_>) -> Result<Response,
 }
 
 pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
-    #[derive(Serialize)]
-    struct LeaderResponse<'a> {
-        id: &'a str,
-        node_id: String,
-        address: &'a str,
-        url: String,
-        term: u64,
-    }
     context.refuse_unknown_params_and_conditions()?;
     let status = context.require_serving()?.handle.status();
     let member = status.leader().and_then(|id| status.core.membership.member(id).map(|m| (id, m)));
     let Some((id, member)) = member else {
         return Err(Failure::from_reason(Reason::NoLeader).into());
     };
-    let leader = LeaderResponse {
-        id: &member.name,
+    let leader = Leader {
+        id: member.name.clone(),
         node_id: status::node_id_hex(id),
-        address: &member.address,
+        address: member.address.clone(),
         url: context.node.tls.url(&member.address),
         term: status.core.term.0,
     };
@@ -105,12 +96,6 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 
 /// `POST /cluster/snapshot`: takes a snapshot now and compacts the log.
 pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
-    #[derive(Serialize)]
-    struct SnapshotResponse {
-        index: u64,
-        bytes: u64,
-        took_ms: u128,
-    }
     context.refuse_unknown_params_and_conditions()?;
     let raft = context.require_serving()?;
     let started = Instant::now();
@@ -118,17 +103,17 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpE
     let result = tokio::time::timeout_at(deadline, raft.handle.snapshot_now()).await;
     let failure = match result {
         Ok(Ok(meta)) => {
-            let body = SnapshotResponse {
+            let body = Snapshot {
                 index: meta.position.index.0,
                 bytes: meta.body_bytes,
-                took_ms: started.elapsed().as_millis(),
+                took_ms: started.elapsed().as_millis() as u64,
             };
             return Ok(reply::json(StatusCode::OK, &body, context.pretty));
         }
         Ok(Err(SnapshotFailure::NothingNew)) => {
             // The newest snapshot is up to date, so the request has succeeded.
             let index = raft.handle.status().core.snapshot.index.0;
-            let body = SnapshotResponse { index, bytes: 0, took_ms: 0 };
+            let body = Snapshot { index, bytes: 0, took_ms: 0 };
             return Ok(reply::json(StatusCode::OK, &body, context.pretty));
         }
         Ok(Err(failure)) => failure,
@@ -173,12 +158,12 @@ pub async fn config(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 
 pub async fn version(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let version = json!({
-        "name": env!("CARGO_PKG_NAME"),
-        "version": env!("CARGO_PKG_VERSION"),
-        "build": crate::version::build(),
-        "etcdserver": kv_proto::ETCD_VERSION,
-        "etcdcluster": kv_proto::ETCD_CLUSTER_VERSION,
-    });
+    let version = Version {
+        name: env!("CARGO_PKG_NAME").to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        build: crate::version::build().to_owned(),
+        etcdserver: kv_proto::ETCD_VERSION.to_owned(),
+        etcdcluster: kv_proto::ETCD_CLUSTER_VERSION.to_owned(),
+    };
     Ok(reply::json(StatusCode::OK, &version, context.pretty))
 }

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::Either;
-use serde_json::{Map, json};
+use serde_json::json;
 use warp::http::header::{ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
@@ -25,7 +25,8 @@ use crate::front::http::watch;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
-use kv_client::json::{ItemJson, ValueEncoding, insert_bytes};
+use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
+use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::params::BadParam;
 use kv_service::request::{
     Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Request, TTL_MS_RANGE,
@@ -221,7 +222,7 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpErr
             let mut response = if let Some(response) = minimal_response(&context) {
                 response
             } else {
-                let body = json!({ "deleted": deleted, "revision": revision });
+                let body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
                 reply::json(StatusCode::OK, &body, context.pretty)
             };
             response.headers_mut().insert(&REVISION, HeaderValue::from(revision));
@@ -281,7 +282,7 @@ async fn write_by_transaction(
         return Err(internal_error());
     };
     let mut results = operations.into_iter();
-    let mut body = Map::new();
+    let mut previous = None;
     // The results begin with a read of the key in two cases. With `?prev`, the read was inserted
     // above. If the condition failed, the transaction has read the key instead of writing it, so
     // that the error can report the key's current revision.
@@ -293,31 +294,27 @@ async fn write_by_transaction(
             let current = record.map(|record| record.mod_revision);
             return Err(Problem::condition_failed(current, revision));
         }
-        let (previous, encoding) = (record.as_ref(), context.encoding);
-        let previous =
-            previous.map(|record| ItemJson { key: None, record, with_value: true, encoding });
-        body.insert("previous".to_owned(), json!(previous));
+        let item =
+            |record| ItemJson { key: None, record, with_value: true, encoding: context.encoding };
+        previous = Some(json!(record.as_ref().map(item)));
     }
-    let was_created = match results.next() {
-        Some(OperationResult::Put { created, version }) => {
-            insert_bytes(&mut body, "key", &key);
-            body.insert("version".to_owned(), json!(version));
-            body.insert("created".to_owned(), json!(created));
-            created
-        }
-        Some(OperationResult::Deleted { deleted }) => {
-            body.insert("deleted".to_owned(), json!(deleted));
-            false
-        }
-        _ => return Err(internal_error()),
-    };
-    body.insert("revision".to_owned(), json!(revision));
-    let status = if was_created { StatusCode::CREATED } else { StatusCode::OK };
     // A client that asks for the previous record needs the body, so `Prefer: return=minimal` is
     // ignored.
     let minimal = minimal_response(&context).filter(|_| !with_previous);
     let json = JsonBody::for_write(&context.api.shared.response_budget);
-    let mut response = minimal.map_or_else(|| json.respond(status, &body, context.pretty), Ok)?;
+    let mut response = match (minimal, results.next()) {
+        (Some(response), _) => response,
+        (_, Some(OperationResult::Put { created, version })) => {
+            let status = if created { StatusCode::CREATED } else { StatusCode::OK };
+            let body = WrittenKey { created, key: KeyJson::new(&key), previous, revision, version };
+            json.respond(status, &body, context.pretty)?
+        }
+        (_, Some(OperationResult::Deleted { deleted })) => {
+            let body = DeletedKeys { cluster: None, deleted, previous, revision };
+            json.respond(StatusCode::OK, &body, context.pretty)?
+        }
+        _ => return Err(internal_error()),
+    };
     if matches!(request, Request::Put { .. }) {
         response.headers_mut().insert(ETAG, condition::etag(revision));
     }

@@ -2,14 +2,14 @@
 //! keys share. A client keeps the keys alive by renewing the lease.
 
 use bytes::Bytes;
-use serde_json::json;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::keys::parse_ttl;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error, parse_json};
 use kv_client::headers::REVISION;
-use kv_client::json::lease::{GrantRequest, LeaseJson};
+use kv_client::json::keys::DeletedKeys;
+use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, Request};
 
@@ -25,7 +25,7 @@ pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let Answer::LeaseGranted { id, ttl_ms } = run_action(context, action).await? else {
         return Err(internal_error());
     };
-    Ok(reply::json(StatusCode::CREATED, &json!({ "id": id, "ttl_ms": ttl_ms }), pretty))
+    Ok(reply::json(StatusCode::CREATED, &GrantedLease { id, ttl_ms }, pretty))
 }
 
 /// `GET /leases`
@@ -36,8 +36,8 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         return Err(internal_error());
     };
     // The client passes `next` as `?after=` to get the next page.
-    let next = ids.last().filter(|_| ids.len() == LIST_ITEMS_MAX as usize);
-    Ok(reply::json(StatusCode::OK, &json!({ "leases": ids, "next": next }), pretty))
+    let next = ids.last().copied().filter(|_| ids.len() == LIST_ITEMS_MAX as usize);
+    Ok(reply::json(StatusCode::OK, &LeasePage { leases: ids, next }, pretty))
 }
 
 /// `GET /leases/{id}`
@@ -59,7 +59,7 @@ pub async fn revoke(context: RequestContext<'_>) -> Result<Response, HttpError> 
     let (id, pretty) = (parse_id(context.path_param)?, context.pretty);
     let answer = run_action(context, LeaseAction::Revoke { id }).await?;
     let Answer::LeaseRevoked { deleted, revision } = answer else { return Err(internal_error()) };
-    let body = json!({ "deleted": deleted, "revision": revision });
+    let body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
     let mut response = reply::json(StatusCode::OK, &body, pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));
     Ok(response)

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use carp::Ownership;
 use futures_util::stream;
-use serde_json::{Value, json};
 use warp::Reply;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
@@ -24,8 +23,9 @@ use crate::node::KvNode;
 use crate::node::scatter;
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::json::ValueEncoding;
+use kv_client::json::keys::{DeletedKeys, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
-use kv_client::json::{ItemJson, PageJson, decode_cursor, encode_cursor, insert_bytes};
+use kv_client::json::{ItemJson, PageJson, decode_cursor};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Reason,
@@ -33,7 +33,6 @@ use kv_service::request::{
 };
 use kv_service::store::Store;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
-use kv_service::store::folders::FolderPage;
 use kv_service::store::pins::Pinned;
 
 static NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
@@ -107,23 +106,10 @@ async fn list_folder(
     level: ReadLevel,
 ) -> Result<Response, HttpError> {
     let store = context.api.shared.view(context.deadline, level).await?;
-    let FolderPage { items, next } = store.list_folder(&query, separator);
-    let (with_value, encoding) = (query.shape == ListShape::Items, context.encoding);
-    let item_json = |(key, record): &(Bytes, Option<_>)| match record {
-        Some(record) => json!(ItemJson { key: Some(key), record, with_value, encoding }),
-        None => {
-            let mut fields = serde_json::Map::new();
-            insert_bytes(&mut fields, "key", key);
-            Value::Object(fields)
-        }
-    };
-    let items: Vec<Value> = items.iter().map(item_json).collect();
-    let (count, next) = (items.len(), next.as_deref().map(encode_cursor));
-    let mut body =
-        json!({ "items": items, "next": next, "count": count, "revision": store.revision() });
-    if let Some(ownership) = ownership_if_sharded(context.node) {
-        body["cluster"] = json!(ownership.cluster());
-    }
+    let (page, with_value) =
+        (store.list_folder(&query, separator), query.shape == ListShape::Items);
+    let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
+    body.cluster = ownership_if_sharded(context.node).map(|it| it.cluster().clone());
     let mut response = context.json_with_values(&body)?;
     add_freshness_headers(context.node, response.headers_mut(), level, store.revision());
     Ok(response)
@@ -237,9 +223,9 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
         let answer = node.serve_request(request, deadline, origin).await?;
         scatter::deleted_count_and_revision(&answer).ok_or_else(internal_error)?
     };
-    let mut body = json!({ "deleted": deleted, "revision": revision });
+    let mut body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
     if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {
-        body["cluster"] = json!(ownership.cluster());
+        body.cluster = Some(ownership.cluster().clone());
     }
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));

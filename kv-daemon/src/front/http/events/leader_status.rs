@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use serde_json::Value;
+use kv_client::json::status::ClusterStatus;
 use tokio::sync::Mutex;
 use warp::http::{HeaderMap, Method};
 
@@ -17,14 +17,14 @@ const CACHE_DURATION: Duration = Duration::from_millis(200);
 /// How long an event stream waits for the leader's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// When the leader's status was last fetched, and that status, which is null if the request failed.
+/// When the leader's status was last fetched, and that status, which is empty if the request failed.
 #[derive(Default)]
-pub struct LeaderStatusCache(Mutex<Option<(Instant, Value)>>);
+pub struct LeaderStatusCache(Mutex<Option<(Instant, ClusterStatus)>>);
 
 impl LeaderStatusCache {
     /// Overwrites the fields about members in this node's `status` with the leader's values.
     /// Changes nothing if this node leads, knows no leader, or gets no answer.
-    pub async fn merge_into(&self, status: &mut Value, node: &KvNode, raft: &RunningRaft) {
+    pub async fn merge_into(&self, status: &mut ClusterStatus, node: &KvNode, raft: &RunningRaft) {
         let own_status = raft.handle.status();
         let leader = own_status.leader().filter(|_| !own_status.is_leader());
         let Some(leader) = leader.and_then(|id| own_status.core.membership.member(id)) else {
@@ -39,19 +39,21 @@ impl LeaderStatusCache {
             }
         };
         // Use the answer only if both nodes agree on the leader, and the leader itself sent it.
+        let ClusterStatus { cluster, term, leader, id, .. } = &*leader_status;
         let nodes_agree =
-            ["cluster", "term", "leader"].iter().all(|it| leader_status[it] == status[it]);
-        if nodes_agree && leader_status["id"] == leader_status["leader"] {
-            for field in ["members", "quorum", "failure_tolerance", "changing"] {
-                status[field] = leader_status[field].clone();
-            }
+            (cluster, term, leader) == (&status.cluster, &status.term, &status.leader);
+        if nodes_agree && leader.as_ref() == Some(id) {
+            status.members = leader_status.members.clone();
+            status.quorum = leader_status.quorum;
+            status.failure_tolerance = leader_status.failure_tolerance;
+            status.changing = leader_status.changing;
         }
     }
 }
 
 /// Fetches the leader's status. No token is sent: in a cluster that requires tokens, nodes
 /// authenticate each other with certificates.
-async fn fetch_status(node: &KvNode, address: &str) -> Option<Value> {
+async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterStatus> {
     let (tls, path) = (node.tls.between_nodes.as_deref(), "/cluster/status");
     let (body, headers) = (Bytes::new(), HeaderMap::new());
     let response =

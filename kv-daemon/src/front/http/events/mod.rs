@@ -124,9 +124,9 @@ impl Sampler {
         if self.unchanged_sample_count == 1
             || self.unchanged_sample_count.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
         {
-            let mut status = json!(status::cluster_status(node, raft));
+            let mut status = status::cluster_status(node, raft);
             api.event_streams.leader_status.merge_into(&mut status, node, raft).await;
-            events.push(sse_event("status", &status));
+            events.push(sse_event("status", &json!(status)));
         }
         Some(events)
     }

@@ -1,13 +1,8 @@
 //! Handlers that show the shard map, and statistics of its slots, as this node knows them. Keys are
 //! hashed to slots, and the map assigns each slot to a member, which is a cluster.
 
-use std::fmt::Write as _;
-
 use carp::draft::table::{MembershipTable, TableMember};
-use carp::slots::hashed_part;
 use carp::{MemberState, Ownership, ShardMap, Slot, SlotState};
-use serde::Serialize;
-use serde_json::{Value, json};
 use twox_hash::XxHash64;
 use warp::http::header::ETAG;
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
@@ -18,12 +13,12 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
 use kv_client::headers::CLUSTER;
+use kv_client::json::map_reports::{
+    ClusterStats, MapChanges, MapMember, MapRanges, SlotOwner, SlotStats,
+};
 use kv_service::request::Failure;
 use kv_service::store::SlotLoad;
 
-/// How many members `/carp/route` lists: those with the highest scores for the slot. A score is a
-/// weighted hash of member and slot. The member with the highest score usually owns the slot.
-const RANKED_MEMBERS_MAX: usize = 5;
 /// How many slots `/carp/stats` lists without `?top=`.
 const TOP_SLOTS_DEFAULT: u64 = 10;
 
@@ -55,7 +50,7 @@ pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpEr
         (false, None, None) => whole_map(map),
         (false, None, Some(since)) => changes_since(&context, map, since),
         (false, Some("ranges"), None) => {
-            reply::json(StatusCode::OK, &ranges_json(map), context.pretty)
+            reply::json(StatusCode::OK, &MapRanges::of(map), context.pretty)
         }
         (false, Some("ranges"), Some(_)) => {
             return Err(bad_param("give `format` or `since`, not both".to_owned()));
@@ -116,11 +111,7 @@ pub async fn get_route(mut context: RequestContext<'_>) -> Result<Response, Http
     let key = key.filter(|key| !key.is_empty());
     let key = key.ok_or_else(|| bad_param("give the `key` to look up".to_owned()))?;
     let ownership = require_shard_map(&context)?;
-    let slot = ownership.shard_map().slot(&key);
-    let mut body = slot_json(&ownership, slot);
-    let hashed = hashed_part(&key);
-    body["hashed"] = json!(String::from_utf8_lossy(hashed));
-    body["key"] = json!(String::from_utf8_lossy(&key));
+    let body = SlotOwner::of_key(&ownership, &key).to_json_for_all_releases();
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
@@ -139,18 +130,13 @@ pub async fn get_slot(mut context: RequestContext<'_>) -> Result<Response, HttpE
         let detail = format!("Slots are numbered from 0 to {last_slot}.");
         Problem::new(StatusCode::NOT_FOUND, "no-slot", "there is no such slot", detail)
     })?;
-    Ok(reply::json(StatusCode::OK, &slot_json(&ownership, slot), context.pretty))
+    let body = SlotOwner::of_slot(&ownership, slot).to_json_for_all_releases();
+    Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
 /// `GET /carp/stats`: how many keys and bytes this cluster holds, and its largest slots. `?top=`
 /// says how many slots to list.
 pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
-    #[derive(Serialize)]
-    struct Load {
-        slot: usize,
-        keys: u64,
-        bytes: u64,
-    }
     let top_count = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
     context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
@@ -167,9 +153,9 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
     largest_slots.sort_by_key(|(slot, load)| (std::cmp::Reverse((load.bytes, load.keys)), *slot));
     let slots_with_keys = (top_count != 0).then_some(largest_slots.len());
     largest_slots.truncate(usize::try_from(top_count).unwrap_or(usize::MAX));
-    let top_slots: Vec<Load> = largest_slots
+    let top_slots: Vec<SlotStats> = largest_slots
         .into_iter()
-        .map(|(slot, SlotLoad { keys, bytes })| Load { slot, keys, bytes })
+        .map(|(slot, SlotLoad { keys, bytes })| SlotStats { slot, keys, bytes })
         .collect();
     let sharding = &context.node.sharding;
     let read_counter =
@@ -177,16 +163,24 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
     let map = ownership.shard_map();
     let slots_importing =
         ownership.slot_count_in(SlotState::Importing) + ownership.slot_count_in(SlotState::Ready);
-    let body = json!({
-        "cluster": ownership.cluster(), "map": map.name(),
-        "epoch": map.epoch(), "digest": map_digest(map),
-        "slots": map.slot_bits().slot_count(), "slots_serving": ownership.slots_serving(),
-        "slots_importing": slots_importing, "slots_with_keys": slots_with_keys,
-        "keys": keys, "bytes": bytes,
-        "forwarded": read_counter(&sharding.forwarded_requests), "misdirected": read_counter(&sharding.redirected_requests),
-        "members": members_json(map), "top": top_slots,
-    });
-    Ok(reply::json(StatusCode::OK, &compat::stats(body, &ownership), context.pretty))
+    let stats = ClusterStats {
+        cluster: ownership.cluster().to_string(),
+        map: map.name().to_owned(),
+        epoch: map.epoch().0,
+        digest: map_digest(map),
+        slots: map.slot_bits().slot_count(),
+        slots_serving: ownership.slots_serving(),
+        slots_importing,
+        slots_with_keys,
+        keys,
+        bytes,
+        forwarded: read_counter(&sharding.forwarded_requests),
+        misdirected: read_counter(&sharding.redirected_requests),
+        members: MapMember::all_of(map),
+        top: top_slots,
+    };
+    let body = stats.to_json_for_all_releases(compat::slots_coming(&ownership));
+    Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
 /// A hash of the map, as 16 hex digits.
@@ -212,83 +206,7 @@ fn changes_since(context: &RequestContext<'_>, map: &ShardMap, since: u64) -> Re
     let Some(earlier_map) = context.node.sharding.recent_map(since) else {
         return whole_map(map);
     };
-    let changes: Vec<Value> = earlier_map
-        .diff(map)
-        .into_iter()
-        .map(|change| {
-            json!({
-                "slot": change.slot, "owner": change.to, "slot_epoch": map.slot_epoch(change.slot),
-            })
-        })
-        .collect();
-    let body = json!({
-        "name": map.name(), "epoch": map.epoch(), "since": since,
-        "members": members_json(map), "changes": changes,
-    });
-    reply::json(StatusCode::OK, &body, context.pretty)
-}
-
-fn members_json(map: &ShardMap) -> Vec<Value> {
-    let member = |(member, slot_count): (&carp::Member, usize)| {
-        json!({
-            "id": member.id, "weight": member.weight, "state": member.state,
-            "urls": member.urls, "slots": slot_count,
-        })
-    };
-    map.members().iter().zip(map.slot_counts()).map(member).collect()
-}
-
-/// The members, each with its slots in the form `0-3,7`.
-fn ranges_json(map: &ShardMap) -> Value {
-    let mut range_texts = vec![String::new(); map.members().len()];
-    // Runs of consecutive slots with the same owner: (member index, first slot, last slot).
-    let mut runs: Vec<(usize, Slot, Slot)> = Vec::new();
-    for slot in map.slot_bits().all_slots() {
-        let owner = map.owner(slot).map(|owner| &owner.id);
-        let index = map.members().iter().position(|member| Some(&member.id) == owner);
-        let Some(index) = index else { continue };
-        match runs.last_mut() {
-            Some((run_owner, _, end)) if *run_owner == index => *end = slot,
-            _ => runs.push((index, slot, slot)),
-        }
-    }
-    for (member_index, first, last) in runs {
-        let text = &mut range_texts[member_index];
-        let comma = if text.is_empty() { "" } else { "," };
-        let written = match first == last {
-            true => write!(text, "{comma}{first}"),
-            false => write!(text, "{comma}{first}-{last}"),
-        };
-        written.expect("writing to a string cannot fail");
-    }
-    let mut members = members_json(map);
-    for (member, text) in members.iter_mut().zip(range_texts) {
-        member["ranges"] = json!(text);
-    }
-    json!({ "name": map.name(), "epoch": map.epoch(), "members": members })
-}
-
-fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
-    let map = ownership.shard_map();
-    let (owner, slot_epoch) = ownership.owner(slot);
-    let state = ownership.slot_state(slot);
-    let ranking: Vec<&str> =
-        map.rank(slot, RANKED_MEMBERS_MAX).iter().map(|member| member.id.as_str()).collect();
-    let why = match ranking.first() {
-        Some(first) if *first == owner.id.as_str() => {
-            format!("{first} has the highest score for slot {slot}")
-        }
-        _ => format!(
-            "{} has slot {slot} to keep the shares balanced with the fewest moves",
-            owner.id
-        ),
-    };
-    let target = map.target(slot).map(|target| &target.id).filter(|target| **target != owner.id);
-    compat::slot(json!({
-        "slot": slot, "owner": owner.id, "slot_epoch": slot_epoch,
-        "epoch": map.epoch(), "urls": owner.urls, "here": state.name(), "moves_to": target,
-        "rank": ranking, "why": why,
-    }))
+    reply::json(StatusCode::OK, &MapChanges::between(&earlier_map, map), context.pretty)
 }
 
 #[cfg(test)]

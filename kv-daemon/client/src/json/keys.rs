@@ -1,0 +1,93 @@
+//! The answers to writes of keys, and to lists of folders.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use carp::ClusterName;
+use kv_service::store::folders::FolderPage;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{ItemJson, ValueEncoding, decode_bytes, encode_cursor};
+
+/// A key as text, or in base64 if it is not UTF-8.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(rename = "Key"))]
+pub struct KeyJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_b64: Option<String>,
+}
+
+/// The answer to `PUT /kv/{key}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct WrittenKey {
+    pub created: bool,
+    #[serde(flatten)]
+    pub key: KeyJson,
+    /// With `prev`: the record that was replaced, or null.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
+    pub previous: Option<Value>,
+    pub revision: u64,
+    pub version: u64,
+}
+
+/// The answer to a delete of a key, a range or a lease.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DeletedKeys {
+    /// Set if a range was deleted in only this one of several clusters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterName>,
+    /// The number of keys.
+    pub deleted: u64,
+    /// With `prev`: the record that was deleted, or null.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
+    pub previous: Option<Value>,
+    pub revision: u64,
+}
+
+/// Like [`PageJson`](super::PageJson), but an item may be a folder, which has only a key.
+#[derive(Debug, Serialize)]
+pub struct FolderPageJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterName>,
+    count: usize,
+    items: Vec<Value>,
+    next: Option<String>,
+    revision: u64,
+}
+
+impl KeyJson {
+    pub fn new(key: &[u8]) -> KeyJson {
+        match std::str::from_utf8(key) {
+            Ok(text) => KeyJson { key: Some(text.to_owned()), key_b64: None },
+            Err(_) => KeyJson { key: None, key_b64: Some(STANDARD.encode(key)) },
+        }
+    }
+
+    pub(super) fn decode(&self) -> Option<Bytes> {
+        decode_bytes(self.key.as_deref(), self.key_b64.as_deref())
+    }
+}
+
+impl FolderPageJson {
+    pub fn new(
+        page: &FolderPage,
+        revision: u64,
+        with_value: bool,
+        encoding: ValueEncoding,
+    ) -> Self {
+        let items = page.items.iter().map(|(key, record)| match record {
+            Some(record) => json!(ItemJson { key: Some(key), record, with_value, encoding }),
+            None => json!(KeyJson::new(key)),
+        });
+        let next = page.next.as_deref().map(encode_cursor);
+        FolderPageJson { cluster: None, count: items.len(), items: items.collect(), next, revision }
+    }
+}

@@ -1,0 +1,97 @@
+//! The requests that change the shard map, and their answers.
+
+use carp::{Change, ClusterName, Member, MemberState, ShardMap};
+use serde::{Deserialize, Serialize};
+
+use super::shard_map::PlannedChange;
+
+/// The body of `POST /carp/plan`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub enum PlanRequest {
+    Add(AddClusterRequest),
+    Drain(ClusterName),
+    Remove(ClusterName),
+    Weight { id: ClusterName, weight: u32 },
+}
+
+/// The answer to `POST /carp/plan`.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Plan {
+    #[serde(flatten)]
+    pub change: PlannedChange,
+    /// The share of all slots that would move.
+    pub moved_fraction: f64,
+    /// The map after the change.
+    #[serde(serialize_with = "crate::compat::serialize_map")]
+    pub map: ShardMap,
+}
+
+/// The body of `POST /carp/members`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AddClusterRequest {
+    pub id: ClusterName,
+    /// The URLs of its nodes.
+    #[serde(default)]
+    pub urls: Vec<String>,
+    /// Its share of the slots; 1 by default.
+    #[serde(default = "default_weight")]
+    pub weight: u32,
+}
+
+/// The body of `PATCH /carp/members/{id}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct UpdateClusterRequest {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<MemberState>,
+}
+
+/// The body of `PUT /carp/limit`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LimitRequest {
+    /// How much each cluster may send; 0 for no limit.
+    pub bytes_per_s: u64,
+}
+
+/// The answer to a change of the shard map.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MapChanged {
+    /// False if the map was already as requested.
+    pub changed: bool,
+    pub epoch: u64,
+    /// How many slots still have to move. Missing after a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slots_left: Option<usize>,
+}
+
+impl From<PlanRequest> for Change {
+    fn from(request: PlanRequest) -> Change {
+        match request {
+            PlanRequest::Add(cluster) => cluster.into(),
+            PlanRequest::Drain(id) => Change::Drain(id),
+            PlanRequest::Remove(id) => Change::Remove(id),
+            PlanRequest::Weight { id, weight } => Change::Weight(id, weight),
+        }
+    }
+}
+
+impl From<AddClusterRequest> for Change {
+    fn from(AddClusterRequest { id, urls, weight }: AddClusterRequest) -> Change {
+        Change::Add(Member { weight, ..Member::new(id, urls) })
+    }
+}
+
+fn default_weight() -> u32 {
+    1
+}
