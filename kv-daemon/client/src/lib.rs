@@ -55,6 +55,9 @@
 //! connections) and `classify` (what the answer means). A watch (`watch`) and a backup (`backup`)
 //! have connections of their own. `discovery` keeps the addresses up to date.
 
+#[cfg(feature = "schema")]
+#[doc(hidden)]
+pub mod api;
 mod backup;
 mod classify;
 mod cluster_ids;

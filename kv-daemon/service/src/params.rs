@@ -124,7 +124,13 @@ impl<'a> Params<'a> {
 
     /// Fails if a parameter is left that the handler has not taken.
     pub fn finish(self) -> Result<(), BadParam> {
-        match self.remaining.first() {
+        self.refuse_unknown(|_| false)
+    }
+
+    /// Fails if a parameter is left whose name is not known.
+    #[doc(hidden)]
+    pub fn refuse_unknown(&self, is_known: impl Fn(&[u8]) -> bool) -> Result<(), BadParam> {
+        match self.remaining.iter().find(|(name, _)| !is_known(name)) {
             None => Ok(()),
             Some((name, _)) => {
                 let name = String::from_utf8_lossy(name);

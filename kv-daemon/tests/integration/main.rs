@@ -63,6 +63,7 @@ mod mirror;
 #[cfg(target_os = "linux")]
 mod names;
 mod no_space;
+mod openapi;
 #[cfg(target_os = "linux")]
 mod partial_partition;
 #[cfg(target_os = "linux")]

@@ -166,8 +166,9 @@ enum Scalar<'a> {
 
 /// The property of a key that a compare tests.
 #[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CompareTarget"))]
 #[serde(rename_all = "snake_case")]
-enum Target {
+pub(crate) enum Target {
     Version,
     #[serde(alias = "create")]
     CreateRevision,
@@ -178,7 +179,8 @@ enum Target {
 }
 
 #[derive(Clone, Copy, Deserialize)]
-enum CompareOp {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub(crate) enum CompareOp {
     #[serde(rename = "=", alias = "==")]
     Equal,
     #[serde(rename = "!=")]

@@ -153,7 +153,7 @@ fn dispatch<'a>(
     if route.accesses_keys && api.shared.node.is_stopping() {
         return Err(Failure::from_reason(Reason::ShuttingDown).into());
     }
-    let Some(handler) = route.handler(method.as_str()) else {
+    let Some((operation, handler)) = route.handler(method.as_str()) else {
         let allowed_methods = route.allow_header();
         if *method != Method::OPTIONS {
             return Err(Problem::wrong_method(method.as_str(), allowed_methods));
@@ -168,6 +168,8 @@ fn dispatch<'a>(
     }
     let mut params = Params::parse(query)?;
     *pretty = params.take_flag("pretty")?;
+    // A handler never sees a parameter that `/openapi.json` lacks.
+    params.refuse_unknown(|name| operation.has_query_param(name))?;
     let deadline = received_at + take_timeout(route, &mut params)?;
     let node = &*api.shared.node;
     let pretty = *pretty;

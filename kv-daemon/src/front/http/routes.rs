@@ -1,12 +1,13 @@
 //! The table of all endpoints. It drives dispatch, the `Allow` header, metric labels,
-//! `GET /openapi.json` and the page at `GET /`. To add an endpoint, write a handler, add an entry
-//! here, and list its parameters in `openapi.rs`.
+//! `GET /openapi.json` and the page at `GET /`. To add an endpoint, write a handler, describe its
+//! operation in `kv_client::api`, and add an entry here.
 
 use std::fmt::Write as _;
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
+use kv_client::api::{self, Operation};
 use warp::http::{HeaderValue, StatusCode};
 
 use super::dispatch::TIMEOUT_MAX;
@@ -36,9 +37,9 @@ pub struct Route {
     alias: &'static str,
     /// The length of `path` before the `{`.
     prefix_len: usize,
-    methods: &'static [(&'static str, Handler)],
+    methods: &'static [(Operation, Handler)],
     /// The description on the page at `GET /`.
-    pub description: &'static str,
+    description: &'static str,
     /// The timeout of requests without `?timeout=`.
     pub default_timeout: Duration,
     /// Whether the route reads or writes keys. A stopping node refuses new requests for such
@@ -80,9 +81,9 @@ pub static ROUTES: &[Route] = &[
         "/kv/{key}",
         "one key",
         &[
-            ("GET", |it| Box::pin(keys::get(it))),
-            ("PUT", |it| Box::pin(keys::put(it))),
-            ("DELETE", |it| Box::pin(keys::delete(it))),
+            (api::GET_KEY, |it| Box::pin(keys::get(it))),
+            (api::PUT_KEY, |it| Box::pin(keys::put(it))),
+            (api::DELETE_KEY, |it| Box::pin(keys::delete(it))),
         ],
     )
     .accesses_keys(),
@@ -90,69 +91,87 @@ pub static ROUTES: &[Route] = &[
         "/kv",
         "keys in order: ?prefix= ?start= ?end= ?separator= ?reverse ?limit= ?keys ?count",
         &[
-            ("GET", |it| Box::pin(lists::list(it))),
-            ("DELETE", |it| Box::pin(lists::delete_range(it))),
+            (api::LIST_KEYS, |it| Box::pin(lists::list(it))),
+            (api::DELETE_KEYS, |it| Box::pin(lists::delete_range(it))),
         ],
     )
     .accesses_keys(),
     Route::new(
         "/txn",
         "reads and writes several keys atomically",
-        &[("POST", |it| Box::pin(transaction::execute(it)))],
+        &[(api::RUN_TRANSACTION, |it| Box::pin(transaction::execute(it)))],
     )
     .accesses_keys(),
     Route::new(
         "/leases",
         "leases; POST grants one",
-        &[("GET", |it| Box::pin(leases::list(it))), ("POST", |it| Box::pin(leases::grant(it)))],
+        &[
+            (api::LIST_LEASES, |it| Box::pin(leases::list(it))),
+            (api::GRANT_LEASE, |it| Box::pin(leases::grant(it))),
+        ],
     )
     .accesses_keys(),
     Route::new(
         "/leases/{id}",
         "one lease; POST /leases/{id}/keepalive renews it",
         &[
-            ("GET", |it| Box::pin(leases::show(it))),
-            ("POST", |it| Box::pin(leases::renew(it))),
-            ("DELETE", |it| Box::pin(leases::revoke(it))),
+            (api::GET_LEASE, |it| Box::pin(leases::show(it))),
+            (api::RENEW_LEASE, |it| Box::pin(leases::renew(it))),
+            (api::REVOKE_LEASE, |it| Box::pin(leases::revoke(it))),
         ],
     )
     .accesses_keys(),
     Route::new(
         "/watch",
         "changes as they happen: ?key= ?prefix= ?from=",
-        &[("GET", |it| Box::pin(watch::watch(it)))],
+        &[(api::WATCH, |it| Box::pin(watch::watch(it)))],
     )
     .accesses_keys(),
-    Route::new("/", "this page", &[("GET", |it| Box::pin(index_page(it)))]),
-    Route::new("/ui", "the web page", &[("GET", |it| Box::pin(ui::get_page(it)))])
+    Route::new("/", "this page", &[(api::GET_INDEX, |it| Box::pin(index_page(it)))]),
+    Route::new("/ui", "the web page", &[(api::GET_UI, |it| Box::pin(ui::get_page(it)))])
         .allowed_users(AllowedUsers::Everybody),
-    Route::new("/ui/{file}", "the web page's files", &[("GET", |it| Box::pin(ui::get_file(it)))])
-        .allowed_users(AllowedUsers::Everybody),
+    Route::new(
+        "/ui/{file}",
+        "the web page's files",
+        &[(api::GET_UI_FILE, |it| Box::pin(ui::get_file(it)))],
+    )
+    .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/events",
         "elections, new log entries and the status, as they happen",
-        &[("GET", |it| Box::pin(events::stream_events(it)))],
+        &[(api::STREAM_EVENTS, |it| Box::pin(events::stream_events(it)))],
     ),
-    Route::new("/health", "the health of this node", &[("GET", |it| Box::pin(admin::health(it)))]),
-    Route::new("/livez", "whether the process is up", &[("GET", |it| Box::pin(admin::livez(it)))])
-        .alias("/health/live")
-        .allowed_users(AllowedUsers::Everybody),
+    Route::new(
+        "/health",
+        "the health of this node",
+        &[(api::GET_HEALTH, |it| Box::pin(admin::health(it)))],
+    ),
+    Route::new(
+        "/livez",
+        "whether the process is up",
+        &[(api::CHECK_LIVE, |it| Box::pin(admin::livez(it)))],
+    )
+    .alias("/health/live")
+    .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/readyz",
         "whether the node can serve clients",
-        &[("GET", |it| Box::pin(admin::readyz(it)))],
+        &[(api::CHECK_READY, |it| Box::pin(admin::readyz(it)))],
     )
     .alias("/health/ready")
     .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/cluster/status",
         "the members",
-        &[("GET", |it| Box::pin(admin::cluster_status(it)))],
+        &[(api::GET_STATUS, |it| Box::pin(admin::cluster_status(it)))],
     ),
     Route::new(
         "/cluster/nodes",
         "the members; POST adds one",
-        &[("GET", |it| Box::pin(members::list(it))), ("POST", |it| Box::pin(members::add(it)))],
+        &[
+            (api::LIST_MEMBERS, |it| Box::pin(members::list(it))),
+            (api::ADD_MEMBER, |it| Box::pin(members::add(it))),
+        ],
     )
     // The timeout is long because adding a node takes a few seconds, even with little data.
     .default_timeout(Duration::from_secs(30)),
@@ -160,10 +179,10 @@ pub static ROUTES: &[Route] = &[
         "/cluster/nodes/{id}",
         "one member; DELETE removes it, POST /cluster/nodes/{id}/promote makes it a voter",
         &[
-            ("GET", |it| Box::pin(members::show(it))),
-            ("POST", |it| Box::pin(members::promote(it))),
-            ("PATCH", |it| Box::pin(members::update(it))),
-            ("DELETE", |it| Box::pin(members::remove(it))),
+            (api::GET_MEMBER, |it| Box::pin(members::show(it))),
+            (api::PROMOTE_MEMBER, |it| Box::pin(members::promote(it))),
+            (api::UPDATE_MEMBER, |it| Box::pin(members::update(it))),
+            (api::REMOVE_MEMBER, |it| Box::pin(members::remove(it))),
         ],
     )
     .default_timeout(Duration::from_secs(30)),
@@ -171,27 +190,27 @@ pub static ROUTES: &[Route] = &[
         "/cluster/leader",
         "the leader; POST transfers leadership",
         &[
-            ("GET", |it| Box::pin(admin::leader(it))),
-            ("POST", |it| Box::pin(members::transfer(it))),
+            (api::GET_LEADER, |it| Box::pin(admin::leader(it))),
+            (api::TRANSFER_LEADER, |it| Box::pin(members::transfer(it))),
         ],
     ),
     Route::new(
         "/cluster/upgrade",
         "the cluster's level, and the levels that its members support",
-        &[("GET", |it| Box::pin(upgrade::status(it)))],
+        &[(api::GET_UPGRADE, |it| Box::pin(upgrade::status(it)))],
     ),
     Route::new(
         "/cluster/upgrade/finish",
         "raises the level, after which older programs cannot come back",
-        &[("POST", |it| Box::pin(upgrade::finish(it)))],
+        &[(api::FINISH_UPGRADE, |it| Box::pin(upgrade::finish(it)))],
     )
     .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/digest",
         "a hash of the data, to compare nodes",
         &[
-            ("GET", |it| Box::pin(digest::get_digest(it))),
-            ("POST", |it| Box::pin(digest::create_checkpoint(it))),
+            (api::GET_DIGEST, |it| Box::pin(digest::get_digest(it))),
+            (api::REQUEST_DIGESTS, |it| Box::pin(digest::create_checkpoint(it))),
         ],
     )
     // Even GET needs the admin role, because the node discards a digest once it is fetched.
@@ -200,115 +219,136 @@ pub static ROUTES: &[Route] = &[
     Route::new(
         "/cluster/snapshot",
         "takes a snapshot",
-        &[("POST", |it| Box::pin(admin::snapshot(it)))],
+        &[(api::TAKE_SNAPSHOT, |it| Box::pin(admin::snapshot(it)))],
     )
     // The timeout is long because the node throttles snapshot writes, to avoid delaying clients.
     .default_timeout(TIMEOUT_MAX),
     Route::new(
         "/backup",
         "all keys of this cluster as a file",
-        &[("GET", |it| Box::pin(backup::backup(it)))],
+        &[(api::GET_BACKUP, |it| Box::pin(backup::backup(it)))],
     )
     .accesses_keys()
     .allowed_users(AllowedUsers::Admins),
     Route::new(
         "/backup/pause",
         "holds writes for a moment, for a backup of several clusters",
-        &[("POST", |it| Box::pin(backup::pause(it)))],
+        &[(api::PAUSE_WRITES, |it| Box::pin(backup::pause(it)))],
     ),
     Route::new(
         "/backup/pause/{index}",
         "ends that pause",
-        &[("DELETE", |it| Box::pin(backup::resume(it)))],
+        &[(api::RESUME_WRITES, |it| Box::pin(backup::resume(it)))],
     ),
     Route::new(
         "/carp",
         "the shard map",
-        &[("GET", |it| Box::pin(show::get_map(it))), ("PUT", |it| Box::pin(change::put(it)))],
+        &[
+            (api::GET_MAP, |it| Box::pin(show::get_map(it))),
+            (api::PUT_MAP, |it| Box::pin(change::put(it))),
+        ],
     ),
     Route::new(
         "/carp.txt",
         "the shard map in the CARP draft's table format",
-        &[("GET", |it| Box::pin(show::get_table(it)))],
+        &[(api::GET_MAP_TABLE, |it| Box::pin(show::get_table(it)))],
     ),
-    Route::new("/carp/route", "the owner of ?key=", &[("GET", |it| Box::pin(show::get_route(it)))]),
-    Route::new("/carp/slots/{n}", "one slot", &[("GET", |it| Box::pin(show::get_slot(it)))]),
+    Route::new(
+        "/carp/route",
+        "the owner of ?key=",
+        &[(api::GET_KEY_OWNER, |it| Box::pin(show::get_route(it)))],
+    ),
+    Route::new(
+        "/carp/slots/{n}",
+        "one slot",
+        &[(api::GET_SLOT, |it| Box::pin(show::get_slot(it)))],
+    ),
     Route::new(
         "/carp/stats",
         "keys and bytes of this cluster",
-        &[("GET", |it| Box::pin(show::get_stats(it)))],
+        &[(api::GET_STATS, |it| Box::pin(show::get_stats(it)))],
     ),
     Route::new(
         "/carp/plan",
         "what a change would move",
-        &[("POST", |it| Box::pin(change::plan(it)))],
+        &[(api::PLAN_CHANGE, |it| Box::pin(change::plan(it)))],
     ),
     Route::new(
         "/carp/members",
         "adds a cluster",
-        &[("POST", |it| Box::pin(moves::add_cluster(it)))],
+        &[(api::ADD_CLUSTER, |it| Box::pin(moves::add_cluster(it)))],
     ),
     Route::new(
         "/carp/members/{id}",
         "PATCH drains a cluster or sets its weight, DELETE removes it",
         &[
-            ("PATCH", |it| Box::pin(moves::update_cluster(it))),
-            ("DELETE", |it| Box::pin(moves::remove_cluster(it))),
+            (api::UPDATE_CLUSTER, |it| Box::pin(moves::update_cluster(it))),
+            (api::REMOVE_CLUSTER, |it| Box::pin(moves::remove_cluster(it))),
         ],
     ),
     Route::new(
         "/carp/moves",
         "the progress of slot moves",
-        &[("GET", |it| Box::pin(moves::show_progress(it)))],
+        &[(api::GET_MOVES, |it| Box::pin(moves::show_progress(it)))],
     ),
     Route::new(
         "/carp/moves/pause",
         "pauses slot moves",
-        &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::SetPaused(true))))],
+        &[(api::PAUSE_MOVES, |it| Box::pin(moves::control_moves(it, MapChange::SetPaused(true))))],
     ),
     Route::new(
         "/carp/moves/resume",
         "resumes slot moves",
-        &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::SetPaused(false))))],
+        &[(api::RESUME_MOVES, |it| {
+            Box::pin(moves::control_moves(it, MapChange::SetPaused(false)))
+        })],
     ),
     Route::new(
         "/carp/moves/cancel",
         "cancels the remaining slot moves",
-        &[("POST", |it| Box::pin(moves::control_moves(it, MapChange::CancelMoves)))],
+        &[(api::CANCEL_MOVES, |it| Box::pin(moves::control_moves(it, MapChange::CancelMoves)))],
     ),
     Route::new(
         "/carp/attach",
         "puts a restored cluster in the place of the lost one",
-        &[("POST", |it| Box::pin(moves::attach(it)))],
+        &[(api::ATTACH_CLUSTER, |it| Box::pin(moves::attach(it)))],
     )
     .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/carp/limit",
         "limits the move rate",
-        &[("PUT", |it| Box::pin(moves::set_rate_limit(it)))],
+        &[(api::LIMIT_MOVES, |it| Box::pin(moves::set_rate_limit(it)))],
     ),
     Route::new(
         "/carp/check",
         "whether all clusters have the same map",
-        &[("POST", |it| Box::pin(change::check(it)))],
+        &[(api::CHECK_MAP, |it| Box::pin(change::check(it)))],
     ),
     Route::new(
         "/carp/ask",
         "between clusters only",
-        &[("POST", |it| Box::pin(inter_cluster::handle_request(it)))],
+        &[(api::ASK_CLUSTER, |it| Box::pin(inter_cluster::handle_request(it)))],
     )
     .accesses_keys()
     .allowed_users(AllowedUsers::Nodes),
     Route::new(
         "/openapi.json",
         "this API in OpenAPI format",
-        &[("GET", |it| Box::pin(openapi::openapi(it)))],
+        &[(api::GET_OPENAPI, |it| Box::pin(openapi::openapi(it)))],
     ),
-    Route::new("/config", "the settings", &[("GET", |it| Box::pin(admin::config(it)))])
+    Route::new("/config", "the settings", &[(api::GET_CONFIG, |it| Box::pin(admin::config(it)))])
         .allowed_users(AllowedUsers::Admins),
-    Route::new("/metrics", "Prometheus metrics", &[("GET", |it| Box::pin(admin::metrics(it)))]),
-    Route::new("/version", "the program's version", &[("GET", |it| Box::pin(admin::version(it)))])
-        .allowed_users(AllowedUsers::Everybody),
+    Route::new(
+        "/metrics",
+        "Prometheus metrics",
+        &[(api::GET_METRICS, |it| Box::pin(admin::metrics(it)))],
+    ),
+    Route::new(
+        "/version",
+        "the program's version",
+        &[(api::GET_VERSION, |it| Box::pin(admin::version(it)))],
+    )
+    .allowed_users(AllowedUsers::Everybody),
 ];
 
 /// Finds the route for `path` (without a query string). Also returns the part of the path that
@@ -333,7 +373,7 @@ impl Route {
     const fn new(
         path: &'static str,
         description: &'static str,
-        methods: &'static [(&'static str, Handler)],
+        methods: &'static [(Operation, Handler)],
     ) -> Route {
         let mut prefix_len = 0;
         while prefix_len < path.len() && path.as_bytes()[prefix_len] != b'{' {
@@ -386,23 +426,27 @@ impl Route {
         }
     }
 
-    /// The methods that this route has handlers for.
-    pub fn methods(&self) -> impl Iterator<Item = &'static str> {
-        self.methods.iter().map(|(method, _)| *method)
+    pub fn operations(&self) -> impl Iterator<Item = &'static Operation> {
+        self.methods.iter().map(|(operation, _)| operation)
     }
 
-    /// The handler of a method. HEAD uses the GET handler, and hyper leaves out the body.
-    pub fn handler(&self, method: &str) -> Option<Handler> {
+    /// The methods that this route has handlers for.
+    pub fn methods(&self) -> impl Iterator<Item = &'static str> {
+        self.operations().map(|operation| operation.method)
+    }
+
+    /// The operation and the handler of a method. HEAD uses those of GET; hyper leaves out the body.
+    pub fn handler(&self, method: &str) -> Option<&'static (Operation, Handler)> {
         let method = if method == "HEAD" { "GET" } else { method };
-        self.methods.iter().find(|(name, _)| *name == method).map(|(_, handler)| *handler)
+        self.methods.iter().find(|(operation, _)| operation.method == method)
     }
 
     /// The methods that this route accepts, as the header `Allow` lists them.
     pub fn allow_header(&self) -> HeaderValue {
         let mut allow = String::new();
-        for (method, _) in self.methods {
+        for method in self.methods() {
             allow += method;
-            allow += if *method == "GET" { ", HEAD, " } else { ", " };
+            allow += if method == "GET" { ", HEAD, " } else { ", " };
         }
         allow += "OPTIONS";
         HeaderValue::from_str(&allow).expect("methods are visible ASCII")
@@ -414,7 +458,7 @@ async fn index_page(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     context.refuse_unknown_params_and_conditions()?;
     let mut text = status::root_page(context.node);
     for route in ROUTES {
-        let methods: Vec<&str> = route.methods.iter().map(|(method, _)| *method).collect();
+        let methods: Vec<&str> = route.methods().collect();
         let _ = writeln!(text, "{:16} {:18} {}", methods.join(" "), route.path, route.description);
     }
     Ok(reply::text(StatusCode::OK, text))

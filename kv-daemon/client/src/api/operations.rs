@@ -1,0 +1,291 @@
+//! All operations, in the order of the server's route table.
+
+use carp::ShardMap;
+use schemars::{JsonSchema, json_schema};
+use serde_json::{Map, Value};
+
+use super::params::*;
+use super::transaction::{Transaction, TransactionResult};
+use super::{Body, Operation, SchemaFn, body, json, optional};
+use crate::json::ReceivedPage;
+use crate::json::keys::{DeletedKeys, WrittenKey};
+use crate::json::lease::*;
+use crate::json::map_changes::*;
+use crate::json::map_reports::*;
+use crate::json::members::*;
+use crate::json::shard_map::MovesProgress;
+use crate::json::status::*;
+use crate::json::upgrade::UpgradeStatus;
+
+const BINARY: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary" });
+const BYTES: Option<Body> = body("application/octet-stream", BINARY);
+const BACKUP_FILE: Option<Body> = body("application/vnd.kv.backup", BINARY);
+const PLAIN: Option<Body> = body("text/plain", TEXT);
+const EVENTS: Option<Body> = body("text/event-stream", TEXT);
+const NDJSON: Option<Body> = body("application/x-ndjson", TEXT);
+const HTML: Option<Body> = body("text/html", TEXT);
+const CSS: Option<Body> = body("text/css", TEXT);
+const SVG: Option<Body> = body("image/svg+xml", TEXT);
+const SCRIPT: Option<Body> = body("text/javascript", TEXT);
+
+/// The shard map, or the view of it that the request asks for.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "only its schema is used")]
+enum MapView {
+    Whole(Box<ShardMap>),
+    Changes(MapChanges),
+    Ranges(MapRanges),
+}
+
+// Only the raw value is listed: a generated client would send `Accept` for one media type, and
+// parse the answer as the other.
+pub const GET_KEY: Operation =
+    Operation::new("GET", "get_key", "Read a value; with `Accept: application/json`, its Record")
+        .with(&[ONE_KEY, CONSISTENCY, KEY_READ, ROUTING])
+        .returns(&[(200, BYTES), (304, None)]);
+
+pub const PUT_KEY: Operation = Operation::new("PUT", "put_key", "Write a value")
+    .with(&[ONE_KEY, KEY_WRITE, EXPIRY, IDEMPOTENCY, ROUTING])
+    .takes(optional(BYTES))
+    .returns(&[(200, json::<WrittenKey>()), (201, json::<WrittenKey>()), (204, None), (307, None)]);
+
+pub const DELETE_KEY: Operation = Operation::new("DELETE", "delete_key", "Delete a key")
+    .with(&[ONE_KEY, KEY_WRITE, IDEMPOTENCY, ROUTING])
+    .returns(&[(200, json::<DeletedKeys>()), (204, None), (307, None)]);
+
+pub const LIST_KEYS: Operation = Operation::new("GET", "list_keys", "List keys in order")
+    .with(&[RANGE, LIST, CONSISTENCY, ROUTING, CLUSTER_NAME])
+    .returns(&[(200, json::<ReceivedPage>()), (200, NDJSON)]);
+
+pub const DELETE_KEYS: Operation =
+    Operation::new("DELETE", "delete_keys", "Delete a range of keys")
+        .with(&[RANGE, RANGE_DELETE, IDEMPOTENCY, ROUTING])
+        .returns(&[(200, json::<DeletedKeys>())]);
+
+pub const RUN_TRANSACTION: Operation =
+    Operation::new("POST", "run_transaction", "Read and write several keys atomically")
+        .with(&[IDEMPOTENCY, ROUTING])
+        .takes(json::<Transaction>())
+        .returns(&[(200, json::<TransactionResult>())]);
+
+pub const LIST_LEASES: Operation = Operation::new("GET", "list_leases", "List the ids of leases")
+    .with(&[&[query("after", NUMBER, "continue after this id")], LEASES, ROUTING])
+    .returns(&[(200, json::<LeasePage>())]);
+
+pub const GRANT_LEASE: Operation = Operation::new("POST", "grant_lease", "Grant a lease")
+    .with(&[LEASES, IDEMPOTENCY, ROUTING])
+    .takes(json::<GrantRequest>())
+    .returns(&[(201, json::<GrantedLease>())]);
+
+pub const GET_LEASE: Operation = Operation::new("GET", "get_lease", "Show a lease")
+    .with(&[LEASE_ID, LEASES, ROUTING])
+    .returns(&[(200, json::<LeaseJson>())]);
+
+pub const RENEW_LEASE: Operation = Operation::new("POST", "renew_lease", "Renew a lease")
+    .path_suffix("/keepalive")
+    .with(&[LEASE_ID, LEASES, IDEMPOTENCY, ROUTING])
+    .returns(&[(200, json::<LeaseJson>())]);
+
+pub const REVOKE_LEASE: Operation =
+    Operation::new("DELETE", "revoke_lease", "End a lease, and delete its keys")
+        .with(&[LEASE_ID, LEASES, IDEMPOTENCY, ROUTING])
+        .returns(&[(200, json::<DeletedKeys>())]);
+
+pub const WATCH: Operation = Operation::new("GET", "watch", "Stream the changes of keys")
+    .with(&[RANGE, CHANGES])
+    .returns(&[(200, EVENTS)]);
+
+pub const GET_INDEX: Operation =
+    Operation::new("GET", "get_index", "List all paths").returns(&[(200, PLAIN)]);
+
+pub const GET_UI: Operation =
+    Operation::new("GET", "get_ui", "Get the web page").returns(&[(200, HTML)]);
+
+pub const GET_UI_FILE: Operation =
+    Operation::new("GET", "get_ui_file", "Get a file of the web page")
+        .with(&[&[path("file", TEXT, "the name of the file")]])
+        .returns(&[(200, CSS), (200, SVG), (200, SCRIPT), (307, None)]);
+
+pub const STREAM_EVENTS: Operation =
+    Operation::new("GET", "stream_events", "Stream elections, log entries and the status")
+        .returns(&[(200, EVENTS)]);
+
+pub const GET_HEALTH: Operation =
+    Operation::new("GET", "get_health", "Show the health of the node")
+        .returns(&[(200, json::<Health>()), (503, json::<Health>())]);
+
+pub const CHECK_LIVE: Operation =
+    Operation::new("GET", "check_live", "Check that the process works")
+        .returns(&[(200, PLAIN), (503, PLAIN)]);
+
+pub const CHECK_READY: Operation =
+    Operation::new("GET", "check_ready", "Check that the node can serve")
+        .with(&[READINESS])
+        .returns(&[(200, PLAIN), (503, PLAIN)]);
+
+pub const GET_STATUS: Operation =
+    Operation::new("GET", "get_status", "Show the state of the cluster")
+        .returns(&[(200, json::<ClusterStatus>())]);
+
+pub const LIST_MEMBERS: Operation = Operation::new("GET", "list_members", "List the members")
+    .returns(&[(200, json::<Vec<MemberStatus>>())]);
+
+pub const ADD_MEMBER: Operation = Operation::new("POST", "add_member", "Add a running node")
+    .with(&[WAIT_FOR_ROLE, ROUTING])
+    .takes(json::<AddMemberRequest>())
+    .returns(&[(200, json::<MemberStatus>()), (202, json::<MemberStatus>()), (204, None)]);
+
+pub const GET_MEMBER: Operation = Operation::new("GET", "get_member", "Show a member")
+    .with(&[MEMBER_ID])
+    .returns(&[(200, json::<MemberStatus>()), (204, None)]);
+
+pub const PROMOTE_MEMBER: Operation =
+    Operation::new("POST", "promote_member", "Make a read replica a voter")
+        .path_suffix("/promote")
+        .with(&[MEMBER_ID, WAIT_FOR_ROLE, ROUTING])
+        .returns(&[(200, json::<MemberStatus>()), (202, json::<MemberStatus>()), (204, None)]);
+
+pub const UPDATE_MEMBER: Operation =
+    Operation::new("PATCH", "update_member", "Change the address or the role of a member")
+        .with(&[MEMBER_ID, WAIT_FOR_ROLE, ROUTING])
+        .takes(json::<UpdateMemberRequest>())
+        .returns(&[(200, json::<MemberStatus>()), (202, json::<MemberStatus>()), (204, None)]);
+
+pub const REMOVE_MEMBER: Operation = Operation::new("DELETE", "remove_member", "Remove a member")
+    .with(&[MEMBER_ID, &[query("existing", FLAG, "404 if there is no such member")], ROUTING])
+    .returns(&[(202, None), (204, None)]);
+
+pub const GET_LEADER: Operation =
+    Operation::new("GET", "get_leader", "Show the leader").returns(&[(200, json::<Leader>())]);
+
+pub const TRANSFER_LEADER: Operation =
+    Operation::new("POST", "transfer_leader", "Transfer leadership")
+        .with(&[ROUTING])
+        .takes(optional(json::<TransferLeaderRequest>()))
+        .returns(&[(200, json::<TransferredLeader>())]);
+
+pub const GET_UPGRADE: Operation =
+    Operation::new("GET", "get_upgrade", "Show the levels of all members")
+        .returns(&[(200, json::<UpgradeStatus>())]);
+
+pub const FINISH_UPGRADE: Operation =
+    Operation::new("POST", "finish_upgrade", "Raise the level of the cluster")
+        .with(&[ROUTING])
+        .returns(&[(200, json::<UpgradeStatus>())]);
+
+pub const GET_DIGEST: Operation =
+    Operation::new("GET", "get_digest", "Fetch the node's digest, once")
+        .with(&[&[required(query("index", NUMBER, "the index that POST has returned"))]])
+        .returns(&[(200, json::<Digest>())]);
+
+pub const REQUEST_DIGESTS: Operation =
+    Operation::new("POST", "request_digests", "Make all nodes prepare a digest")
+        .with(&[ROUTING])
+        .returns(&[(200, json::<AppendedEntry>())]);
+
+pub const TAKE_SNAPSHOT: Operation = Operation::new("POST", "take_snapshot", "Take a snapshot")
+    .returns(&[(200, json::<Snapshot>())]);
+
+pub const GET_BACKUP: Operation = Operation::new("GET", "get_backup", "Download a backup")
+    .with(&[BACKUP])
+    .returns(&[(200, BACKUP_FILE)]);
+
+pub const PAUSE_WRITES: Operation =
+    Operation::new("POST", "pause_writes", "Hold writes for a moment")
+        .with(&[ROUTING])
+        .returns(&[(200, json::<AppendedEntry>())]);
+
+pub const RESUME_WRITES: Operation = Operation::new("DELETE", "resume_writes", "End a pause")
+    .with(&[&[path("index", NUMBER, "the index of the pause")], ROUTING])
+    .returns(&[(200, json::<AppendedEntry>())]);
+
+pub const GET_MAP: Operation = Operation::new("GET", "get_map", "Show the shard map")
+    .with(&[MAP_READ, CLUSTER_NAME])
+    .returns(&[(200, json::<MapView>()), (304, None)]);
+
+pub const PUT_MAP: Operation = Operation::new("PUT", "put_map", "Install a shard map")
+    .with(&[&[query("dry_run", FLAG, "only check the map")], CLUSTER_NAME])
+    .takes(json::<ShardMap>())
+    .returns(&[(200, json::<MapChanged>())]);
+
+pub const GET_MAP_TABLE: Operation =
+    Operation::new("GET", "get_map_table", "Show the shard map as a CARP table")
+        .returns(&[(200, PLAIN)]);
+
+pub const GET_KEY_OWNER: Operation =
+    Operation::new("GET", "get_key_owner", "Show the owner of a key")
+        .with(&[&[required(query("key", TEXT, "the key"))]])
+        .returns(&[(200, json::<SlotOwner>())]);
+
+pub const GET_SLOT: Operation = Operation::new("GET", "get_slot", "Show the owner of a slot")
+    .with(&[&[path("n", NUMBER, "the number of the slot")]])
+    .returns(&[(200, json::<SlotOwner>())]);
+
+pub const GET_STATS: Operation = Operation::new("GET", "get_stats", "Show what this cluster holds")
+    .with(&[&[query("top", NUMBER, "how many of the largest slots to list")]])
+    .returns(&[(200, json::<ClusterStats>())]);
+
+pub const PLAN_CHANGE: Operation =
+    Operation::new("POST", "plan_change", "Show what a change would move")
+        .takes(json::<PlanRequest>())
+        .returns(&[(200, json::<Plan>())]);
+
+pub const ADD_CLUSTER: Operation = Operation::new("POST", "add_cluster", "Add an empty cluster")
+    .takes(json::<AddClusterRequest>())
+    .returns(&[(200, json::<MapChanged>())]);
+
+pub const UPDATE_CLUSTER: Operation =
+    Operation::new("PATCH", "update_cluster", "Drain a cluster, or set its weight")
+        .with(&[CLUSTER_ID])
+        .takes(json::<UpdateClusterRequest>())
+        .returns(&[(200, json::<MapChanged>())]);
+
+pub const REMOVE_CLUSTER: Operation =
+    Operation::new("DELETE", "remove_cluster", "Remove a drained cluster")
+        .with(&[CLUSTER_ID, &[query("accept_data_loss", FLAG, "give up a lost cluster's keys")]])
+        .returns(&[(200, json::<MapChanged>())]);
+
+pub const GET_MOVES: Operation = Operation::new("GET", "get_moves", "Show the progress of moves")
+    .returns(&[(200, json::<MovesProgress>())]);
+
+pub const PAUSE_MOVES: Operation = Operation::new("POST", "pause_moves", "Pause the moves")
+    .returns(&[(200, json::<MapChanged>())]);
+
+pub const RESUME_MOVES: Operation = Operation::new("POST", "resume_moves", "Resume the moves")
+    .returns(&[(200, json::<MapChanged>())]);
+
+pub const CANCEL_MOVES: Operation =
+    Operation::new("POST", "cancel_moves", "Cancel the remaining moves")
+        .returns(&[(200, json::<MapChanged>())]);
+
+pub const ATTACH_CLUSTER: Operation =
+    Operation::new("POST", "attach_cluster", "Put a restored cluster in place of the lost one")
+        .returns(&[(200, json::<MapChanged>())]);
+
+pub const LIMIT_MOVES: Operation = Operation::new("PUT", "limit_moves", "Limit the rate of moves")
+    .takes(json::<LimitRequest>())
+    .returns(&[(200, json::<MapChanged>())]);
+
+pub const CHECK_MAP: Operation =
+    Operation::new("POST", "check_map", "Compare the maps of all clusters")
+        .returns(&[(200, json::<MapCheck>())]);
+
+pub const ASK_CLUSTER: Operation = Operation::new("POST", "ask_cluster", "Between clusters only")
+    .with(&[&[required(header("KV-Time-Left-Ms", NUMBER, "how long the sender waits"))], ROUTING])
+    .takes(BYTES)
+    .returns(&[(200, BYTES)]);
+
+pub const GET_OPENAPI: Operation = Operation::new("GET", "get_openapi", "Get this document")
+    .returns(&[(200, json::<Map<String, Value>>())]);
+
+pub const GET_CONFIG: Operation =
+    Operation::new("GET", "get_config", "Show the settings of the node")
+        .returns(&[(200, json::<NodeConfig>())]);
+
+pub const GET_METRICS: Operation =
+    Operation::new("GET", "get_metrics", "Get the metrics for Prometheus").returns(&[(200, PLAIN)]);
+
+pub const GET_VERSION: Operation =
+    Operation::new("GET", "get_version", "Show the version of the program")
+        .returns(&[(200, json::<Version>())]);
