@@ -190,9 +190,9 @@ fn only_event_handlers_use_the_world_type() {
 }
 
 /// A front (a client API, such as HTTP or etcd) translates client requests to `kv-service`
-/// requests. A front never contacts another node itself.
+/// requests and calls of `admin`. A front never contacts another node itself.
 #[test]
-fn fronts_use_neither_each_other_nor_the_transport() {
+fn fronts_use_neither_each_other_nor_other_nodes() {
     let fronts_dir = workspace_root().join("kv-daemon/src/front");
     for file in rust_files(&fronts_dir) {
         let own_front =
@@ -203,7 +203,7 @@ fn fronts_use_neither_each_other_nor_the_transport() {
             let is_other_front =
                 used_module.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(
-                !is_other_front && !used_module.starts_with("cluster::transport"),
+                !is_other_front && !used_module.starts_with("cluster::"),
                 "{}: must not use {used_module}",
                 file.display()
             );

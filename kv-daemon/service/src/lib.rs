@@ -15,12 +15,14 @@
 //! - `upkeep` proposes maintenance commands, such as ending expired leases. `retention` decides
 //!   how much history is kept.
 //! - A full store refuses writes that need more memory (`quota`).
-//! - `backup` defines the file format of backups.
+//! - `backup` defines the file format of backups, and `admin` the rules for operators' calls.
 //! - `text` and `units` read what people write, for all programs.
 //!
 //! The simulator runs this crate just as the server does. To stay deterministic, the crate uses no
 //! sockets, clocks, threads or hash maps; the time is passed in as `raft_core::types::Time`.
 
+#[doc(hidden)]
+pub mod admin;
 #[doc(hidden)]
 pub mod backup;
 #[doc(hidden)]

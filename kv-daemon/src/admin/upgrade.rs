@@ -2,15 +2,16 @@
 //! [`raft_core::level`]; this file asks the members and reads the clock.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::{HeaderMap, Method, StatusCode};
 use kv_client::json::upgrade::{MemberLevels, UpgradeStatus};
+use kv_service::admin::{AdminError, Refusal, to_sentence};
+use kv_service::request::Reason;
 use kv_service::store::level::{LEVEL_MAX, encode_raise_with_random_bits};
-use raft_core::bootstrap::{BootstrapDecision, Identity};
+use raft_core::bootstrap::Identity;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::level::{LevelReport, UpgradeStep, next_step};
 use raft_core::membership::Membership;
@@ -19,24 +20,40 @@ use raft_core::proposals::Outcome;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
+use super::Admin;
+use super::forward::{decode, encode};
 use crate::cluster::discovery::{NodeAnswer, fetch_hello, send_request};
 use crate::cluster::transport::headers::problem_detail;
 use crate::cluster::transport::http1::unexpected_status_message;
 use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
 use crate::node::{KvNode, RunningRaft};
 
-pub const FINISH_PATH: &str = "/cluster/upgrade/finish";
+const FINISH_PATH: &str = "/cluster/upgrade/finish";
 
 const FLAG_ADVICE: &str = "do not use --max-level";
 
 /// How long a member may take to answer, which can include two syncs of its disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a new cluster waits for its first election, and then tries to rise by itself.
-const RISE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node that came late to the forming waits for the others to raise the level.
-const LATE_FOUNDER_TIMEOUT: Duration = Duration::from_secs(5);
-const SILENT_MEMBER_INTERVAL: Duration = Duration::from_millis(500);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The level of the cluster, and the levels that its members support.
+pub async fn status(admin: Admin<'_>) -> Result<UpgradeStatus, AdminError> {
+    // A node that is catching up knows neither the members nor the level.
+    admin.raft.handle.read_barrier(Some(admin.deadline)).await.map_err(|_| Reason::NoLeader)?;
+    Ok(survey(admin.node, admin.raft, 0).await.to_status())
+}
+
+/// Raises the level to the highest that the members support.
+pub async fn finish(admin: Admin<'_>) -> Result<UpgradeStatus, AdminError> {
+    // Ask the members before forwarding, because the leader may be too old to know this request.
+    if !admin.raft.handle.status().is_leader() {
+        survey(admin.node, admin.raft, 0).await.unless_blocked()?;
+    }
+    match admin.forward(Method::POST, FINISH_PATH, Bytes::new()).await? {
+        Some(answer) => decode(&answer),
+        None => raise(admin.node, admin.raft, admin.deadline).await?.unless_blocked(),
+    }
+}
 
 /// The answers of all members, and what follows from them.
 pub struct Survey {
@@ -72,7 +89,16 @@ pub async fn survey(node: &KvNode, raft: &RunningRaft, level_to_prepare: u32) ->
 }
 
 impl Survey {
-    pub fn to_status(&self) -> UpgradeStatus {
+    /// The status, unless a member keeps the level from rising.
+    fn unless_blocked(&self) -> Result<UpgradeStatus, AdminError> {
+        let status = self.to_status();
+        let Some(why) = &status.problem else { return Ok(status) };
+        let is_too_old = matches!(self.next_step, UpgradeStep::TooOld(_));
+        let refusal = if is_too_old { Refusal::MemberTooOld } else { Refusal::MemberSilent };
+        Err(refusal.because(to_sentence(why)))
+    }
+
+    fn to_status(&self) -> UpgradeStatus {
         let mut status = UpgradeStatus::default();
         for (id, member) in self.membership.members() {
             let mut levels = MemberLevels::default();
@@ -101,12 +127,8 @@ impl Survey {
 }
 
 /// Raises the level as far as the members allow; only the leader can do this. The last survey says
-/// whether the upgrade is done. The error is the outcome of a proposal that was not applied.
-pub async fn finish(
-    node: &KvNode,
-    raft: &RunningRaft,
-    deadline: Instant,
-) -> Result<Survey, Outcome<()>> {
+/// whether the upgrade is done.
+async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<Survey, AdminError> {
     let mut level_to_prepare = 0;
     while Instant::now() < deadline {
         let survey = survey(node, raft, level_to_prepare).await;
@@ -124,12 +146,12 @@ pub async fn finish(
                     Outcome::Refused(ProposalRefusal::Busy) => {
                         tokio::time::sleep(RETRY_INTERVAL).await
                     }
-                    outcome => return Err(outcome),
+                    outcome => return Err(AdminError::of_proposal(&outcome)),
                 }
             }
         }
     }
-    Err(Outcome::Refused(ProposalRefusal::Deadline))
+    Err(AdminError::not_applied(Reason::Deadline))
 }
 
 /// Makes a node that wants to join prepare the level that this node has prepared. The error is a
@@ -153,65 +175,11 @@ pub async fn prepare_joining_node(
         .map_err(|why| format!("{why}, and {FLAG_ADVICE}"))
 }
 
-/// How this process took part in forming its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Founder {
-    /// It decided to form the cluster, so the cluster is new.
-    First,
-    /// Others had formed the cluster with it, perhaps long ago.
-    Late,
-}
-
-impl Founder {
-    pub fn of(decision: &BootstrapDecision) -> Option<Founder> {
-        match decision {
-            BootstrapDecision::Form(_) => Some(Founder::First),
-            BootstrapDecision::AlreadyFormed(_) => Some(Founder::Late),
-            BootstrapDecision::Join(_) | BootstrapDecision::Wait(_) => None,
-        }
-    }
-}
-
-/// Raises the level of a cluster that has just formed, unless a member is too old. This node is not
-/// ready until then, except if a member does not answer.
-pub async fn raise_new_cluster(node: Arc<KvNode>, founder: Founder) {
-    let Some(raft) = node.raft() else { return };
-    node.wait_for_leader_change(raft, None, RISE_TIMEOUT).await;
-    let is_first = founder == Founder::First;
-    let deadline = Instant::now() + if is_first { RISE_TIMEOUT } else { LATE_FOUNDER_TIMEOUT };
-    while Instant::now() < deadline && !node.is_stopping() {
-        let pause = match survey(&node, raft, 0).await.next_step {
-            UpgradeStep::Done => break,
-            UpgradeStep::TooOld(why) => {
-                log::warn!("the new cluster stays at its level until kv upgrade finish: {why}");
-                break;
-            }
-            UpgradeStep::Silent(_) => {
-                node.set_raising_level(false);
-                SILENT_MEMBER_INTERVAL
-            }
-            UpgradeStep::Prepare(_) | UpgradeStep::Raise(_) => {
-                let level_before = raft.store.cluster_level();
-                if is_first {
-                    finish_on_leader(&node, raft, deadline).await;
-                }
-                if level_before < raft.store.cluster_level() {
-                    Duration::ZERO
-                } else {
-                    RETRY_INTERVAL
-                }
-            }
-        };
-        tokio::time::sleep(pause).await;
-    }
-    node.set_raising_level(false);
-}
-
 /// One attempt, here or at the leader. The next survey shows whether it has worked.
-async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Instant) {
+pub async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Instant) {
     let status = raft.handle.status();
     if status.is_leader() {
-        let _ = finish(node, raft, deadline).await;
+        let _ = raise(node, raft, deadline).await;
     } else if let Some(leader) = status.leader().and_then(|id| status.core.membership.member(id)) {
         let _ = post(node, &leader.address, FINISH_PATH, Bytes::new()).await;
     }
@@ -224,8 +192,8 @@ async fn ask_node(
     id: NodeId,
     level: u32,
 ) -> Result<NodeLevels, String> {
-    let request = serde_json::json!(PrepareLevel { node_id: id, level }).to_string();
-    let NodeAnswer { status, body } = post(node, address, "/raft/level", request.into()).await?;
+    let request = encode(&PrepareLevel { node_id: id, level });
+    let NodeAnswer { status, body } = post(node, address, "/raft/level", request).await?;
     match status {
         StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
         // A program without levels.

@@ -4,22 +4,23 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use raft_core::types::{Index, LogPosition};
+use raft_core::types::Index;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::access::{Access, Denied, Tokens};
+use crate::admin::backup;
 use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
 use crate::connection::workers::spawn_on;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::observe::etcd_calls::EtcdCallMetrics;
 use kv_client::reloadable::Reloadable;
-use kv_service::backup::{BackupEncoder, BackupInfo};
+use kv_service::backup::BackupEncoder;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
 use kv_service::store::Store;
@@ -112,13 +113,7 @@ impl Shared {
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
         let raft = self.node.require_serving().map_err(Failure::from_reason)?;
-        let status = raft.handle.status();
-        let last_entry = LogPosition::new(status.core.applied, status.core.term);
-        let created_unix_secs =
-            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        let info = BackupInfo::new(&store, raft.cluster.to_string(), created_unix_secs, last_entry);
-        let encode = |store| BackupEncoder::new(&store, info).in_set(set);
-        let encoder = raft.store.pins().view(store.without_history(), encode);
+        let encoder = backup::begin(raft, &store, set);
         let chunks = stream::try_unfold((encoder, permit), |(encoder, permit)| async move {
             tokio::task::yield_now().await;
             let piece =

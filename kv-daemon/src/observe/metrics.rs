@@ -9,11 +9,11 @@ use raft_core::consensus::event::{PeerStatus, Status};
 use raft_core::node::{NodeStatus, SYNC_BUCKETS_MICROS};
 use raft_core::types::{NodeId, Time};
 
-use super::status::node_id_hex;
 use crate::cluster::transport::PeerStats;
 use crate::node::{KvNode, RunningRaft, name_of};
 use crate::telemetry::log_lines;
 use crate::telemetry::prometheus::{BUCKET_BOUNDS_MICROS, MetricsWriter};
+use kv_service::admin::members::node_id_hex;
 use kv_service::store::Store;
 
 /// Adds all metrics of the node to `text`.

@@ -2,6 +2,6 @@
 
 mod disk;
 pub mod etcd_calls;
-pub mod members;
+pub mod leader_status;
 pub mod metrics;
 pub mod status;

@@ -3,16 +3,16 @@
 
 use kv_client::json::status::{ClusterStatus, Health, MemberStatus, NodeConfig};
 use kv_service::request::Reason;
-use raft_core::consensus::event::RoleName;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 use twox_hash::XxHash64;
 
+use crate::admin::members::status::{member_statuses, role_name};
 use crate::node::legacy;
 use crate::node::{KvNode, RunningRaft};
-use crate::observe::members::{member_statuses, will_become_voter};
+use kv_service::admin::members::{node_id_hex, will_become_voter};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -269,23 +269,9 @@ pub fn root_page(node: &KvNode) -> String {
     )
 }
 
-/// Formats a node id as 16 hexadecimal digits, the form that all JSON bodies use.
-pub fn node_id_hex(id: NodeId) -> String {
-    format!("{:016x}", id.0)
-}
-
 /// The role that this node reports before it has started Raft.
 fn startup_role(node: &KvNode) -> &'static str {
     if node.cluster().is_some() { "starting" } else { "forming" }
-}
-
-pub(super) fn role_name(status: &NodeStatus, id: NodeId) -> &'static str {
-    match status.core.role {
-        RoleName::Leader => "leader",
-        RoleName::PreCandidate | RoleName::Candidate => "candidate",
-        RoleName::Follower if status.core.membership.learners().contains_key(&id) => "learner",
-        RoleName::Follower => "follower",
-    }
 }
 
 fn leader(status: &NodeStatus) -> Option<(NodeId, &Member)> {

@@ -5,9 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admin::members::status::member_status;
 use crate::node::KvNode;
-use crate::observe::members::member_statuses;
-use crate::observe::status::node_id_hex;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -18,8 +17,7 @@ pub async fn log_why_not_voter(node: Arc<KvNode>) {
         if raft.handle.status().core.membership.is_voter(node.me.node_id) {
             return;
         }
-        let members = member_statuses(&node, raft);
-        let me = members.into_iter().find(|member| member.node_id == node_id_hex(node.me.node_id));
+        let me = member_status(&node, raft, node.me.node_id);
         if let Some(why) = me.and_then(|me| me.waiting_reason) {
             return log::info!("{why}");
         }

@@ -1,8 +1,10 @@
 //! What a running node does in the background.
 
 pub mod disk_reports;
+pub mod first_level;
 pub mod import;
 pub mod joining;
 pub mod map_sync;
 pub mod membership;
+pub mod own_urls;
 pub mod upkeep;

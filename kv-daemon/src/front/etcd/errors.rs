@@ -5,6 +5,7 @@ use carp::ClusterName;
 use crate::connection::body::BodyError;
 use crate::front::access::Denied;
 use kv_proto::status::{Code, Status};
+use kv_service::admin::{AdminError, Class, Refusal};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// The error for a failed request. A write that may have been applied gets one of etcd's "timed
@@ -61,6 +62,30 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::IdempotencyKeyReused
         | Reason::TooManyIdempotencyKeys
         | Reason::MapRefused { .. } => unexpected_answer(),
+    }
+}
+
+/// The error for a failed administrative call.
+pub fn status_from_admin(error: AdminError) -> Status {
+    match error {
+        AdminError::Failed(failure) => status_from_failure(failure),
+        AdminError::Refused(Refusal::SnapshotInProgress, _) => {
+            Status::new(Code::Unavailable, "a snapshot is in progress; wait for it to finish")
+        }
+        AdminError::Refused(refusal, detail) => match refusal.describe().0 {
+            Class::NotFound => Status::MEMBER_NOT_FOUND,
+            Class::Unavailable(Outcome::Unknown) => Status::TIMED_OUT,
+            Class::Unavailable(_) | Class::TimedOut => Status::new(Code::Unavailable, detail),
+            Class::Internal => Status::new(Code::Internal, detail),
+            Class::Invalid | Class::Conflict | Class::InProgress => {
+                Status::new(Code::FailedPrecondition, detail)
+            }
+        },
+        AdminError::AtLeader(problem) => match problem.status {
+            404 => Status::MEMBER_NOT_FOUND,
+            500.. => Status::new(Code::Unavailable, problem.detail),
+            _ => Status::new(Code::FailedPrecondition, problem.detail),
+        },
     }
 }
 

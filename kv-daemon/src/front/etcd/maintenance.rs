@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::StreamExt;
-use raft_core::replica::SnapshotFailure;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
-use super::errors::status_from_failure;
+use super::errors::{status_from_admin, status_from_failure};
+use crate::admin::backup::take_snapshot;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -146,14 +146,6 @@ pub async fn defragment(
     context: Arc<Context>,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    match context.require_serving()?.handle.snapshot_now().await {
-        Ok(_) | Err(SnapshotFailure::NothingNew) => {
-            Ok(DefragmentResponse { header: context.response_header() })
-        }
-        Err(SnapshotFailure::InProgress | SnapshotFailure::Restoring) => {
-            Err(Status::new(Code::Unavailable, "a snapshot is in progress; wait for it to finish"))
-        }
-        Err(SnapshotFailure::Failed(why)) => Err(Status::new(Code::Internal, why.to_string())),
-        Err(SnapshotFailure::Stopped) => Err(Status::STOPPED),
-    }
+    take_snapshot(context.require_serving()?).await.map_err(status_from_admin)?;
+    Ok(DefragmentResponse { header: context.response_header() })
 }

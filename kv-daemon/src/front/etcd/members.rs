@@ -1,28 +1,27 @@
-//! The etcd calls that list and change the members of the cluster. Each change is sent as an HTTP
-//! request to the leader's `/cluster` endpoints, so the rules of the HTTP API apply.
+//! The etcd calls that list and change the members of the cluster.
 //!
 //! `peer_ur_ls` and `client_ur_ls` are the generated Rust names of etcd's `peerURLs` and
 //! `clientURLs`.
 
 use std::sync::Arc;
+use std::time::Instant;
 
-use bytes::Bytes;
 use raft_core::bootstrap::hex_id;
-use serde_json::{Value, json};
-use warp::http::header::AUTHORIZATION;
-use warp::http::{Method, StatusCode};
+use raft_core::types::NodeId;
 
 use super::context::{Context, REQUEST_TIMEOUT};
-use crate::cluster::discovery::{self, SendError};
-use crate::node::FORWARD_GRACE;
+use super::errors::status_from_admin;
+use crate::admin::{Admin, members};
 use kv_client::ServerUrl;
 use kv_client::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
-use kv_proto::status::{Code, Status};
+use kv_proto::status::Status;
 use kv_proto::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse, MoveLeaderRequest, MoveLeaderResponse,
 };
+use kv_service::admin::AdminError;
+use kv_service::admin::members::node_id_hex;
 use kv_service::request::ReadLevel;
 
 pub async fn list(
@@ -45,10 +44,9 @@ pub async fn add(
         id: None,
         voter: !request.is_learner,
     };
-    let answer =
-        send_to_leader(&context, Method::POST, "/cluster/nodes?", Some(json!(body))).await?;
-    let (id, members) =
-        (answer["node_id"].as_str().and_then(hex_id::parse), current_members(&context));
+    let added = change(&context, |admin| members::add(admin, body, false)).await?;
+    let id = added.member.and_then(|member| hex_id::parse(&member.node_id));
+    let members = current_members(&context);
     let member = members.iter().find(|it| Some(it.id) == id).ok_or(Status::TIMED_OUT)?;
     Ok(MemberAddResponse {
         header: context.response_header(),
@@ -61,9 +59,11 @@ pub async fn remove(
     context: Arc<Context>,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
-    // The parameter `existing` makes the leader answer 404, not success, for an unknown member.
-    let target = format!("/cluster/nodes/{:016x}?existing&", request.id);
-    send_to_leader(&context, Method::DELETE, &target, None).await?;
+    let id = node_id_hex(NodeId(request.id));
+    // Reporting success too early could make the operator stop a member that is still needed.
+    if !change(&context, |admin| members::remove(admin, &id, true)).await?.is_complete {
+        return Err(Status::TIMED_OUT);
+    }
     Ok(MemberRemoveResponse {
         header: context.response_header(),
         members: current_members(&context),
@@ -74,10 +74,10 @@ pub async fn update(
     context: Arc<Context>,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
-    let target = format!("/cluster/nodes/{:016x}?", request.id);
+    let id = node_id_hex(NodeId(request.id));
     let body =
         UpdateMemberRequest { address: Some(address_from_urls(&request.peer_ur_ls)?), voter: None };
-    send_to_leader(&context, Method::PATCH, &target, Some(json!(body))).await?;
+    change(&context, |admin| members::update(admin, &id, body, false)).await?;
     Ok(MemberUpdateResponse {
         header: context.response_header(),
         members: current_members(&context),
@@ -88,9 +88,9 @@ pub async fn promote(
     context: Arc<Context>,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Status> {
-    let target = format!("/cluster/nodes/{:016x}?wait&", request.id);
+    let id = node_id_hex(NodeId(request.id));
     let body = UpdateMemberRequest { address: None, voter: Some(true) };
-    send_to_leader(&context, Method::PATCH, &target, Some(json!(body))).await?;
+    change(&context, |admin| members::update(admin, &id, body, true)).await?;
     Ok(MemberPromoteResponse {
         header: context.response_header(),
         members: current_members(&context),
@@ -101,8 +101,8 @@ pub async fn move_leader(
     context: Arc<Context>,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
-    let body = TransferLeaderRequest { id: Some(format!("{:016x}", request.target_id)) };
-    send_to_leader(&context, Method::POST, "/cluster/leader?", Some(json!(body))).await?;
+    let body = TransferLeaderRequest { id: Some(node_id_hex(NodeId(request.target_id))) };
+    change(&context, |admin| members::transfer_leadership(admin, body)).await?;
     Ok(MoveLeaderResponse { header: context.response_header() })
 }
 
@@ -127,57 +127,18 @@ fn address_from_urls(urls: &[String]) -> Result<String, Status> {
     Ok(url.parse::<ServerUrl>().map_err(|_| Status::INVALID_URLS)?.authority().to_owned())
 }
 
-/// Sends a request to the leader, and returns its answer. `target` is the path and the query. It
-/// must end in `?` or `&`, because this function appends the query parameter `timeout`.
-async fn send_to_leader(
-    context: &Context,
-    method: Method,
-    target: &str,
-    body: Option<Value>,
-) -> Result<Value, Status> {
-    // Limit the number of concurrent changes, because each one opens a connection to the leader.
+/// Makes a change, and waits until this node has applied it.
+async fn change<'a, T, F: Future<Output = Result<T, AdminError>>>(
+    context: &'a Context,
+    call: impl FnOnce(Admin<'a>) -> F,
+) -> Result<T, Status> {
+    // Limit the number of concurrent changes, because each one may open a connection to a node.
     let _permit = context.allowance.slow_call_permits.acquire().await;
-    let status = context.require_serving()?.handle.status();
-    let leader = status.leader().and_then(|id| status.core.membership.member(id));
-    let (address, tls) = (
-        &leader.ok_or(Status::NO_LEADER)?.address,
-        context.shared.node.tls.between_nodes.as_deref(),
-    );
-    let target = format!("{target}timeout={}s", REQUEST_TIMEOUT.as_secs());
-    let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
-    let headers = context.authorization.iter().map(|it| (AUTHORIZATION, it.clone())).collect();
-    let is_removal = method == Method::DELETE;
-    let answer = discovery::send_request(
-        address,
-        tls,
-        method,
-        &target,
-        body,
-        headers,
-        REQUEST_TIMEOUT + FORWARD_GRACE,
-    );
-    let answer = answer.await.map_err(|error| match error {
-        SendError::NothingSent(_) => Status::NO_LEADER,
-        SendError::NoAnswer(_) => Status::TIMED_OUT,
-    })?;
-    let json: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let detail = json["detail"]
-        .as_str()
-        .unwrap_or("the leader gave no reason; check that this node has --peer-cert")
-        .to_owned();
-    match answer.status {
-        // 202 Accepted means that the removal is still in progress. Reporting success could make
-        // the operator stop the member while the cluster still needs it.
-        StatusCode::ACCEPTED if is_removal => Err(Status::TIMED_OUT),
-        code if code.is_success() => {
-            // The caller reads the members from this node next, so wait until this node has applied
-            // the change. A linearizable read does that. Ignore its error: the read fails if this
-            // node is the removed member.
-            let _ = context.view(ReadLevel::Linearizable).await;
-            Ok(json)
-        }
-        StatusCode::NOT_FOUND => Err(Status::MEMBER_NOT_FOUND),
-        code if code.is_server_error() => Err(Status::new(Code::Unavailable, detail)),
-        _ => Err(Status::new(Code::FailedPrecondition, detail)),
-    }
+    let admin = Admin::new(&context.shared.node, Instant::now() + REQUEST_TIMEOUT);
+    let admin =
+        Admin { token: context.authorization.as_ref(), ..admin.map_err(status_from_admin)? };
+    let result = call(admin).await.map_err(status_from_admin)?;
+    // The read fails if this node is the removed member.
+    let _ = context.view(ReadLevel::Linearizable).await;
+    Ok(result)
 }

@@ -1,16 +1,16 @@
 //! Handlers for operators and monitoring: health, readiness, the leader, metrics, and taking a
 //! snapshot. The response bodies are mostly built in `observe/`.
 
-use std::time::Instant;
-
-use raft_core::replica::SnapshotFailure;
+use tokio::time::timeout_at;
 use warp::http::StatusCode;
 
-use crate::front::http::reply::{self, Problem, Response};
+use crate::admin::backup::take_snapshot;
+use crate::front::http::reply::{self, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
-use kv_client::json::status::{Leader, Snapshot, Version};
+use kv_client::json::status::{Leader, Version};
+use kv_service::admin::members::node_id_hex;
 use kv_service::request::{Failure, Reason};
 
 pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
@@ -86,7 +86,7 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     };
     let leader = Leader {
         id: member.name.clone(),
-        node_id: status::node_id_hex(id),
+        node_id: node_id_hex(id),
         address: member.address.clone(),
         url: context.node.tls.url(&member.address),
         term: status.core.term.0,
@@ -97,47 +97,9 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 /// `POST /cluster/snapshot`: takes a snapshot now and compacts the log.
 pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let raft = context.require_serving()?;
-    let started = Instant::now();
-    let deadline = tokio::time::Instant::from_std(context.deadline);
-    let result = tokio::time::timeout_at(deadline, raft.handle.snapshot_now()).await;
-    let failure = match result {
-        Ok(Ok(meta)) => {
-            let body = Snapshot {
-                index: meta.position.index.0,
-                bytes: meta.body_bytes,
-                took_ms: started.elapsed().as_millis() as u64,
-            };
-            return Ok(reply::json(StatusCode::OK, &body, context.pretty));
-        }
-        Ok(Err(SnapshotFailure::NothingNew)) => {
-            // The newest snapshot is up to date, so the request has succeeded.
-            let index = raft.handle.status().core.snapshot.index.0;
-            let body = Snapshot { index, bytes: 0, took_ms: 0 };
-            return Ok(reply::json(StatusCode::OK, &body, context.pretty));
-        }
-        Ok(Err(failure)) => failure,
-        Err(_) => return Err(Failure::from_reason(Reason::Deadline).into()),
-    };
-    Err(match failure {
-        SnapshotFailure::InProgress => Problem::new(
-            StatusCode::CONFLICT,
-            "snapshot-in-progress",
-            "a snapshot is being written",
-            "Wait for it to finish.",
-        )
-        .with_retry_after(std::time::Duration::from_secs(1)),
-        SnapshotFailure::Restoring => Failure::from_reason(Reason::Restoring).into(),
-        SnapshotFailure::Failed(why) => Problem::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "snapshot",
-            "the snapshot could not be written",
-            format!("{why}."),
-        ),
-        SnapshotFailure::Stopped | SnapshotFailure::NothingNew => {
-            Failure::from_reason(Reason::ShuttingDown).into()
-        }
-    })
+    let snapshot = timeout_at(context.deadline.into(), take_snapshot(context.require_serving()?));
+    let snapshot = snapshot.await.map_err(|_| Failure::from_reason(Reason::Deadline))??;
+    Ok(context.json(&snapshot))
 }
 
 pub async fn metrics(mut context: RequestContext<'_>) -> Result<Response, HttpError> {

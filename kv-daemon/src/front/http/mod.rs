@@ -9,7 +9,6 @@ pub mod dispatch;
 mod events;
 pub mod json_body;
 mod keys;
-mod leader_request;
 mod leases;
 mod lists;
 pub mod members;

@@ -15,6 +15,7 @@ use crate::connection::body::BodyError;
 use crate::front::access::Denied;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
+use kv_service::admin::{AdminError, Class, LeaderProblem};
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 
@@ -52,6 +53,8 @@ pub struct Problem {
     pub revision: Option<u64>,
     /// Additional machine-readable fields of the body.
     pub extra_fields: Option<Value>,
+    /// The body with which the leader has refused a forwarded request. It is passed on unchanged.
+    pub leader_body: Option<Bytes>,
 }
 
 /// Information about this node that is included in every problem response.
@@ -97,6 +100,7 @@ impl Problem {
             mod_revision: None,
             revision: None,
             extra_fields: None,
+            leader_body: None,
         })
     }
 
@@ -118,20 +122,6 @@ impl Problem {
         let title = "method not allowed for this path";
         let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method", title, detail);
         Box::new(Problem { allowed_methods: Some(allowed_methods), ..*problem })
-    }
-
-    /// This node has no digest (checksum of the store) for the log entry at `index`.
-    pub fn no_digest(index: u64) -> Box<Problem> {
-        Problem::new(
-            StatusCode::CONFLICT,
-            "no-digest",
-            "there is no digest for this index",
-            format!(
-                "This node has applied entry {index}, but has no checkpoint for it: it installed \
-                 a snapshot, or the digest was already fetched. Start over with POST \
-                 /cluster/digest."
-            ),
-        )
     }
 
     pub fn no_key(revision: u64, level: ReadLevel) -> Box<Problem> {
@@ -218,7 +208,10 @@ impl Problem {
             retry_after_ms: self.retry_after.map(|after| after.as_millis()),
             more: self.extra_fields.as_ref(),
         };
-        let mut response = json(self.status, &problem, pretty);
+        let mut response = match self.leader_body {
+            Some(body) => with_content_type(self.status, &PROBLEM_JSON, body),
+            None => json(self.status, &problem, pretty),
+        };
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, PROBLEM_JSON.clone());
         headers.insert(&REVISION, HeaderValue::from(problem.revision));
@@ -445,6 +438,31 @@ fn too_large(bytes_max: u64) -> Box<Problem> {
     )
 }
 
+impl From<AdminError> for Box<Problem> {
+    fn from(error: AdminError) -> Box<Problem> {
+        let ((class, kind, title), detail) = match error {
+            AdminError::Refused(refusal, detail) => (refusal.describe(), detail),
+            AdminError::Failed(failure) => return failure.into(),
+            AdminError::AtLeader(LeaderProblem { status, detail, retry_after, json }) => {
+                let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+                let problem = Problem::new(status, "internal", "the leader has refused", detail);
+                return Box::new(Problem { retry_after, leader_body: json, ..*problem });
+            }
+        };
+        let soon = Some(Duration::from_secs(1));
+        let (status, retry_after, outcome) = match class {
+            Class::Invalid => (StatusCode::BAD_REQUEST, None, None),
+            Class::NotFound => (StatusCode::NOT_FOUND, None, None),
+            Class::Conflict => (StatusCode::CONFLICT, None, None),
+            Class::InProgress => (StatusCode::CONFLICT, soon, None),
+            Class::Unavailable(outcome) => (StatusCode::SERVICE_UNAVAILABLE, soon, Some(outcome)),
+            Class::TimedOut => (StatusCode::GATEWAY_TIMEOUT, None, None),
+            Class::Internal => (StatusCode::INTERNAL_SERVER_ERROR, None, None),
+        };
+        Box::new(Problem { retry_after, outcome, ..*Problem::new(status, kind, title, detail) })
+    }
+}
+
 impl From<BodyError> for Box<Problem> {
     fn from(error: BodyError) -> Box<Problem> {
         match error {
@@ -506,14 +524,6 @@ impl From<KeyError> for Box<Problem> {
             ),
         }
     }
-}
-
-/// Turns `text` into a sentence: capitalizes the first letter and adds a missing full stop.
-pub fn to_sentence(text: &str) -> String {
-    let mut letters = text.chars();
-    let first = letters.next().map(char::to_uppercase);
-    let full_stop = if text.ends_with('.') { "" } else { "." };
-    first.into_iter().flatten().chain(letters).chain(full_stop.chars()).collect()
 }
 
 /// A JSON response, indented if `pretty`, ending in a newline.
@@ -614,6 +624,17 @@ mod tests {
             let response = problem.into_response(&ProblemContext::default(), false);
             assert_eq!(response.headers()[RETRY_AFTER], "1");
         }
+    }
+
+    #[test]
+    fn an_error_of_the_leader_keeps_its_content_type_and_retry_after() {
+        let (retry_after, json) = (Some(Duration::from_millis(1500)), Some("{}".into()));
+        let problem = LeaderProblem { status: 409, detail: String::new(), retry_after, json };
+        let problem = Box::<Problem>::from(AdminError::AtLeader(problem));
+        let response = problem.into_response(&ProblemContext::default(), false);
+        assert_eq!(response.status(), 409);
+        assert_eq!(response.headers()[CONTENT_TYPE], PROBLEM_JSON);
+        assert_eq!(response.headers()[RETRY_AFTER], "2");
     }
 
     #[test]

@@ -18,16 +18,18 @@ use super::condition;
 use super::events::EventStreams;
 use super::json_body::JsonBody;
 use super::metrics::HttpMetrics;
-use super::reply::{Problem, Response};
+use super::reply::{self, Problem, Response};
+use crate::admin::Admin;
 use crate::connection::body::{self, Body, BodyStream};
 use crate::front::access::{Access, Role};
 use crate::front::shared::Shared;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
+use kv_service::admin::AdminError;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
-use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, Outcome, Request};
+use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, Request};
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
 pub type HttpError = Box<Problem>;
@@ -119,11 +121,20 @@ impl<'a> RequestContext<'a> {
         raft.map_err(|reason| Failure::from_reason(reason).into())
     }
 
-    /// Like `require_serving`, for a request that changes the cluster: the error also tells the
-    /// client that nothing was changed.
-    pub fn require_serving_for_change(&self) -> Result<&'a RunningRaft, HttpError> {
-        let raft = self.node.require_serving();
-        raft.map_err(|reason| Failure { reason, outcome: Some(Outcome::NotApplied) }.into())
+    /// Begins an administrative call that a follower forwards to the leader.
+    pub fn admin(&self) -> Result<Admin<'a>, HttpError> {
+        let (token, is_forwarded) = (self.headers.get(AUTHORIZATION), 0 < self.origin()?.hops);
+        Ok(Admin { token, is_forwarded, ..self.local_admin()? })
+    }
+
+    /// Begins an administrative call that this node carries out itself.
+    pub fn local_admin(&self) -> Result<Admin<'a>, HttpError> {
+        Ok(Admin::new(self.node, self.deadline)?)
+    }
+
+    /// A successful response with a small JSON body.
+    pub fn json(&self, value: &impl serde::Serialize) -> Response {
+        reply::json(StatusCode::OK, value, self.pretty)
     }
 
     /// Refuses the request if it has query parameters that the handler has not read.
@@ -238,6 +249,5 @@ pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, 
 /// A 500 error for a bug, such as an `Answer` whose type does not match the request. Handlers
 /// return this error instead of panicking, because the wrong answer might come from another node.
 pub fn internal_error() -> HttpError {
-    let title = "internal error";
-    Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", title, "This is a bug; report it.")
+    AdminError::bug().into()
 }

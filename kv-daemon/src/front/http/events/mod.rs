@@ -6,7 +6,6 @@
 //! skips entries under load. Use `/watch` to get every change.
 
 mod entries;
-mod leader_status;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,12 +17,12 @@ use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::{Reply, sse};
 
-use self::leader_status::LeaderStatusCache;
 use super::reply::Response;
 use super::request::{HttpApi, HttpError, RequestContext};
 use crate::connection::browsers::unbuffered;
 use crate::front::access::{Access, Role};
 use crate::node::{KvNode, RunningRaft};
+use crate::observe::leader_status::LeaderStatusCache;
 use crate::observe::status;
 use kv_service::request::{Failure, Reason};
 

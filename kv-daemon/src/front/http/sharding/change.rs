@@ -20,6 +20,7 @@ use crate::node::clusters;
 use crate::sharding::acceptance;
 use kv_client::headers::CLUSTER;
 use kv_client::json::shard_map::{PlannedChange, warnings_about};
+use kv_service::admin::to_sentence;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::Store;
 
@@ -41,7 +42,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let text = kv_service::text::json::read(&text[..])
         .map(bytes::Bytes::from)
         .map_err(|why| map_error_to_http(ShardMapError::InvalidJson(why.to_string())))?;
-    let raft = context.require_serving_for_change()?;
+    let raft = context.local_admin()?.raft;
     if is_dry_run {
         // The dry run counts the keys in slots that this cluster would lose. For an exact count,
         // wait until this node has applied every committed write.
@@ -97,7 +98,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         }
         Ok(_) => Err(internal_error()),
         Err(Failure { reason: Reason::MapRefused { why }, .. }) => {
-            Err(refusal_error(reply::to_sentence(&why)))
+            Err(refusal_error(to_sentence(&why)))
         }
         Err(failure) => Err(failure.into()),
     }
@@ -116,7 +117,7 @@ async fn dry_run(
     let join_result = tokio::task::spawn_blocking(move || store.check_map(&name, map)).await;
     let check_result = join_result.map_err(|_| internal_error())?;
     let new_ownership =
-        check_result.map_err(|refusal| refusal_error(reply::to_sentence(&refusal.to_string())))?;
+        check_result.map_err(|refusal| refusal_error(to_sentence(&refusal.to_string())))?;
     let body = json!({ "epoch": epoch, "changed": new_ownership.is_some() });
     let mut response = reply::json(StatusCode::OK, &body, pretty);
     let name = HeaderValue::from_str(cluster.as_str()).expect("names are visible ASCII");
@@ -141,12 +142,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let (old_map, plan, new_map) =
         planning_task.await.map_err(|_| internal_error())?.map_err(|error| {
             let title = "this change cannot be made";
-            Problem::new(
-                StatusCode::CONFLICT,
-                "plan",
-                title,
-                reply::to_sentence(&error.to_string()),
-            )
+            Problem::new(StatusCode::CONFLICT, "plan", title, to_sentence(&error.to_string()))
         })?;
     let map = new_map.to_json_for_all_releases();
     let mut body = PlannedChange::between(Some(&old_map), &new_map).to_json_for_all_releases();
@@ -249,7 +245,7 @@ fn map_error_to_http(error: ShardMapError) -> HttpError {
             | ShardMapError::OwnerMissing(_)
             | ShardMapError::DifferentMap { .. }
     );
-    let text = reply::to_sentence(&error.to_string());
+    let text = to_sentence(&error.to_string());
     if is_conflict { refusal_error(text) } else { Problem::invalid(text) }
 }
 

@@ -16,6 +16,7 @@ use crate::node::clusters;
 use kv_client::json::shard_map::{
     ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedMove,
 };
+use kv_service::admin::to_sentence;
 use kv_service::request::Reason;
 use kv_service::sharding::Report;
 
@@ -151,10 +152,10 @@ pub async fn change_map_and_respond(
     change: MapChange,
 ) -> Result<Response, HttpError> {
     let pending_change =
-        change_map(context.node, context.require_serving_for_change()?, change, context.deadline);
+        change_map(context.node, context.local_admin()?.raft, change, context.deadline);
     let ChangedMap { map, is_new: has_changed } = pending_change.await.map_err(|mut failure| {
         if let Reason::MapRefused { why } = &mut failure.reason {
-            *why = reply::to_sentence(why);
+            *why = to_sentence(why);
         }
         failure
     })?;

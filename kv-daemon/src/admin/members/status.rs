@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use kv_client::json::status::MemberStatus;
-use raft_core::consensus::event::{PeerStatus, Status};
-use raft_core::membership::{LearnerGoal, Membership};
+use kv_service::admin::members::{node_id_hex, will_become_voter};
+use raft_core::consensus::event::{PeerStatus, RoleName, Status};
+use raft_core::membership::LearnerGoal;
+use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 
-use super::status::{node_id_hex, role_name};
 use crate::cluster::transport::PeerStats;
 use crate::cluster::transport::levels::Program;
 use crate::node::{KvNode, RunningRaft, name_of};
@@ -99,6 +100,10 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
     members
 }
 
+pub fn member_status(node: &KvNode, raft: &RunningRaft, id: NodeId) -> Option<MemberStatus> {
+    member_statuses(node, raft).into_iter().find(|member| member.node_id == node_id_hex(id))
+}
+
 /// Whether a member answers, or `None` if that is unknown. `silence` is the time since the member's
 /// last answer to this leader.
 fn is_reachable(silence: Option<Duration>, connection: Option<&PeerStats>) -> Option<bool> {
@@ -163,7 +168,11 @@ fn why_learner_waits(
     ))
 }
 
-/// Whether a member is a learner that becomes a voter when it has caught up.
-pub fn will_become_voter(membership: &Membership, id: NodeId) -> bool {
-    membership.learners().get(&id).is_some_and(|goal| *goal != LearnerGoal::Reader)
+pub fn role_name(status: &NodeStatus, id: NodeId) -> &'static str {
+    match status.core.role {
+        RoleName::Leader => "leader",
+        RoleName::PreCandidate | RoleName::Candidate => "candidate",
+        RoleName::Follower if status.core.membership.learners().contains_key(&id) => "learner",
+        RoleName::Follower => "follower",
+    }
 }

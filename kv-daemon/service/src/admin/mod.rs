@@ -1,0 +1,6 @@
+//! The rules of administration that need no IO, and the reasons for which a call is refused.
+
+pub mod members;
+mod refusal;
+
+pub use self::refusal::{AdminError, Class, LeaderProblem, Refusal, to_sentence};

@@ -1,0 +1,82 @@
+//! Keeps checking whether this cluster is the one in the shard map, and on the leader changes its
+//! URLs there after the nodes have changed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use carp::Member;
+use kv_service::request::Failure;
+use kv_service::sharding::own_urls::{Standing, Target};
+
+use crate::admin::map_change::{MapChange, change_map, fetch_newest_map};
+use crate::admin::own_urls::{find_targets, node_addresses};
+use crate::node::KvNode;
+use crate::sharding::identity::COPY_ADVICE;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the URLs are tried again while something is left to find out or to change.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `first_addresses` are those of the nodes when this process started.
+pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
+    let Some(raft) = node.raft() else { return };
+    let _ = node.sharding.subscribe_to_epochs().wait_for(|epoch| 0 < *epoch).await;
+    let identity = &node.sharding.identity;
+    let (mut followed_addresses, mut last_seen, mut retry_at) = (first_addresses, None, None);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    while !node.is_stopping() {
+        tick.tick().await;
+        let Some(ownership) = raft.store.ownership() else { continue };
+        let own = ownership.shard_map().member(ownership.cluster()).cloned();
+        let own = own.unwrap_or_else(|| Member::new(ownership.cluster().clone(), Vec::new()));
+        let (addresses, is_leader) = (node_addresses(raft), raft.handle.status().is_leader());
+        let seen = last_seen.replace((own.urls.clone(), addresses.clone(), is_leader));
+        if seen == last_seen && retry_at.is_none_or(|at| Instant::now() < at) {
+            continue;
+        }
+        let may_be_restored = identity.may_be_restored(&raft.store);
+        let mut before = identity.standing();
+        // The map of a backup may list addresses that the original has left since.
+        let is_in_doubt = may_be_restored && before != Standing::Original;
+        let listed = match is_in_doubt && ownership.is_member() {
+            true => fetch_newest_map(&node, ownership.shard_map().clone())
+                .await
+                .member(&own.id)
+                .cloned(),
+            false => Some(own.clone()),
+        };
+        let targets = match &listed {
+            Some(listed) => find_targets(&node, raft, listed).await,
+            None => vec![Target::Nothing],
+        };
+        // An operator has attached this cluster meanwhile.
+        if identity.standing() != before {
+            retry_at = Some(Instant::now());
+            continue;
+        }
+        if seen.is_some_and(|(urls, ..)| urls != own.urls) {
+            before = before.with_new_urls(&targets);
+        }
+        let standing = before.after(&targets, may_be_restored);
+        identity.set_standing(standing);
+        if standing != before && standing != Standing::Original {
+            let urls = listed.map(|it| it.urls).unwrap_or_default();
+            log::warn!("the shard map has {} at {urls:?}. {COPY_ADVICE}", own.id);
+        }
+        let mut is_settled = own.urls.is_empty() || targets.contains(&Target::Node);
+        let can_follow = is_leader && standing == Standing::Original && !own.urls.is_empty();
+        if can_follow && addresses != followed_addresses {
+            let deadline = Instant::now() + CHANGE_TIMEOUT;
+            match change_map(&node, raft, MapChange::FollowNodes, deadline).await {
+                Ok(_) => followed_addresses = addresses,
+                Err(Failure { reason, .. }) => {
+                    log::warn!("the shard map does not list the new nodes yet: {reason:?}");
+                    is_settled = false;
+                }
+            }
+        }
+        retry_at = (!is_settled).then(|| Instant::now() + RETRY_INTERVAL);
+    }
+}
