@@ -2,7 +2,6 @@
 //! and its public modules for clients. The old fields of the map itself are in `carp`.
 
 use carp::Ownership;
-use serde_json::{Value, json};
 use warp::http::{HeaderMap, HeaderValue};
 
 use crate::telemetry::prometheus::MetricsWriter;
@@ -11,22 +10,6 @@ use crate::telemetry::prometheus::MetricsWriter;
 /// epoch is settled.
 pub fn add_map_headers(headers: &mut HeaderMap, ownership: &Ownership) {
     headers.insert("carp-settled", HeaderValue::from(ownership.shard_map().epoch().0));
-}
-
-/// `POST /carp/check`.
-pub fn check(mut body: Value) -> Value {
-    for cluster in body["clusters"].as_array_mut().into_iter().flatten() {
-        if cluster["state"] == "unknown" {
-            cluster["said"] = cluster["error"].clone();
-            continue;
-        }
-        cluster["settled"] = cluster["epoch"].clone();
-        cluster["said"] = match cluster["state"] == "conflict" {
-            true => json!("differs at one epoch"),
-            false => cluster["state"].clone(),
-        };
-    }
-    body
 }
 
 /// `GET /metrics`.

@@ -8,14 +8,18 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap};
+use carp::{ClusterName, Epoch, Member, ShardMap};
 use futures_util::future::join_all;
 
 use crate::admin::own_urls::{find_targets, wanted_urls};
 use crate::node::clusters;
 use crate::node::{KvNode, RunningRaft};
 use crate::sharding::identity::COPY_ADVICE;
+use kv_client::json::map_changes::MapChanged;
+use kv_service::admin::map_change::{
+    MapChange, check_scheme, judge_removal, map_refused_failure, newest_map_of,
+    record_reported_moves, refuse_rival,
+};
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::sharding::Report;
@@ -30,68 +34,6 @@ pub const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pause before a cluster is asked for a status report again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// What an operator wants to change.
-#[derive(Clone, Debug)]
-pub enum MapChange {
-    Members(Change),
-    /// Remove a member that is lost for good, together with its keys.
-    Forget(ClusterName),
-    /// Cancel the planned slot moves.
-    CancelMoves,
-    /// Pause slot moves (`true`) or resume them (`false`).
-    SetPaused(bool),
-    /// Set the speed limit of slot moves, in bytes per second; 0 for none.
-    LimitCopyRate(u64),
-    /// Replace the map with this JSON, which lists the members and the planned owner of each slot.
-    Replace(Bytes),
-    /// Give this cluster the URLs of its present nodes.
-    FollowNodes,
-    /// The same, also for a copy, and drop the URLs that lead nowhere.
-    Attach,
-}
-
-/// The map after a successful change.
-pub struct ChangedMap {
-    pub map: ShardMap,
-    /// False if the change left the map as it was.
-    pub is_new: bool,
-}
-
-impl MapChange {
-    /// The map after the change. The error says why the change cannot be made.
-    fn apply(self, mut map: ShardMap) -> Result<ShardMap, String> {
-        match self {
-            MapChange::Members(change) => {
-                map.plan(change)
-                    .and_then(|plan| map.start_plan(&plan))
-                    .map_err(|it| it.to_string())?;
-            }
-            MapChange::Forget(id) => map.forget_member(&id).map_err(|it| it.to_string())?,
-            // `try_change_map` has set the URLs, because it takes requests to find them.
-            MapChange::FollowNodes | MapChange::Attach => {}
-            MapChange::CancelMoves => map.cancel_moves(),
-            MapChange::SetPaused(paused) => map.set_pace(Pace { paused, ..map.pace() }),
-            MapChange::LimitCopyRate(limit_bytes_per_s) => {
-                map.set_pace(Pace { limit_bytes_per_s, ..map.pace() })
-            }
-            MapChange::Replace(text) => {
-                let newer = map.update_from_json(&text).map_err(|it| it.to_string())?;
-                // Refuse to skip epochs. The coordinator accepts any higher epoch, so a map that
-                // skips one could overwrite a change that somebody else has made in the meantime.
-                let (current_epoch, new_epoch) = (map.epoch().0, newer.epoch().0);
-                if current_epoch.saturating_add(1) < new_epoch {
-                    return Err(format!(
-                        "the shard map has epoch {current_epoch}, so the next one needs epoch {}, not {new_epoch}",
-                        current_epoch + 1
-                    ));
-                }
-                map.replace(newer).map_err(|it| it.to_string())?;
-            }
-        }
-        Ok(map)
-    }
-}
 
 /// The initial shard map, in which this cluster owns every slot. A cluster that has no map gets
 /// this one just before a second cluster is added.
@@ -110,7 +52,7 @@ pub async fn change_map(
     raft: &RunningRaft,
     change: MapChange,
     deadline: Instant,
-) -> Result<ChangedMap, Failure> {
+) -> Result<MapChanged, Failure> {
     if !matches!(change, MapChange::Replace(_) | MapChange::Attach) {
         node.require_original().map_err(Failure::from_reason)?;
     }
@@ -134,7 +76,10 @@ pub async fn change_map(
     };
     loop {
         let failure = match try_change_map(node, raft, &current, &change, deadline).await {
-            Ok(map) => return Ok(ChangedMap { is_new: map != current, map }),
+            Ok(map) => {
+                let (epoch, slots_left) = (map.epoch().0, Some(map.slots_to_move()));
+                return Ok(MapChanged { changed: map != current, epoch, slots_left });
+            }
             Err(failure) => failure,
         };
         let newest = fetch_newest_map(node, current.clone()).await;
@@ -150,18 +95,6 @@ pub async fn change_map(
 pub async fn fetch_newest_map(node: &KvNode, known_map: ShardMap) -> ShardMap {
     let reports = clusters::fetch_reports(node, known_map.members(), known_map.epoch()).await;
     newest_map_of(known_map, reports.iter().flatten())
-}
-
-/// The newest of `known_map` and the maps in these reports.
-pub fn newest_map_of<'a>(
-    mut known_map: ShardMap,
-    reports: impl Iterator<Item = &'a Report>,
-) -> ShardMap {
-    if let Some(map) = reports.max_by_key(|report| report.epoch).and_then(Report::shard_map) {
-        // An error means that the map is older or unrelated. Then `known_map` stays as it is.
-        let _ = known_map.replace(map);
-    }
-    known_map
 }
 
 /// Applies `change` to `current`, and sends the result to the coordinator and then to all other
@@ -240,21 +173,6 @@ fn own_member<'a>(node: &KvNode, map: &'a ShardMap) -> Result<&'a Member, Failur
     member.ok_or_else(|| map_refused_failure("this cluster is not in the shard map".to_owned()))
 }
 
-fn refuse_rival(own: &Member, targets: &[Target]) -> Result<(), Failure> {
-    match own
-        .urls
-        .iter()
-        .zip(targets)
-        .find(|(_, target)| matches!(target, Target::Rival | Target::Stranger))
-    {
-        Some((url, _)) => Err(map_refused_failure(format!(
-            "a different Raft cluster serves as {} at {url}; to replace it, stop it first",
-            own.id
-        ))),
-        None => Ok(()),
-    }
-}
-
 /// Gives a cluster that is about to be added the current map, in which it owns nothing. The new
 /// cluster must be empty to accept the map, and then refuses to store keys until it gets slots.
 async fn admit_member(
@@ -299,17 +217,6 @@ async fn check_new_member(
         .map_err(|why| refuse(format!("{why}; {hint}")))
 }
 
-/// Refuses `http://` URLs if clients use TLS. Clients use a URL unchanged, so they could not reach
-/// the cluster. Nodes would not notice the mistake, because they use TLS whatever the URL says.
-fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
-    match member.urls.iter().find(|url| clients_use_tls && !url.starts_with("https://")) {
-        Some(url) => {
-            Err(format!("clients use TLS, so its URL has to begin with https://, unlike {url}"))
-        }
-        None => Ok(()),
-    }
-}
-
 /// Records all completed moves in `map` before the cluster `lost_id` is forgotten (removed with its
 /// keys). Slots that have already left `lost_id` must stay with their new owners, which hold the
 /// keys.
@@ -330,18 +237,7 @@ async fn record_completed_moves(
         tokio::time::sleep(RETRY_PAUSE).await;
         reports = clusters::fetch_reports(node, &others, map.epoch()).await;
     }
-    let epoch = map.epoch();
-    for report in reports.iter().flatten() {
-        // Normally only the coordinator records moves. Recording one here raises the epoch of
-        // `map`, and the higher epoch could overwrite a change that the coordinator has just
-        // accepted. So keep a recorded move only if the coordinator itself is the lost cluster.
-        // Otherwise fail: the operator can try again when the coordinator has recorded the move.
-        let has_recorded_moves = map.record_gained_slots(&report.cluster, &report.gained_slots);
-        if epoch < report.epoch || (has_recorded_moves && map.coordinator().id != *lost_id) {
-            return Err(map_refused_failure("slots have just moved; try again".to_owned()));
-        }
-    }
-    Ok(())
+    record_reported_moves(map, lost_id, reports.iter().flatten())
 }
 
 /// Checks that `member` may be removed from the map.
@@ -357,7 +253,6 @@ async fn check_removal(
     is_forgotten: bool,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let id = &member.id;
     if !is_forgotten {
         // Send the member the current map, so that it stops taking slots from other clusters. An
         // error can be ignored: the report below shows if the member has a newer map or is down.
@@ -373,26 +268,7 @@ async fn check_removal(
         tokio::time::sleep(RETRY_PAUSE).await;
         report = clusters::fetch_report(node, member, current.epoch()).await;
     }
-    let why = match (report, is_forgotten) {
-        (Ok(None) | Err(_), true) => return Ok(()),
-        (Ok(Some(_)), true) => {
-            format!("cluster {id} still answers; drain and remove it instead, which keeps its keys")
-        }
-        (Ok(Some(Report { epoch, slots_serving: 0, import: None, .. })), false)
-            if epoch == current.epoch() =>
-        {
-            return Ok(());
-        }
-        (Ok(Some(_)), false) => {
-            format!("slots are still moving to or from {id}; see kv carp moves")
-        }
-        (Ok(None), false) => format!("cluster {id} has lost its data; see kv carp forget"),
-        (Err(why), false) => format!(
-            "cluster {id} has to confirm that it has no slots, but {why}; if it is lost for good, \
-             see kv carp forget"
-        ),
-    };
-    Err(map_refused_failure(why))
+    judge_removal(&member.id, report, current.epoch(), is_forgotten)
 }
 
 pub async fn send_map(
@@ -403,30 +279,4 @@ pub async fn send_map(
 ) -> Result<(), Failure> {
     let request = Request::SetMap { cluster: member.id.clone(), map_json: map.to_json().into() };
     clusters::send_request(node, member, request, deadline).await.map(drop)
-}
-
-/// The error for a refused change of the map.
-pub fn map_refused_failure(why: String) -> Failure {
-    Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression: a cluster with an `http://` URL could be added, and clients then failed to reach
-    /// any of its keys.
-    #[test]
-    fn a_url_without_tls_is_refused_if_clients_use_tls() {
-        let member = |urls: &[&str]| {
-            Member::new(
-                ClusterName::new("b").unwrap(),
-                urls.iter().map(|it| it.to_string()).collect(),
-            )
-        };
-        let mixed = member(&["https://db1:8001", "http://db2:8001"]);
-        assert!(check_scheme(&mixed, true).unwrap_err().ends_with("http://db2:8001"));
-        assert_eq!(check_scheme(&mixed, false), Ok(()));
-        assert_eq!(check_scheme(&member(&["https://db1:8001"]), true), Ok(()));
-    }
 }

@@ -7,6 +7,7 @@ mod forward;
 pub mod map_change;
 pub mod members;
 pub mod own_urls;
+pub mod shard_map;
 pub mod upgrade;
 
 use std::time::Instant;

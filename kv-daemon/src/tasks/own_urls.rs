@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use carp::Member;
+use kv_service::admin::map_change::MapChange;
 use kv_service::request::Failure;
 use kv_service::sharding::own_urls::{Standing, Target};
 
-use crate::admin::map_change::{MapChange, change_map, fetch_newest_map};
+use crate::admin::map_change::{change_map, fetch_newest_map};
 use crate::admin::own_urls::{find_targets, node_addresses};
 use crate::node::KvNode;
 use crate::sharding::identity::COPY_ADVICE;

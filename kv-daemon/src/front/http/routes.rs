@@ -18,9 +18,9 @@ use super::{
     admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, upgrade,
     watch,
 };
-use crate::admin::map_change::MapChange;
 use crate::front::access::Role;
 use crate::observe::status;
+use kv_service::admin::map_change::MapChange;
 
 /// The future that a handler returns. It is boxed so that all handlers have the same type, and so
 /// that the enclosing request future stays small.

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use carp::{MapRefused, ShardMap};
 use warp::http::StatusCode;
 
-use crate::admin::map_change::map_refused_failure;
 use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
@@ -20,6 +19,7 @@ use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
 use kv_client::headers::SHARD_MAP;
 use kv_client::headers::TIME_LEFT;
+use kv_service::admin::map_change::map_refused_failure;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::ShardRequest;

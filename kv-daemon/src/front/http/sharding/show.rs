@@ -3,10 +3,10 @@
 
 use carp::draft::table::{MembershipTable, TableMember};
 use carp::{MemberState, Ownership, ShardMap, Slot, SlotState};
-use twox_hash::XxHash64;
 use warp::http::header::ETAG;
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
+use crate::admin::shard_map::map_digest;
 use crate::compat;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
@@ -181,11 +181,6 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
     };
     let body = stats.to_json_for_all_releases(compat::slots_coming(&ownership));
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
-}
-
-/// A hash of the map, as 16 hex digits.
-pub fn map_digest(map: &ShardMap) -> String {
-    format!("{:016x}", XxHash64::oneshot(0, map.to_json().as_bytes()))
 }
 
 /// Adds the headers that identify the map and the cluster that answers.

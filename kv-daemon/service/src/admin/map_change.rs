@@ -1,0 +1,194 @@
+//! Which changes of the shard map an operator can ask for, and when they are refused. In this file,
+//! a *member* is a whole cluster in that map, not a node.
+
+use bytes::Bytes;
+use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap, ShardMapError};
+
+use super::{AdminError, Refusal, to_sentence};
+use crate::request::{Failure, Outcome, Reason};
+use crate::sharding::Report;
+use crate::sharding::own_urls::Target;
+
+/// What an operator wants to change.
+#[derive(Clone, Debug)]
+pub enum MapChange {
+    /// Add, drain or remove a member, or set its weight.
+    Members(Change),
+    /// Remove a member that is lost for good, together with its keys.
+    Forget(ClusterName),
+    /// Cancel the planned slot moves.
+    CancelMoves,
+    /// Pause slot moves (`true`) or resume them (`false`).
+    SetPaused(bool),
+    /// Set the speed limit of slot moves, in bytes per second; 0 for none.
+    LimitCopyRate(u64),
+    /// Replace the map with this JSON, which lists the members and the planned owner of each slot.
+    Replace(Bytes),
+    /// Give this cluster the URLs of its present nodes.
+    FollowNodes,
+    /// The same, also for a copy, and drop the URLs that lead nowhere.
+    Attach,
+}
+
+impl MapChange {
+    /// The map after the change. The error says why the change cannot be made.
+    pub fn apply(self, mut map: ShardMap) -> Result<ShardMap, String> {
+        match self {
+            MapChange::Members(change) => {
+                map.plan(change)
+                    .and_then(|plan| map.start_plan(&plan))
+                    .map_err(|it| it.to_string())?;
+            }
+            MapChange::Forget(id) => map.forget_member(&id).map_err(|it| it.to_string())?,
+            // The caller has set the URLs, because it takes requests to find them.
+            MapChange::FollowNodes | MapChange::Attach => {}
+            MapChange::CancelMoves => map.cancel_moves(),
+            MapChange::SetPaused(paused) => map.set_pace(Pace { paused, ..map.pace() }),
+            MapChange::LimitCopyRate(limit_bytes_per_s) => {
+                map.set_pace(Pace { limit_bytes_per_s, ..map.pace() })
+            }
+            MapChange::Replace(text) => {
+                let newer = map.update_from_json(&text).map_err(|it| it.to_string())?;
+                // Refuse to skip epochs. The coordinator accepts any higher epoch, so a map that
+                // skips one could overwrite a change that somebody else has made in the meantime.
+                let (current_epoch, new_epoch) = (map.epoch().0, newer.epoch().0);
+                if current_epoch.saturating_add(1) < new_epoch {
+                    return Err(format!(
+                        "the shard map has epoch {current_epoch}, so the next one needs epoch {}, not {new_epoch}",
+                        current_epoch + 1
+                    ));
+                }
+                map.replace(newer).map_err(|it| it.to_string())?;
+            }
+        }
+        Ok(map)
+    }
+}
+
+/// The newest of `known_map` and the maps in these reports.
+pub fn newest_map_of<'a>(
+    mut known_map: ShardMap,
+    reports: impl Iterator<Item = &'a Report>,
+) -> ShardMap {
+    if let Some(map) = reports.max_by_key(|report| report.epoch).and_then(Report::shard_map) {
+        // An error means that the map is older or unrelated. Then `known_map` stays as it is.
+        let _ = known_map.replace(map);
+    }
+    known_map
+}
+
+/// Fails if another Raft cluster answers at a URL of `own`.
+pub fn refuse_rival(own: &Member, targets: &[Target]) -> Result<(), Failure> {
+    match own
+        .urls
+        .iter()
+        .zip(targets)
+        .find(|(_, target)| matches!(target, Target::Rival | Target::Stranger))
+    {
+        Some((url, _)) => Err(map_refused_failure(format!(
+            "a different Raft cluster serves as {} at {url}; to replace it, stop it first",
+            own.id
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses `http://` URLs if clients use TLS. Clients use a URL unchanged, so they could not reach
+/// the cluster. Nodes would not notice the mistake, because they use TLS whatever the URL says.
+pub fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
+    match member.urls.iter().find(|url| clients_use_tls && !url.starts_with("https://")) {
+        Some(url) => {
+            Err(format!("clients use TLS, so its URL has to begin with https://, unlike {url}"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Records in `map` the moves that the other clusters have completed, before `lost_id` is forgotten.
+pub fn record_reported_moves<'a>(
+    map: &mut ShardMap,
+    lost_id: &ClusterName,
+    reports: impl Iterator<Item = &'a Report>,
+) -> Result<(), Failure> {
+    let epoch = map.epoch();
+    for report in reports {
+        // Normally only the coordinator records moves. Recording one here raises the epoch of
+        // `map`, and the higher epoch could overwrite a change that the coordinator has just
+        // accepted. So keep a recorded move only if the coordinator itself is the lost cluster.
+        // Otherwise fail: the operator can try again when the coordinator has recorded the move.
+        let has_recorded_moves = map.record_gained_slots(&report.cluster, &report.gained_slots);
+        if epoch < report.epoch || (has_recorded_moves && map.coordinator().id != *lost_id) {
+            return Err(map_refused_failure("slots have just moved; try again".to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Decides by its report whether a member may be removed, or forgotten with its keys.
+pub fn judge_removal(
+    id: &ClusterName,
+    report: Result<Option<Report>, String>,
+    current_epoch: Epoch,
+    is_forgotten: bool,
+) -> Result<(), Failure> {
+    let why = match (report, is_forgotten) {
+        (Ok(None) | Err(_), true) => return Ok(()),
+        (Ok(Some(_)), true) => {
+            format!("cluster {id} still answers; drain and remove it instead, which keeps its keys")
+        }
+        (Ok(Some(Report { epoch, slots_serving: 0, import: None, .. })), false)
+            if epoch == current_epoch =>
+        {
+            return Ok(());
+        }
+        (Ok(Some(_)), false) => {
+            format!("slots are still moving to or from {id}; see kv carp moves")
+        }
+        (Ok(None), false) => format!("cluster {id} has lost its data; see kv carp forget"),
+        (Err(why), false) => format!(
+            "cluster {id} has to confirm that it has no slots, but {why}; if it is lost for good, \
+             see kv carp forget"
+        ),
+    };
+    Err(map_refused_failure(why))
+}
+
+/// Tells a map that conflicts with the current one from a map that is not valid.
+pub fn explain_map_error(error: ShardMapError) -> AdminError {
+    let is_conflict = matches!(
+        error,
+        ShardMapError::OlderEpoch { .. }
+            | ShardMapError::ConflictingEpoch(_)
+            | ShardMapError::InconsistentSlotEpoch(_)
+            | ShardMapError::OwnerMissing(_)
+            | ShardMapError::DifferentMap { .. }
+    );
+    let text = to_sentence(&error.to_string());
+    if is_conflict { map_refused_failure(text).into() } else { Refusal::Invalid.because(text) }
+}
+
+/// The error for a refused change of the map.
+pub fn map_refused_failure(why: String) -> Failure {
+    Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a cluster with an `http://` URL could be added, and clients then failed to reach
+    /// any of its keys.
+    #[test]
+    fn a_url_without_tls_is_refused_if_clients_use_tls() {
+        let member = |urls: &[&str]| {
+            Member::new(
+                ClusterName::new("b").unwrap(),
+                urls.iter().map(|it| it.to_string()).collect(),
+            )
+        };
+        let mixed = member(&["https://db1:8001", "http://db2:8001"]);
+        assert!(check_scheme(&mixed, true).unwrap_err().ends_with("http://db2:8001"));
+        assert_eq!(check_scheme(&mixed, false), Ok(()));
+        assert_eq!(check_scheme(&member(&["https://db1:8001"]), true), Ok(()));
+    }
+}
