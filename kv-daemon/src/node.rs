@@ -113,6 +113,8 @@ pub struct RunningRaft {
     /// The time at which this node last heard from a leader, on the Raft node's clock; 0 if never.
     /// The time is kept here because Raft forgets it when there is no leader.
     last_leader_contact_ns: AtomicU64,
+    /// See [`kv_service::call::Call::probe`].
+    last_failed_relay: AtomicU64,
     /// The recorded commit indexes of the last seconds, oldest first. Empty until this node has
     /// learned the commit index after its start.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
@@ -378,6 +380,7 @@ impl RunningRaft {
             store,
             peers,
             last_leader_contact_ns: AtomicU64::new(0),
+            last_failed_relay: AtomicU64::new(0),
             commit_samples: Mutex::default(),
             is_unlisted_by_peer: AtomicBool::new(false),
         }

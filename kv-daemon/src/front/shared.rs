@@ -98,7 +98,8 @@ impl Shared {
         // requires have been applied.
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
-        self.node.serve_request(request, deadline, RequestOrigin::default()).await?;
+        let origin = RequestOrigin { is_barrier: true, ..RequestOrigin::default() };
+        self.node.serve_request(request, deadline, origin).await?;
         self.node.require_serving().and_then(RunningRaft::whole_view).map_err(Failure::from_reason)
     }
 

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use carp::Ownership;
 use kv_service::call::{
-    Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
+    Call, ForwardResult, HOPS_MAX, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
+    is_cut_off,
 };
 use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
 use raft_core::node::NodeStatus;
-use raft_core::types::NodeId;
+use raft_core::types::{NodeId, Time};
 
 use super::{KvNode, RECHECK_INTERVAL, RunningRaft};
 use crate::cluster::transport::Service;
@@ -38,6 +39,8 @@ pub struct RequestOrigin {
     pub hops: u8,
     /// The epoch (version number) of the client's own shard map, if it keeps one.
     pub map_epoch: Option<NonZeroU64>,
+    /// Whether the caller reads this node's store next, so that no other member may answer.
+    pub is_barrier: bool,
 }
 
 impl KvNode {
@@ -52,7 +55,7 @@ impl KvNode {
         self.serve_with_details(request, deadline, origin, drop)
     }
 
-    /// Like [`serve_request`](KvNode::serve_request). Calls `on_details` if another cluster answers.
+    /// Like [`serve_request`](KvNode::serve_request). Calls `on_details` if another node answers.
     pub async fn serve_with_details(
         &self,
         request: Request,
@@ -68,7 +71,8 @@ impl KvNode {
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
         let mut call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
-            .with_client_epoch(origin.map_epoch.map(NonZeroU64::get));
+            .with_client_epoch(origin.map_epoch.map(NonZeroU64::get))
+            .with_relay(!origin.is_barrier);
         let mut input = Input::Begin;
         // Read the clock only once per step, because reading it takes longer than a typical step.
         let mut now = raft.handle.now();
@@ -132,7 +136,11 @@ impl KvNode {
                     let forwarding = self.forward(raft, to, call.request(), deadline, hops);
                     // The futures of rare steps are boxed, here and below, to keep the future of
                     // each request small.
-                    Input::Forwarded(Box::pin(forwarding).await)
+                    let result = Box::pin(forwarding).await;
+                    if let ForwardResult::Answered(Ok(Answer::Got { .. })) = result {
+                        on_details(ReadDetails::default());
+                    }
+                    Input::Forwarded(result)
                 }
                 Step::ForwardToCluster { cluster, urls, hops } => {
                     self.require_original()
@@ -154,14 +162,7 @@ impl KvNode {
                     if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
                         return Err(not_applied_failure(call.request(), reason));
                     }
-                    let time_left = until.since(raft.handle.now());
-                    Box::pin(self.wait_for_leader_change(raft, leader, time_left)).await;
-                    // Each attempt during the pause of a backup would only lengthen the log.
-                    if call.has_waited_for_move() && call.request().is_write() {
-                        let limit = deadline.min(Instant::now() + LEADER_WAIT_MAX);
-                        Box::pin(wait_while(|| raft.store.paused_at().is_some(), limit)).await;
-                    }
-                    Input::Waited
+                    Box::pin(self.wait_to_retry(raft, &mut call, leader, until, deadline)).await
                 }
             };
             let step_started_at = std::mem::replace(&mut now, raft.handle.now());
@@ -169,6 +170,43 @@ impl KvNode {
                 self.commit_durations.observe(now.since(step_started_at));
             }
         }
+    }
+
+    /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
+    async fn wait_to_retry(
+        &self,
+        raft: &RunningRaft,
+        call: &mut Call,
+        leader: Option<NodeId>,
+        until: Time,
+        deadline: Instant,
+    ) -> Input {
+        let time_left = until.since(raft.handle.now());
+        let wait = self.wait_for_leader_change(raft, leader, time_left);
+        let last_failed = NodeId(raft.last_failed_relay.load(Ordering::Relaxed));
+        let probe = call.probe(self.me.node_id, &raft.handle.status().core.membership, last_failed);
+        if let Some((to, probe)) = probe {
+            let answer_by = Instant::now() + time_left;
+            let result = raft.peers.forward(to, &probe, answer_by, wait, HOPS_MAX).await;
+            if !matches!(result, ForwardResult::Answered(Ok(_))) {
+                raft.last_failed_relay.store(to.0, Ordering::Relaxed);
+            }
+            return Input::Forwarded(result);
+        }
+        wait.await;
+        // Each attempt during the pause of a backup would only lengthen the log.
+        if call.has_waited_for_move() && call.request().is_write() {
+            let limit = deadline.min(Instant::now() + LEADER_WAIT_MAX);
+            wait_while(|| raft.store.paused_at().is_some(), limit).await;
+        }
+        Input::Waited
+    }
+
+    /// See [`is_cut_off`].
+    pub fn is_cut_off(&self) -> bool {
+        self.raft().is_some_and(|raft| {
+            is_cut_off(raft.handle.now(), &self.local_view(raft, &raft.handle.status(), None))
+        })
     }
 
     /// Counts the call in `kv_carp_held_total` if it had to wait while its keys moved between
@@ -291,7 +329,7 @@ impl Service for ForwardedRequests {
             return Box::pin(ready(Err(not_applied_failure(&request, Reason::ShuttingDown))));
         }
         Box::pin(async move {
-            let origin = RequestOrigin { hops, map_epoch: None };
+            let origin = RequestOrigin { hops, ..RequestOrigin::default() };
             node.serve_request(request, Instant::now() + time_left, origin).await
         })
     }

@@ -14,6 +14,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use raft_core::consensus::event::ReadRefusal;
+use raft_core::membership::Membership;
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, Term, Time};
@@ -235,6 +236,17 @@ pub trait Call<A: App> {
         state: &A::State,
         input: CallInput<A>,
     ) -> CallStep<A>;
+    /// A request to forward during [`CallStep::WaitToRetry`], to find a member that reaches the
+    /// leader: its receiver, the request, and its hops. Its result ends the wait.
+    #[doc(hidden)]
+    fn probe(
+        &mut self,
+        _me: NodeId,
+        _membership: &Membership,
+        _last_failed: NodeId,
+    ) -> Option<(NodeId, A::Request, u8)> {
+        None
+    }
     /// Whether the request has had to wait because its key was moving to another cluster.
     fn has_waited_for_move(&self) -> bool {
         false

@@ -20,7 +20,8 @@ use kv_service::store::command::{
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;
-use raft_core::types::{Index, Term, Time};
+use raft_core::membership::Membership;
+use raft_core::types::{Index, NodeId, Term, Time};
 use twox_hash::XxHash64;
 
 use super::limits::KvLimiter;
@@ -443,7 +444,7 @@ impl Call<Kv> for KvCall {
         // redirect it.
         let client_epoch = follows_redirects.then_some(1);
         let call = call::Call::new(request, deadline, hops, Limits::default());
-        KvCall(call.with_client_epoch(client_epoch))
+        KvCall(call.with_client_epoch(client_epoch).with_relay(true))
     }
 
     fn request(&self) -> &Request {
@@ -490,6 +491,15 @@ impl Call<Kv> for KvCall {
         }
     }
 
+    fn probe(
+        &mut self,
+        me: NodeId,
+        membership: &Membership,
+        last_failed: NodeId,
+    ) -> Option<(NodeId, Request, u8)> {
+        self.0.probe(me, membership, last_failed).map(|(to, probe)| (to, probe, call::HOPS_MAX))
+    }
+
     fn has_waited_for_move(&self) -> bool {
         self.0.has_waited_for_move()
     }
@@ -502,7 +512,7 @@ impl Call<Kv> for KvCall {
 #[cfg(test)]
 mod tests {
     use raft_core::state_machine::StateMachine;
-    use raft_core::types::{LogPosition, NodeId};
+    use raft_core::types::LogPosition;
 
     use super::*;
     use crate::app::whole_state_digest;

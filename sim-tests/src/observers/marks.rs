@@ -337,6 +337,8 @@ described_enum! {
     FilledDuringMove,
     /// the quota refused a write
     QuotaRefusedWrite,
+    /// a node without a leader sent a request through another member
+    RequestRelayed,
     /// the quota refused a piece of a move
     QuotaRefusedPiece,
 }

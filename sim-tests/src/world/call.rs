@@ -1,6 +1,6 @@
 //! Calls: the requests that simulated nodes are working on.
 
-use raft_core::types::{Index, Time};
+use raft_core::types::{Index, NodeId, Time};
 
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{Cluster, Machine};
@@ -37,6 +37,9 @@ pub(super) struct ActiveCall<A: App> {
     pub(super) log_index: LogIndex,
     /// The index that the node had applied when the request arrived.
     pub(super) applied_at_arrival: Index,
+    /// The probe that is under way, and its receiver. It has an id of its own, so that a late answer
+    /// is not taken for the answer to the request.
+    pub(super) probe: Option<(CallId, NodeId)>,
 }
 
 /// What an active call is waiting for. Times are on the simulator's global clock, not on a

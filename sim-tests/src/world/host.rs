@@ -198,6 +198,8 @@ pub(super) struct RunningNode<A: App> {
     /// Calls (requests in progress) that wait for a leader change, each with the leader that was
     /// known when the call began to wait.
     pub(super) waiting_for_leader: Vec<(CallId, Option<NodeId>)>,
+    /// The last member whose probe has failed.
+    pub(super) last_failed_relay: NodeId,
     /// The leader and the role after the last pass, kept to detect changes.
     pub(super) leader: Option<NodeId>,
     pub(super) role: RoleName,

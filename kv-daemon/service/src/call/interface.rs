@@ -72,7 +72,7 @@ pub enum Step {
     /// `hops`. If the leader changes meanwhile, wait only a short time longer for the answer.
     /// Result: [`Input::Forwarded`].
     Forward {
-        /// The leader.
+        /// The leader, or a member that reaches it.
         to: NodeId,
         /// How many times the request has been forwarded, including this time. The receiver needs
         /// it to enforce the limit on forwarding.

@@ -20,6 +20,7 @@
 //!   cluster (a *move*), the request waits.
 //! - A request waits for a leader for at most [`LEADER_WAIT_MAX`], and never past its deadline. It
 //!   is forwarded at most [`HOPS_MAX`] times.
+//! - A node that is cut off from its leader serves through a member that is not (`relay`).
 //!
 //! ```text
 //!   Begin
@@ -36,16 +37,19 @@
 //! ```
 
 mod interface;
+mod relay;
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
 use carp::ClusterName;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{self, UnknownOutcomeCause};
-use raft_core::types::{Index, Term, Time};
+use raft_core::types::{Index, NodeId, Term, Time};
 
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
+pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
 use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
@@ -87,7 +91,7 @@ pub struct Call {
     move_pause_count: u8,
     limits: Limits,
     /// The epoch (version number) of the client's own shard map, if the client keeps one.
-    client_epoch: Option<u64>,
+    client_epoch: Option<NonZeroU64>,
     /// The other cluster that the request was last forwarded to; `None` if it went to the leader of
     /// this cluster.
     target_cluster: Option<ClusterName>,
@@ -99,6 +103,9 @@ pub struct Call {
     wait_deadline: Option<Time>,
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
+    may_use_relay: bool,
+    /// The member that was last probed.
+    relay: NodeId,
 }
 
 /// The step whose result is expected next.
@@ -110,6 +117,8 @@ enum Stage {
     Reading,
     Forwarding,
     Waiting,
+    /// Waiting, with a probe under way.
+    Probing,
     Finished,
 }
 
@@ -129,12 +138,16 @@ impl Call {
             barrier_term: None,
             wait_deadline: None,
             wait_reason: Reason::NoLeader,
+            may_use_relay: false,
+            relay: NodeId(0),
         }
     }
 
     /// Sets the epoch of the client's own shard map. If a client with a shard map asks for a key of
     /// another cluster, the call redirects the client to the owner instead of forwarding.
     pub fn with_client_epoch(self, client_epoch: Option<u64>) -> Call {
+        // Epochs begin at 1, so 0 and 1 redirect alike.
+        let client_epoch = client_epoch.map(|it| NonZeroU64::new(it).unwrap_or(NonZeroU64::MIN));
         Call { client_epoch, ..self }
     }
 
@@ -177,7 +190,10 @@ impl Call {
             (Stage::Forwarding, Input::Forwarded(result)) => {
                 self.on_forward_result(now, view, result)
             }
-            (Stage::Waiting, Input::Waited | Input::DeadlinePassed) => self.on_wait_over(now, view),
+            (Stage::Probing, Input::Forwarded(result)) => self.on_probe_result(now, view, &result),
+            (Stage::Waiting | Stage::Probing, Input::Waited | Input::DeadlinePassed) => {
+                self.on_wait_over(now, view)
+            }
             // The write that was sent may still be applied.
             (Stage::Proposing | Stage::Forwarding, Input::DeadlinePassed) => {
                 self.fail(Reason::Deadline, Outcome::Unknown)
@@ -316,7 +332,7 @@ impl Call {
             return self.fail(Reason::ShuttingDown, Outcome::NotApplied);
         }
         let arrival = Arrival {
-            client_epoch: self.client_epoch,
+            client_epoch: self.client_epoch.map(NonZeroU64::get),
             is_forwarded: 0 < self.hops,
             is_move_wait_over: self.move_pause_count == MOVE_PAUSES_MAX,
         };
@@ -560,6 +576,9 @@ impl Call {
 
     /// Waits for a leader and then retries. No earlier attempt is still in flight.
     fn wait_for_leader(&mut self, now: Time, view: &LocalView<'_>) -> Step {
+        if view.leader.is_none() && self.can_use_relay() {
+            return self.wait_for_leader_or_relay(now, view);
+        }
         // If `view` still shows a leader, that node has just refused the request or was
         // unreachable. Retry after a short pause.
         let pause = if view.leader.is_some() { RETRY_PAUSE } else { LEADER_WAIT_MAX };

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
+use raft_core::membership::{Member, Membership};
 use raft_core::proposals::{self, UnknownOutcomeCause};
 use raft_core::state_machine::{Malformed, StateMachine};
 use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
@@ -696,4 +697,62 @@ fn a_lease_is_renewed_only_if_the_leader_keeps_its_term_during_the_barrier() {
     store.apply(LogPosition::new(Index(1), Term(1)), &grant);
     let Some(Ok(Answer::Lease(info))) = call.read(ms(22), &store) else { panic!("no lease") };
     assert_eq!(info.left_ms, Some(3000));
+}
+
+fn probe_of(call: &mut Call, last_failed: NodeId) -> Option<(NodeId, Request)> {
+    let member = |id: NodeId| (id, Member { name: id.to_string(), address: format!("{id}:1") });
+    call.probe(ME, &Membership::of_voters([ME, OTHER, THIRD].map(member)), last_failed)
+}
+
+#[test]
+fn a_cut_off_node_forwards_to_the_member_that_answers_its_probe() {
+    let view = view_with_leader(None);
+    let mut call = new_call(put("k", "v")).with_relay(true);
+    assert_eq!(call.step(ms(400), &view, Input::Begin), wait_until_ms(1000));
+    assert_eq!(probe_of(&mut call, THIRD), None, "it may be an ordinary election");
+    assert_eq!(call.step(ms(1000), &view, Input::Waited), wait_until_ms(1500));
+    assert_eq!(probe_of(&mut call, THIRD).unwrap().0, OTHER);
+    assert_eq!(call.step(ms(1500), &view, Input::Waited), wait_until_ms(2000));
+    let (_, probe) = probe_of(&mut call, OTHER).unwrap();
+    let answer = new_call(probe).read(ms(1501), &SharedStore::default()).unwrap();
+    let answered = Input::Forwarded(ForwardResult::Answered(answer));
+    assert_eq!(call.step(ms(1502), &view, answered), forward(THIRD));
+    let step = call.step(ms(1600), &view, Input::Forwarded(ForwardResult::Unanswered));
+    assert_eq!(step, write_failed(Reason::LeaderLost, Outcome::Unknown));
+}
+
+#[test]
+fn an_isolated_node_sends_no_write_and_refuses_after_the_usual_wait() {
+    let view = view_with_leader(None);
+    let mut call = new_call(put("k", "v")).with_relay(true);
+    call.step(ms(1000), &view, Input::Begin);
+    assert!(!probe_of(&mut call, ME).unwrap().1.is_write());
+    let unanswered = Input::Forwarded(ForwardResult::Unanswered);
+    assert_eq!(call.step(ms(1100), &view, unanswered), wait_until_ms(1150));
+    assert_eq!(call.step(ms(2900), &view, Input::Waited), wait_until_ms(3000));
+    let step = call.step(ms(3000), &view, Input::Waited);
+    assert_eq!(step, write_failed(Reason::NoLeader, Outcome::NotApplied));
+}
+
+#[test]
+fn a_relay_is_used_only_if_allowed_and_two_hops_are_left() {
+    for (is_allowed, hops, probes) in [(false, 0, false), (true, 1, true), (true, 2, false)] {
+        let call = Call::new(get(ReadLevel::Linearizable), ms(5000), hops, Limits::default());
+        let mut call = call.with_relay(is_allowed);
+        call.step(ms(1000), &view_with_leader(None), Input::Begin);
+        assert_eq!(probe_of(&mut call, ME).is_some(), probes);
+    }
+}
+
+#[test]
+fn the_probe_for_a_list_is_one_that_several_clusters_refuse() {
+    let query = ListQuery { limit: 1, ..Default::default() };
+    let list = Request::List { query, revision: None, level: ReadLevel::Linearizable };
+    let mut call = new_call(list).with_relay(true);
+    call.step(ms(1000), &view_with_leader(None), Input::Begin);
+    let Some((_, Request::Transaction { command, only_reads: true, .. })) = probe_of(&mut call, ME)
+    else {
+        panic!("the probe is not a reading transaction")
+    };
+    assert!(Command::decode(&command).unwrap().mixes_multi_slot_range_with_others());
 }

@@ -42,6 +42,9 @@ async fn query_range(
     level: ReadLevel,
 ) -> Result<RangeResponse, Status> {
     let query = convert::query(&request)?;
+    if level == ReadLevel::Linearizable && context.shared.node.is_cut_off() {
+        return query_elsewhere(context, request).await;
+    }
     // Wait until the store is as fresh as `level` requires, but drop the returned view. The future
     // `read` below may have to wait for a background thread, and holding a view for that long would
     // keep overwritten values in memory. So `read` takes its own view when it runs.
@@ -71,12 +74,19 @@ async fn query_range(
             "the range is larger than 256 MiB; set a limit to read it in pages",
         )),
         Some(Err(refusal)) => Err(status_from_reason(refusal.into())),
-        // Another cluster owns these keys. Use a transaction, because transactions are forwarded to
-        // the owner.
-        None => match execute_as_transaction(context, Op::RequestRange(request)).await? {
-            (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
-            _ => Err(unexpected_answer()),
-        },
+        // Another cluster owns these keys.
+        None => query_elsewhere(context, request).await,
+    }
+}
+
+/// Runs a range query as a transaction, because those are forwarded to a node that can answer.
+async fn query_elsewhere(
+    context: Arc<Context>,
+    request: RangeRequest,
+) -> Result<RangeResponse, Status> {
+    match execute_as_transaction(context, Op::RequestRange(request)).await? {
+        (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
+        _ => Err(unexpected_answer()),
     }
 }
 

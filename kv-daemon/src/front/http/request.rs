@@ -198,6 +198,7 @@ impl<'a> RequestContext<'a> {
         Ok(RequestOrigin {
             hops: self.parse_number_header(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
             map_epoch: epoch.map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
+            is_barrier: false,
         })
     }
 

@@ -44,8 +44,16 @@ impl<A: App> World<A> {
         let stage = CallStage::WaitingForReplica;
         let log_index = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
         let applied_at_arrival = self.applied_index(machine);
-        let active =
-            ActiveCall { machine, call, caller, deadline, stage, log_index, applied_at_arrival };
+        let active = ActiveCall {
+            machine,
+            call,
+            caller,
+            deadline,
+            stage,
+            log_index,
+            applied_at_arrival,
+            probe: None,
+        };
         self.calls.insert(id, Box::new(active));
         self.step_call(id, CallInput::Begin, None);
     }
@@ -82,7 +90,15 @@ impl<A: App> World<A> {
         let view = running.view(node_id);
         let is_after_barrier = matches!(input, CallInput::ReadBarrier(_));
         let has_waited_for_move = active.call.has_waited_for_move();
-        match active.call.step(local_time, &view, running.replica.state().inner(), input) {
+        let step = active.call.step(local_time, &view, running.replica.state().inner(), input);
+        if let Some((_, member)) = active.probe.take() {
+            running.waiting_for_leader.retain(|(call, _)| *call != id);
+            match (&step, view.leader) {
+                (CallStep::Forward { .. }, None) => self.marks.hit_added(AddedMark::RequestRelayed),
+                _ => running.last_failed_relay = member,
+            }
+        }
+        match step {
             CallStep::Propose(command) => {
                 let limiter = running.limiter.as_ref();
                 if let Some(refusal) = limiter.and_then(|it| it.refusal(active.call.request())) {
@@ -149,8 +165,28 @@ impl<A: App> World<A> {
                     self.marks.hit(CoverageMark::RequestWaitedForMove);
                     self.emit(TraceEvent::RequestHeld { machine, request, applied_at_arrival });
                 }
+                self.probe_for_relay(id, until.since(self.now));
             }
             CallStep::End(answer) => self.end_call(id, answer),
+        }
+    }
+
+    /// Sends the probe of a waiting call, if it has one.
+    fn probe_for_relay(&mut self, id: CallId, timeout: Duration) {
+        let Some(active) = self.calls.get_mut(&id) else { return };
+        let (from, host) = (active.machine, &self.hosts[active.machine]);
+        let Some(running) = host.running() else { return };
+        let membership = running.replica.raft().log().membership();
+        let probe = active.call.probe(host.id, membership, running.last_failed_relay);
+        let Some((member, request, hops)) = probe else { return };
+        self.last_call_id.0 += 1;
+        let call = self.last_call_id;
+        active.probe = Some((call, member));
+        let Some(to) = self.machine_of_node(member) else { return };
+        let (leader, request) = (Some(member), Box::new(A::reencode_request(request)));
+        let packet = Packet::Forward { call, from, to, leader, request, hops, timeout };
+        if !self.send_reliably(from, to, packet) {
+            self.on_forward_lost(from, call, to);
         }
     }
 
@@ -267,11 +303,15 @@ impl<A: App> World<A> {
 
     pub(super) fn on_forward_response(&mut self, call: CallId, response: Response<A>) {
         let is_forwarded = |active: &ActiveCall<A>| matches!(active.stage, CallStage::Forwarded(_));
-        if !self.calls.get(&call).is_some_and(|it| is_forwarded(it))
-            && !self.tasks.contains_key(&call)
+        let call = if self.calls.get(&call).is_some_and(|it| is_forwarded(it))
+            || self.tasks.contains_key(&call)
         {
-            return;
-        }
+            call
+        } else {
+            let prober = self.calls.iter().find(|(_, it)| it.probe.is_some_and(|it| it.0 == call));
+            let Some((id, _)) = prober else { return };
+            *id
+        };
         match response {
             Response::Answer(answer, log_index) => {
                 self.step_call(call, CallInput::Forwarded(answer), Some(log_index));

@@ -164,6 +164,7 @@ impl<A: App> World<A> {
             reads: BTreeMap::new(),
             surveys: BTreeMap::new(),
             waiting_for_leader: Vec::new(),
+            last_failed_relay: self.hosts[machine].id,
             leader: None,
             role: RoleName::Follower,
             last_seen_membership: ((LogPosition::ORIGIN, Term(0)), false),
