@@ -211,6 +211,18 @@ fn fronts_use_neither_each_other_nor_other_nodes() {
     }
 }
 
+#[test]
+fn the_request_types_use_nothing_of_the_store() {
+    let modules = ["request", "shard_messages", "key", "key_range", "legacy_map"];
+    for module in modules {
+        let file = workspace_root().join(format!("kv-daemon/service/src/{module}.rs"));
+        for used in used_modules(&names_in_file(&file)) {
+            let root = used.split("::").next().unwrap_or_default();
+            assert!(modules.contains(&root), "{module} must not use {used}");
+        }
+    }
+}
+
 /// The simulator runs everything in one thread, so it needs neither a runtime nor a web server.
 #[test]
 fn the_simulator_is_built_without_tokio_and_warp() {

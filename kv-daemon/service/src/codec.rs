@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::request::{Answer, Failure, LIST_ITEMS_MAX, ListResult, OperationResult, Request};
-use crate::sharding::ShardAnswer;
+use crate::shard_messages::ShardAnswer;
 
 /// The only version of the format that this program reads and writes.
 const VERSION: u8 = 5;
@@ -210,22 +210,4 @@ fn decode_head<T: DeserializeOwned>(head_and_values: &[u8]) -> Result<(T, usize)
 
 fn malformed(message_kind: &str, why: impl std::fmt::Display) -> Malformed {
     Malformed::new(format!("invalid {message_kind}: {why}"))
-}
-
-/// Encodes a [`carp::Moved`] (a redirect to the cluster that owns a key) as the same JSON that
-/// clients get. JSON is used here because its parser also validates the redirect.
-pub(crate) mod moved_as_json {
-    use carp::Moved;
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub fn serialize<S: Serializer>(moved: &Moved, serializer: S) -> Result<S::Ok, S::Error> {
-        moved.to_json().serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Moved>, D::Error> {
-        let json = String::deserialize(deserializer)?;
-        let moved = Moved::from_json(json.as_bytes());
-        moved.map(Box::new).ok_or_else(|| D::Error::custom("not a valid redirect"))
-    }
 }

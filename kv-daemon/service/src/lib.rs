@@ -32,8 +32,10 @@ pub mod codec;
 mod destination;
 #[doc(hidden)]
 pub mod frame;
+mod key;
 #[doc(hidden)]
 pub mod key_range;
+mod legacy_map;
 #[doc(hidden)]
 pub mod params;
 #[doc(hidden)]
@@ -43,6 +45,7 @@ mod reader;
 pub mod request;
 #[doc(hidden)]
 pub mod retention;
+mod shard_messages;
 #[doc(hidden)]
 pub mod sharding;
 #[doc(hidden)]

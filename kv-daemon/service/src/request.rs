@@ -18,8 +18,8 @@ use carp::{ClusterName, Moved};
 use serde::{Deserialize, Serialize};
 
 use crate::key_range::KeyRange;
-use crate::sharding::{ShardAnswer, ShardRequest};
-use crate::store::legacy;
+use crate::legacy_map;
+use crate::shard_messages::{ShardAnswer, ShardRequest};
 
 /// The longest key, in bytes. The shortest is 1.
 pub const KEY_BYTES_MAX: usize = 4096;
@@ -537,7 +537,7 @@ pub enum Reason {
     TooManyKeys,
     /// The key belongs to another cluster. This reason is sent to clients that keep their own shard
     /// map, so that they can correct that map.
-    Moved(#[serde(with = "crate::codec::moved_as_json")] Box<Moved>),
+    Moved(#[serde(with = "moved_as_json")] Box<Moved>),
     /// The keys of the request belong to more than one cluster.
     SeveralClusters {
         /// The keys of each cluster.
@@ -593,6 +593,26 @@ impl Reason {
     /// Creates a [`Reason::Invalid`]. `why` states the rule that the request breaks.
     pub fn invalid(why: impl Into<String>) -> Reason {
         Reason::Invalid { why: why.into() }
+    }
+}
+
+impl From<ShardRequest> for Request {
+    fn from(request: ShardRequest) -> Request {
+        Request::Shard(Box::new(request))
+    }
+}
+
+/// A node that has not heard from its leader for this long refuses to report. The cluster that
+/// wants the report then asks another node, which may have newer information.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
+
+impl ShardRequest {
+    fn read_level(&self) -> ReadLevel {
+        match self {
+            ShardRequest::Report { .. } => ReadLevel::Stale { max_stale: Some(REPORT_AGE_MAX) },
+            ShardRequest::Outcome(_) => ReadLevel::Stale { max_stale: None },
+            ShardRequest::Export(..) | ShardRequest::Piece { .. } => ReadLevel::Linearizable,
+        }
     }
 }
 
@@ -717,7 +737,7 @@ impl Request {
             Request::List { query, .. } => query.validate(),
             Request::SetMap { map_json, .. } => {
                 require(map_json.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")?;
-                require(!legacy::is_map(map_json), "a shard map must have slot_owners")
+                require(!legacy_map::is_map(map_json), "a shard map must have slot_owners")
             }
         }
     }
@@ -730,5 +750,23 @@ impl ListQuery {
             true => Ok(()),
             false => Err("the limit of a list must be between 1 and 10000"),
         }
+    }
+}
+
+/// Encodes a [`carp::Moved`] (a redirect to the cluster that owns a key) as the same JSON that
+/// clients get. JSON is used here because its parser also validates the redirect.
+mod moved_as_json {
+    use carp::Moved;
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(moved: &Moved, serializer: S) -> Result<S::Ok, S::Error> {
+        moved.to_json().serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Moved>, D::Error> {
+        let json = String::deserialize(deserializer)?;
+        let moved = Moved::from_json(json.as_bytes());
+        moved.map(Box::new).ok_or_else(|| D::Error::custom("not a valid redirect"))
     }
 }

@@ -14,99 +14,17 @@ pub mod importer;
 #[doc(hidden)]
 pub mod own_urls;
 
-use std::time::Duration;
+use carp::{Epoch, Ownership, ShardMap};
 
-use bytes::Bytes;
-use carp::moves::{ExportState, Import, MoveId};
-use carp::{ClusterName, Epoch, Ownership, ShardMap, Slot};
-use serde::{Deserialize, Serialize};
-
-use crate::request::{ReadLevel, Reason, Request};
+use crate::request::Reason;
+pub use crate::shard_messages::{Report, ShardAnswer, ShardRequest};
 use crate::store::Store;
-use crate::store::moves::{Cursor, ExportStep, ImportTotals};
-
-/// A node that has not heard from its leader for this long refuses to report. The cluster that
-/// wants the report then asks another node, which may have newer information.
-const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The size limit for a piece (one part of a move's data) that a destination asks for. A piece
 /// exceeds it only if a single value is larger.
 const PIECE_BYTES_MAX: u32 = 4 << 20;
 
-/// A request of one cluster to another.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ShardRequest {
-    /// Asks for a [`Report`]. Any node that has a leader answers from its own store.
-    Report {
-        /// The epoch (version) of the caller's map. The report includes a map only if it is newer.
-        known_epoch: Epoch,
-    },
-    /// Asks the source of a move to take a step of its export (the source's side of the move). The
-    /// answer is [`ShardAnswer::Export`].
-    Export(MoveId, ExportStep),
-    /// Asks the source of a move for a piece of the data. If the move is not in progress, the
-    /// answer is [`ShardAnswer::Export`].
-    Piece {
-        /// The move.
-        id: MoveId,
-        /// Where the piece begins.
-        from: Cursor,
-        /// About how large the piece may be.
-        bytes_max: u32,
-    },
-    /// Asks the source how a move has ended. Even a node without a leader answers, because the
-    /// outcome of an ended move never changes. The answer is [`ShardAnswer::Export`].
-    Outcome(MoveId),
-}
-
-/// The answer to a [`ShardRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ShardAnswer {
-    /// `None` if the cluster has no shard map.
-    Report(Option<Box<Report>>),
-    /// The state of the move at its source; `None` if the source does not know the move.
-    Export(Option<ExportState>),
-    /// A piece for [`MoveCommand::ImportPiece`](crate::store::moves::MoveCommand::ImportPiece).
-    Piece(Bytes),
-}
-
-/// What a cluster says about its slots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
-    /// The name of the cluster.
-    pub cluster: ClusterName,
-    /// The epoch of its shard map.
-    pub epoch: Epoch,
-    /// Its shard map as JSON, if the caller does not have it yet.
-    pub map: Option<Bytes>,
-    /// Slots that have moved to this cluster although its map still shows the old owner, each with
-    /// its slot epoch (the version of its ownership); see [`Ownership::unpublished_own_slots`].
-    pub gained_slots: Vec<(Slot, u32)>,
-    /// The number of slots that it serves.
-    pub slots_serving: u64,
-    /// The number of its keys, including those that are moving.
-    pub keys: u64,
-    /// The move to this cluster that is in progress, if any.
-    pub import: Option<Import>,
-    /// What it has imported so far.
-    pub imported: ImportTotals,
-}
-
-impl From<ShardRequest> for Request {
-    fn from(request: ShardRequest) -> Request {
-        Request::Shard(Box::new(request))
-    }
-}
-
 impl ShardRequest {
-    pub(crate) fn read_level(&self) -> ReadLevel {
-        match self {
-            ShardRequest::Report { .. } => ReadLevel::Stale { max_stale: Some(REPORT_AGE_MAX) },
-            ShardRequest::Outcome(_) => ReadLevel::Stale { max_stale: None },
-            ShardRequest::Export(..) | ShardRequest::Piece { .. } => ReadLevel::Linearizable,
-        }
-    }
-
     /// Answers a request that only reads. Reading a piece can be slow: it may visit all keys.
     ///
     /// # Errors

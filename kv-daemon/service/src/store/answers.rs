@@ -25,6 +25,7 @@ use super::record::Key;
 use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
 use crate::request::{IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, TransactionResult};
+use crate::shard_messages::AnswerPosition;
 use crate::store::command::Reply;
 
 /// The first byte of a command with an idempotency key.
@@ -87,9 +88,6 @@ enum AnswerForm {
 
 /// Up to 128 bytes that a client has chosen.
 pub(crate) type IdempotencyKey = Key;
-
-/// Sorts answers from oldest to newest: the log index, then the idempotency key.
-pub(crate) type AnswerPosition = (u64, IdempotencyKey);
 
 /// The saved answer to one write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,41 +1,18 @@
 //! The representation of a key and its value in memory.
-//!
-//! The store keeps its keys in an ordered map, a tree whose inner nodes contain copies of keys. If
-//! a key were a slice of the log entry that wrote it, such a copy would keep the whole entry in
-//! memory long after the key's value was replaced or deleted. So a [`Key`] owns its bytes. Short
-//! keys are stored inline in the nodes of the map, so most keys need no allocation.
-
-use std::borrow::Borrow;
-use std::cmp::Ordering;
-use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::buffer;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::LogCommand;
 use super::command::Operation;
+pub(crate) use crate::key::Key;
 use crate::request::{ListShape, Record};
 
 /// The largest revision, version or internal lease number that is accepted from a snapshot or
 /// another cluster. The limit leaves room to increment these counters without overflow. No real
 /// store reaches it.
 pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
-
-/// The length of the longest key that is stored inline. With one byte for the length and one for
-/// the enum tag of [`Repr`], an inline key takes 24 bytes.
-const INLINE_BYTES_MAX: usize = 22;
-
-/// A key of the map. It takes 24 bytes and is ordered by its bytes.
-#[derive(Clone)]
-pub(crate) struct Key(Repr);
-
-#[derive(Clone)]
-enum Repr {
-    Inline { len: u8, bytes: [u8; INLINE_BYTES_MAX] },
-    Shared(Arc<[u8]>),
-}
 
 /// The value and the revisions of a key in the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,28 +24,6 @@ pub(crate) struct StoredRecord {
     pub mod_revision: u64,
     pub version: u64,
     pub lease: u64,
-}
-
-impl Key {
-    pub fn new(key: &[u8]) -> Key {
-        if INLINE_BYTES_MAX < key.len() {
-            return Key(Repr::Shared(Arc::from(key)));
-        }
-        let mut bytes = [0; INLINE_BYTES_MAX];
-        bytes[..key.len()].copy_from_slice(key);
-        Key(Repr::Inline { len: key.len() as u8, bytes })
-    }
-
-    pub fn as_bytes(&self) -> &[u8] {
-        match &self.0 {
-            Repr::Inline { len, bytes } => &bytes[..usize::from(*len)],
-            Repr::Shared(bytes) => bytes,
-        }
-    }
-
-    pub fn to_bytes(&self) -> Bytes {
-        Bytes::copy_from_slice(self.as_bytes())
-    }
 }
 
 impl StoredRecord {
@@ -143,51 +98,6 @@ fn is_most_of_command(value: &[u8], command_length: usize) -> bool {
     command_length - value.len() <= 96 + value.len() / 16
 }
 
-impl Borrow<[u8]> for Key {
-    fn borrow(&self) -> &[u8] {
-        self.as_bytes()
-    }
-}
-
-impl PartialEq for Key {
-    fn eq(&self, other: &Key) -> bool {
-        self.as_bytes() == other.as_bytes()
-    }
-}
-
-impl Eq for Key {}
-
-impl PartialOrd for Key {
-    fn partial_cmp(&self, other: &Key) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Key {
-    fn cmp(&self, other: &Key) -> Ordering {
-        self.as_bytes().cmp(other.as_bytes())
-    }
-}
-
-/// A key is encoded as one string of bytes. By default, serde would encode a slice byte by byte.
-impl Serialize for Key {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.as_bytes())
-    }
-}
-
-impl<'de> Deserialize<'de> for Key {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
-        Bytes::deserialize(deserializer).map(|bytes| Key::new(&bytes))
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.as_bytes().escape_ascii())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,16 +107,6 @@ mod tests {
     fn a_map_entry_takes_88_bytes() {
         assert_eq!(size_of::<Key>(), 24);
         assert_eq!(size_of::<(Key, StoredRecord)>(), 88);
-    }
-
-    #[test]
-    fn inline_and_shared_keys_are_ordered_by_their_bytes() {
-        let long = vec![b'b'; 23];
-        let keys: [&[u8]; 6] = [b"", b"a", b"a\0", &long[..22], &long, b"c"];
-        for (a, b) in keys.iter().zip(&keys[1..]) {
-            assert!(Key::new(a) < Key::new(b));
-            assert_eq!(Key::new(a).as_bytes(), *a);
-        }
     }
 
     #[test]

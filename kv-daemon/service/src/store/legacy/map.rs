@@ -14,6 +14,7 @@ use carp::{ClusterName, MapRefused, Ownership, ShardMap, ShardMapError, Slot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::legacy_map::fields_of;
 use crate::store::Store;
 use crate::store::command::Reply;
 use crate::store::ownership::SetMap;
@@ -172,13 +173,6 @@ impl Store {
 
 fn owns(ownership: &Ownership, slot: Slot) -> bool {
     ownership.shard_map().owner(slot).is_some_and(|owner| owner.id == *ownership.cluster())
-}
-
-/// The fields of a map in the old format; `None` for any other text. A later release always writes
-/// `slot_owners`.
-pub(super) fn fields_of(json: &[u8]) -> Option<Map<String, Value>> {
-    let fields: Map<String, Value> = serde_json::from_slice(json).ok()?;
-    (fields.contains_key("table") && !fields.contains_key("slot_owners")).then_some(fields)
 }
 
 fn parse_map(json: &[u8]) -> Result<ShardMap, ShardMapError> {

@@ -39,6 +39,7 @@ use super::moves::Moves;
 use super::ownership::{Access, SET_MAP_TAG, SetMap, WrongCluster, check_ownership};
 use super::snapshot::SnapshotDecoder;
 use super::{LogCommand, Store};
+use crate::legacy_map::is_map;
 
 /// Whether a command has a format that only ac9c422 wrote.
 #[inline]
@@ -53,11 +54,6 @@ pub fn is_command(bytes: &Bytes) -> bool {
 /// Whether a snapshot that begins with this piece has the format of ac9c422.
 pub fn is_snapshot(first_piece: &[u8]) -> bool {
     first_piece.first() == Some(&FORMAT_VERSION)
-}
-
-/// Whether a shard map has the format of ac9c422.
-pub(crate) fn is_map(json: &[u8]) -> bool {
-    map::fields_of(json).is_some()
 }
 
 /// Describes a command of ac9c422 for people; `None` for other commands.

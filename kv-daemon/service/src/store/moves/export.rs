@@ -13,7 +13,8 @@ use carp::{Ownership, Slot, SlotState};
 use serde::{Deserialize, Serialize};
 
 use super::ExportStep;
-use super::piece::{Cursor, MovedRecord, Piece, Position, Trailer, digest_of};
+use super::piece::{MovedRecord, Piece, Trailer, digest_of};
+use crate::shard_messages::{Cursor, Position};
 use crate::store::leases::Lease;
 use crate::store::ordered_map::OrderedMap;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};

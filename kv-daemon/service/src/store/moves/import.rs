@@ -3,10 +3,9 @@
 //! sends. After the last piece, the import is "ready". At the end the destination either starts to
 //! serve the slots, or discards their keys.
 
-use std::fmt;
 use std::sync::Arc;
 
-use carp::moves::{CancelReason, Import, MoveId};
+use carp::moves::{Import, MoveId};
 use carp::{Slot, SlotState};
 use raft_core::buffer;
 use raft_core::types::Index;
@@ -14,8 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Moves;
 use super::piece::{
-    Cursor, MOVED_COUNTER_MAX, MovedLease, MovedRecord, Piece, Trailer, digest_of, is_valid_lease,
+    MOVED_COUNTER_MAX, MovedLease, MovedRecord, Piece, Trailer, digest_of, is_valid_lease,
 };
+use crate::shard_messages::{Cursor, ImportError, ImportTotals};
 use crate::store::record::Key;
 use crate::store::{Store, codec};
 
@@ -37,58 +37,6 @@ pub struct ImportProgress {
     pub next: Cursor,
     /// Whether the source had nothing more to send when it read the most recent piece.
     pub is_up_to_date: bool,
-}
-
-/// Totals over all imports of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportTotals {
-    /// The number of moves that were completed.
-    pub completed: u64,
-    /// The number of moves that failed.
-    pub failed: u64,
-    /// The number of keys in all pieces. A key that was sent twice counts twice.
-    pub keys: u64,
-    /// The size of all pieces.
-    pub bytes: u64,
-    /// If the most recently ended move failed: its id and the reason.
-    pub last_failure: Option<(MoveId, ImportError)>,
-}
-
-/// Why an import was given up. The slots stay with the source, and the move is tried again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ImportError {
-    /// The source has cancelled the move.
-    Cancelled(CancelReason),
-    /// The destination has reached one of its limits: the storage quota, the memory for leases, or
-    /// the room for the answers that it keeps for retried writes.
-    NoRoom,
-    /// A value is larger than the destination allows.
-    TooLarge,
-    /// A lease with this id would move, but the destination already has a lease with the same id.
-    LeaseExists(u64),
-    /// A piece is invalid, or the digest shows that the keys differ from those of the source.
-    Corrupt,
-}
-
-impl fmt::Display for ImportError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ImportError::Cancelled(reason) => write!(f, "the source cancelled it: {reason}"),
-            ImportError::NoRoom => {
-                write!(
-                    f,
-                    "the destination has no room; raise its --quota, enlarge its disks, or lower its weight"
-                )
-            }
-            ImportError::TooLarge => {
-                write!(f, "a value is too large for the destination; raise its --max-value-size")
-            }
-            ImportError::LeaseExists(id) => {
-                write!(f, "both clusters have a lease with id {id}; revoke one, or let it expire")
-            }
-            ImportError::Corrupt => write!(f, "the copy differs from the data of the source"),
-        }
-    }
 }
 
 impl OpenImport {

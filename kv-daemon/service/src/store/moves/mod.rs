@@ -24,19 +24,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::moves::{CancelReason, MoveId};
-use carp::{ClusterName, Epoch, Ownership, Slot, SlotState};
+use carp::{ClusterName, Ownership, Slot, SlotState};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
 
 use self::boundaries::Boundaries;
 use self::export::ChangedKeys;
+pub use self::import::ImportProgress;
 use self::import::OpenImport;
-pub use self::import::{ImportError, ImportProgress, ImportTotals};
-pub use self::piece::Cursor;
 use super::command::Reply;
 use super::record::{COUNTER_MAX, Key};
 use super::{Store, codec};
+pub use crate::shard_messages::{Cursor, ExportStep, ImportError, ImportTotals};
 
 /// The first byte of a [`MoveCommand`].
 pub(crate) const MOVE_TAG: u8 = 11;
@@ -70,22 +70,6 @@ pub enum MoveCommand {
     /// At the source or the destination: delete a batch of the keys left over from a completed or
     /// abandoned move.
     DropKeys,
-}
-
-/// A step that the destination asks the source to take.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExportStep {
-    /// Note which keys of these slots change from now on.
-    Begin {
-        /// The slots that the destination wants.
-        slots: Vec<Slot>,
-        /// The epoch of the destination's shard map. The source's map must have the same epoch.
-        epoch: Epoch,
-    },
-    /// Stop the writes to the slots.
-    Freeze,
-    /// Give the slots to the destination, which has applied the last piece.
-    Release,
 }
 
 /// What the store keeps about moves, in addition to its [`Ownership`].

@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use crate::request::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
+use crate::shard_messages::Cursor;
 use crate::store::Store;
-use crate::store::answers::{AnswerList, AnswerPosition, is_valid_idempotency_key};
+use crate::store::answers::{AnswerList, is_valid_idempotency_key};
 use crate::store::leases::Lease;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 
@@ -25,28 +26,6 @@ use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 /// `COUNTER_MAX`, the limit in snapshots, so that the destination has room to keep incrementing
 /// revisions and versions.
 pub(super) const MOVED_COUNTER_MAX: u64 = COUNTER_MAX / 2;
-
-/// A position in the data of a move, at which a piece begins. The default is the beginning.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor(pub(super) Position);
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Position {
-    #[default]
-    Beginning,
-    /// In the first pass over all keys, after this key.
-    AfterKey(Key),
-    /// All keys have been sent once. Only changed keys and the answers to recent writes follow.
-    Changes {
-        /// The source numbers the changes to the moving keys (see `ChangedKeys`). This is the
-        /// number of the last change that was sent.
-        last_change: u64,
-        /// How far the source has scanned the answers that it keeps for retries.
-        answer_position: Option<AnswerPosition>,
-        /// The digest that the slots had when the move began.
-        initial_digest: u64,
-    },
-}
 
 /// One part of the data that a move transfers.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -85,13 +64,6 @@ pub(super) struct Trailer {
 /// A lease and the keys attached to it. The lease's id is never 0. The store uses id 0 for a time
 /// to live that was set directly on a key, and a move sends that time in [`MovedRecord`] instead.
 pub(super) type MovedLease = (Lease, Vec<Key>);
-
-impl Cursor {
-    /// Whether all keys have been sent once, so that only changes follow.
-    pub fn is_past_initial_copy(&self) -> bool {
-        matches!(self.0, Position::Changes { .. })
-    }
-}
 
 impl Piece {
     /// Whether the data is within the store's limits, and `is_moving` is true for all its keys.
