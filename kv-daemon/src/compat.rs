@@ -1,10 +1,23 @@
 //! What the release ac9c422 offered: the fields, header and metrics that it had for the shard map,
-//! and its public modules for clients. The old fields of the map itself are in `carp`.
+//! its public modules for clients, and how its nodes are recognized. The old fields of the map itself
+//! are in `carp`.
 
 use carp::Ownership;
+use raft_core::bootstrap::Hello;
 use warp::http::{HeaderMap, HeaderValue};
 
 use crate::telemetry::prometheus::MetricsWriter;
+
+/// The version of the protocol between nodes in ac9c422.
+const PROTOCOL_VERSION: u32 = 1;
+
+/// What is wrong with a peer that runs ac9c422, and what to do about it.
+pub const PEER_PROBLEM: &str = "it runs release ac9c422 (protocol 1), which cannot work with this \
+     version: stop all nodes, upgrade all of them, and start them again";
+
+pub fn is_old_peer(hello: &Hello) -> bool {
+    hello.protocol == PROTOCOL_VERSION
+}
 
 /// `GET /carp`. A map names a new owner only after the old one has given the slot up, so every
 /// epoch is settled.

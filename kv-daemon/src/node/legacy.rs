@@ -1,5 +1,5 @@
-//! What a node does about release ac9c422: before it starts on a directory of that release, and
-//! when it meets a peer that still runs it. The formats are in `kv_service::store::legacy`.
+//! What a node does before it starts on a directory of release ac9c422. The formats are in
+//! `kv_service::store::legacy`.
 
 use std::time::{Duration, Instant};
 
@@ -7,19 +7,11 @@ use bytes::Bytes;
 use carp::ShardMap;
 use kv_service::store::legacy::{MapState, is_command, is_snapshot};
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::Hello;
 use raft_core::node::{Handle, OpenedNode};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::types::{Entry, Index, LogPosition, Payload};
-
-/// The version of the protocol between nodes in ac9c422.
-const PROTOCOL_VERSION: u32 = 1;
-
-/// What is wrong with a peer that runs ac9c422, and what to do about it.
-pub const PEER_PROBLEM: &str = "it runs release ac9c422 (protocol 1), which cannot work with this \
-     version: stop all nodes, upgrade all of them, and start them again";
 
 /// An empty file that marks a directory which has held data of ac9c422. After two snapshots,
 /// nothing else shows that.
@@ -30,10 +22,6 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a follower sees a leader that has not confirmed the map before it serves anyway.
 /// A leader that runs 21019b6f never confirms it.
 const UNCONFIRMED_CHECKS_MAX: u32 = 100;
-
-pub fn is_old_peer(hello: &Hello) -> bool {
-    hello.protocol == PROTOCOL_VERSION
-}
 
 /// Finds out what became of a shard map of ac9c422, before the node votes or appends anything.
 pub fn map_state(opened: &OpenedNode) -> Result<MapState, StorageError> {

@@ -10,7 +10,7 @@ use raft_core::types::NodeId;
 use twox_hash::XxHash64;
 
 use crate::admin::members::status::{member_statuses, role_name};
-use crate::node::legacy;
+use crate::compat;
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::members::{node_id_hex, will_become_voter};
 
@@ -180,9 +180,9 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
 fn old_peer_warning(raft: &RunningRaft) -> Option<String> {
     let status = raft.handle.status();
     let mut peers = raft.peers.stats().into_iter();
-    let peer = peers.find(|it| it.refusal_reason.as_deref() == Some(legacy::PEER_PROBLEM))?;
+    let peer = peers.find(|it| it.refusal_reason.as_deref() == Some(compat::PEER_PROBLEM))?;
     let member = status.core.membership.member(peer.id)?;
-    Some(format!("{} ({}): {}", member.name, member.address, legacy::PEER_PROBLEM))
+    Some(format!("{} ({}): {}", member.name, member.address, compat::PEER_PROBLEM))
 }
 
 /// The failure that makes this node exit, if its storage or one of its threads has failed.

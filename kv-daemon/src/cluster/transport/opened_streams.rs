@@ -32,7 +32,7 @@ use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
-use crate::node::legacy;
+use crate::compat;
 
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
 /// failure.
@@ -189,9 +189,9 @@ async fn upgrade(
         // Release ac9c422 has no such path, and says so before it looks at the protocol version.
         if status == StatusCode::NOT_FOUND
             && let Ok(hello) = fetch_hello(&address, shared.config.tls.as_deref()).await
-            && legacy::is_old_peer(&hello)
+            && compat::is_old_peer(&hello)
         {
-            return Err(PeerError::Refused(legacy::PEER_PROBLEM.to_owned()));
+            return Err(PeerError::Refused(compat::PEER_PROBLEM.to_owned()));
         }
         return Err(PeerError::from_response(status, detail.unwrap_or_default()));
     }

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::transport::shared::lock;
-use crate::node::legacy;
+use crate::compat;
 
 /// The delay between attempts after the first failure. It doubles with each further failure, up to
 /// `BACKOFF_MAX`.
@@ -168,7 +168,7 @@ impl Reachability {
             state.is_outage_logged = true;
         }
         // An old program that no longer answers may have been stopped for its upgrade.
-        state.refusal_reason.take_if(|reason| reason == legacy::PEER_PROBLEM);
+        state.refusal_reason.take_if(|reason| reason == compat::PEER_PROBLEM);
         state.last_attempt = LastAttempt::Failed(error.to_owned());
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.consecutive_failures)).min(BACKOFF_MAX);
         state.consecutive_failures = state.consecutive_failures.saturating_add(1).min(16);
@@ -232,7 +232,7 @@ impl Reachability {
     pub(super) fn refusal_reason(&self) -> Option<String> {
         let state = lock(&self.state);
         let is_outdated = OLD_RELEASE_REPORTED_FOR < state.attempt_started_at.elapsed();
-        state.refusal_reason.clone().filter(|reason| !is_outdated || reason != legacy::PEER_PROBLEM)
+        state.refusal_reason.clone().filter(|reason| !is_outdated || reason != compat::PEER_PROBLEM)
     }
 }
 
