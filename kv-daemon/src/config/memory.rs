@@ -49,13 +49,13 @@ pub fn has_plenty(shares: &Shares) -> bool {
 
 /// Returns freed memory to the system. By itself, the allocator does so only after some seconds, and
 /// only while the program allocates.
-pub fn release_unused(shares: &Shares, is_idle: bool) {
+pub fn release_unused(shares: &Shares, wants_small_pages: bool, releases_all: bool) {
     static WAS_LARGE: AtomicBool = AtomicBool::new(false);
     let resident_bytes = resident_bytes().unwrap_or(0);
     WAS_LARGE.fetch_or(shares.limit / 8 < resident_bytes, Ordering::Relaxed);
-    avoid_huge_pages(is_idle || WAS_LARGE.load(Ordering::Relaxed));
+    avoid_huge_pages(wants_small_pages || WAS_LARGE.load(Ordering::Relaxed));
     IS_TIGHT.store(shares.limit / 2 < resident_bytes, Ordering::Relaxed);
-    mimalloc::collect(is_idle || is_tight());
+    mimalloc::collect(releases_all || is_tight());
 }
 
 /// Whether the process used more than half of its limit at the last [`release_unused`].

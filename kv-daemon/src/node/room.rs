@@ -24,19 +24,29 @@ impl KvNode {
             log::warn!("{warning}");
         }
         let mut applied_since = (None, Instant::now());
+        let mut released_at = Instant::now();
         while !self.is_stopping() {
-            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
             let applied = self.raft().map(|raft| raft.handle.status().core.applied);
             if applied != applied_since.0 {
                 applied_since = (applied, Instant::now());
             }
-            memory::release_unused(&self.shares, IDLE_TIME <= applied_since.1.elapsed());
+            let is_idle = IDLE_TIME <= applied_since.1.elapsed();
+            // A start frees the buffers of the log, and then needs as much again for the store.
+            let is_loading = (self.raft())
+                .map_or(self.cluster().is_some(), |raft| raft.handle.status().is_restoring);
+            // Reads go on without writes, and would fault on each page that was just returned.
+            let releases_all = is_loading || is_idle && IDLE_TIME <= released_at.elapsed();
+            if releases_all {
+                released_at = Instant::now();
+            }
+            memory::release_unused(&self.shares, is_idle || is_loading, releases_all);
             let is_out_of_memory = !memory::has_headroom(&self.shares, 0);
             self.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
             let pins = self.raft().map(|raft| raft.store.pins());
             if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {
                 pins.cancel_all();
             }
+            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
         }
     }
 

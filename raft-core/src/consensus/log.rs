@@ -171,7 +171,11 @@ impl Log {
     }
 
     /// The total size in bytes of the entries with `low < index <= high`.
+    #[inline]
     pub fn size_between(&self, low: Index, high: Index) -> u64 {
+        if low == high {
+            return 0;
+        }
         let cumulative_bytes_at = |index: Index| match self.slot(index) {
             Some(slot) => slot.cumulative_bytes,
             // `index` is the start of the log, which has no slot.
