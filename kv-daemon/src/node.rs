@@ -8,11 +8,12 @@ mod readiness;
 mod room;
 pub mod scatter;
 mod serving;
+mod standing;
 pub mod watches;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use carp::{ClusterName, ShardMap};
@@ -21,7 +22,6 @@ use raft_core::types::{ClusterId, Index, NodeId, Time};
 use tokio::sync::watch;
 
 pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
-use crate::cluster::discovery::SharedBootstrap;
 use crate::cluster::transport::Peers;
 use crate::config::memory::Shares;
 use crate::node::quota::Quota;
@@ -33,9 +33,8 @@ use kv_client::tls::ClientTls;
 use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::{
-    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec, identities_of,
-};
+use raft_core::bootstrap::Identity;
+use raft_core::cluster::{Driver, Settings};
 
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
 /// Polling is needed because not every change triggers a notification.
@@ -66,10 +65,7 @@ pub struct KvNode {
     /// requests.
     cluster: OnceLock<ClusterId>,
     raft: OnceLock<RunningRaft>,
-    bootstrap: OnceLock<SharedBootstrap>,
-    /// Whether this process has formed a single-node cluster, or is about to. If so, a request that
-    /// arrives before the Raft node has started waits for the start instead of failing.
-    forms_single_node_cluster: AtomicBool,
+    driver: Mutex<Driver>,
     /// Whether this node has just formed its cluster, and waits for the level to rise.
     is_raising_level: AtomicBool,
     is_stopping: AtomicBool,
@@ -118,16 +114,13 @@ pub struct RunningRaft {
     /// The recorded commit indexes of the last seconds, oldest first. Empty until this node has
     /// learned the commit index after its start.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
-    /// Whether a peer has answered that this node is not a member. Normally Raft detects that a
-    /// node was removed. But Raft cannot do so on a node that has just joined and has no membership
-    /// in its log yet. The flag is used only on such a node.
-    is_unlisted_by_peer: AtomicBool,
 }
 
 impl KvNode {
     /// Creates a node that does not belong to a cluster yet.
     pub fn new(
         me: Identity,
+        cluster_settings: Settings,
         value_bytes_max: u64,
         shares: Shares,
         sharding: ShardingState,
@@ -135,6 +128,7 @@ impl KvNode {
         settings: serde_json::Value,
     ) -> KvNode {
         KvNode {
+            driver: Mutex::new(Driver::new(me.clone(), cluster_settings, Time(0))),
             me,
             value_bytes_max,
             quota: Quota::new(shares.store),
@@ -150,8 +144,6 @@ impl KvNode {
             settings,
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
-            bootstrap: OnceLock::new(),
-            forms_single_node_cluster: AtomicBool::new(false),
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             holds_requests: AtomicBool::new(false),
@@ -169,7 +161,7 @@ impl KvNode {
     /// yet, or why its data must not be used.
     pub fn require_serving(&self) -> Result<&RunningRaft, Reason> {
         let raft = self.require_raft()?;
-        self.refusal_reason(raft, &raft.handle.status()).map_or(Ok(raft), Err)
+        self.refusal_reason(&raft.handle.status()).map_or(Ok(raft), Err)
     }
 
     /// See [`ClusterIdentity::require_original`](crate::sharding::identity::ClusterIdentity).
@@ -196,29 +188,6 @@ impl KvNode {
         legacy::map_refusal(&raft.store, &ShardMap::from_json(map_json).ok()?)
     }
 
-    /// Why this node's data must not be used; `None` if it can be used. The possible reasons are:
-    ///
-    /// - The node [holds requests back](KvNode::holds_requests).
-    /// - The node was removed from its cluster.
-    /// - The node lost its disk and formed a new cluster, but its former cluster still lists it.
-    fn refusal_reason(&self, raft: &RunningRaft, status: &NodeStatus) -> Option<Reason> {
-        if self.holds_requests() {
-            return Some(Reason::Restoring);
-        }
-        // Detect a lost disk. Messages from another cluster show that the other cluster has a
-        // member at this address. There are two cases:
-        // - This process began with an empty data directory and formed its own cluster. Then this
-        //   node is probably that member and has lost its disk, so it refuses requests.
-        // - The data directory already belonged to a cluster. Then this node may just have taken
-        //   over that member's address, so it keeps serving.
-        if self.forms_single_node_cluster.load(Ordering::Relaxed)
-            && let Some(cluster) = raft.other_cluster_expecting_us(status)
-        {
-            return Some(Reason::ExpectedByOtherCluster { cluster: cluster.to_string() });
-        }
-        raft.removed_reason(status, self.me.node_id, &self.tls)
-    }
-
     /// Like `require_serving`, but without checking whether it is safe to use this node's data.
     fn require_raft(&self) -> Result<&RunningRaft, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };
@@ -231,18 +200,12 @@ impl KvNode {
         loop {
             let result = self.require_raft();
             let is_worth_waiting =
-                self.forms_single_node_cluster.load(Ordering::Relaxed) && Instant::now() < deadline;
-            if result.is_ok() || !is_worth_waiting {
+                result.is_err() && self.driver().is_alone() && Instant::now() < deadline;
+            if !is_worth_waiting {
                 return result;
             }
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
-    }
-
-    /// Records that this node will form a single-node cluster, because it is new and its flags name
-    /// no other node. Called before the node accepts requests.
-    pub fn set_forms_single_node_cluster(&self) {
-        self.forms_single_node_cluster.store(true, Ordering::Relaxed);
     }
 
     /// Called once, when the Raft node has started. Also starts the tasks that monitor the Raft
@@ -262,79 +225,9 @@ impl KvNode {
         tokio::spawn(waking);
     }
 
-    /// Called when the node starts to form a cluster with its peers, or to join one.
-    pub fn set_bootstrap(&self, bootstrap: SharedBootstrap) {
-        self.forms_single_node_cluster.store(false, Ordering::Relaxed);
-        let _ = self.bootstrap.set(bootstrap);
-    }
-
-    /// Called once the data directory is known to belong to a cluster. The node then reports this
-    /// cluster to clients and peers, even before the Raft node has started.
-    pub fn set_cluster(&self, cluster: ClusterId) {
-        let _ = self.cluster.set(cluster);
-    }
-
     /// The cluster that the data directory belongs to.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().copied()
-    }
-
-    /// Why the node does not serve requests yet, and for how long that reason has applied.
-    pub fn startup_state(&self) -> (String, Duration) {
-        if self.cluster().is_some() {
-            return ("reading the log".to_owned(), self.started_at.elapsed());
-        }
-        let Some(bootstrap) = self.bootstrap.get() else {
-            return ("creating the log".to_owned(), self.started_at.elapsed());
-        };
-        let bootstrap = bootstrap.lock().unwrap_or_else(PoisonError::into_inner);
-        match bootstrap.decision() {
-            BootstrapDecision::Wait(why) => {
-                // The clock of `bootstrap` starts up to `--form-after` later than `started_at`, so
-                // the duration may be too long by that much. A status message can tolerate that.
-                let unchanged_since = Duration::from_nanos(bootstrap.unchanged_since().0);
-                (why.clone(), self.started_at.elapsed().saturating_sub(unchanged_since))
-            }
-            BootstrapDecision::Form(_)
-            | BootstrapDecision::AlreadyFormed(_)
-            | BootstrapDecision::Join(_) => ("creating the log".to_owned(), Duration::ZERO),
-        }
-    }
-
-    /// The answer to other nodes that ask who this node is. `configured_peers` comes from
-    /// `--peers`.
-    pub fn hello(&self, configured_peers: &[PeerSpec]) -> Hello {
-        let me = self.me.clone();
-        let Some(cluster) = self.cluster() else {
-            if let Some(bootstrap) = self.bootstrap.get() {
-                return bootstrap.lock().unwrap_or_else(PoisonError::into_inner).hello();
-            }
-            let fresh = NodeState::Fresh { proposed_cluster: None };
-            return self.build_hello(me.clone(), fresh, vec![me], configured_peers);
-        };
-        let status = self.raft().map(|raft| raft.handle.status());
-        // Report only the committed membership. A new node that finds itself in the list joins the
-        // cluster permanently, and an uncommitted membership could still be rolled back.
-        let known_nodes =
-            status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
-        self.build_hello(me, NodeState::Formed { cluster }, known_nodes, configured_peers)
-    }
-
-    fn build_hello(
-        &self,
-        me: Identity,
-        state: NodeState,
-        known_nodes: Vec<Identity>,
-        configured_peers: &[PeerSpec],
-    ) -> Hello {
-        Hello {
-            identity: me,
-            state,
-            known_nodes,
-            peers: configured_peers.iter().map(PeerSpec::to_string).collect(),
-            protocol: PROTOCOL_VERSION,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-        }
     }
 
     /// Refuses new requests from now on. Requests in progress continue until the Raft node stops.
@@ -382,7 +275,6 @@ impl RunningRaft {
             last_leader_contact_ns: AtomicU64::new(0),
             last_failed_relay: AtomicU64::new(0),
             commit_samples: Mutex::default(),
-            is_unlisted_by_peer: AtomicBool::new(false),
         }
     }
 
@@ -391,33 +283,11 @@ impl RunningRaft {
         self.store.unless_vacated(SharedStore::view).ok_or(Reason::Restoring)
     }
 
-    /// Records a peer's answer to whether this node is a member of the cluster.
-    pub fn set_listed_as_member(&self, is_listed: bool) {
-        self.is_unlisted_by_peer.store(!is_listed, Ordering::Relaxed);
-    }
-
-    /// Whether the node was removed from its cluster.
-    pub fn is_removed(&self, status: &NodeStatus) -> bool {
-        let has_no_membership = status.core.membership.is_empty();
-        status.core.is_removed
-            || has_no_membership && self.is_unlisted_by_peer.load(Ordering::Relaxed)
-    }
-
     /// If this node is a single-node cluster, returns the id of another cluster that has recently
     /// mistaken this node for one of its own members, and sent it messages.
     pub fn other_cluster_expecting_us(&self, status: &NodeStatus) -> Option<ClusterId> {
         let is_alone = status.core.membership.members().len() == 1;
         if is_alone { self.peers.foreign_cluster() } else { None }
-    }
-
-    /// Returns `Reason::Removed` if this node was removed from its cluster.
-    fn removed_reason(&self, status: &NodeStatus, me: NodeId, tls: &NodeTls) -> Option<Reason> {
-        if !self.is_removed(status) {
-            return None;
-        }
-        let members = status.core.membership.members().filter(|(id, _)| *id != me);
-        let others = members.map(|(_, member)| tls.url(&member.address)).collect();
-        Some(Reason::Removed { others })
     }
 
     /// Updates `last_leader_contact_ns` from `status`. Returns the time when this node last heard

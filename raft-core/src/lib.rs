@@ -104,6 +104,7 @@
 pub mod bootstrap;
 #[doc(hidden)]
 pub mod buffer;
+pub mod cluster;
 pub mod codec;
 mod compat;
 pub mod config;

@@ -2,6 +2,7 @@
 
 pub use bytes::Bytes;
 
+pub use crate::cluster::Standing;
 pub use crate::consensus::event::{ProposalRefusal, ReadRefusal};
 pub use crate::node::{
     Handle, MemberOptions, Node, NodeEvent, NodeOptions, OpenError, Submission, SubmissionStage,

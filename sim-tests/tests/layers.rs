@@ -36,6 +36,7 @@ const LAYERS: [Layers; 3] = [
             ("consensus", 2),
             ("storage", 2),
             ("replica", 3),
+            ("cluster", 3),
             ("log_writer", 3),
             ("proposals", 3),
             ("transport", 4),
@@ -105,7 +106,8 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 23] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 24] = [
+    ("raft-core/src/cluster", NONDETERMINISTIC_NAMES),
     ("raft-core/src/types", NONDETERMINISTIC_NAMES),
     ("raft-core/src/membership", NONDETERMINISTIC_NAMES),
     ("raft-core/src/buffer", NONDETERMINISTIC_NAMES),

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::{HeaderMap, Method, StatusCode};
 use kv_client::json::upgrade::{MemberLevels, UpgradeStatus};
+use kv_service::admin::members::FLAG_ADVICE;
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::request::Reason;
 use kv_service::store::level::{LEVEL_MAX, encode_raise_with_random_bits};
-use raft_core::bootstrap::Identity;
 use raft_core::consensus::event::ProposalRefusal;
-use raft_core::level::{LevelReport, UpgradeStep, next_step};
+use raft_core::level::{UpgradeStep, next_step};
 use raft_core::membership::Membership;
 use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
@@ -29,8 +29,6 @@ use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
 use crate::node::{KvNode, RunningRaft};
 
 const FINISH_PATH: &str = "/cluster/upgrade/finish";
-
-const FLAG_ADVICE: &str = "do not use --max-level";
 
 /// How long a member may take to answer, which can include two syncs of its disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -154,27 +152,6 @@ async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<S
     Err(AdminError::not_applied(Reason::Deadline))
 }
 
-/// Makes a node that wants to join prepare the level that this node has prepared. The error is a
-/// message for the operator.
-pub async fn prepare_joining_node(
-    node: &KvNode,
-    raft: &RunningRaft,
-    (joining, address): (&Identity, &str),
-) -> Result<LevelReport, String> {
-    let level = raft.handle.level_mark().report().prepared();
-    if level == 0 {
-        return Ok(LevelReport::default());
-    }
-    let levels = ask_node(node, address, joining.node_id, level).await;
-    let report = levels
-        .map_err(|why| format!("node {joining} cannot prepare level {level}: {why}"))?
-        .report();
-    report
-        .check_can_join(&joining.to_string(), level)
-        .map(|()| report)
-        .map_err(|why| format!("{why}, and {FLAG_ADVICE}"))
-}
-
 /// One attempt, here or at the leader. The next survey shows whether it has worked.
 pub async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Instant) {
     let status = raft.handle.status();
@@ -186,7 +163,7 @@ pub async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Insta
 }
 
 /// Asks the node `id` at `address` to prepare a level. The error says why there is no answer.
-async fn ask_node(
+pub async fn ask_node(
     node: &KvNode,
     address: &str,
     id: NodeId,

@@ -66,7 +66,7 @@ impl KvNode {
         let Some(raft) = self.raft() else {
             return self.serve_when_started(request, deadline, origin).await;
         };
-        if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
+        if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
             return Err(not_applied_failure(&request, reason));
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
@@ -159,7 +159,7 @@ impl KvNode {
                 Step::WaitToRetry { until } => {
                     // A removed node will never learn of a leader, so fail now. No proposal or
                     // forwarded request is pending, so the request was not applied.
-                    if let Some(reason) = self.refusal_reason(raft, &raft.handle.status()) {
+                    if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
                         return Err(not_applied_failure(call.request(), reason));
                     }
                     Box::pin(self.wait_to_retry(raft, &mut call, leader, until, deadline)).await
@@ -248,7 +248,7 @@ impl KvNode {
             let status = raft.handle.status();
             if status.leader() != known_leader
                 || status.is_stop_requested
-                || raft.is_removed(&status)
+                || self.is_removed(&status)
             {
                 return;
             }

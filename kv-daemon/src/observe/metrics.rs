@@ -93,7 +93,7 @@ fn add_raft_families(text: &mut MetricsWriter, node: &KvNode, raft: &RunningRaft
     text.gauge(
         "kv_raft_is_removed",
         "1 if this node was removed from its cluster.",
-        u8::from(raft.is_removed(&status)),
+        u8::from(node.is_removed(&status)),
     );
     text.counter(
         "kv_raft_leader_changes_total",

@@ -3,6 +3,7 @@
 
 use kv_client::json::status::{ClusterStatus, Health, MemberStatus, NodeConfig};
 use kv_service::request::Reason;
+use raft_core::cluster::Standing;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
@@ -72,14 +73,15 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     let status = raft.handle.status();
     let is_stopping = node.is_stopping() || status.is_stop_requested;
-    let node_problem = match (is_stopping, raft.is_removed(&status)) {
+    let node_problem = match (is_stopping, node.standing(&status)) {
         (true, _) => Some("stopping".to_owned()),
-        (_, true) => Some(format!(
+        (_, fenced @ Standing::Fenced(_)) => Some(fenced.to_string()),
+        (_, Standing::Removed) => Some(format!(
             "this node was removed from its cluster: stop it, or ask another node to add it again, with \
              kv member add {} {}",
             node.me.name, node.me.address
         )),
-        (false, false) => wrong_cluster_problem(raft, &status),
+        _ => wrong_cluster_problem(raft, &status),
     };
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
@@ -302,7 +304,15 @@ mod tests {
     fn new_node(tls: NodeTls) -> KvNode {
         let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
         let sharding = ShardingState::new(None, None, None, 1);
-        KvNode::new(me, 1, Shares::new(1 << 30, None), sharding, tls, serde_json::Value::Null)
+        KvNode::new(
+            me,
+            Default::default(),
+            1,
+            Shares::new(1 << 30, None),
+            sharding,
+            tls,
+            serde_json::Value::Null,
+        )
     }
 
     /// Regression: the example commands used to lack `https://`, so they failed with TLS.
@@ -327,7 +337,7 @@ mod tests {
         };
         assert_eq!(refusal_and_health(), (Reason::Forming, "forming".into(), None));
         let cluster = ClusterId(7);
-        node.set_cluster(cluster);
+        node.set_cluster(cluster, raft_core::storage::Founding::Deliberate);
         assert_eq!(
             refusal_and_health(),
             (Reason::Restoring, "starting".into(), Some(cluster.to_string()))

@@ -405,6 +405,14 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
     });
     assert_eq!(cluster.call(0, &Request::get("/kv/color")).status, 503);
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
+    // Neither silence nor a restart lets it serve again.
+    let mark = cluster.node_setup_mut(0).data_dir.join("ALONE");
+    wait_until("the fence is stored", || fs::read(&mark).is_ok_and(|it| !it.is_empty()));
+    cluster.kill_all();
+    cluster.start_node(0);
+    cluster.wait_health(0, "is still fenced", |it| it.status.contains("expects a member"));
+    assert_eq!(cluster.call(0, &Request::put("/kv/color", b"red")).status, 503);
+    cluster.start_all();
     // Follow the advice of `/health`: delete the data directory and restart with `--join`.
     cluster.stop(0);
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).expect("the data of a stopped node");

@@ -217,6 +217,41 @@ fn old_and_new_nodes_form_a_cluster_that_stays_at_level_0() {
 }
 
 #[test]
+fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
+    let programs: [Program; 2] = [use_old_program, use_new_program];
+    for [leader, others] in [programs, [programs[1], programs[0]]] {
+        let mut cluster = Cluster::prepare(4, &[]);
+        cluster.node_setup_mut(0).peers.clear();
+        use_old_program(cluster.node_setup_mut(0));
+        cluster.start_node(0);
+        cluster.daemon(0).wait_ready();
+        cluster.put(0, "/kv/color", b"blue");
+        use_new_program(cluster.node_setup_mut(0));
+        restart_with(&mut cluster, 0, leader);
+        for i in [1, 2] {
+            cluster.join_through(i, 0);
+            others(cluster.node_setup_mut(i));
+            cluster.start_node(i);
+        }
+        cluster.wait_voters(&[0, 1, 2]);
+
+        cluster.kill(1);
+        std::fs::remove_dir_all(&cluster.node_setup_mut(1).data_dir).unwrap();
+        cluster.start_node(1);
+        cluster.wait_voters(&[0, 1, 2]);
+
+        cluster.stop(2);
+        cluster.node_setup_mut(2).port = cluster.ports()[3];
+        let address = cluster.node_setup_mut(2).address();
+        cluster.start_node(2);
+        wait_until("the address is recorded", || cluster.members(0)[2]["address"] == *address);
+        cluster.wait_voters(&[0, 1, 2]);
+        (0..3).for_each(|i| assert_eq!(cluster.get(i, "/kv/color"), b"blue"));
+        assert_eq!(prepared_level(cluster.node_setup_mut(1)), 0);
+    }
+}
+
+#[test]
 fn a_node_that_is_too_old_is_not_admitted() {
     let mut cluster = Cluster::start_only_first(2);
     use_old_program(cluster.node_setup_mut(1));

@@ -79,3 +79,7 @@ pub fn is_loopback(host: &str) -> bool {
         || name.ends_with(".localhost")
         || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
+
+pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
+    one == other || canonical_address(one) == canonical_address(other)
+}

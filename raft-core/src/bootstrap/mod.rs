@@ -13,10 +13,8 @@
 //! stores the cluster id. From then on only the log determines the membership. If `--peers` differs
 //! from that membership at a restart, the node only warns about it ([`check_restart`]).
 //!
-//! Nothing here uses a socket, a clock or a file: the caller sends the hello requests and writes
-//! the result ([`node::form`](crate::node::form)). Most programs only need
-//! [`Node::open_member`](crate::node::Node::open_member), which does both for them. kv-daemon
-//! drives `Bootstrap` directly. The comments here name the flags of kv-daemon (`--peers`, `--join`,
+//! Nothing here uses a socket, a clock or a file; [`cluster`](crate::cluster) drives these rules.
+//! The comments here name the flags of kv-daemon (`--peers`, `--join`,
 //! `--id`); with [`OptionNames`], a program sets the names that appear in messages to operators.
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::{fmt, io};
 
 use super::events::NodeFailure;
+use crate::cluster::Standing;
 use crate::consensus::event::{MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure};
 use crate::membership::Membership;
 use crate::proposals::UnknownOutcomeCause;
@@ -42,6 +43,8 @@ pub enum OpenError {
     Thread(io::Error),
     /// The node failed before it could serve.
     Failed(NodeFailure),
+    /// The node must not serve: it is [fenced](Standing::Fenced), or was removed while it joined.
+    NotMember(Standing),
 }
 
 /// Why a submitted command has no reply.
@@ -101,7 +104,8 @@ impl fmt::Display for OpenError {
             OpenError::Storage(error @ StorageError::Damage { .. }) => write!(
                 f,
                 "{}. Nothing was changed. If a majority of the members still has its data, move \
-                 this directory away and restart the node: it will get the data from them",
+                 this directory away and restart the node: it will get the data from them. With \
+                 MemberOptions::join it cannot form an empty cluster instead",
                 error.message_without_advice()
             ),
             OpenError::Storage(StorageError::Locked { file, holder }) => write!(
@@ -128,6 +132,7 @@ impl fmt::Display for OpenError {
                  with Node::open_member"
             ),
             OpenError::BootstrapIncomplete(why) => write!(f, "this node has no cluster yet: {why}"),
+            OpenError::NotMember(standing) => write!(f, "{standing}"),
             OpenError::Config(why) => write!(f, "the settings are invalid: {why}"),
             OpenError::Transport(error) => write!(f, "the transport cannot listen: {error}"),
             OpenError::Thread(error) => write!(f, "a thread could not be started: {error}"),

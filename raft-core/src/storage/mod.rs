@@ -25,6 +25,7 @@ pub mod encrypted;
 pub mod error;
 #[doc(hidden)]
 pub mod format;
+mod founding;
 mod level_mark;
 pub mod meta;
 mod records;
@@ -45,6 +46,8 @@ use bytes::Bytes;
 use self::disk::Disk;
 use self::error::StorageError;
 use self::format::{BATCH_HEADER_BYTES, Mismatch, RECORD_HEADER_BYTES, Record, RecordKind};
+#[doc(hidden)]
+pub use self::founding::Founding;
 pub use self::level_mark::LevelMark;
 use self::meta::Meta;
 use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT};

@@ -4,6 +4,7 @@
 
 mod bootstrap_restart;
 mod bootstrap_rounds;
+mod cluster_driver;
 mod codec_golden;
 mod codec_props;
 mod core_props;

@@ -159,6 +159,27 @@ fn one_node_grows_to_three_and_the_first_rejoins_after_losing_its_disk() {
 }
 
 #[test]
+fn a_joining_node_says_what_it_waits_for_until_it_votes() {
+    let network = InMemoryNetwork::new();
+    let join = || with_test_settings(MemberOptions::join(["a:1"]));
+    let (disk, mut a) = (Arc::new(SimulatedDisk::default()), None);
+    let on_progress = |standing: &Standing| {
+        if standing.to_string().contains("no other node answers") && a.is_none() {
+            a = Some(start_new(&network, "a:1", with_test_settings(MemberOptions::form(["a:1"]))));
+        }
+    };
+    let (state, transport) = (CommandList::default(), network.bind("b:1"));
+    let b =
+        Node::open_member_on_with_progress(disk, join(), state, transport, on_progress).unwrap();
+    wait_until(&b, |_| b.wait_until_voter(Duration::ZERO) == Err(Standing::WaitingForThirdNode));
+    let c = start_new(&network, "c:1", join());
+    assert_eq!((b.wait_until_voter(TIMEOUT), c.node.wait_until_voter(TIMEOUT)), (Ok(()), Ok(())));
+    let discovery = Discovery::JoinAsReadReplica(vec!["a:1".to_owned()]);
+    let d = start_new(&network, "d:1", MemberOptions { discovery, ..join() });
+    assert_eq!(d.node.wait_until_voter(Duration::MAX), Err(Standing::ReadReplica));
+}
+
+#[test]
 fn a_standalone_node_can_reopen_as_the_first_member_of_a_cluster() {
     let (dir, network) = (tempfile::tempdir().unwrap(), InMemoryNetwork::new());
     let single = Node::open(dir.path(), CommandList::default()).unwrap();

@@ -14,6 +14,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
 
 use raft_core::node::random_bits;
 
@@ -160,4 +161,48 @@ fn three_processes_lose_no_word() {
             words.split(' ').filter(|word| acknowledged_words.iter().any(|it| it == word));
         assert_eq!(kept_words.collect::<Vec<_>>(), acknowledged_words, "{words}");
     }
+}
+
+#[test]
+fn a_wiped_first_process_stops_serving_when_its_cluster_returns() {
+    let (root, members) = (tempfile::tempdir().unwrap(), free_addresses());
+    let dir = |index: usize| root.path().join(index.to_string());
+    let join_first = ["--join".to_owned(), members[0].clone()];
+    let spawn = |index: usize| {
+        Process::start(&dir(index), &members[index], &join_first[usize::from(index == 0)..])
+    };
+    let start = |index| {
+        let process = spawn(index);
+        process.wait_until_ready();
+        process
+    };
+    let ask_until = |process: &mut Process, line: &str, text: &str| {
+        let started_at = Instant::now();
+        while !process.ask(line).contains(text) {
+            assert!(started_at.elapsed() < TIMEOUT, "{line} never gets the answer {text}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    };
+    let mut processes = [0, 1, 2].map(start);
+    processes.iter_mut().for_each(|it| ask_until(it, "?", "this node votes"));
+    // Commit an entry without the first process, so that the others can lead after a restart.
+    let [first, mut second, third] = processes;
+    drop(first);
+    ask_until(&mut second, "old", "added");
+    drop((second, third));
+    std::fs::remove_dir_all(dir(0)).unwrap();
+    ask_until(&mut start(0), "stray", "added");
+
+    // The node is in doubt even after a restart.
+    let mut first = start(0);
+    let mut others = [1, 2].map(start);
+    ask_until(&mut first, "lost", "failed");
+    assert!(first.ask("?").contains("expects a member at this address"));
+    ask_until(&mut others[0], "new", "added");
+    drop((first, others));
+    let lines = Vec::from_iter(spawn(0).stdout_lines.iter().take_while(|it| !it.contains("ready")));
+    assert!(lines.concat().contains("FAILED"), "a fenced node must not start: {lines:?}");
+
+    std::fs::remove_file(dir(0).join("ALONE")).unwrap();
+    assert!(start(0).ask("").starts_with("words: stray"));
 }

@@ -318,6 +318,12 @@ described_enum! {
     /// slots moved between clusters at different levels
     MovedBetweenLevels,
 
+    // The marks below are about the driver of a cluster.
+    /// a node that had formed a second cluster was fenced
+    NodeFenced,
+    /// a leader found a member at a new address
+    NewAddressFound,
+
     // The marks below are about backups of several clusters.
     /// a set of backups was taken while slots were being copied
     BackupDuringMove,

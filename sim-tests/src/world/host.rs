@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
 use std::time::Duration;
 
-use raft_core::bootstrap::{Bootstrap, BootstrapDecision};
+use raft_core::bootstrap::BootstrapDecision;
+use raft_core::cluster::Driver;
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
@@ -26,7 +27,8 @@ use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
 use raft_core::storage::{
-    FileRemover, LevelMark, RemovalJob, ReserveJob, SegmentJob, StorageOptions, StorageStats,
+    FileRemover, Founding, LevelMark, RemovalJob, ReserveJob, SegmentJob, StorageOptions,
+    StorageStats,
 };
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
 use raft_core::write::{SnapshotMeta, Write};
@@ -34,6 +36,7 @@ use twox_hash::XxHash64;
 
 use super::call::CallId;
 use super::clock::Clock;
+use super::cluster_packet::PendingChange;
 use super::events::Filler;
 use super::node_config::node_name;
 use super::survey::{LevelQuestion, Survey, SurveyResult};
@@ -58,6 +61,14 @@ pub(super) struct Host<A: App> {
     /// scheduled under an earlier value is ignored, because its process no longer exists.
     pub(super) incarnation: u32,
     pub(super) process: Process<A>,
+    /// Exists while the process has its directory open.
+    pub(super) driver: Option<Box<Driver>>,
+    /// The earliest scheduled wake-up of `driver`.
+    pub(super) driver_wake_at: Time,
+    /// How many requests to join have had their answer or their timeout.
+    pub(super) answered_admissions: u64,
+    /// Whether a process on the empty disk knows that the previous one was damaged.
+    pub(super) replaces_damaged_disk: bool,
     pub(super) paused_until: Time,
     /// The time at which the last of the disk calls in progress ends.
     pub(super) disk_busy_until: Time,
@@ -89,6 +100,8 @@ pub(super) enum StartFlags {
     UnusedSpare,
     /// With `--peers`: the machines that form the cluster.
     Peers,
+    /// With no address of another node, although the cluster exists.
+    Alone,
     /// With `--join`, plus `--learner` if `is_voter` is false.
     Join { is_voter: bool },
 }
@@ -127,15 +140,18 @@ pub(super) enum Process<A: App> {
 /// A process that has no cluster yet.
 pub(super) struct FormingProcess {
     pub(super) dir: DataDir,
-    pub(super) bootstrap: Bootstrap,
     /// Which cluster the process has decided to belong to. Set while the decision is being written
     /// to the disk.
-    pub(super) decision: Option<BootstrapDecision>,
-    /// The earliest scheduled wake-up of `bootstrap`.
-    pub(super) wake_at: Time,
+    pub(super) decision: Option<(Founding, BootstrapDecision)>,
     pub(super) proposed_cluster: ProposedCluster,
-    /// The time at which the process last asked to be added to a cluster; 0 if never.
-    pub(super) admission_requested_at: Time,
+    pub(super) stray: Option<Stray>,
+}
+
+/// A node that has formed a cluster beside the one that it belonged to.
+#[derive(Clone, Copy)]
+pub(super) enum Stray {
+    Unnoticed,
+    Contacted,
 }
 
 impl FormingProcess {
@@ -144,7 +160,9 @@ impl FormingProcess {
         &mut self,
         options: &StorageOptions,
     ) -> Result<ClusterId, StorageError> {
-        let decision = self.decision.as_ref().expect("the bootstrap has made its decision");
+        let (founding, decision) =
+            self.decision.as_ref().expect("the driver has made its decision");
+        founding.store(&**self.dir.disk())?;
         persist_decision(&mut self.dir, decision, options).map_err(|error| match error {
             OpenError::Storage(error) => error,
             other => panic!("cannot store the bootstrap decision in a new directory: {other}"),
@@ -194,6 +212,7 @@ pub(super) struct RunningNode<A: App> {
     pub(super) last_request_id: u64,
     pub(super) proposals: BTreeMap<ProposalId, CallId>,
     pub(super) reads: BTreeMap<ReadId, CallId>,
+    pub(super) changes_at_barrier: BTreeMap<ReadId, Box<PendingChange>>,
     pub(super) surveys: BTreeMap<CallId, Survey>,
     /// Calls (requests in progress) that wait for a leader change, each with the leader that was
     /// known when the call began to wait.
@@ -265,6 +284,10 @@ impl<A: App> Host<A> {
             clock: Clock::new(clock_start, drift_ppm),
             incarnation: 0,
             process: Process::Down,
+            driver: None,
+            driver_wake_at: Time::NEVER,
+            answered_admissions: 0,
+            replaces_damaged_disk: false,
             paused_until: Time(0),
             disk_busy_until: Time(0),
             faults: FaultEffects::default(),
@@ -327,16 +350,6 @@ impl FaultEffects {
     /// Whether there is no space for the log.
     pub(super) fn is_log_full(&self) -> bool {
         self.is_disk_full && self.exempt_file_kind.is_none_or(|kind| kind == FileKind::Snapshot)
-    }
-}
-
-impl FormingProcess {
-    /// Updates `proposed_cluster` from the current state of `bootstrap`.
-    pub(super) fn update_proposed_cluster(&mut self, now: Time) {
-        let cluster_id = self.bootstrap.proposed_cluster();
-        if cluster_id != self.proposed_cluster.id {
-            self.proposed_cluster = ProposedCluster { id: cluster_id, since: now };
-        }
     }
 }
 

@@ -12,6 +12,7 @@ mod byzantine_peer;
 mod call;
 mod client;
 mod clock;
+mod cluster_packet;
 mod events;
 mod foreign_peer;
 mod hash;
@@ -365,7 +366,8 @@ impl<A: App> World<A> {
             ProcessEvent::Start => self.start(machine),
             ProcessEvent::DiskOpened => self.finish_opening(machine),
             ProcessEvent::ClusterFormed => self.finish_forming(machine),
-            ProcessEvent::BootstrapTimer => self.on_bootstrap_timer(machine),
+            ProcessEvent::DriverTimer => self.on_driver_timer(machine),
+            ProcessEvent::RestartWithJoin => self.restart_with_join(machine),
             ProcessEvent::RaftPass => self.run_scheduled_pass(machine),
             ProcessEvent::RaftTimer => self.on_raft_timer(machine),
             ProcessEvent::LogSynced => self.finish_log_write(machine),

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use raft_core::bootstrap::Hello;
 use raft_core::level::LevelReport;
 use raft_core::space::DiskReport;
 use raft_core::types::{NodeId, Time};
 
 use super::call::CallId;
 use super::client::Response;
+use super::cluster_packet::ClusterPacket;
 use super::survey::LevelQuestion;
 use crate::app::{App, OpId};
 use crate::observers::trace::DeliveryId;
@@ -21,29 +21,8 @@ pub(super) enum Packet<A: App> {
     /// An encoded message between replicas. If the network duplicates the message, each copy has
     /// its own `copy_id`.
     Frame { copy_id: DeliveryId, from: Machine, to: Machine, sent_at: Time, frame: BytesMut },
-    /// A node asks another node for its identity. `incarnation` changes whenever the asking node
-    /// restarts, so that the node can ignore a reply that was meant for its previous process.
-    HelloRequest { from: Machine, to: Machine, incarnation: u32, purpose: HelloPurpose },
-    /// The answer to a `HelloRequest`.
-    HelloReply {
-        to: Machine,
-        incarnation: u32,
-        purpose: HelloPurpose,
-        answer: Box<Result<Hello, String>>,
-    },
-    /// The node on machine `from`, which has no cluster, asks to be added to the receiver's
-    /// cluster.
-    AdmissionRequest {
-        from: Machine,
-        to: Machine,
-        incarnation: u32,
-        /// Whether the joining node wants to become a voter.
-        wants_to_vote: bool,
-        /// How many times the request has been forwarded.
-        hops: u8,
-    },
-    /// The answer to an `AdmissionRequest` that could not be forwarded to a leader.
-    NotAdmitted { to: Machine, incarnation: u32 },
+    /// A request or an answer of `raft_core::cluster`.
+    Cluster { to: Machine, packet: Box<ClusterPacket> },
     /// A follower tells the leader that its disk is short.
     DiskReport { to: Machine, node: NodeId, report: DiskReport },
     /// A node asks another node to prepare a level.
@@ -72,25 +51,12 @@ pub(super) enum Packet<A: App> {
     PeerDown { to: Machine, down_machine: Machine, node: NodeId },
 }
 
-/// Why a node asks another one for its identity.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum HelloPurpose {
-    /// The asking node is looking for its peers. `request_id` matches the answer to its request.
-    Bootstrap { request_id: u64 },
-    /// A leader checks a node that wants to join the leader's cluster. `wants_to_vote` says whether
-    /// the joining node wants to become a voter.
-    Admission { wants_to_vote: bool },
-}
-
 impl<A: App> Packet<A> {
     /// The machine whose process receives the packet; `None` for `Response` and `ForwardResponse`.
     pub(super) fn receiver(&self) -> Option<Machine> {
         match self {
             Packet::Frame { to, .. }
-            | Packet::HelloRequest { to, .. }
-            | Packet::HelloReply { to, .. }
-            | Packet::AdmissionRequest { to, .. }
-            | Packet::NotAdmitted { to, .. }
+            | Packet::Cluster { to, .. }
             | Packet::DiskReport { to, .. }
             | Packet::LevelRequest { to, .. }
             | Packet::Request { to, .. }

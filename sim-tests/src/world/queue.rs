@@ -65,8 +65,10 @@ pub(super) enum ProcessEvent {
     DiskOpened = 2,
     /// The process has written the membership of its new cluster.
     ClusterFormed = 3,
-    /// A timer of the bootstrapping (forming or joining a cluster) expires.
-    BootstrapTimer = 4,
+    /// An operator restarts a node that was started alone, with `--join`.
+    RestartWithJoin = 40,
+    /// The deadline of the cluster driver has come.
+    DriverTimer = 4,
     /// The raft thread processes its inbox. Until now it was busy, or was waiting for more reads to
     /// handle as one batch.
     RaftPass = 5,

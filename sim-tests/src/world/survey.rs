@@ -6,6 +6,7 @@ use raft_core::membership::Membership;
 use raft_core::types::NodeId;
 
 use super::call::CallId;
+use super::cluster_packet::PendingChange;
 use crate::plan::Machine;
 
 /// A survey that waits for answers.
@@ -19,7 +20,7 @@ pub(super) enum SurveyPurpose {
     /// To finish an upgrade. The members were asked.
     Upgrade(Membership),
     /// To add a node, which was asked.
-    Admission(NodeId, MembershipChange),
+    Admission(NodeId, Box<PendingChange>),
 }
 
 /// Asks `node` to prepare `level`, and to report its levels. Level 0 changes nothing.

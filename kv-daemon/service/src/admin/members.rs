@@ -1,13 +1,37 @@
 //! Finds the member that an operator means, and explains why the members cannot be changed.
 
-use raft_core::bootstrap::hex_id;
+use raft_core::bootstrap::{PeerSpec, hex_id};
+use raft_core::cluster::ChangeError;
 use raft_core::consensus::event::MembershipRefusal;
 use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::replica::MembershipFailure;
 use raft_core::types::NodeId;
 
-use super::{AdminError, Refusal};
+use super::{AdminError, Refusal, to_sentence};
 use crate::request::{Outcome, Reason};
+
+/// What to check if a program seems too old for a level.
+pub const FLAG_ADVICE: &str = "do not use --max-level";
+
+/// Reads the `host:port` in a field of a request.
+pub fn parse_address(field: &str, address: &str) -> Result<PeerSpec, AdminError> {
+    address.parse().map_err(|why| Refusal::Invalid.because(format!("`{field}`: {why}.")))
+}
+
+/// The error for a change that the leader has not proposed.
+pub fn explain_error(membership: &Membership, error: ChangeError) -> AdminError {
+    let (refusal, why) = match error {
+        ChangeError::Refused(why) => {
+            return explain_failure(membership, MembershipFailure::Refused(why));
+        }
+        ChangeError::NoAnswer(why) => (Refusal::NoAnswer, why),
+        ChangeError::AnotherNode(why) => (Refusal::AnotherNode, why),
+        ChangeError::NotAdmitted(why) => (Refusal::NotAdmitted, why),
+        ChangeError::TooOld(why) => (Refusal::NotAdmitted, format!("{why}, and {FLAG_ADVICE}")),
+        ChangeError::Demotion => (Refusal::Demotion, error.to_string()),
+    };
+    refusal.because(to_sentence(&why))
+}
 
 /// The member with this name or node id. Refuses an ambiguous name: a member that lost its disk can
 /// have the same name as the node that replaces it.
@@ -38,7 +62,7 @@ pub fn no_member_error(membership: &Membership, name_or_id: &str) -> AdminError 
 }
 
 /// The error for a change that too few voters could confirm.
-pub fn no_quorum_error(voters: usize, needed: usize, answered: usize) -> AdminError {
+fn no_quorum_error(voters: usize, needed: usize, answered: usize) -> AdminError {
     Refusal::NoQuorum.because(format!(
         "The change needs a majority of both the old and the new voters. Only {answered} of \
          {voters} voters can be reached, but {needed} are needed. Start more of them, or if they \

@@ -16,6 +16,7 @@ use futures_util::{Stream, StreamExt};
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
+use raft_core::cluster::Contact;
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::message::{Body, Message};
 use raft_core::space::DiskReport;
@@ -58,6 +59,7 @@ struct Inner {
     on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
     /// See [`PeerServer::peer_that_expects_us`].
     peer_that_expects_us: watch::Sender<Option<PeerSpec>>,
+    contacts: watch::Sender<Option<Contact>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +103,7 @@ impl PeerServer {
             peers: OnceLock::new(),
             on_disk_report: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
+            contacts: watch::Sender::new(None),
         };
         PeerServer { inner: Arc::new(inner) }
     }
@@ -128,6 +131,11 @@ impl PeerServer {
     /// usually means that this node used to belong to the peer's cluster and has lost its disk.
     pub fn peer_that_expects_us(&self) -> watch::Receiver<Option<PeerSpec>> {
         self.inner.peer_that_expects_us.subscribe()
+    }
+
+    /// The last sender of a Raft request whose cluster does not run on this node.
+    pub(crate) fn contacts(&self) -> watch::Receiver<Option<Contact>> {
+        self.inner.contacts.subscribe()
     }
 
     /// Answers one request whose path begins with `/raft/`.
@@ -186,9 +194,18 @@ impl PeerServer {
         }
         let peers = self.inner.peers.get();
         let shared = peers.map(|peers| peers.shared.clone());
+        let sender: Option<PeerSpec> =
+            headers.get(KV_ADDRESS).and_then(|it| it.to_str().ok()?.parse().ok());
+        let peer_headers = PeerHeaders::read(headers);
+        if let Ok(PeerHeaders { cluster: Some(cluster), to: Some(_), .. }) = peer_headers
+            && shared.as_ref().is_none_or(|shared| shared.config.cluster != cluster)
+        {
+            let address = sender.clone().map(|it| it.address);
+            let contact = Contact { cluster, address, id: None, expects_member: true };
+            self.inner.contacts.send_replace(Some(contact));
+        }
         let Some(shared) = shared.filter(|shared| shared.local_node.get().is_some()) else {
-            let address = headers.get(KV_ADDRESS).and_then(|it| it.to_str().ok());
-            if let Some(Ok(sender)) = address.map(str::parse) {
+            if let Some(sender) = sender {
                 self.inner.peer_that_expects_us.send_replace(Some(sender));
             }
             return Err(RequestRefused::unavailable("this node has not joined a cluster yet"));
@@ -196,7 +213,7 @@ impl PeerServer {
         if *shared.stopping.borrow() {
             return Err(RequestRefused::unavailable("this node is stopping"));
         }
-        let peer_headers = PeerHeaders::read(headers)?;
+        let peer_headers = peer_headers?;
         shared.check_headers(&peer_headers)?;
         match endpoint {
             Endpoint::Hello | Endpoint::Level => unreachable!("answered above"),

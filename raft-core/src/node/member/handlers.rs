@@ -1,27 +1,21 @@
 //! What a member answers to the requests of other nodes. The rules for adding and removing a node
-//! are in the modules `bootstrap` and `consensus`.
+//! are in the module `cluster`.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::protocol::{Answer, Caller, Request};
-use super::{
-    MEMBER_CHANGE_ANSWER_TIMEOUT, MEMBER_CHANGE_TIMEOUT, MemberNode, STATUS_POLL_INTERVAL,
-};
-use crate::bootstrap::{Identity, MissingMajority, PeerSpec, admit, check_removal};
-use crate::consensus::event::{MembershipChange, MembershipRefusal};
-use crate::level::LevelReport;
-use crate::membership::LearnerGoal;
+use super::protocol::{Answer, Request};
+use super::{MEMBER_CHANGE_ANSWER_TIMEOUT, MEMBER_CHANGE_TIMEOUT, MemberNode};
+use crate::bootstrap::Identity;
+use crate::cluster::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, RaftView};
+use crate::consensus::event::MembershipRefusal;
 use crate::node::{Handle, UpgradeError, lock, upgrade};
 use crate::replica::MembershipFailure;
 use crate::state_machine::StateMachine;
 use crate::transport::{Endpoint, MemberTransport};
-use crate::types::NodeId;
-
-/// Before a voter is removed, how long to wait for answers from the remaining voters.
-const VOTER_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::types::{NodeId, Time};
 
 pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
@@ -30,8 +24,9 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
 ) -> Answer {
     match request {
         Request::Hello(caller) => {
-            caller.into_iter().for_each(|caller| record_caller(member, caller));
-            Answer::Hello(member.hello().into())
+            caller.into_iter().for_each(|caller| member.on_caller(caller));
+            let status = member.node.get().map(Handle::status);
+            Answer::Hello(lock(&member.driver).hello(status.as_ref().map(|it| &it.core)).into())
         }
         Request::Admit { node, wants_to_vote, is_forwarded } => {
             add_member(member, node, wants_to_vote, is_forwarded)
@@ -58,29 +53,6 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
     }
 }
 
-/// Records the caller's address, unless the caller belongs to another cluster.
-///
-/// Also detects a lost disk. `caller.expects_member` means that the caller's cluster has a member
-/// at this node's address. If this node nevertheless belongs to no cluster, it has either lost its
-/// disk or not finished forming or joining that cluster. `bootstrap` is then told, so that this
-/// node does not form a second cluster.
-fn record_caller<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
-    match (member.cluster.get(), &member.bootstrap) {
-        (Some(cluster), _) if *cluster != caller.cluster => {
-            if caller.expects_member {
-                member.warn_about_foreign_caller(&caller);
-            }
-            return;
-        }
-        (None, Some(bootstrap)) if caller.expects_member => {
-            let peer = PeerSpec { name: None, address: caller.identity.address.clone() };
-            lock(bootstrap).record_member_contact(member.clock.now(), peer);
-        }
-        _ => {}
-    }
-    member.record_address(caller.identity.node_id, caller.identity.address);
-}
-
 /// Adds `new_node` to the cluster if this node is the leader. Otherwise forwards the request to the
 /// leader, unless the request was already forwarded.
 fn add_member<S: StateMachine, T: MemberTransport>(
@@ -89,7 +61,7 @@ fn add_member<S: StateMachine, T: MemberTransport>(
     wants_to_vote: bool,
     is_forwarded: bool,
 ) -> Answer {
-    let (Some(node), Some(cluster)) = (member.node.get(), member.cluster.get()) else {
+    let Some(node) = member.node.get() else {
         return not_leader_answer(member);
     };
     match node.status().leader() {
@@ -107,47 +79,8 @@ fn add_member<S: StateMachine, T: MemberTransport>(
             );
         }
     }
-    let (id, address) = (new_node.node_id, &new_node.address);
-    let hello = match member.request_hello(address, false) {
-        Ok(hello) if hello.identity.node_id == id => hello,
-        Ok(hello) => {
-            return Answer::Refused(format!("the node at {address} is {}", hello.identity));
-        }
-        Err(why) => return Answer::TryLater(format!("the leader cannot reach {address}: {why}")),
-    };
-    let (status, now) = (node.status(), node.now());
-    // This node might have lost its leadership during the hello request. `admit` needs to know how
-    // long each member has been silent, and only the leader knows that.
-    if !status.is_leader() {
-        return not_leader_answer(member);
-    }
-    let silent_for = |id| status.core.silent_for(id, now);
-    match admit(&hello, *cluster, &status.core.membership, wants_to_vote, silent_for) {
-        Ok((new_member, goal)) => {
-            let report = match prepare_joining_node(member, &new_node) {
-                Ok(report) => report,
-                Err(why) => return Answer::TryLater(why),
-            };
-            if let LearnerGoal::Replacement(replaced_id) = goal {
-                log::warn!("{new_node} replaces {replaced_id}, which no longer answers");
-            }
-            change_membership(node, MembershipChange::Add { id, member: new_member, goal }, report)
-        }
-        Err(why) => Answer::TryLater(why),
-    }
-}
-
-/// Makes a node that wants to join prepare the level that this node has prepared.
-fn prepare_joining_node<S: StateMachine, T: MemberTransport>(
-    member: &MemberNode<S, T>,
-    node: &Identity,
-) -> Result<LevelReport, String> {
-    let level = member.level_mark.report().prepared();
-    if level == 0 {
-        return Ok(LevelReport::default());
-    }
-    let report = member.request_level(&node.address, node.node_id, level)?;
-    report.check_can_join(&node.to_string(), level).map(|()| report)
+    let (address, expected) = (new_node.address, Some(format!("{:016x}", new_node.node_id.0)));
+    change_members(member, node, ChangeRequest::Add { address, expected, wants_to_vote })
 }
 
 /// Raises the level of the cluster. Does nothing unless this node has the id `leader`.
@@ -175,39 +108,7 @@ pub(super) fn remove_member<S: StateMachine, T: MemberTransport>(
     id: NodeId,
 ) -> Answer {
     let Some(node) = node_if_id_matches(member, leader) else { return not_leader_answer(member) };
-    let (started_at, asked_at) = (Instant::now(), node.now());
-    // A read barrier confirms that this node still leads, and so knows the newest membership.
-    // Otherwise a newer leader might have added `id`, and we would report `id` as already removed.
-    if node.read_barrier(Some(started_at + MEMBER_CHANGE_TIMEOUT)).wait().is_err() {
-        return not_leader_answer(member);
-    }
-    // Wait until a majority of the voters that would remain has answered. Without such a majority,
-    // the cluster could commit nothing after the removal.
-    loop {
-        let status = node.status();
-        if !status.is_leader() {
-            return not_leader_answer(member);
-        }
-        let has_answered = |id| status.has_answered_since(id, asked_at);
-        match check_removal(&status.core.membership, id, has_answered) {
-            Ok(())
-                if !status.core.committed_membership.contains(id)
-                    && !status.core.membership.contains(id) =>
-            {
-                return Answer::Done;
-            }
-            Ok(()) => break,
-            Err(MissingMajority { voters, needed, answered })
-                if VOTER_ANSWER_TIMEOUT <= started_at.elapsed() =>
-            {
-                return Answer::Refused(
-                    MembershipRefusal::NoQuorum { voters, needed, reachable: answered }.to_string(),
-                );
-            }
-            Err(_) => thread::sleep(STATUS_POLL_INTERVAL),
-        }
-    }
-    match change_membership(node, MembershipChange::Remove(id), LevelReport::default()) {
+    match change_members(member, node, ChangeRequest::Remove(Some(id))) {
         // So far only the joint membership (old and new voters) is committed. The leader still has
         // to commit the membership without `id`.
         Answer::Done if node.status().core.committed_membership.contains(id) => {
@@ -217,13 +118,42 @@ pub(super) fn remove_member<S: StateMachine, T: MemberTransport>(
     }
 }
 
-fn change_membership<S: StateMachine>(
+fn change_members<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
     node: &Handle<S>,
-    change: MembershipChange,
-    report: LevelReport,
+    request: ChangeRequest,
 ) -> Answer {
     use MembershipRefusal::{InUse, LastVoter, NoQuorum, TooMany};
-    match node.admit(change, report, Some(Instant::now() + MEMBER_CHANGE_TIMEOUT)).wait() {
+    let cluster = member.cluster().expect("a running node has a cluster");
+    let level = member.level_mark.report().prepared();
+    let mut change = Change::new(request, cluster, level, node.now(), Time::NEVER);
+    let mut input = ChangeInput::Begin;
+    let result = loop {
+        let deadline = Some(Instant::now() + MEMBER_CHANGE_TIMEOUT);
+        input = match change.step(RaftView { status: &node.status().core, now: node.now() }, input)
+        {
+            Ok(ChangeStep::Call(address)) => {
+                ChangeInput::Hello(member.request_hello(&address, false))
+            }
+            Ok(ChangeStep::PrepareLevel(address, id, level)) => {
+                ChangeInput::Levels(member.request_level(&address, id, level))
+            }
+            Ok(ChangeStep::ReadBarrier) => {
+                ChangeInput::ReadBarrier(node.read_barrier(deadline).wait().is_ok())
+            }
+            Ok(ChangeStep::Wait(pause)) => {
+                thread::sleep(pause);
+                ChangeInput::Begin
+            }
+            Ok(ChangeStep::Propose(change, report)) => {
+                break node.admit(change, report, deadline).wait();
+            }
+            Ok(ChangeStep::AlreadyRemoved) => return Answer::Done,
+            Err(ChangeError::Refused(why)) => break Err(MembershipFailure::Refused(why)),
+            Err(why) => return Answer::TryLater(why.to_string()),
+        };
+    };
+    match result {
         Ok(_) => Answer::Done,
         Err(MembershipFailure::Refused(
             why @ (InUse { .. } | TooMany { .. } | LastVoter | NoQuorum { .. }),

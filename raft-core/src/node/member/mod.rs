@@ -1,24 +1,23 @@
 //! A node as a member of a cluster: it finds or forms the cluster, answers the requests of other
 //! nodes, and keeps track of their addresses.
 //!
-//! The module `bootstrap`, which kv-daemon uses too, decides whether to form or join a cluster.
-//! This module does the IO: it sends the requests, reads the clock, and stores the decision.
+//! The module `cluster` decides. This module does the IO: it sends the requests, reads the clock,
+//! and stores the decision.
 //!
 //! | file | purpose |
 //! |---|---|
 //! | `options.rs` | the settings |
-//! | `discovery.rs` | a new node forms a cluster, or joins one |
+//! | `start.rs` | `open_member`, from the directory to a running member |
+//! | `driving.rs` | carries out what `cluster` asks for |
 //! | `protocol.rs` | requests and answers as bytes |
-//! | `handlers.rs` | what a node answers; the leader adds and removes members |
-//! | `addresses.rs` | where the other nodes are; contacts members that have gone silent |
+//! | `handlers.rs` | what a node answers |
 
-mod addresses;
-mod discovery;
+mod driving;
 mod handlers;
 mod options;
 mod protocol;
+mod start;
 
-use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,31 +26,24 @@ use bytes::Bytes;
 
 pub use options::{Discovery, MemberOptions};
 
-use self::addresses::ReportedAddresses;
 use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
-use super::errors::{OpenError, RemoveError, UpgradeError};
-use super::forming::persist_decision;
+use super::errors::{RemoveError, UpgradeError};
 use super::handle::Handle;
-use super::open::{Node, OpenedNode, open_disk, random_bits};
+use super::open::Node;
 use super::submit::BatchAnswer;
-use super::{lock, upgrade, worker};
-use crate::bootstrap::{
-    Bootstrap, BootstrapDecision, Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION,
-    PeerSpec, check_restart, identities_of,
-};
+use super::{lock, upgrade};
+use crate::bootstrap::{Hello, Identity};
+use crate::cluster::{Driver, Standing};
 use crate::consensus::event::ProposalRefusal;
 use crate::level::LevelReport;
-use crate::membership::LearnerGoal;
 use crate::message::Message;
 use crate::state_machine::StateMachine;
 use crate::storage::LevelMark;
 use crate::storage::disk::Disk;
-use crate::storage::meta::DataDir;
 use crate::transport::{Endpoint, MemberTransport, RequestError};
 use crate::types::{ClusterId, NodeId};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The timeout for a hello request, which asks another node who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The leader has `MEMBER_CHANGE_TIMEOUT` to add or remove a member. The node that asked for the
@@ -76,18 +68,15 @@ struct MemberNode<S: StateMachine, T> {
     me: Identity,
     level_mark: LevelMark,
     transport: T,
-    /// The addresses of the other nodes, from `MemberOptions`.
-    peers: Vec<PeerSpec>,
+    disk: Arc<dyn Disk>,
     election_timeout: Duration,
-    /// The clock that supplies the time to `bootstrap`.
+    /// The clock of `driver`.
     clock: Clock,
-    /// Set if the data directory belonged to no cluster at startup.
-    bootstrap: Option<Mutex<Bootstrap>>,
+    driver: Mutex<Driver>,
     /// Set as soon as the cluster's id is stored in the data directory.
     cluster: OnceLock<ClusterId>,
     /// Set once the node has started.
     node: OnceLock<Handle<S>>,
-    reported_addresses: Mutex<ReportedAddresses>,
 }
 
 /// The interface through which a [`Node`] uses its [`MemberNode`]. It hides the transport type.
@@ -96,75 +85,33 @@ pub(super) trait RunningMember: Send + Sync {
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;
     /// Asks the leader to finish an upgrade. Does not retry.
     fn request_upgrade(&self, leader: NodeId) -> Result<u32, UpgradeError>;
+    fn standing(&self) -> Standing;
     fn close(&self);
 }
 
 impl<S: StateMachine> Node<S> {
-    /// Starts a member of a cluster in this directory. Start it the same way every time; what
-    /// happens depends on the directory:
-    ///
-    /// | the directory | what happens | this call returns |
-    /// |---|---|---|
-    /// | has data | the node continues; the members are those in its log | at once |
-    /// | is new, like those of all other members | the members form the cluster | when all members have been started |
-    /// | is new, with [`MemberOptions::join`] | the leader adds the node | when it is a member |
-    /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when the replacement is complete |
-    ///
-    /// To form a cluster within one process, call this on a separate thread for each member,
-    /// because each call waits for the other members. A new node gives up after
-    /// [`MemberOptions::join_timeout`], and the error says what the node was waiting for.
-    ///
-    /// No acknowledged command is lost as long as a majority of the voters keep their directories.
-    /// Never start a node on a *copy* or an old backup of a directory: the node would have
-    /// forgotten its votes. Use an empty directory instead.
-    ///
-    /// `state` is the state before the first command. [The top of the crate](crate) has an example.
-    pub fn open_member(
-        dir: impl AsRef<Path>,
-        options: MemberOptions,
-        state: S,
-        transport: impl MemberTransport,
-    ) -> Result<Node<S>, OpenError> {
-        Node::open_member_on(open_disk(dir.as_ref())?, options, state, transport)
+    /// What this node is to its cluster: for example, whether it votes yet.
+    pub fn standing(&self) -> Standing {
+        self.member.as_ref().map_or_else(|| Standing::of(&self.status().core), |it| it.standing())
     }
 
-    /// Like [`open_member`](Node::open_member), on any disk: an encrypted one, or a
-    /// [`SimulatedDisk`](crate::storage::simulated_disk::SimulatedDisk) in a test.
-    pub fn open_member_on(
-        disk: Arc<dyn Disk>,
-        options: MemberOptions,
-        state: S,
-        transport: impl MemberTransport,
-    ) -> Result<Node<S>, OpenError> {
-        let address = transport.address();
-        let peers = options.validated_peers(&address)?;
-        let (name, level_max) = (options.name.as_deref(), state.cluster_level_max());
-        let dir = DataDir::open_up_to_level(disk, name, random_bits(), level_max)?;
-        options.node.check(dir.meta().node_id)?;
-        let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
-        let (clock, cluster) = (Clock::start(), dir.meta().cluster);
-        let bootstrap =
-            cluster.is_none().then(|| discovery::new_bootstrap(&me, &peers, &options, clock.now()));
-        let member = Arc::new(MemberNode {
-            me,
-            level_mark: dir.level_mark().clone(),
-            transport,
-            peers,
-            election_timeout: options.node.config.election_timeout_min,
-            clock,
-            bootstrap: bootstrap.map(Mutex::new),
-            cluster: cluster.map(OnceLock::from).unwrap_or_default(),
-            node: OnceLock::new(),
-            reported_addresses: Mutex::default(),
-        });
-        member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
-        let mut node = member.start(dir, options, state).inspect_err(|_| member.close())?;
-        let decision = member.bootstrap.as_ref().map(|it| lock(it).decision().clone());
-        node.member = Some(member);
-        if let Some(BootstrapDecision::Form(_)) = decision {
-            node.raise_level_of_new_cluster();
+    /// Waits until this node votes, so that the cluster can spare another node. The error is the
+    /// standing after `timeout`, or when the node has ended or cannot become a voter by itself.
+    pub fn wait_until_voter(&self, timeout: Duration) -> Result<(), Standing> {
+        let started_at = Instant::now();
+        loop {
+            let status = self.status();
+            let may_wait = started_at.elapsed() < timeout
+                && status.failure.is_none()
+                && !status.is_stop_requested;
+            match self.standing() {
+                Standing::Voter => return Ok(()),
+                Standing::CatchingUp | Standing::WaitingForThirdNode if may_wait => {
+                    thread::sleep(STATUS_POLL_INTERVAL)
+                }
+                standing => return Err(standing),
+            }
         }
-        Ok(node)
     }
 
     /// Removes a member from the cluster, and waits until that is committed. Works on every node
@@ -197,102 +144,6 @@ impl<S: StateMachine> Node<S> {
 }
 
 impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
-    /// Finds a cluster if the directory has none, and starts the node. The transport must already
-    /// be listening.
-    fn start(
-        self: &Arc<Self>,
-        mut dir: DataDir,
-        options: MemberOptions,
-        state: S,
-    ) -> Result<Node<S>, OpenError> {
-        let mut is_joining = false;
-        if let Some(bootstrap) = &self.bootstrap {
-            let decision = discovery::run(self, bootstrap, &options)?;
-            is_joining = matches!(decision, BootstrapDecision::Join(_));
-            let cluster = persist_decision(&mut dir, &decision, &options.node.storage)?;
-            self.cluster.get_or_init(|| cluster);
-        }
-        let opened = OpenedNode::read(options.node, dir)?;
-        let (peers, join_peers) = match options.discovery {
-            Discovery::Form(_) => (&self.peers[..], &[][..]),
-            Discovery::Join(_) | Discovery::JoinAsReadReplica(_) => (&[][..], &self.peers[..]),
-        };
-        // We need only the warning from this check. If our address has changed, `addresses::run`
-        // tells the leader the new one.
-        let restart_check = check_restart(
-            &self.me,
-            peers,
-            join_peers,
-            &opened.membership(),
-            OptionNames::MEMBER_OPTIONS,
-        );
-        if let Some(warning) = restart_check.warning {
-            log::warn!("{warning}");
-        }
-        let mut node = Node::start(opened, state, self.transport.clone())?;
-        self.node.get_or_init(|| node.handle());
-        // A weak reference avoids a cycle: the member holds a handle to the node.
-        let member = Arc::downgrade(self);
-        node.shared.submissions.forward_batch.get_or_init(|| {
-            Box::new(move |leader, commands| match member.upgrade() {
-                Some(member) => member.forward(leader, commands),
-                None => Err(RequestError::NotSent("the node has stopped".to_owned())),
-            })
-        });
-        let (member, handle) = (Arc::clone(self), node.handle());
-        let run = move || addresses::run(&member, &handle);
-        node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
-        if is_joining {
-            self.wait_until_joined(&node, options.join_timeout)?;
-        }
-        Ok(node)
-    }
-
-    /// Waits until this node knows that a committed membership includes it. A node that replaces a
-    /// voter also waits until it is a voter itself, because until then the cluster lacks one
-    /// working voter.
-    ///
-    /// A timeout is not an error: the method then logs a warning and returns `Ok`.
-    fn wait_until_joined(&self, node: &Handle<S>, timeout: Duration) -> Result<(), OpenError> {
-        loop {
-            let status = node.status();
-            if let Some(failure) = &status.failure {
-                return Err(OpenError::Failed(failure.clone()));
-            }
-            let (members, id) = (&status.core.committed_membership, self.me.node_id);
-            let is_replacing =
-                matches!(members.learners().get(&id), Some(LearnerGoal::Replacement(_)));
-            if members.contains(id) && !members.is_joint() && !is_replacing {
-                return Ok(());
-            }
-            if timeout <= self.clock.now().since(Default::default()) {
-                log::warn!("{} was added to its cluster, and is still catching up", self.me);
-                return Ok(());
-            }
-            thread::sleep(STATUS_POLL_INTERVAL);
-        }
-    }
-
-    /// What this node says about itself.
-    fn hello(&self) -> Hello {
-        let cluster = match (self.cluster.get(), &self.bootstrap) {
-            (Some(cluster), _) => *cluster,
-            (None, Some(bootstrap)) => return lock(bootstrap).hello(),
-            (None, None) => unreachable!("a node without a cluster must have a bootstrap"),
-        };
-        let status = self.node.get().map(Handle::status);
-        Hello {
-            identity: self.me.clone(),
-            state: NodeState::Formed { cluster },
-            known_nodes: status
-                .map(|it| identities_of(&it.core.committed_membership))
-                .unwrap_or_default(),
-            peers: self.peers.iter().map(PeerSpec::to_string).collect(),
-            protocol: PROTOCOL_VERSION,
-            version: VERSION.to_owned(),
-        }
-    }
-
     /// Asks the node at this address who it is. Set `expects_member` if our membership has a
     /// member at this address. The flag tells a node without a cluster not to form a new one.
     fn request_hello(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
@@ -393,6 +244,10 @@ impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
         }
     }
 
+    fn standing(&self) -> Standing {
+        MemberNode::standing(self)
+    }
+
     fn close(&self) {
         self.transport.close();
     }
@@ -409,7 +264,7 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
 
     fn address_of(&self, peer: NodeId) -> Option<String> {
         let status = self.node.get()?.status();
-        lock(&self.reported_addresses).address_of(peer, &status.core.membership)
+        lock(&self.driver).address_of(peer, &status.core.membership)
     }
 
     fn receive(&self, messages: Vec<Message>) {

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::bootstrap::address::canonical_address;
-use crate::bootstrap::{ADDRESS_BYTES_MAX, PeerSpec};
+use crate::bootstrap::{ADDRESS_BYTES_MAX, OptionNames, PeerSpec, default_formation_delay};
+use crate::cluster::Settings;
 use crate::membership::MEMBERS_MAX;
 use crate::node::{NodeOptions, OpenError};
 
@@ -55,7 +56,7 @@ impl MemberOptions {
     /// After other nodes have joined a cluster of one, add their addresses to the first node's
     /// list. This matters if the first node loses its disk while the others are down. Without their
     /// addresses the first node cannot learn that it had a cluster, and would form a new, empty
-    /// one.
+    /// one, which is [fenced](crate::cluster::Standing::Fenced) when they return.
     pub fn form(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
         MemberOptions::new(Discovery::Form(to_strings(members)))
     }
@@ -79,8 +80,26 @@ impl MemberOptions {
         }
     }
 
+    pub(super) fn to_settings(&self, own_address: &str) -> Result<Settings, OpenError> {
+        let others = self.validated_peers(own_address)?;
+        let (peers, join) = match self.discovery {
+            Discovery::Form(_) => (others, Vec::new()),
+            Discovery::Join(_) | Discovery::JoinAsReadReplica(_) => (Vec::new(), others),
+        };
+        let default_delay = default_formation_delay(self.node.config.election_timeout_min);
+        Ok(Settings {
+            peers,
+            join,
+            wants_to_vote: !matches!(self.discovery, Discovery::JoinAsReadReplica(_)),
+            formation_delay: self.form_after.unwrap_or(default_delay),
+            call_interval: Duration::from_millis(200),
+            option_names: OptionNames::MEMBER_OPTIONS,
+            ..Settings::default()
+        })
+    }
+
     /// Validates the configured addresses, and returns all except this node's `own_address`.
-    pub(super) fn validated_peers(&self, own_address: &str) -> Result<Vec<PeerSpec>, OpenError> {
+    fn validated_peers(&self, own_address: &str) -> Result<Vec<PeerSpec>, OpenError> {
         let (Discovery::Form(addresses)
         | Discovery::Join(addresses)
         | Discovery::JoinAsReadReplica(addresses)) = &self.discovery;

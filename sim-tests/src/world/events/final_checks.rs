@@ -12,7 +12,8 @@
 
 use std::time::Duration;
 
-use raft_core::membership::{LearnerGoal, Membership};
+use raft_core::cluster::Standing;
+use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::types::{NodeId, Time};
 
 use crate::app::App;
@@ -25,6 +26,7 @@ use crate::plan::{
 };
 use crate::rules::Rule;
 use crate::world::network::LinkEffect;
+use crate::world::node_config::identity;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};
 
@@ -445,7 +447,8 @@ impl<A: App> World<A> {
         recovery.machines.iter().filter(is_member).collect()
     }
 
-    /// Whether every change of the membership has ended, and every member runs.
+    /// Whether every change of the membership has ended, and every member runs at its listed
+    /// address and knows its role.
     fn is_membership_settled(&self, cluster: Cluster) -> bool {
         let Some(membership) = self.memberships[usize::from(cluster.0)].only_possible_membership()
         else {
@@ -456,14 +459,25 @@ impl<A: App> World<A> {
         // A cluster with one voter waits until it can promote two learners. Promoting only one
         // would give it two voters, and such a cluster stops when either voter fails.
         let awaits_second_learner = membership.voters().len() == 1 && promotion_count == 1;
-        let is_running = |node: NodeId| {
-            let machine = self.machine_of_node(node);
-            machine
-                .is_some_and(|it| self.hosts[it].id == node && self.hosts[it].running().is_some())
+        let is_settled = |(node, member): (NodeId, &Member)| {
+            let Some(machine) = self.machine_of_node(node) else { return false };
+            let host = &self.hosts[machine];
+            let Some((running, driver)) = host.running().zip(host.driver.as_ref()) else {
+                return false;
+            };
+            let expected = match membership.learners().get(&node) {
+                None => Standing::Voter,
+                Some(LearnerGoal::Reader) => Standing::ReadReplica,
+                Some(_) => Standing::WaitingForThirdNode,
+            };
+            let status = running.replica.raft().status();
+            host.id == node
+                && member.address == identity(machine, node, host.has_alias).address
+                && driver.standing(self.local_time(machine), Some(&status)) == expected
         };
         !membership.is_joint()
             && (promotion_count == 0 || awaits_second_learner)
-            && membership.members().all(|(node, _)| is_running(node))
+            && membership.members().all(is_settled)
     }
 
     /// Whether all these machines know the same leader, and that leader is one of them.

@@ -1,89 +1,107 @@
-//! Simulates a process that has no cluster yet. The process runs the real bootstrap code, which
-//! finds or forms a cluster, over the simulated network.
+//! A process without a cluster stores the decision of its driver. This file also checks the rules
+//! for forming a cluster.
 
 use std::time::Duration;
 
-use raft_core::bootstrap::{
-    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, cluster_formed_by,
-};
+use raft_core::bootstrap::{BootstrapDecision, NodeState};
+use raft_core::cluster::{Input, Standing};
 use raft_core::membership::Membership;
 use raft_core::types::Time;
 
 use crate::app::App;
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
-use crate::plan::Machine;
+use crate::plan::{CrashLoss, Machine};
 use crate::rules::Rule;
 use crate::world::World;
-use crate::world::host::{Process, ProposedCluster};
-use crate::world::node_config::{ALIAS_PREFIX, identity, storage_options};
-use crate::world::packet::{HelloPurpose, Packet};
+use crate::world::host::{Process, ProposedCluster, StartFlags, Stray};
+use crate::world::node_config::{identity, storage_options};
 use crate::world::queue::ProcessEvent;
 
+/// How long an operator needs to notice a fenced node.
+const NOTICE_TIME: Duration = Duration::from_secs(1);
+
 impl<A: App> World<A> {
-    /// Makes a node that has no peers form a cluster by itself.
-    pub(super) fn form_alone(&mut self, machine: Machine) {
+    /// Called after each step of the driver.
+    pub(super) fn follow_decision(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        let me = identity(machine, host.id, host.has_alias);
-        let Process::Forming(process) = &mut host.process else { return };
-        process.decision = Some(BootstrapDecision::Form(cluster_formed_by(&[me])));
+        let local_now = host.clock.read(self.now);
+        let (Process::Forming(process), Some(driver)) = (&mut host.process, &mut host.driver)
+        else {
+            return;
+        };
+        let NodeState::Fresh { proposed_cluster: id } = driver.hello(None).state else { return };
+        if id != process.proposed_cluster.id {
+            process.proposed_cluster = ProposedCluster { id, since: self.now };
+        }
+        if driver.has_given_up(local_now) && driver.decision().is_none() {
+            return self.restart_with_join(machine);
+        }
+        let Some(decision) = driver.decision().filter(|_| process.decision.is_none()).cloned()
+        else {
+            return;
+        };
+        if let BootstrapDecision::Form(formation) = &decision {
+            if host.replaces_damaged_disk {
+                let what = format!("{machine} forms a cluster in place of its damaged data");
+                return self.record_violation(Rule::I21, what);
+            }
+            // The checkers follow one cluster for each machine, so of this one only the driver runs.
+            if host.start_flags == StartFlags::Alone {
+                process.stray = Some(Stray::Unnoticed);
+                return driver.set_cluster(local_now, formation.cluster, driver.founding());
+            }
+        }
+        process.decision = Some((driver.founding(), decision.clone()));
+        let proposed_cluster = process.proposed_cluster;
+        match decision {
+            BootstrapDecision::Form(formation) => {
+                self.check_agreement(machine, &formation.membership, proposed_cluster);
+            }
+            BootstrapDecision::AlreadyFormed(_) => {
+                self.marks.hit(CoverageMark::PeerMembershipAdopted)
+            }
+            BootstrapDecision::Join(_) => self.marks.hit(CoverageMark::NodeJoined),
+            BootstrapDecision::Wait(_) => {}
+        }
         self.begin_formation_write(machine);
     }
 
-    pub(in crate::world) fn on_bootstrap_timer(&mut self, machine: Machine) {
-        let now = self.now;
-        if let Process::Forming(process) = &mut self.hosts[machine].process
-            && process.wake_at <= now
-        {
-            process.wake_at = Time::NEVER;
-            self.advance_bootstrap(machine);
+    /// If this input shows a node that it has formed its cluster by mistake: a time on the node's
+    /// clock at which it must be fenced.
+    pub(super) fn when_fenced(&mut self, machine: Machine, input: &Input) -> Option<Time> {
+        let host = &mut self.hosts[machine];
+        let Process::Forming(process) = &mut host.process else { return None };
+        let local_now = host.clock.read(self.now);
+        match (process.stray?, input) {
+            (Stray::Unnoticed, Input::Contact(contact)) if contact.expects_member => {
+                process.stray = Some(Stray::Contacted);
+                self.schedule_for_process(machine, NOTICE_TIME, ProcessEvent::RestartWithJoin);
+                Some(local_now)
+            }
+            (Stray::Contacted, Input::Answer(_, Ok(hello))) => {
+                let address = identity(machine, host.id, host.has_alias).address;
+                let is_listed = matches!(hello.state, NodeState::Formed { .. })
+                    && hello.known_nodes.iter().any(|it| it.address == address);
+                (is_listed && self.plan.recoverable)
+                    .then_some(local_now + Duration::from_secs(3600))
+            }
+            _ => None,
         }
     }
 
-    /// Advances the bootstrap. If it has decided to form a cluster, to adopt one that a peer
-    /// formed, or to join one, this method carries out the decision. Otherwise it sends hello
-    /// requests, which ask other nodes for their identity and state.
-    pub(super) fn advance_bootstrap(&mut self, machine: Machine) {
-        let now = self.now;
-        let host = &mut self.hosts[machine];
-        let (local_now, incarnation) = (host.clock.read(now), host.incarnation);
-        let Process::Forming(process) = &mut host.process else { return };
-        if process.decision.is_some() {
-            return;
+    pub(super) fn check_fenced(&mut self, machine: Machine, at: Time) {
+        match self.hosts[machine].driver.as_ref().map(|driver| driver.standing(at, None)) {
+            Some(Standing::Fenced(_)) => self.marks.hit_added(AddedMark::NodeFenced),
+            _ => self.record_violation(Rule::I21, format!("{machine} serves a second cluster")),
         }
-        let requests = process.bootstrap.wake(local_now);
-        process.update_proposed_cluster(now);
-        let proposed_cluster = process.proposed_cluster;
-        let decision = process.bootstrap.decision().clone();
-        if !matches!(decision, BootstrapDecision::Wait(_)) {
-            process.decision = Some(decision.clone());
-            match decision {
-                BootstrapDecision::Form(formation) => {
-                    self.check_agreement(machine, &formation.membership, proposed_cluster);
-                }
-                BootstrapDecision::AlreadyFormed(_) => {
-                    self.marks.hit(CoverageMark::PeerMembershipAdopted)
-                }
-                BootstrapDecision::Join(_) => self.marks.hit(CoverageMark::NodeJoined),
-                BootstrapDecision::Wait(_) => {}
-            }
-            return self.begin_formation_write(machine);
-        }
-        let wake_at = host
-            .clock
-            .world_time(process.bootstrap.deadline())
-            .max(now + Duration::from_micros(10));
-        if wake_at < process.wake_at {
-            process.wake_at = wake_at;
-            self.schedule_for_process_at(machine, wake_at, ProcessEvent::BootstrapTimer);
-        }
-        for request in requests {
-            let Some(to) = self.machine_at(&request.address) else { continue };
-            let purpose = HelloPurpose::Bootstrap { request_id: request.id };
-            let packet = Packet::HelloRequest { from: machine, to, incarnation, purpose };
-            self.send_reliably(machine, to, packet);
-        }
-        self.ask_for_admission(machine);
+    }
+
+    /// An operator follows the advice of a node that was started alone.
+    pub(in crate::world) fn restart_with_join(&mut self, machine: Machine) {
+        self.crash(machine, 0, CrashLoss::Nothing);
+        self.hosts[machine].start_flags = StartFlags::Join { is_voter: true };
+        self.schedule_start(machine, Duration::from_millis(10));
     }
 
     /// Checks rule I21 (see `rules.rs`): a node forms a cluster only after every other member has
@@ -133,60 +151,5 @@ impl<A: App> World<A> {
             }
             Err(error) => self.exit_process(machine, Exit::from_storage_error(&error)),
         }
-    }
-
-    /// This machine's answer to a hello request, which asks for a node's identity and state.
-    pub(super) fn answer_hello(&mut self, machine: Machine) -> Result<Hello, String> {
-        let host = &self.hosts[machine];
-        match &host.process {
-            Process::Down | Process::Opening => Err("connection refused".to_owned()),
-            Process::Forming(process) => {
-                let hello = process.bootstrap.hello();
-                if let NodeState::Fresh { proposed_cluster: Some(cluster) } = hello.state {
-                    self.agreed_to_form_at.insert((hello.identity.node_id, cluster), self.now);
-                }
-                Ok(hello)
-            }
-            Process::Running(running) => {
-                // Report only the committed membership. A node joins as soon as it sees itself in
-                // this list, and an uncommitted membership could still be truncated from the log.
-                let members = running.replica.raft().log().committed_membership().members();
-                let identities = members.map(|(node_id, member)| Identity {
-                    node_id,
-                    name: member.name.clone(),
-                    address: member.address.clone(),
-                });
-                Ok(Hello {
-                    identity: identity(machine, host.id, host.has_alias),
-                    state: NodeState::Formed { cluster: running.cluster },
-                    known_nodes: identities.collect(),
-                    peers: Vec::new(),
-                    protocol: PROTOCOL_VERSION,
-                    version: "simulated".to_owned(),
-                })
-            }
-        }
-    }
-
-    pub(super) fn on_hello_reply(
-        &mut self,
-        machine: Machine,
-        request_id: u64,
-        answer: Result<Hello, String>,
-    ) {
-        let now = self.now;
-        let host = &mut self.hosts[machine];
-        let local_now = host.clock.read(now);
-        let Process::Forming(process) = &mut host.process else { return };
-        process.bootstrap.handle_answer(local_now, request_id, answer);
-        process.update_proposed_cluster(now);
-        self.advance_bootstrap(machine);
-    }
-
-    /// The machine that has this address, either as its normal address or as its alias (a second
-    /// host name).
-    pub(super) fn machine_at(&self, address: &str) -> Option<Machine> {
-        let address = address.strip_prefix(ALIAS_PREFIX).unwrap_or(address);
-        self.plan.machines().find(|machine| machine.address() == address)
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use raft_core::cluster::ChangeInput;
 use raft_core::consensus::event::MembershipChange;
 use raft_core::level::{LevelReport, UpgradeStep, next_step};
 use raft_core::state_machine::StateMachine;
@@ -203,12 +204,10 @@ impl<A: App> World<A> {
         let Some(Survey { purpose, reports, .. }) = running.surveys.remove(&id) else { return };
         let level = running.replica.state().inner().cluster_level();
         let result = match purpose {
-            // The daemon refuses a node that is too old already here, with a better message. The
-            // replica has to refuse it too.
-            SurveyPurpose::Admission(node, change) => match reports[&node] {
-                Ok(report) => SurveyResult::Admit(change, report),
-                Err(_) => return,
-            },
+            SurveyPurpose::Admission(node, change) => {
+                let levels = ChangeInput::Levels(reports[&node].clone());
+                return self.resume_change(Duration::ZERO, machine, change, levels);
+            }
             SurveyPurpose::Upgrade(members) => match next_step(level, &members, &reports) {
                 UpgradeStep::Done => return,
                 UpgradeStep::TooOld(_) => return self.marks.hit_added(AddedMark::MemberTooOld),

@@ -1,34 +1,21 @@
-//! Membership changes, requested either by an operator or by an empty node that wants to join.
-//!
-//! The rules are those of `raft_core` ([`admit`], [`MembershipChange`]). As in the daemon, the
-//! joining node asks any member, which forwards the request to the leader. Before adding the node,
-//! the leader asks that node for its identity.
-//!
-//! An `incarnation` identifies one run of the process on a machine, so that a restarted process can
-//! ignore answers to requests from before the restart. Calls of `marks.hit` only record test
-//! coverage.
+//! What operators do to the members of a cluster, and which disks faults may damage.
 
 use std::time::Duration;
 
-use raft_core::bootstrap::{Hello, Identity, admit};
-use raft_core::consensus::event::{MembershipChange, RoleName};
-use raft_core::membership::{LearnerGoal, Member, Membership};
-use raft_core::replica::Input;
+use raft_core::cluster::ChangeRequest;
+use raft_core::consensus::event::MembershipChange;
+use raft_core::level::LevelReport;
+use raft_core::membership::Membership;
 use raft_core::types::{LogPosition, NodeId};
 
 use super::faults::MAINTENANCE_DOWNTIME;
 use crate::app::App;
 use crate::observers::marks::CoverageMark;
 use crate::plan::{Cluster, CrashLoss, Machine, MembershipAction};
-use crate::world::host::{Process, StartFlags};
+use crate::world::host::StartFlags;
 use crate::world::node_config::{identity, node_id_for};
-use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::ProcessEvent;
-use crate::world::survey::SurveyPurpose;
 use crate::world::{Phase, World};
-
-/// How often a joining node asks to be added to the cluster. The daemon uses the same interval.
-const ADMISSION_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long an operator may need to replace a damaged disk.
 const DISK_REPLACEMENT_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -61,11 +48,13 @@ impl<A: App> World<A> {
                     && self.rng.coin()
                 {
                     // Add a removed node again without wiping its disk.
-                    let Identity { name, address, .. } =
-                        identity(machine, id, self.hosts[machine].has_alias);
-                    let (member, goal) = (Member { name, address }, LearnerGoal::Voter);
+                    let me = identity(machine, id, self.hosts[machine].has_alias);
+                    let (address, expected) = (me.address, Some(me.name));
                     self.marks.hit(CoverageMark::AddedWithOldData);
-                    self.request_change(machine, MembershipChange::Add { id, member, goal });
+                    self.request_change(
+                        machine,
+                        ChangeRequest::Add { address, expected, wants_to_vote: true },
+                    );
                     return true;
                 }
                 self.replace_disk(machine, MAINTENANCE_DOWNTIME);
@@ -73,9 +62,7 @@ impl<A: App> World<A> {
                     StartFlags::Join { is_voter: change == MembershipAction::Join };
             }
             MembershipAction::Promote if self.is_data_lost(id) => return false,
-            MembershipAction::Promote => {
-                self.request_change(machine, MembershipChange::Promote(id))
-            }
+            MembershipAction::Promote => self.request_change(machine, ChangeRequest::Promote(id)),
             MembershipAction::Remove => {
                 // A machine gets a new node id when its disk is wiped. If an old id of this machine
                 // is still a voter, remove the old id instead of the current one.
@@ -83,20 +70,11 @@ impl<A: App> World<A> {
                     .voters()
                     .into_iter()
                     .find(|node| *node != id && self.machine_of_node(*node) == Some(machine));
-                if let Some(lost_voter) = lost_voter {
-                    self.request_change(machine, MembershipChange::Remove(lost_voter));
-                    return true;
-                }
-                // The operator must check that enough nodes with intact disks remain. The cluster
-                // cannot check this itself, because it only knows which nodes respond.
-                let keeps_quorum =
-                    memberships.can_survive(|node| self.is_data_lost(node), Some(id));
-                // Never remove a learner that was added to replace a voter with a lost disk.
-                // Without its replacement, that voter would stay in the membership forever.
-                if memberships.is_replacement(id) || self.plan.recoverable && !keeps_quorum {
+                let id = lost_voter.unwrap_or(id);
+                if !self.may_remove(machine, id) {
                     return false;
                 }
-                self.request_change(machine, MembershipChange::Remove(id));
+                self.request_change(machine, ChangeRequest::Remove(Some(id)));
             }
             MembershipAction::Readdress => {
                 let host = &mut self.hosts[machine];
@@ -104,122 +82,43 @@ impl<A: App> World<A> {
                     return false;
                 }
                 host.has_alias = !host.has_alias;
-                let identity = identity(machine, id, host.has_alias);
                 self.crash(machine, 0, CrashLoss::Nothing);
                 self.schedule_start(machine, MAINTENANCE_DOWNTIME);
-                let member = Member { name: identity.name, address: identity.address };
-                self.request_change(machine, MembershipChange::Update { id, member });
             }
         }
         true
     }
 
-    /// Sends the change to the leader of `machine`'s cluster, and also to a random node of that
+    pub(super) fn may_remove(&self, machine: Machine, id: NodeId) -> bool {
+        let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
+        let is_wiped_voter = memberships.voters().contains(&id)
+            && (self.machine_of_node(id))
+                .is_some_and(|it| id.0 != node_id_for(it, self.hosts[it].wipe_count));
+        // The operator must check that enough nodes with intact disks remain. The cluster cannot
+        // check this itself, because it only knows which nodes respond.
+        let keeps_quorum = memberships.can_survive(|node| self.is_data_lost(node), Some(id));
+        // Never remove a learner that was added to replace a voter with a lost disk. Without its
+        // replacement, that voter would stay in the membership forever.
+        is_wiped_voter
+            || !memberships.is_replacement(id) && (keeps_quorum || !self.plan.recoverable)
+    }
+
+    /// Sends the request to the leader of `machine`'s cluster, and also to a random node of that
     /// cluster, in order to reach nodes that wrongly believe that they are the leader.
-    fn request_change(&mut self, machine: Machine, change: MembershipChange) {
+    fn request_change(&mut self, machine: Machine, request: ChangeRequest) {
         let machines: Vec<Machine> = self.plan.machines_of(self.plan.cluster_of(machine)).collect();
         let leader = self.leader_among(machines.iter().copied());
         let random_machine = *self.rng.pick(&machines);
         for receiver in leader.into_iter().chain([random_machine]) {
-            self.send_membership_change(receiver, change.clone());
-        }
-    }
-
-    fn send_membership_change(&mut self, machine: Machine, change: MembershipChange) {
-        let level = self.hosts[machine].level_mark().map_or(0, |mark| mark.report().prepared());
-        if let MembershipChange::Add { id, .. } = change
-            && 0 < level
-        {
-            return self.begin_survey(machine, SurveyPurpose::Admission(id, change), &[id], level);
-        }
-        let deadline = self.local_time(machine) + CHANGE_TIMEOUT;
-        self.send_admin_request(machine, |id| Input::ChangeMembership { id, change, deadline });
-    }
-
-    /// If this process has no cluster yet but has found a member of one, sends that member a
-    /// request to join.
-    pub(super) fn ask_for_admission(&mut self, machine: Machine) {
-        let now = self.now;
-        let host = &mut self.hosts[machine];
-        let (local_time, incarnation) = (host.clock.read(now), host.incarnation);
-        let Process::Forming(process) = &mut host.process else { return };
-        if now < process.admission_requested_at + ADMISSION_REQUEST_INTERVAL
-            && process.admission_requested_at.0 != 0
-        {
-            return;
-        }
-        let Some(address) = process.bootstrap.member_to_ask().map(str::to_owned) else { return };
-        process.admission_requested_at = now;
-        let wants_to_vote = host.start_flags != StartFlags::Join { is_voter: false };
-        let request_to = |to| Packet::AdmissionRequest {
-            from: machine,
-            to,
-            incarnation,
-            wants_to_vote,
-            hops: 0,
-        };
-        let was_sent = self
-            .machine_at(&address)
-            .is_some_and(|to| self.send_reliably(machine, to, request_to(to)));
-        if !was_sent && let Process::Forming(process) = &mut self.hosts[machine].process {
-            process.bootstrap.record_refusal(local_time, "the connection broke".to_owned());
-        }
-    }
-
-    /// Handles a join request that `machine` has received from the node on machine `from`.
-    /// `wants_to_vote` says whether that node wants to become a voter.
-    pub(super) fn on_admission_request(
-        &mut self,
-        machine: Machine,
-        from: Machine,
-        incarnation: u32,
-        wants_to_vote: bool,
-        hops: u8,
-    ) {
-        let raft = self.hosts[machine].running().map(|running| running.replica.raft());
-        let leader = raft.and_then(|raft| raft.leader());
-        let is_leader = raft.is_some_and(|raft| raft.role_name() == RoleName::Leader);
-        if is_leader {
-            let purpose = HelloPurpose::Admission { wants_to_vote };
-            let incarnation = self.hosts[machine].incarnation;
-            let packet = Packet::HelloRequest { from: machine, to: from, incarnation, purpose };
-            self.send_reliably(machine, from, packet);
-        } else if let Some(to) =
-            leader.and_then(|it| self.machine_of_node(it)).filter(|_| hops == 0)
-        {
-            let packet = Packet::AdmissionRequest { from, to, incarnation, wants_to_vote, hops: 1 };
-            self.send_reliably(machine, to, packet);
-        } else {
-            self.send_reliably(machine, from, Packet::NotAdmitted { to: from, incarnation });
-        }
-    }
-
-    /// The leader on `machine` has received the identity of the joining node. It adds the node if
-    /// `admit` allows that.
-    pub(super) fn admit_node(&mut self, machine: Machine, hello: &Hello, wants_to_vote: bool) {
-        let local_time = self.local_time(machine);
-        let Some(running) = self.hosts[machine].running() else { return };
-        let status = running.replica.raft().status();
-        let silent_for = |id| status.silent_for(id, local_time);
-        let admission =
-            admit(hello, running.cluster, &status.membership, wants_to_vote, silent_for);
-        let Ok((member, goal)) = admission else {
-            return self.marks.hit(CoverageMark::AdmissionRefused);
-        };
-        if matches!(goal, LearnerGoal::Replacement(_)) {
-            self.marks.hit(CoverageMark::ReplacementAdmitted);
-        }
-        let id = hello.identity.node_id;
-        self.send_membership_change(machine, MembershipChange::Add { id, member, goal });
-    }
-
-    pub(super) fn on_not_admitted(&mut self, machine: Machine, incarnation: u32) {
-        let local_time = self.local_time(machine);
-        let host = &mut self.hosts[machine];
-        if host.incarnation == incarnation
-            && let Process::Forming(process) = &mut host.process
-        {
-            process.bootstrap.record_refusal(local_time, "the member knows no leader".to_owned());
+            match request {
+                // `Handle::change_membership` skips the leader's checks, and must be safe too.
+                ChangeRequest::Remove(Some(id)) if self.rng.below(4) != 0 => self.propose_change(
+                    receiver,
+                    MembershipChange::Remove(id),
+                    LevelReport::default(),
+                ),
+                _ => self.begin_change(receiver, request.clone(), None, false),
+            }
         }
     }
 
@@ -290,7 +189,7 @@ impl<A: App> World<A> {
         let was_member = memberships.has_member(NodeId(node_id_for(machine, host.wipe_count)));
         host.disk.wipe();
         host.wipe_count += 1;
-        host.is_disk_damaged = false;
+        host.replaces_damaged_disk = std::mem::take(&mut host.is_disk_damaged) && was_member;
         // Choose the flag for the restart. A founder (an initial member) uses `--peers`, which can
         // form a cluster. Other nodes use `--join`, which cannot. A removed founder must also use
         // `--join`, or it might form a second cluster with other removed founders. The same goes
@@ -300,6 +199,13 @@ impl<A: App> World<A> {
             && (memberships.is_empty() || was_member);
         if !starts_as_founder && !matches!(host.start_flags, StartFlags::Join { .. }) {
             host.start_flags = StartFlags::Join { is_voter: true };
+        }
+        // Like the first node of a cluster that has grown from one.
+        if was_member
+            && 0 < self.cluster_progress[usize::from(cluster.0)].commit_index
+            && host.rng.below(4) == 0
+        {
+            host.start_flags = StartFlags::Alone;
         }
         self.schedule_start(machine, downtime);
     }

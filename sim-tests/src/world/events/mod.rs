@@ -5,6 +5,7 @@
 //! start -> forming -> raft <-> storage -> stop     the life of a process
 //! packets                                          everything sent between machines
 //! clients, calls                                   requests, at the client and in a node
+//! cluster                                          the requests of `raft_core::cluster`
 //! membership                                       changes of the membership, new disks
 //! levels                                           old and new programs, upgrades
 //! space                                            small disks, and the way out of full ones
@@ -19,6 +20,7 @@
 mod calls;
 mod checks_between_faults;
 mod clients;
+mod cluster;
 mod faults;
 mod final_checks;
 mod forming;

@@ -10,7 +10,7 @@ use crate::plan::Machine;
 use crate::rng::Rng;
 use crate::world::World;
 use crate::world::network::Delivery;
-use crate::world::packet::{HelloPurpose, Packet};
+use crate::world::packet::Packet;
 use crate::world::queue::Event;
 
 /// How many buffers of delivered frames (encoded Raft messages) are kept for reuse.
@@ -89,25 +89,7 @@ impl<A: App> World<A> {
                     self.spare_frame_buffers.push(frame);
                 }
             }
-            Packet::HelloRequest { from, to, incarnation, purpose } => {
-                let answer = Box::new(self.answer_hello(to));
-                let reply = Packet::HelloReply { to: from, incarnation, purpose, answer };
-                self.send_reliably(to, from, reply);
-            }
-            Packet::HelloReply { to, incarnation, purpose, answer } => match (purpose, *answer) {
-                _ if self.hosts[to].incarnation != incarnation => {}
-                (HelloPurpose::Bootstrap { request_id }, answer) => {
-                    self.on_hello_reply(to, request_id, answer);
-                }
-                (HelloPurpose::Admission { wants_to_vote }, Ok(hello)) => {
-                    self.admit_node(to, &hello, wants_to_vote);
-                }
-                (HelloPurpose::Admission { .. }, Err(_)) => {}
-            },
-            Packet::AdmissionRequest { from, to, incarnation, wants_to_vote, hops } => {
-                self.on_admission_request(to, from, incarnation, wants_to_vote, hops);
-            }
-            Packet::NotAdmitted { to, incarnation } => self.on_not_admitted(to, incarnation),
+            Packet::Cluster { to, packet } => self.on_cluster_packet(to, *packet),
             Packet::LevelRequest { to, question } => self.on_level_request(to, question),
             Packet::DiskReport { to, node, report } => self.on_disk_report(to, node, report),
             Packet::LevelReply { question, answer } => self.on_level_reply(question, answer),

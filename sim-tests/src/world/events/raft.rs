@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use raft_core::bootstrap::PeerSpec;
-use raft_core::codec::encode_frame;
+use raft_core::cluster::{self, ChangeInput, Contact};
+use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::consensus::event::RoleName;
 use raft_core::message::{Body, Message};
 use raft_core::node::InboxLimits;
@@ -59,13 +59,15 @@ impl<A: App> World<A> {
                 }
             }
             Process::Running(_) => LossReason::QueueFull,
-            Process::Forming(process) => {
-                // The receiver has no cluster, but the sender treats it as a member. This happens,
-                // for example, after the receiver has lost its disk. Tell the receiver's bootstrap
-                // (the logic that forms or joins a cluster), so that the bootstrap can ask the
-                // sender about the sender's cluster.
-                let member = PeerSpec { name: None, address: from.address() };
-                process.bootstrap.record_member_contact(host.clock.read(self.now), member);
+            // The receiver has no cluster, but the sender treats it as a member.
+            Process::Forming(_) => {
+                if !self.calls_name_the_caller()
+                    && let Ok(Some((cluster, _))) = FrameDecoder::new(FRAME_BYTES_MAX).decode(frame)
+                {
+                    let address = Some(from.address());
+                    let contact = Contact { cluster, address, id: None, expects_member: true };
+                    self.step_driver(to, cluster::Input::Contact(contact));
+                }
                 LossReason::NodeDown
             }
             Process::Down | Process::Opening => LossReason::NodeDown,
@@ -281,9 +283,16 @@ impl<A: App> World<A> {
             self.answer_proposals(machine, work);
         }
         for (id, result) in &work.read_results {
-            let running = self.hosts[machine].running_mut();
-            if let Some(call) = running.and_then(|running| running.reads.remove(id)) {
+            let Some(running) = self.hosts[machine].running_mut() else { break };
+            if let Some(call) = running.reads.remove(id) {
                 self.step_call(call, CallInput::ReadBarrier(*result), None);
+            } else if let Some(change) = running.changes_at_barrier.remove(id) {
+                self.resume_change(
+                    Duration::ZERO,
+                    machine,
+                    change,
+                    ChangeInput::ReadBarrier(result.is_ok()),
+                );
             }
         }
         for (_, result) in &work.membership_results {

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::bootstrap::{Bootstrap, PeerSpec};
+use raft_core::bootstrap::{PeerSpec, default_formation_delay};
+use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::replica::Replica;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, META_FILE};
-use raft_core::storage::{FileRemover, Storage};
+use raft_core::storage::{FileRemover, Founding, Storage};
 use raft_core::types::{LogPosition, Term, Time};
 use raft_core::write::RecoveredState;
 
@@ -62,35 +63,39 @@ impl<A: App> World<A> {
             Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
         };
         host.id = dir.meta().node_id;
+        let (id, me) = (host.id, identity(machine, host.id, host.has_alias));
+        let driver = Driver::new(me, self.driver_settings(machine), self.local_time(machine));
+        self.hosts[machine].driver = Some(Box::new(driver));
         if dir.meta().cluster.is_some() {
             return self.run_node(machine, dir);
         }
-        let (id, flags) = (host.id, host.start_flags);
-        let me = identity(machine, id, host.has_alias);
-        let now = self.local_time(machine);
-        let bootstrap = match flags {
-            StartFlags::Join { .. } => {
-                let members = self.plan.peers(machine).map(Machine::address).collect();
-                Bootstrap::join(me, to_peer_specs(members), "simulated", now)
-            }
-            StartFlags::Peers | StartFlags::UnusedSpare => {
-                Bootstrap::new(me, self.peer_list(machine), Duration::ZERO, "simulated", now)
-            }
-        };
-        let forming = FormingProcess {
-            dir,
-            bootstrap,
-            decision: None,
-            wake_at: Time::NEVER,
-            proposed_cluster: ProposedCluster::default(),
-            admission_requested_at: Time(0),
-        };
+        let proposed_cluster = ProposedCluster::default();
+        let forming = FormingProcess { dir, decision: None, proposed_cluster, stray: None };
         self.hosts[machine].process = Process::Forming(Box::new(forming));
         self.emit_on_machine(machine, MachineEvent::Started { node: id, recovered: None });
-        if flags == StartFlags::Peers && self.other_initial_members(machine).next().is_none() {
-            return self.form_alone(machine);
+        self.step_driver(machine, Input::Wake);
+    }
+
+    fn driver_settings(&mut self, machine: Machine) -> Settings {
+        let is_only_founder = self.other_initial_members(machine).next().is_none();
+        let (host, mut settings) = (&mut self.hosts[machine], Settings::default());
+        settings.damaged_dir = host.replaces_damaged_disk.then(|| "data".to_owned());
+        match host.start_flags {
+            StartFlags::Join { is_voter } => {
+                settings.join =
+                    to_peer_specs(self.plan.peers(machine).map(Machine::address).collect());
+                settings.wants_to_vote = is_voter;
+            }
+            // Without a delay, the node forms its cluster as if the others were down.
+            StartFlags::Alone if host.rng.coin() => {}
+            StartFlags::Alone => {
+                settings.formation_delay =
+                    default_formation_delay(self.plan.settings.election_timeout_min)
+            }
+            _ if is_only_founder => {}
+            StartFlags::Peers | StartFlags::UnusedSpare => settings.peers = self.peer_list(machine),
         }
-        self.advance_bootstrap(machine);
+        settings
     }
 
     /// Starts a node on a data directory that belongs to a cluster.
@@ -98,6 +103,10 @@ impl<A: App> World<A> {
         let id = dir.meta().node_id;
         let seed = self.hosts[machine].rng.bits();
         let had_no_space = dir.disk().free_bytes() == Some(0);
+        let founding = match Founding::load(&**dir.disk()) {
+            Ok(founding) => founding,
+            Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
+        };
         let Some((storage, recovered)) = self.recover(machine, &dir) else { return };
         let host = &mut self.hosts[machine];
         let local_time = host.clock.read(self.now);
@@ -162,6 +171,7 @@ impl<A: App> World<A> {
             last_request_id: 0,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
+            changes_at_barrier: BTreeMap::new(),
             surveys: BTreeMap::new(),
             waiting_for_leader: Vec::new(),
             last_failed_relay: self.hosts[machine].id,
@@ -171,7 +181,10 @@ impl<A: App> World<A> {
             downtime_after_stop: None,
             stop_deadline: None,
         };
+        let driver = self.hosts[machine].driver.as_mut().expect("the directory is open");
+        driver.set_cluster(local_time, running.cluster, founding);
         self.hosts[machine].process = Process::Running(Box::new(running));
+        self.schedule_driver(machine);
         if recovered_copy.snapshot.is_some() {
             self.marks.hit(CoverageMark::RecoveredFromSnapshot);
         }
@@ -230,6 +243,8 @@ impl<A: App> World<A> {
             self.other_initial_members(machine).map(Machine::address).collect();
         match self.hosts[machine].faults.peer_list_error {
             None => {}
+            // An empty list would mean a cluster of one.
+            Some(PeerListError::Missing) if peers.len() == 1 => peers = vec![machine.address()],
             Some(PeerListError::Missing) => drop(peers.pop()),
             Some(PeerListError::Unknown) => peers.push(Machine(u8::MAX - 1).address()),
             Some(PeerListError::Itself) => peers.push(machine.address()),

@@ -304,6 +304,7 @@ impl<A: App> World<A> {
         let node_id = host.id;
         host.incarnation += 1;
         host.process = Process::Down;
+        (host.driver, host.driver_wake_at) = (None, Time::NEVER);
         host.levels_to_prepare.clear();
         host.paused_until = Time(0);
         host.disk_busy_until = Time(0);

@@ -1,0 +1,84 @@
+//! What this node is to its cluster, according to its [`Driver`].
+
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kv_service::request::Reason;
+use raft_core::bootstrap::Hello;
+use raft_core::cluster::{Action, Driver, Input, RaftView, Standing};
+use raft_core::node::NodeStatus;
+use raft_core::storage::Founding;
+use raft_core::types::{ClusterId, Time};
+
+use super::KvNode;
+
+impl KvNode {
+    pub fn driver(&self) -> MutexGuard<'_, Driver> {
+        self.driver.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The clock of the driver.
+    pub fn now(&self) -> Time {
+        Time(0) + self.started_at.elapsed()
+    }
+
+    pub fn step_driver(&self, input: Input) -> Vec<Action> {
+        let raft = self.raft().map(|raft| (raft.handle.status(), raft.handle.now()));
+        let raft = raft.as_ref().map(|(status, now)| RaftView { status: &status.core, now: *now });
+        self.driver().step(self.now(), raft, input)
+    }
+
+    /// Called once the data directory is known to belong to a cluster. The node then reports this
+    /// cluster to clients and peers, even before the Raft node has started.
+    pub fn set_cluster(&self, cluster: ClusterId, founding: Founding) {
+        self.driver().set_cluster(self.now(), cluster, founding);
+        let _ = self.cluster.set(cluster);
+    }
+
+    /// The answer to other nodes that ask who this node is.
+    pub fn hello(&self) -> Hello {
+        let status = self.raft().map(|raft| raft.handle.status());
+        self.driver().hello(status.as_ref().map(|status| &status.core))
+    }
+
+    /// Why the node does not serve requests yet, and for how long that reason has applied.
+    pub fn startup_state(&self) -> (String, Duration) {
+        let work = if self.cluster().is_some() { "reading the log" } else { "creating the log" };
+        let driver = self.driver();
+        let (why, time) =
+            driver.why_searching(self.now()).unwrap_or((work, self.started_at.elapsed()));
+        (why.to_owned(), time)
+    }
+
+    pub fn standing(&self, status: &NodeStatus) -> Standing {
+        self.driver().standing(self.now(), Some(&status.core))
+    }
+
+    pub fn is_removed(&self, status: &NodeStatus) -> bool {
+        self.standing(status) == Standing::Removed
+    }
+
+    /// Why this node's data must not be used; `None` if it can be used.
+    pub(super) fn refusal_reason(&self, status: &NodeStatus) -> Option<Reason> {
+        if self.holds_requests() {
+            return Some(Reason::Restoring);
+        }
+        // The usual case takes no lock.
+        if 1 < status.core.membership.voters().len() && !status.core.is_removed {
+            return None;
+        }
+        match self.standing(status) {
+            Standing::Fenced(by) => {
+                Some(Reason::ExpectedByOtherCluster { cluster: by.to_string() })
+            }
+            Standing::Removed => {
+                let others =
+                    status.core.membership.members().filter(|(id, _)| *id != self.me.node_id);
+                Some(Reason::Removed {
+                    others: others.map(|(_, it)| self.tls.url(&it.address)).collect(),
+                })
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! The state machine that accompanies a node from its start to its end.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::addresses::Addresses;
+use super::fence::Fence;
+use super::io::{Action, Call, Contact, Input, Purpose, RaftView, Settings};
+use super::search::Search;
+use super::standing::Standing;
+use crate::bootstrap::{
+    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec, RestartCheck,
+    check_restart, cluster_formed_by, identities_of,
+};
+use crate::consensus::event::Status;
+use crate::membership::{MEMBERS_MAX, Membership};
+use crate::storage::Founding;
+use crate::types::{ClusterId, NodeId, Time};
+
+/// Calls that hang must neither pile up nor hold up the next round.
+const CALLS_PER_ADDRESS_MAX: usize = 32;
+const CALLED_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
+
+/// Finds a cluster for a node, and keeps the node in touch with it.
+///
+/// Call [`step`](Driver::step) with each input, and carry out the actions. When there is a
+/// [`decision`](Driver::decision), store the [`founding`](Driver::founding) and then the decision,
+/// call [`set_cluster`](Driver::set_cluster), and start the Raft node.
+#[derive(Debug)]
+pub struct Driver {
+    me: Identity,
+    settings: Settings,
+    search: Search,
+    /// Set once it is on the disk. From then on, `search` does not change.
+    cluster: Option<ClusterId>,
+    addresses: Addresses,
+    /// Only on a node that has formed its cluster alone, at its present address.
+    fence: Option<Fence>,
+    calls_in_flight: BTreeMap<String, usize>,
+    last_claimant: Option<ClusterId>,
+}
+
+impl Driver {
+    /// The driver of a node that has just started.
+    pub fn new(me: Identity, settings: Settings, now: Time) -> Driver {
+        Driver {
+            search: Search::new(me.clone(), settings.clone(), now),
+            me,
+            settings,
+            cluster: None,
+            addresses: Addresses::new(now),
+            fence: None,
+            calls_in_flight: BTreeMap::new(),
+            last_claimant: None,
+        }
+    }
+
+    /// Reports what the data directory says: at the start, or after the decision was stored.
+    pub fn set_cluster(&mut self, now: Time, cluster: ClusterId, founding: Founding) {
+        let is_at_first_address =
+            cluster_formed_by(std::slice::from_ref(&self.me)).cluster == cluster;
+        self.cluster = Some(cluster);
+        self.addresses.restart(now);
+        self.fence = match founding {
+            Founding::Fenced(by) => Some(Fence::new(true, Some(by))),
+            Founding::Alone => is_at_first_address.then(|| Fence::new(true, None)),
+            Founding::Deliberate => self.is_alone().then(|| Fence::new(false, None)),
+        };
+    }
+
+    /// Handles an input. `raft` is `None` until the Raft node runs.
+    pub fn step(&mut self, now: Time, raft: Option<RaftView<'_>>, input: Input) -> Vec<Action> {
+        let status = raft.map(|raft| raft.status);
+        let mut actions = match (input, raft) {
+            (Input::Wake, _) if self.cluster.is_none() => self.search.wake(now),
+            (Input::Wake, Some(raft)) if self.addresses.next_round_at <= now => {
+                self.addresses.begin_round(now, &self.me, &self.settings, raft)
+            }
+            (Input::Wake, _) => Vec::new(),
+            (Input::Admission(result), _) => {
+                self.search.on_admission(now, result);
+                Vec::new()
+            }
+            (Input::Answer(call, answer), _) => self.on_answer(now, status, call, answer),
+            (Input::Contact(contact), _) => Vec::from_iter(self.on_contact(now, status, contact)),
+        };
+        actions.retain(|action| match action {
+            Action::Call(call) => self.try_begin_call(&call.address),
+            _ => true,
+        });
+        actions
+    }
+
+    /// When [`Input::Wake`] is due. Each step can change it.
+    pub fn deadline(&self) -> Time {
+        if self.cluster.is_some() { self.addresses.next_round_at } else { self.search.deadline() }
+    }
+
+    /// The cluster that a new node has decided on. It is final.
+    pub fn decision(&self) -> Option<&BootstrapDecision> {
+        self.search.decision()
+    }
+
+    /// What to record with the decision.
+    pub fn founding(&self) -> Founding {
+        let may_be_mistake = self.is_alone() && !self.settings.restores_backup;
+        if may_be_mistake { Founding::Alone } else { Founding::Deliberate }
+    }
+
+    /// Whether this node started without a cluster, and has learned of no other node in its search.
+    pub fn is_alone(&self) -> bool {
+        self.search.alone_until.is_some() && (self.cluster.is_none() || self.decision().is_some())
+    }
+
+    /// Whether the node's data is damaged, and no cluster has turned up that could replace it.
+    pub fn has_given_up(&self, now: Time) -> bool {
+        self.settings.damaged_dir.is_some() && self.search.alone_until.is_some_and(|it| it <= now)
+    }
+
+    /// Why a new node still looks for its cluster, and for how long that reason has applied.
+    pub fn why_searching(&self, now: Time) -> Option<(&str, Duration)> {
+        let why = match self.search.bootstrap.decision() {
+            _ if self.cluster.is_some() => return None,
+            BootstrapDecision::Wait(_) if self.is_alone() => {
+                "waiting a moment, in case a cluster expects a member at this address"
+            }
+            BootstrapDecision::Wait(why) => why,
+            _ => return None,
+        };
+        Some((why, now.since(self.search.bootstrap.unchanged_since())))
+    }
+
+    /// What this node is to its cluster. It must not serve if it is fenced or removed.
+    pub fn standing(&self, now: Time, status: Option<&Status>) -> Standing {
+        let claimant = self.fence.as_ref().and_then(|fence| fence.claimant(now));
+        match (claimant, status, self.why_searching(now)) {
+            (Some(cluster), ..) => Standing::Fenced(cluster),
+            (_, Some(status), _) if self.addresses.is_removed(status) => Standing::Removed,
+            (_, Some(status), _) => Standing::of(status),
+            (.., Some((why, _))) => Standing::Searching(why.to_owned()),
+            (None, None, None) => Standing::Starting,
+        }
+    }
+
+    /// This node's answer to a call.
+    pub fn hello(&self, status: Option<&Status>) -> Hello {
+        let Some(cluster) = self.cluster else { return self.search.bootstrap.hello() };
+        Hello {
+            identity: self.me.clone(),
+            state: NodeState::Formed { cluster },
+            known_nodes: status.map_or_else(Vec::new, |it| identities_of(&it.committed_membership)),
+            peers: self.settings.peers.iter().map(PeerSpec::to_string).collect(),
+            protocol: PROTOCOL_VERSION,
+            version: self.settings.version.to_owned(),
+        }
+    }
+
+    /// Where a node was last found, or else its address in `membership`.
+    pub fn address_of(&self, id: NodeId, membership: &Membership) -> Option<String> {
+        self.addresses.address_of(id, membership).cloned()
+    }
+
+    /// Whether the node asks to join as a voter.
+    pub fn wants_to_vote(&self) -> bool {
+        self.settings.wants_to_vote
+    }
+
+    /// Warns if the settings disagree with the membership in the log. Returns this node's address
+    /// if it is new.
+    pub fn check_restart(&self, membership: &Membership) -> Option<String> {
+        let Settings { peers, join, option_names, .. } = &self.settings;
+        let RestartCheck { warning, new_address } =
+            check_restart(&self.me, peers, join, membership, *option_names);
+        warning.inspect(|warning| log::warn!("{warning}"));
+        new_address
+    }
+
+    fn on_contact(&mut self, now: Time, status: Option<&Status>, from: Contact) -> Option<Action> {
+        if self.cluster.is_none_or(|ours| ours == from.cluster) {
+            let address = from.address?;
+            if self.cluster.is_none() && from.expects_member {
+                self.search.on_contact(now, address.clone());
+            }
+            self.addresses.record(from.id?, address, status);
+            return None;
+        }
+        if !from.expects_member {
+            return None;
+        }
+        if self.last_claimant.replace(from.cluster) != Some(from.cluster) {
+            log::warn!(
+                "another cluster, {}, expects a member at {}",
+                from.cluster,
+                self.me.address
+            );
+        }
+        // A cluster that has grown is not stopped by one stray node.
+        let is_only_voter = status.map_or(self.is_alone(), |it| it.membership.voters().len() == 1);
+        self.fence.as_mut().filter(|_| is_only_voter)?.on_claim(now, from)
+    }
+
+    fn on_answer(
+        &mut self,
+        now: Time,
+        status: Option<&Status>,
+        Call { address, purpose }: Call,
+        answer: Result<Hello, String>,
+    ) -> Vec<Action> {
+        self.calls_in_flight.retain(|called, count| {
+            *count -= usize::from(*called == address);
+            0 < *count
+        });
+        let cluster_of_peer = answer.as_ref().ok().and_then(|hello| match hello.state {
+            NodeState::Formed { cluster } if hello.identity.node_id != self.me.node_id => {
+                Some(cluster)
+            }
+            _ => None,
+        });
+        match (purpose, answer, status) {
+            (Purpose::Search { request_id }, answer, _) => {
+                self.search.bootstrap.handle_answer(now, request_id, answer);
+                Vec::new()
+            }
+            (Purpose::FindMember { .. }, Ok(hello), Some(status))
+                if cluster_of_peer == self.cluster =>
+            {
+                self.addresses.on_answer(now, &self.me, status, address, hello)
+            }
+            (Purpose::CheckClaim(cluster), Ok(hello), _) if cluster_of_peer == Some(cluster) => {
+                let fence = self.fence.as_mut();
+                Vec::from_iter(fence.and_then(|it| it.on_answer(&self.me, cluster, &hello)))
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn try_begin_call(&mut self, address: &str) -> bool {
+        let calls = &mut self.calls_in_flight;
+        let count = calls.get(address).copied().unwrap_or(0);
+        let has_room = count < CALLS_PER_ADDRESS_MAX && calls.len() < CALLED_ADDRESSES_MAX;
+        if has_room {
+            calls.insert(address.to_owned(), count + 1);
+        }
+        has_room
+    }
+}

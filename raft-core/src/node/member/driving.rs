@@ -1,0 +1,129 @@
+//! Carries out the actions of the [`Driver`](crate::cluster::Driver), each on a thread of its own.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
+
+use super::protocol::{Answer, Caller, Request};
+use super::{MEMBER_CHANGE_ANSWER_TIMEOUT, MEMBER_CHANGE_TIMEOUT, MemberNode};
+use crate::bootstrap::BootstrapDecision;
+use crate::cluster::{Action, Contact, Input, RaftView, Standing};
+use crate::node::{Handle, NodeFailure, OpenError, lock};
+use crate::state_machine::StateMachine;
+use crate::storage::Founding;
+use crate::transport::MemberTransport;
+use crate::types::Time;
+
+impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
+    /// Drives a node with an empty directory until it has decided on a cluster.
+    pub(super) fn find_cluster(
+        self: &Arc<Self>,
+        give_up_at: Time,
+        report: &mut dyn FnMut(&Standing),
+    ) -> Result<BootstrapDecision, OpenError> {
+        loop {
+            for action in self.step(Input::Wake) {
+                let (member, waiting_thread) = (Arc::clone(self), thread::current());
+                let run = move || {
+                    member.carry_out(action);
+                    waiting_thread.unpark();
+                };
+                new_thread().spawn(run).map_err(OpenError::Thread)?;
+            }
+            match self.standing() {
+                Standing::Searching(why) if give_up_at <= self.clock.now() => {
+                    return Err(OpenError::BootstrapIncomplete(why));
+                }
+                standing => report(&standing),
+            }
+            let driver = lock(&self.driver);
+            if let Some(decision) = driver.decision() {
+                return Ok(decision.clone());
+            }
+            let pause = driver.deadline().since(self.clock.now());
+            drop(driver);
+            thread::park_timeout(pause);
+        }
+    }
+
+    /// Drives a running node until it has stopped or failed.
+    pub(super) fn stay_in_touch(&self, node: &Handle<S>) {
+        let events = node.events();
+        thread::scope(|scope| {
+            while !node.status().is_stop_requested && node.status().failure.is_none() {
+                for action in self.step(Input::Wake) {
+                    let copy = action.clone();
+                    if new_thread().spawn_scoped(scope, || self.carry_out(copy)).is_err() {
+                        self.carry_out(action);
+                    }
+                }
+                let deadline = lock(&self.driver).deadline();
+                // Stopping the node sends an event, so this wait does not delay shutdown.
+                events.recv_timeout(deadline.since(self.clock.now()));
+            }
+        });
+    }
+
+    /// Ends the node if the caller shows that it must not serve, before the caller is answered.
+    pub(super) fn on_caller(&self, Caller { identity, cluster, expects_member }: Caller) {
+        let (id, address) = (Some(identity.node_id), Some(identity.address));
+        self.feed(Input::Contact(Contact { cluster, address, id, expects_member }));
+        if let (standing @ Standing::Fenced(by), Some(node)) = (self.standing(), self.node.get())
+            && (by, expects_member) == (cluster, true)
+            && node.shared.failure().is_none()
+        {
+            log::error!("{standing}");
+            node.shared.fail(NodeFailure::StateMachine(standing.to_string()));
+        }
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        let status = self.node.get().map(Handle::status);
+        lock(&self.driver).standing(self.clock.now(), status.as_ref().map(|it| &it.core))
+    }
+
+    fn step(&self, input: Input) -> Vec<Action> {
+        let raft = self.node.get().map(|node| (node.status(), node.now()));
+        let raft = raft.as_ref().map(|(status, now)| RaftView { status: &status.core, now: *now });
+        lock(&self.driver).step(self.clock.now(), raft, input)
+    }
+
+    fn feed(&self, input: Input) {
+        self.step(input).into_iter().for_each(|action| self.carry_out(action));
+    }
+
+    fn carry_out(&self, action: Action) {
+        match action {
+            Action::Call(call) => {
+                let answer = self.request_hello(&call.address, call.expects_member());
+                self.feed(Input::Answer(call, answer));
+            }
+            Action::AskToJoin(address) => self.feed(Input::Admission(self.ask_to_join(&address))),
+            // Calls name the caller, and the transport asks for each address when it connects.
+            Action::Announce(_) | Action::Route(..) => {}
+            Action::Propose(change) => {
+                let deadline = Some(Instant::now() + MEMBER_CHANGE_TIMEOUT);
+                drop(self.node.get().map(|node| node.change_membership(change, deadline)));
+            }
+            Action::Fence(by) => {
+                if let Err(error) = Founding::Fenced(by).store(&*self.disk) {
+                    log::error!("a restart will forget that this node is fenced: {error}");
+                }
+            }
+        }
+    }
+
+    fn ask_to_join(&self, address: &str) -> Result<(), String> {
+        let wants_to_vote = lock(&self.driver).wants_to_vote();
+        let request = Request::Admit { node: self.me.clone(), wants_to_vote, is_forwarded: false };
+        match self.ask(address, &request, &[], MEMBER_CHANGE_ANSWER_TIMEOUT) {
+            Ok(Answer::Done) => Ok(()),
+            Ok(other) => Err(other.into_error_text()),
+            Err(error) => Err(format!("{address}: {error}")),
+        }
+    }
+}
+
+fn new_thread() -> thread::Builder {
+    thread::Builder::new().name("member".to_owned())
+}

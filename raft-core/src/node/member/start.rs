@@ -1,0 +1,206 @@
+//! The start of a member, from its directory to a running node.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread;
+
+use super::{MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
+use crate::bootstrap::{BootstrapDecision, Identity};
+use crate::cluster::{Driver, Standing};
+use crate::membership::LearnerGoal;
+use crate::node::clock::Clock;
+use crate::node::open::open_disk;
+use crate::node::{
+    Handle, Node, OpenError, OpenedNode, lock, persist_decision, random_bits, worker,
+};
+use crate::state_machine::StateMachine;
+use crate::storage::Founding;
+use crate::storage::disk::Disk;
+use crate::storage::meta::DataDir;
+use crate::transport::{MemberTransport, RequestError};
+use crate::types::Time;
+
+impl<S: StateMachine> Node<S> {
+    /// Starts a member of a cluster in this directory. Start it the same way every time; what
+    /// happens depends on the directory:
+    ///
+    /// | the directory | what happens | this call returns |
+    /// |---|---|---|
+    /// | has data | the node continues; the members are those in its log | at once |
+    /// | is new, like those of all other members | the members form the cluster | when all members have been started |
+    /// | is new, with [`MemberOptions::join`] | the leader adds the node | when it is a member |
+    /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when the replacement is complete |
+    ///
+    /// To form a cluster within one process, call this on a separate thread for each member,
+    /// because each call waits for the other members. A new node gives up after
+    /// [`MemberOptions::join_timeout`], and the error says what the node was waiting for.
+    ///
+    /// No acknowledged command is lost as long as a majority of the voters keep their directories.
+    /// Never start a node on a *copy* or an old backup of a directory: the node would have
+    /// forgotten its votes. Use an empty directory instead.
+    ///
+    /// `state` is the state before the first command. [The top of the crate](crate) has an example.
+    pub fn open_member(
+        dir: impl AsRef<Path>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
+    ) -> Result<Node<S>, OpenError> {
+        Node::open_member_on(open_disk(dir.as_ref())?, options, state, transport)
+    }
+
+    /// Like [`open_member`](Node::open_member), on any disk: an encrypted one, or a
+    /// [`SimulatedDisk`](crate::storage::simulated_disk::SimulatedDisk) in a test.
+    pub fn open_member_on(
+        disk: Arc<dyn Disk>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
+    ) -> Result<Node<S>, OpenError> {
+        Node::open_member_on_with_progress(disk, options, state, transport, |_| {})
+    }
+
+    /// Like [`open_member`](Node::open_member). While it waits, it calls `on_progress` with each new
+    /// [`Standing`], which says what the node waits for.
+    pub fn open_member_with_progress(
+        dir: impl AsRef<Path>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
+        on_progress: impl FnMut(&Standing),
+    ) -> Result<Node<S>, OpenError> {
+        let disk = open_disk(dir.as_ref())?;
+        Node::open_member_on_with_progress(disk, options, state, transport, on_progress)
+    }
+
+    /// Like [`open_member_with_progress`](Node::open_member_with_progress), on any disk.
+    pub fn open_member_on_with_progress(
+        disk: Arc<dyn Disk>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
+        mut on_progress: impl FnMut(&Standing),
+    ) -> Result<Node<S>, OpenError> {
+        let address = transport.address();
+        let settings = options.to_settings(&address)?;
+        let (name, level_max) = (options.name.as_deref(), state.cluster_level_max());
+        let dir = DataDir::open_up_to_level(Arc::clone(&disk), name, random_bits(), level_max)?;
+        options.node.check(dir.meta().node_id)?;
+        let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
+        let clock = Clock::start();
+        let member = Arc::new(MemberNode {
+            driver: Mutex::new(Driver::new(me.clone(), settings, clock.now())),
+            me,
+            disk,
+            level_mark: dir.level_mark().clone(),
+            transport,
+            election_timeout: options.node.config.election_timeout_min,
+            clock,
+            cluster: OnceLock::new(),
+            node: OnceLock::new(),
+        });
+        member.load_cluster(&dir)?;
+        member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
+        let mut last_standing = None;
+        let mut report = |standing: &Standing| {
+            if last_standing.as_ref() != Some(standing) {
+                on_progress(last_standing.insert(standing.clone()));
+            }
+        };
+        let started = member.start(dir, options, state, &mut report);
+        let mut node = started.inspect_err(|_| member.transport.close())?;
+        let decision = lock(&member.driver).decision().cloned();
+        node.member = Some(member);
+        if let Some(BootstrapDecision::Form(_)) = decision {
+            node.raise_level_of_new_cluster();
+        }
+        Ok(node)
+    }
+}
+
+impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
+    fn load_cluster(&self, dir: &DataDir) -> Result<(), OpenError> {
+        if let Some(cluster) = dir.meta().cluster {
+            let founding = Founding::load(&*self.disk)?;
+            self.cluster.get_or_init(|| cluster);
+            lock(&self.driver).set_cluster(self.clock.now(), cluster, founding);
+        }
+        Ok(())
+    }
+
+    /// Finds a cluster if the directory has none, and starts the node. The transport must already
+    /// be listening.
+    fn start(
+        self: &Arc<Self>,
+        mut dir: DataDir,
+        options: MemberOptions,
+        state: S,
+        report: &mut dyn FnMut(&Standing),
+    ) -> Result<Node<S>, OpenError> {
+        let give_up_at = self.clock.now() + options.join_timeout;
+        let mut is_joining = false;
+        if dir.meta().cluster.is_none() {
+            let decision = self.find_cluster(give_up_at, report)?;
+            is_joining = matches!(decision, BootstrapDecision::Join(_));
+            let founding = lock(&self.driver).founding();
+            founding.store(&*self.disk)?;
+            persist_decision(&mut dir, &decision, &options.node.storage)?;
+            self.load_cluster(&dir)?;
+        }
+        report(&self.standing());
+        let opened = OpenedNode::read(options.node, dir)?;
+        lock(&self.driver).check_restart(&opened.membership());
+        let mut node = Node::start(opened, state, self.transport.clone())?;
+        self.node.get_or_init(|| node.handle());
+        if let fenced @ Standing::Fenced(_) = self.standing() {
+            return Err(OpenError::NotMember(fenced));
+        }
+        // A weak reference avoids a cycle: the member holds a handle to the node.
+        let member = Arc::downgrade(self);
+        node.shared.submissions.forward_batch.get_or_init(|| {
+            Box::new(move |leader, commands| match member.upgrade() {
+                Some(member) => member.forward(leader, commands),
+                None => Err(RequestError::NotSent("the node has stopped".to_owned())),
+            })
+        });
+        let (member, handle) = (Arc::clone(self), node.handle());
+        let run = move || member.stay_in_touch(&handle);
+        node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
+        if is_joining {
+            self.wait_until_joined(&node, give_up_at, report)?;
+        }
+        Ok(node)
+    }
+
+    /// Waits until this node knows that a committed membership includes it. A node that replaces a
+    /// voter also waits until it is a voter itself, because until then the cluster lacks one
+    /// working voter. A node that is still catching up at `give_up_at` only logs a warning.
+    fn wait_until_joined(
+        &self,
+        node: &Handle<S>,
+        give_up_at: Time,
+        report: &mut dyn FnMut(&Standing),
+    ) -> Result<(), OpenError> {
+        loop {
+            let (status, standing) = (node.status(), self.standing());
+            if let Some(failure) = &status.failure {
+                return Err(OpenError::Failed(failure.clone()));
+            }
+            report(&standing);
+            let (members, id) = (&status.core.committed_membership, self.me.node_id);
+            let is_replacing =
+                matches!(members.learners().get(&id), Some(LearnerGoal::Replacement(_)));
+            if members.contains(id) && !members.is_joint() && !is_replacing {
+                return Ok(());
+            }
+            if give_up_at <= self.clock.now() {
+                if standing == Standing::Removed {
+                    return Err(OpenError::NotMember(standing));
+                }
+                log::warn!("{} was added to its cluster, and is still catching up", self.me);
+                return Ok(());
+            }
+            thread::sleep(STATUS_POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! What the simulator does not show the driver: requests of unrelated clusters, and backups.
+
+use std::time::Duration;
+
+use raft_core::bootstrap::{BootstrapDecision, Hello, Identity, NodeState};
+use raft_core::cluster::{Action, Contact, Driver, Input, Settings, Standing};
+use raft_core::types::{ClusterId, NodeId, Time};
+
+const OTHER: ClusterId = ClusterId(7);
+
+fn identity(id: u64, name: &str, address: &str) -> Identity {
+    Identity { node_id: NodeId(id), name: name.to_owned(), address: address.to_owned() }
+}
+
+fn formed_alone(restores_backup: bool) -> Driver {
+    let mut settings = Settings::default();
+    settings.restores_backup = restores_backup;
+    let mut driver = Driver::new(identity(1, "a", "a:1"), settings, Time(0));
+    driver.step(Time(0), None, Input::Wake);
+    let Some(BootstrapDecision::Form(formation)) = driver.decision() else { panic!("{driver:?}") };
+    driver.set_cluster(Time(0), formation.cluster, driver.founding());
+    driver
+}
+
+fn claim(driver: &mut Driver, address: &str) -> Vec<Action> {
+    let contact = Contact {
+        cluster: OTHER,
+        address: Some(address.to_owned()),
+        id: None,
+        expects_member: true,
+    };
+    driver.step(Time(0), None, Input::Contact(contact))
+}
+
+#[test]
+fn only_a_cluster_that_lists_the_address_fences_a_node_for_good() {
+    for (restores_backup, listed, is_fenced_now_and_later) in [
+        (false, Some(("x", "a:1")), [true, true]),
+        (true, Some(("x", "a:1")), [true, false]),
+        (false, Some(("a", "x:1")), [true, false]),
+        (false, None, [true, false]),
+        (false, Some(("x", "x:1")), [false, false]),
+    ] {
+        let mut driver = formed_alone(restores_backup);
+        let Some(Action::Call(call)) = claim(&mut driver, "b:1").pop() else { panic!("no call") };
+        assert_eq!(driver.standing(Time(0), None), Standing::Fenced(OTHER));
+        let hello = Hello {
+            identity: identity(2, "b", "b:1"),
+            state: NodeState::Formed { cluster: OTHER },
+            known_nodes: Vec::from_iter(listed.map(|(name, address)| identity(3, name, address))),
+            ..driver.hello(None)
+        };
+        let actions = driver.step(Time(0), None, Input::Answer(call, Ok(hello)));
+        assert_eq!(matches!(actions[..], [Action::Fence(OTHER)]), is_fenced_now_and_later[1]);
+        claim(&mut driver, "b:1");
+        let is_fenced = |seconds| {
+            driver.standing(Time(0) + Duration::from_secs(seconds), None) == Standing::Fenced(OTHER)
+        };
+        assert_eq!([0, 60].map(is_fenced), is_fenced_now_and_later, "{listed:?}");
+    }
+}
+
+#[test]
+fn unanswered_calls_do_not_pile_up() {
+    let mut driver = formed_alone(false);
+    assert_eq!((0..1000).flat_map(|_| claim(&mut driver, "b:1")).count(), 32);
+    assert!((0..1000).flat_map(|n| claim(&mut driver, &format!("c:{n}"))).count() <= 256);
+}
