@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use carp::{ClusterName, ShardMap};
 use raft_core::node::{Handle, NodeStatus};
 use raft_core::types::{ClusterId, Index, NodeId, Time};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 use crate::cluster::transport::Peers;
@@ -33,7 +33,7 @@ use kv_client::tls::ClientTls;
 use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::Identity;
+use raft_core::bootstrap::{Identity, PeerSpec};
 use raft_core::cluster::{Driver, Settings};
 
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
@@ -66,6 +66,8 @@ pub struct KvNode {
     cluster: OnceLock<ClusterId>,
     raft: OnceLock<RunningRaft>,
     driver: Mutex<Driver>,
+    /// Leads to the task that can restart this node, or says why the node cannot join a cluster.
+    pub join_orders: OnceLock<Result<mpsc::Sender<JoinOrder>, String>>,
     /// Whether this node has just formed its cluster, and waits for the level to rise.
     is_raising_level: AtomicBool,
     is_stopping: AtomicBool,
@@ -75,6 +77,12 @@ pub struct KvNode {
     comes_from_ac9c422: AtomicBool,
     /// Signals every change of leadership.
     leadership_changes: watch::Sender<()>,
+}
+
+/// Asks for a restart as a new member of another cluster.
+pub struct JoinOrder {
+    pub members: Vec<PeerSpec>,
+    pub wants_to_vote: bool,
 }
 
 /// Whether and how peers and clients use TLS to connect to the nodes of this cluster.
@@ -144,6 +152,7 @@ impl KvNode {
             settings,
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
+            join_orders: OnceLock::new(),
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             holds_requests: AtomicBool::new(false),

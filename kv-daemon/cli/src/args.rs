@@ -253,6 +253,22 @@ pub enum Command {
     /// Run clusters on this machine, for testing
     #[command(subcommand)]
     Dev(DevCommand),
+    /// Let an empty node that runs alone join a cluster. If the port of -p is free, run a server that
+    /// joins, like kv serve --join
+    JoinCluster {
+        /// Members of the cluster to join
+        #[arg(
+            long,
+            alias = "join",
+            required = true,
+            value_name = "HOST:PORT,...",
+            value_delimiter = ','
+        )]
+        known_cluster_node: Vec<String>,
+        /// Join as a read replica, which never votes
+        #[arg(long)]
+        learner: bool,
+    },
     /// Run a server; takes the flags of kv-daemon (see: kv serve --help)
     Serve,
 }

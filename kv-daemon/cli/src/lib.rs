@@ -31,6 +31,7 @@ mod export;
 #[doc(hidden)]
 pub mod hints;
 mod import;
+mod join;
 mod lease;
 mod lock;
 mod lock_key;
@@ -107,7 +108,11 @@ pub fn main(server_hooks: ServerHooks) -> ExitCode {
         return ExitCode::from(code);
     }
     let user_arguments = arguments.split_off(arguments.len().min(1));
+    let is_join = user_arguments.first().is_some_and(|it| it == join::COMMAND);
     arguments.extend(aliases::translate(user_arguments));
+    if is_join && let Some(for_running_node) = join::for_running_node(&arguments) {
+        arguments = for_running_node;
+    }
     if let Some(code) = serve::run_if_requested(&arguments, server_hooks.serve) {
         // `exit` does not wait for other threads, which might be blocked on a disk that hangs.
         std::process::exit(i32::from(code));
@@ -242,6 +247,9 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             Command::Carp(command) => shard_map::run(&session, command).await,
             Command::Member(command) => member::run(&session, command).await,
             Command::Leader { command } => member::run_leader(&session, command).await,
+            Command::JoinCluster { known_cluster_node, learner } => {
+                join::run(&session, &args.global, &known_cluster_node, learner).await
+            }
             Command::Snapshot => member::run_snapshot(&session).await,
             Command::Upgrade(command) => upgrade::run(&session, command).await,
             Command::Token(command) => token::run(command),

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::Client;
 use crate::error::Error;
 use crate::json::members::{
-    AddMemberRequest, TransferLeaderRequest, TransferredLeader, UpdateMemberRequest,
+    AddMemberRequest, JoinRequest, Joining, TransferLeaderRequest, TransferredLeader,
+    UpdateMemberRequest,
 };
 use crate::keys::parse_json;
 use crate::pool::{HttpRequest, HttpResponse};
@@ -46,6 +47,13 @@ impl Client {
         parse_json(
             &self.send_to_first_reachable(Method::POST, "/cluster/nodes?wait", Some(&body)).await?,
         )
+    }
+
+    /// Tells the server, which runs alone, to join another cluster.
+    #[doc(hidden)]
+    pub async fn join_cluster(&self, request: &JoinRequest) -> Result<Joining, Error> {
+        let body = json!(request);
+        parse_json(&self.send_to_first_reachable(Method::POST, "/cluster/join", Some(&body)).await?)
     }
 
     /// Makes a read replica a voter.

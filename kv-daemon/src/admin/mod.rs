@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod digest;
 mod forward;
+pub mod join;
 pub mod map_change;
 pub mod members;
 pub mod own_urls;

@@ -23,8 +23,8 @@ use raft_core::node::random_bits;
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
 
+use super::data_dir::parent_of;
 use super::exit::{Exit, storage_error_exit};
-use super::parent_of;
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
@@ -138,18 +138,18 @@ fn read_meta(path: &Path, dir_opener: &DataDirOpener) -> Option<Meta> {
     load_meta(&*dir_opener.open_read_only(path).ok()?).ok()?
 }
 
-/// Whether `path` names a damaged directory that was set aside after its replacement.
+/// Whether `path` names a directory that was set aside.
 pub fn is_set_aside(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.to_string_lossy().contains(".damaged-"))
+    path.file_name().is_some_and(|name| {
+        [".damaged-", ".alone-"].iter().any(|it| name.to_string_lossy().contains(it))
+    })
 }
 
 /// Sets the damaged directory aside, unless an earlier process already did so and then crashed.
 /// Then moves the new directory to `path`.
 fn swap_in_replacement(path: &Path) -> Result<(), Exit> {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let damaged_path = with_suffix(path, &format!(".damaged-{seconds}"));
     if path.exists() {
-        rename_durably(path, &damaged_path)?;
+        let damaged_path = set_aside(path, "damaged")?;
         log::warn!(
             "the cluster has admitted this node in place of the damaged one, whose data is kept in {}: \
              delete it when you do not need it any more",
@@ -157,6 +157,13 @@ fn swap_in_replacement(path: &Path) -> Result<(), Exit> {
         );
     }
     rename_durably(&replacement_path_of(path), path)
+}
+
+/// Renames `path` to `path.LABEL-TIME`, and returns that name.
+pub fn set_aside(path: &Path, label: &str) -> Result<PathBuf, Exit> {
+    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let new_path = with_suffix(path, &format!(".{label}-{seconds}"));
+    rename_durably(path, &new_path).map(|()| new_path)
 }
 
 /// Renames a directory durably.
@@ -171,7 +178,7 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), Exit> {
 
 /// Fails if `path` is a mount point or a symbolic link. A mount point cannot be renamed. A link may
 /// point to another disk, so a replacement created beside the link could be on the wrong disk.
-fn check_can_be_renamed(path: &Path) -> io::Result<()> {
+pub fn check_can_be_renamed(path: &Path) -> io::Result<()> {
     let (metadata, parent_metadata) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
     match path.file_name().is_some() && metadata.is_dir() && metadata.dev() == parent_metadata.dev()
     {

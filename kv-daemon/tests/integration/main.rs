@@ -49,6 +49,7 @@ mod http_txn;
 mod http_ui;
 mod identity;
 mod import_export;
+mod join_cluster;
 mod join_with_data;
 mod kill_all;
 mod kill_leader;

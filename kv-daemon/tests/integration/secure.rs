@@ -66,6 +66,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("DELETE", "/cluster/nodes/x", "a"),
     ("GET", "/cluster/leader", "r"),
     ("POST", "/cluster/leader", "a"),
+    ("POST", "/cluster/join", "a"),
     ("GET", "/cluster/upgrade", "r"),
     ("POST", "/cluster/upgrade/finish", "a"),
     ("GET", "/cluster/digest?index=1", "a"),

@@ -28,6 +28,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("upgrade finish", "kv -p 8001 upgrade finish"),
     ("recover", "kv recover data/node1 data/node2"),
     ("dev", "kv dev up --clusters 3"),
+    ("join-cluster", "kv join-cluster -p 3002 --known-cluster-node 127.0.0.1:3001"),
     ("serve", "kv serve --id node1 --port 8001"),
     ("lease grant", "kv lease grant 30s"),
     ("lease keepalive", "kv lease keepalive 7"),

@@ -156,6 +156,11 @@ pub const REMOVE_MEMBER: Operation = Operation::new("DELETE", "remove_member", "
     .with(&[MEMBER_ID, &[query("existing", FLAG, "404 if there is no such member")], ROUTING])
     .returns(&[(202, None), (204, None)]);
 
+pub const JOIN_CLUSTER: Operation =
+    Operation::new("POST", "join_cluster", "Let this empty node join another cluster")
+        .takes(json::<JoinRequest>())
+        .returns(&[(202, json::<Joining>())]);
+
 pub const GET_LEADER: Operation =
     Operation::new("GET", "get_leader", "Show the leader").returns(&[(200, json::<Leader>())]);
 

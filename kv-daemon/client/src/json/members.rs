@@ -48,6 +48,28 @@ pub struct TransferredLeader {
     pub id: String,
 }
 
+/// The body of `POST /cluster/join`.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct JoinRequest {
+    /// Members of the cluster to join, as `host:port`.
+    pub addresses: Vec<String>,
+    /// Whether the node becomes a voter once it has caught up.
+    #[serde(default = "default_voter")]
+    pub voter: bool,
+}
+
+/// The answer to `POST /cluster/join`.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Joining {
+    /// The id of the cluster, which `/health` shows once the node has joined.
+    pub cluster: String,
+}
+
 fn default_voter() -> bool {
     true
 }

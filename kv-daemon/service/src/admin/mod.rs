@@ -1,5 +1,6 @@
 //! The rules of administration that need no IO, and the reasons for which a call is refused.
 
+pub mod join;
 pub mod map_change;
 pub mod members;
 mod refusal;

@@ -7,6 +7,7 @@ use warp::http::StatusCode;
 
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, parse_json};
+use crate::admin::join;
 use crate::admin::members::status::{member_status, member_statuses};
 use crate::admin::members::{self, Changed};
 
@@ -83,6 +84,15 @@ pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, HttpE
     };
     let leader = members::transfer_leadership(context.admin()?, request).await?;
     Ok(context.json(&leader))
+}
+
+/// `POST /cluster/join`: answers 202, and then this node starts again as a new member.
+pub async fn join(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let example = r#"{"addresses":["localhost:8001"]}"#;
+    let request = parse_json(&context.read_body(BODY_BYTES_MAX).await?.bytes, example)?;
+    let joining = join::begin(context.node, request, context.deadline).await?;
+    Ok(reply::json(StatusCode::ACCEPTED, &joining, context.pretty))
 }
 
 fn respond(changed: Changed, pretty: bool) -> Response {

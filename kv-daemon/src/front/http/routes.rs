@@ -187,6 +187,11 @@ pub static ROUTES: &[Route] = &[
     )
     .default_timeout(Duration::from_secs(30)),
     Route::new(
+        "/cluster/join",
+        "lets this node join another cluster, if it is alone and empty",
+        &[(api::JOIN_CLUSTER, |it| Box::pin(members::join(it)))],
+    ),
+    Route::new(
         "/cluster/leader",
         "the leader; POST transfers leadership",
         &[

@@ -1,0 +1,52 @@
+//! When a running node may give up its own cluster to join another. The errors are for operators.
+
+use raft_core::bootstrap::address::canonical_address;
+use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
+use raft_core::membership::Membership;
+use raft_core::types::ClusterId;
+
+use crate::store::Store;
+
+/// Fails unless nothing is lost with the node's cluster.
+pub fn check_nothing_to_lose(membership: &Membership, store: &Store) -> Result<(), String> {
+    if membership.members().count() != 1 {
+        return Err(
+            "this node already has a cluster with other members: to move it, run kv member \
+                    remove, and start it with --join and an empty data directory"
+                .to_owned(),
+        );
+    }
+    let data = match (store.key_count(), store.lease_count()) {
+        (0, 0) if store.ownership().is_none() => return Ok(()),
+        (0, 0) => "a shard map".to_owned(),
+        (0, count) => format!("leases ({count})"),
+        (count, _) => format!("keys ({count})"),
+    };
+    Err(format!(
+        "this node has {data}, which it would lose: let the other nodes join this one instead, or \
+         save what you need with kv export and start it with --join and an empty data directory"
+    ))
+}
+
+/// The cluster of the node that sent `hello`, unless `me` certainly cannot join it.
+pub fn check_target(me: &Identity, hello: &Hello) -> Result<ClusterId, String> {
+    let other = &hello.identity;
+    let has_our_name = |it: &&Identity| {
+        it.name == me.name && canonical_address(&it.address) != canonical_address(&me.address)
+    };
+    match (hello.state, hello.known_nodes.iter().find(has_our_name)) {
+        _ if other.node_id == me.node_id => {
+            Err(format!("node {other} is this node itself: give a member of the other cluster"))
+        }
+        _ if hello.protocol != PROTOCOL_VERSION => {
+            Err(format!("node {other} speaks another protocol: run the same version on all nodes"))
+        }
+        (NodeState::Fresh { .. }, _) => {
+            Err(format!("node {other} has no cluster yet: its /health says what it waits for"))
+        }
+        (_, Some(member)) => Err(format!(
+            "the member {member} has the name of this node: start this one with another --id and --join"
+        )),
+        (NodeState::Formed { cluster }, None) => Ok(cluster),
+    }
+}

@@ -1,0 +1,57 @@
+//! Lets a node that runs alone join another cluster. `run` then stops the node, checks again, and
+//! starts a new one.
+
+use std::time::Instant;
+
+use futures_util::future::select_ok;
+use kv_client::json::members::{JoinRequest, Joining};
+use kv_service::admin::join::{check_nothing_to_lose, check_target};
+use kv_service::admin::members::parse_address;
+use kv_service::admin::{AdminError, Refusal, to_sentence};
+use raft_core::membership::MEMBERS_MAX;
+
+use crate::cluster::discovery::fetch_hello;
+use crate::node::{JoinOrder, KvNode};
+
+/// On success, the node takes no more requests.
+pub async fn begin(
+    node: &KvNode,
+    request: JoinRequest,
+    deadline: Instant,
+) -> Result<Joining, AdminError> {
+    let refuse = |why: String| Refusal::CannotJoin.because(to_sentence(&why));
+    let members = request.addresses.iter().map(|it| parse_address("addresses", it));
+    let members = members.collect::<Result<Vec<_>, _>>()?;
+    if !(1..=MEMBERS_MAX).contains(&members.len()) {
+        return Err(Refusal::Invalid.because(format!("Give 1 to {MEMBERS_MAX} `addresses`.")));
+    }
+    // Not `require_serving`: this is how a fenced node returns to its cluster.
+    let raft = node.wait_for_raft(deadline).await.map_err(AdminError::not_applied)?;
+    if raft.handle.status().core.membership.members().count() == 1 {
+        // The store may still be loading.
+        let read = raft.handle.read_with_deadline(Some(deadline), |_| ());
+        read.await.map_err(|why| refuse(why.to_string()))?;
+    }
+    check(node).map_err(refuse)?;
+    let probe = async |address: String| {
+        let hello = fetch_hello(&address, node.tls.between_nodes.as_deref()).await;
+        check_target(
+            &node.me,
+            &hello.map_err(|why| format!("no node answers at {address} ({why})"))?,
+        )
+    };
+    let probes = Vec::from_iter(members.iter().map(|it| Box::pin(probe(it.address.clone()))));
+    let cluster = select_ok(probes).await.map_err(refuse)?.0.to_string();
+    let not_now = || refuse("this node is stopping, or its program cannot restart it".to_owned());
+    let orders = node.join_orders.get().ok_or_else(not_now)?.clone().map_err(refuse)?;
+    orders.try_send(JoinOrder { members, wants_to_vote: request.voter }).map_err(|_| not_now())?;
+    node.refuse_new_requests();
+    Ok(Joining { cluster })
+}
+
+/// Fails if the node has anything to lose.
+pub fn check(node: &KvNode) -> Result<(), String> {
+    let raft = node.raft().ok_or("this node has not started")?;
+    let store = raft.whole_view().map_err(|_| "this node is restoring a snapshot")?;
+    check_nothing_to_lose(&raft.handle.status().core.membership, &store)
+}

@@ -1,0 +1,128 @@
+//! Opens the data directory, and notices if it is deleted.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::shared::SharedStore;
+use raft_core::node::{self as raft, Handle};
+use raft_core::storage::Founding;
+use raft_core::storage::meta::{DataDir, META_FILE, Meta};
+
+use super::exit::{Exit, storage_error_exit};
+use super::{DamagedDir, StartupFiles, damaged_dir, run_blocking};
+use crate::config::data_dir_opener::{DataDirOpener, load_meta};
+use crate::config::{Config, default_name};
+use crate::node::KvNode;
+
+/// How often a running node checks that its data directory still exists.
+const DIR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Tells the node the cluster of its directory, which it needs to answer while it reads the log.
+pub fn load_cluster(node: &KvNode, dir: &DataDir) -> Result<(), Exit> {
+    if let Some(cluster) = dir.meta().cluster.filter(|_| node.cluster().is_none()) {
+        let founding = Founding::load(&**dir.disk()).map_err(|it| storage_error_exit(&it))?;
+        node.set_cluster(cluster, founding);
+    }
+    Ok(())
+}
+
+/// Locks the data directory and reads the identity of the node from it, or initializes a new
+/// directory. A node that replaces a damaged one uses [`DamagedDir::replacement_path`] instead.
+pub fn open_dir(
+    config: &Config,
+    data_dir_opener: &DataDirOpener,
+    damaged: Option<&DamagedDir>,
+    port: u16,
+) -> Result<DataDir, Exit> {
+    let dir = match damaged {
+        Some(damaged) => damaged.replacement_path(),
+        None => {
+            damaged_dir::finish_replacement(&config.data_dir, data_dir_opener)?;
+            config.data_dir.clone()
+        }
+    };
+    let disk = data_dir_opener.open(&dir).map_err(|error| storage_error_exit(&error))?;
+    let name = match &config.flags.id {
+        Some(name) => name.clone(),
+        None => match load_meta(&*disk).map_err(|error| storage_error_exit(&error))? {
+            Some(meta) => meta.name,
+            None => damaged.and_then(DamagedDir::node_name).unwrap_or_else(|| default_name(port)),
+        },
+    };
+    DataDir::open_up_to_level(disk, Some(&name), raft::random_bits(), LEVEL_MAX)
+        .map_err(|error| storage_error_exit(&error))
+}
+
+/// Waits until somebody has deleted the data directory, and returns the `Exit` for that case. The
+/// node could continue with its open files, but its data would be lost when the process ends. So
+/// the node exits, and gets the data from the other members after a restart.
+///
+/// If the node is the only voter, nobody else has all the data, so the node must keep running. This
+/// function then logs an error and never returns.
+pub async fn wait_for_dir_deletion(dir: &Path, handle: &Handle<SharedStore>) -> Result<Exit, Exit> {
+    let meta_path = dir.join(META_FILE);
+    loop {
+        tokio::time::sleep(DIR_CHECK_INTERVAL).await;
+        let meta_path = meta_path.clone();
+        if !run_blocking(move || meta_path.try_exists()).await?.is_ok_and(|exists| !exists) {
+            continue;
+        }
+        if handle.status().core.membership.voters().len() == 1 {
+            log::error!(
+                "the data directory {} was deleted, and nobody else has all the data: this node has it only in \
+                 memory. Do not stop it. Start another node with --join {}, and remove this one when the other \
+                 has caught up",
+                dir.display(),
+                handle.status().core.membership.members().next().map_or("", |(_, it)| &it.address),
+            );
+            return std::future::pending().await;
+        }
+        return Ok(Exit {
+            code: 15,
+            message: format!(
+                "the data directory {} was deleted while the node was running: restart the node, \
+                 and it will get the data from the other members",
+                dir.display()
+            ),
+        });
+    }
+}
+
+/// If sibling directories hold the data of other nodes, returns a hint with the flags that would
+/// start those nodes. The hint helps a user who has started the node with the wrong `--port` or
+/// `--id`: the node then uses a new directory, and its empty store looks like lost data.
+pub fn other_nodes_hint(config: &Config) -> String {
+    let parent = parent_of(&config.data_dir);
+    let Ok(StartupFiles { data_dir_opener, .. }) = StartupFiles::read(config) else {
+        return String::new();
+    };
+    let mut flags = Vec::new();
+    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
+        let dir = entry.path();
+        let is_data_dir = dir.is_dir() && !damaged_dir::is_set_aside(&dir);
+        let disk = is_data_dir.then(|| data_dir_opener.open_read_only(&dir).ok()).flatten();
+        let meta = disk.and_then(|disk| load_meta(&*disk).ok()?);
+        // Skips new nodes, such as this one, because they have no data.
+        let Some(Meta { name, cluster: Some(_), .. }) = meta else { continue };
+        let is_default_dir = config.flags.data_dir.is_none() && dir.ends_with(&name);
+        flags.push(match is_default_dir {
+            true => format!("--id {name}"),
+            false => format!("--id {name} --data-dir {}", dir.display()),
+        });
+    }
+    if flags.is_empty() {
+        return String::new();
+    }
+    flags.sort();
+    let (parent, flags) = (parent.display(), flags.join(" or "));
+    format!("; {parent}/ also holds the data of other nodes: to serve it, start with {flags}")
+}
+
+/// The parent directory of `dir`, or `.` for a path without a parent, such as `data`.
+pub fn parent_of(dir: &Path) -> &Path {
+    match dir.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
+}

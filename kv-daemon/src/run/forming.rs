@@ -1,0 +1,103 @@
+//! Gives a new data directory its cluster. [`raft_core::cluster`] decides which.
+
+use std::sync::Arc;
+
+use raft_core::bootstrap::{BootstrapDecision, Formation};
+use raft_core::cluster::{Driver, Settings};
+use raft_core::node as raft;
+use raft_core::storage::disk::Disk;
+use raft_core::storage::meta::DataDir;
+
+use super::data_dir::other_nodes_hint;
+use super::exit::{Exit, open_error_exit, storage_error_exit};
+use super::node_task::NodeTask;
+use super::restore::restore;
+use super::run_blocking;
+use crate::config::Config;
+use crate::tasks::membership;
+use crate::telemetry::log_lines::node_names;
+
+pub fn cluster_settings(config: &Config, is_damaged: bool) -> Settings {
+    let mut settings = Settings::default();
+    (settings.peers, settings.join) = (config.peers.clone(), config.join.clone());
+    settings.wants_to_vote = !config.flags.learner;
+    settings.damaged_dir = is_damaged.then(|| config.data_dir.display().to_string());
+    settings.restores_backup = config.flags.restore.is_some();
+    settings.formation_delay = config.formation_delay();
+    settings.version = env!("CARGO_PKG_VERSION");
+    settings
+}
+
+impl NodeTask {
+    /// Makes a new data directory part of a cluster.
+    pub(super) async fn bootstrap(
+        &self,
+        mut dir: DataDir,
+        decision: BootstrapDecision,
+    ) -> Result<DataDir, Exit> {
+        let (founding, disk) = (self.node.driver().founding(), Arc::clone(dir.disk()));
+        run_blocking(move || founding.store(&*disk))
+            .await?
+            .map_err(|it| storage_error_exit(&it))?;
+        match (&decision, self.config.flags.restore.clone()) {
+            (BootstrapDecision::Form(_), Some(backup)) => {
+                let (node, added) = (Arc::clone(&self.node), self.added.clone());
+                let options = self.storage_options();
+                return run_blocking(move || restore(dir, &node, &backup, &added, &options))
+                    .await?;
+            }
+            (_, Some(_)) => {
+                log::warn!("--restore is ignored, because this node belongs to a cluster")
+            }
+            (_, None) => {}
+        }
+        let options = self.storage_options();
+        let persist_task = run_blocking(move || {
+            raft::persist_decision(&mut dir, &decision, &options).map(|_| dir)
+        });
+        persist_task.await?.map_err(|error| open_error_exit(&error))
+    }
+
+    /// Finds the cluster for a new data directory, and tells the operator what is happening.
+    pub(super) async fn find_cluster(
+        &self,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<BootstrapDecision, Exit> {
+        let (node, dir) = (&*self.node, self.config.data_dir.display());
+        let was_alone = node.driver().is_alone();
+        let has_waited =
+            |it: &Driver| !it.is_alone() || it.decision().is_some() || it.has_given_up(node.now());
+        membership::drive_until(node, &self.peer_server, disk, has_waited).await;
+        let is_alone = node.driver().is_alone();
+        match &self.damaged_dir {
+            Some(damaged) if is_alone => return Err(damaged.give_up()),
+            Some(damaged) => damaged.log_replacement(),
+            None if was_alone && !is_alone => log::warn!(
+                "{dir} is new, but another node expects a member of its cluster here: this node joins \
+                 that cluster again, and gets all data from it"
+            ),
+            None => {}
+        }
+        membership::drive_until(node, &self.peer_server, disk, |it| it.decision().is_some()).await;
+        node_names::register(node.hello().known_nodes.iter().map(|it| (it.node_id, &*it.name)));
+        let decision = node.driver().decision().cloned().expect("the driver has decided");
+        match &decision {
+            _ if is_alone && self.config.flags.restore.is_none() => {
+                let config = self.config.clone();
+                let hint = run_blocking(move || other_nodes_hint(&config)).await?;
+                log::info!(
+                    "created a new, empty cluster with one node in {dir} (to add more nodes, start them \
+                     with --join {}){hint}",
+                    node.me.address
+                );
+            }
+            BootstrapDecision::Form(Formation { cluster, .. }) if !is_alone => {
+                log::info!("all peers agree: forming cluster {cluster}")
+            }
+            BootstrapDecision::AlreadyFormed(Formation { cluster, .. })
+            | BootstrapDecision::Join(cluster) => log::info!("joining cluster {cluster}"),
+            _ => {}
+        }
+        Ok(decision)
+    }
+}

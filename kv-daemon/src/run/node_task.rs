@@ -1,0 +1,199 @@
+//! Starts the Raft node and the background tasks.
+
+use std::sync::{Arc, PoisonError};
+
+use kv_service::store::legacy::MapState;
+use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::shared::SharedStore;
+use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
+use raft_core::storage::StorageOptions;
+use raft_core::storage::meta::DataDir;
+
+use super::data_dir::{load_cluster, wait_for_dir_deletion};
+use super::exit::{Exit, node_failure_exit, open_error_exit, storage_error_exit};
+use super::{DamagedDir, SharedRaftNode, run_blocking};
+use crate::cluster::transport::levels::Program;
+use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
+use crate::config::Config;
+use crate::config::added::AddedFlags;
+use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
+use crate::tasks::first_level::{self, Founder};
+use crate::tasks::{disk_reports, import, joining, map_sync, membership, own_urls, upkeep};
+use crate::telemetry::log_lines::node_names;
+
+/// The task that starts the Raft node after the server has started to listen, and then waits until
+/// the Raft node fails.
+pub struct NodeTask {
+    pub config: Config,
+    pub added: AddedFlags,
+    /// The damaged data directory that this node replaces, if any.
+    pub damaged_dir: Option<DamagedDir>,
+    pub node: Arc<KvNode>,
+    pub peer_server: PeerServer,
+    pub raft_node: SharedRaftNode,
+    pub peer_threads: PeerThreads,
+}
+
+impl NodeTask {
+    /// Forms a cluster if the data directory is new, starts the Raft node, and returns when that
+    /// node fails. The result is `Ok` for a failure of the running node, and `Err` for any other
+    /// error. The caller stops the server in both cases.
+    pub async fn run(mut self, mut dir: DataDir) -> Result<Exit, Exit> {
+        let mut founder = None;
+        if dir.meta().cluster.is_none() {
+            let decision = self.find_cluster(dir.disk()).await?;
+            founder = Founder::of(&decision);
+            dir = self.bootstrap(dir, decision).await?;
+        } else if self.config.flags.restore.is_some() {
+            log::warn!(
+                "--restore is ignored, because this node already has data. To restore the backup, \
+                 give a new --data-dir"
+            );
+        }
+        if let Some(damaged) = self.damaged_dir.take() {
+            dir = run_blocking(move || damaged.replace(dir)).await??;
+            self.offer_levels(&dir);
+        }
+        let cluster = dir
+            .meta()
+            .cluster
+            .ok_or_else(|| Exit::other("the data directory does not belong to a cluster"))?;
+        load_cluster(&self.node, &dir)?;
+        let disk = Arc::clone(dir.disk());
+        let program = Program::of_this_node(dir.level_mark());
+        let mut opened_node = self.read_log(dir).await?;
+        let shares = self.node.shares;
+        opened_node.limit_log(shares.log);
+
+        let membership = opened_node.membership();
+        node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
+        let peers_config = PeersConfig {
+            answer_timeout: self.config.flags.election_timeout,
+            tls: self.node.tls.between_nodes.clone(),
+            ..PeersConfig::new(self.node.me.node_id, cluster)
+        };
+        let peers = Peers::new(peers_config, self.peer_threads.clone());
+        peers.set_program(program);
+        let store = SharedStore::new();
+        store.pins().limit(shares.store, shares.pinned);
+        let (state_machine, transport) = (store.clone(), peers.transport());
+        let start_result =
+            run_blocking(move || Node::start(opened_node, state_machine, transport)).await?;
+        let raft = start_result.map_err(|error| open_error_exit(&error))?;
+        let handle = raft.handle();
+        let mut events = handle.events();
+        *self.raft_node.lock().unwrap_or_else(PoisonError::into_inner) = Some(raft);
+
+        peers.attach(Arc::new(handle.clone()), Arc::new(ForwardedRequests(Arc::clone(&self.node))));
+        self.peer_server.accept_peer_messages(peers.clone());
+        if founder.is_none() && handle.level_mark().report().prepared() == 0
+            || self.node.holds_requests()
+        {
+            let node = Arc::clone(&self.node);
+            let hold_requests = move |holds| node.set_holds_requests(holds);
+            tokio::spawn(legacy::confirm_map(handle.clone(), store.clone(), hold_requests));
+        }
+        let first_addresses = self.node.sharding.identity.addresses().collect();
+        self.node.set_raising_level(founder.is_some());
+        self.node.set_raft(RunningRaft::new(cluster, handle.clone(), store, peers));
+        if let Some(founder) = founder {
+            tokio::spawn(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
+        }
+        tokio::spawn(map_sync::run(Arc::clone(&self.node)));
+        tokio::spawn(own_urls::run(Arc::clone(&self.node), first_addresses));
+        tokio::spawn(import::run(Arc::clone(&self.node)));
+        let retention = self.added.retention(self.config.quota_bytes());
+        tokio::spawn(upkeep::run(Arc::clone(&self.node), retention));
+        let peer_server = self.peer_server.clone();
+        tokio::spawn(disk_reports::run(
+            Arc::clone(&self.node),
+            peer_server,
+            self.node.shares.history,
+        ));
+        tokio::spawn(membership::run(Arc::clone(&self.node), self.peer_server.clone(), disk));
+        tokio::spawn(joining::log_why_not_voter(Arc::clone(&self.node)));
+        log::info!(
+            "{} ({}) serves cluster {cluster}: {membership}",
+            self.node.me.name,
+            self.node.me.node_id
+        );
+
+        // The node may have failed before we subscribed to its events, so check its status too.
+        if let Some(failure) = &handle.status().failure {
+            return Ok(node_failure_exit(failure));
+        }
+        let failure = async {
+            while let Some(event) = events.next().await {
+                if let NodeEvent::Failed(failure) = event {
+                    return node_failure_exit(&failure);
+                }
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            exit = failure => Ok(exit),
+            exit = wait_for_dir_deletion(&self.config.data_dir, &handle) => exit,
+        }
+    }
+
+    /// Lets other nodes ask for the levels of this directory, and prepare one.
+    pub fn offer_levels(&self, dir: &DataDir) {
+        dir.level_mark().limit(self.added.max_level.unwrap_or(LEVEL_MAX));
+        self.peer_server.set_level_mark(dir.level_mark().clone());
+    }
+
+    /// Reads the log, and warns if the log's membership disagrees with the flags.
+    async fn read_log(&self, dir: DataDir) -> Result<OpenedNode, Exit> {
+        let (options, disk) = (self.node_options(), Arc::clone(dir.disk()));
+        let opened = run_blocking(move || OpenedNode::read(options, dir)).await?;
+        let opened = opened.map_err(|error| open_error_exit(&error))?;
+        let (map_state, opened) =
+            run_blocking(move || (legacy::map_state(&opened), opened)).await?;
+        match map_state.map_err(|error| storage_error_exit(&error))? {
+            MapState::SlotsArriving(count) => {
+                return Err(Exit { code: 14, message: legacy::slots_arriving_message(count) });
+            }
+            MapState::Unconfirmed => self.node.set_holds_requests(true),
+            MapState::Settled | MapState::Dropped => {}
+        }
+        let (is_old, mut opened) =
+            run_blocking(move || (legacy::record_origin(&opened, &*disk), opened)).await?;
+        self.node.set_comes_from_ac9c422(is_old.map_err(|error| storage_error_exit(&error))?);
+        let membership = opened.membership();
+        let identity = &self.node.sharding.identity;
+        identity.record_addresses(membership.members().map(|(_, member)| &member.address));
+        let new_address = self.node.driver().check_restart(&membership);
+        let Some(address) = new_address.filter(|_| membership.members().count() == 1) else {
+            return Ok(opened);
+        };
+        identity.set_has_new_address();
+        log::info!("the address of this single-node cluster has changed to {address}");
+        let opened = run_blocking(move || opened.change_address(&address).map(|()| opened)).await?;
+        opened.map_err(|error| storage_error_exit(&error))
+    }
+
+    fn node_options(&self) -> NodeOptions {
+        let (mut inbox, queue_bytes) =
+            (NodeOptions::default().inbox, self.node.shares.queue(self.node.value_bytes_max));
+        inbox.message_bytes_max = inbox.message_bytes_max.min(queue_bytes);
+        inbox.proposal_bytes_max = inbox.proposal_bytes_max.min(queue_bytes);
+        NodeOptions {
+            inbox,
+            config: self.config.raft_config(self.node.me.node_id),
+            storage: self.storage_options(),
+            // With `step_on_caller`, the thread that proposes or reads runs Raft itself. That is
+            // safe here, because no caller proposes or reads while it holds a lock.
+            step_on_caller: true,
+            ..NodeOptions::default()
+        }
+    }
+
+    pub fn storage_options(&self) -> StorageOptions {
+        let defaults = StorageOptions::new(raft::random_bits());
+        // Round down, because the size of a log file (segment) must be a multiple of the page size.
+        let segment_bytes_max =
+            self.config.flags.segment_bytes.min(self.node.shares.segment()) & !4095;
+        let segment_bytes_first = defaults.segment_bytes_first.min(segment_bytes_max);
+        StorageOptions { segment_bytes_first, segment_bytes_max, ..defaults }
+    }
+}

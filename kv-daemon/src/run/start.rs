@@ -1,0 +1,183 @@
+//! The start of a server: its ports, its state, and the threads that serve connections.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::bootstrap::Identity;
+use tokio::runtime;
+use tokio::task::JoinSet;
+use warp::Filter;
+
+use super::data_dir::{load_cluster, open_dir};
+use super::forming::cluster_settings;
+use super::node_task::NodeTask;
+use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles};
+use crate::cluster::discovery;
+use crate::cluster::transport::{PeerServer, PeerThreads, routes as peer_routes};
+use crate::config::added::AddedFlags;
+use crate::config::{Config, format_host_port};
+use crate::connection::accept::{AcceptLoop, Handlers, listen};
+use crate::connection::open_files::CLIENT_CONNECTIONS_PER_REMOTE_REQUEST;
+use crate::connection::tls::{ConnectionSecurity, log_reload_result};
+use crate::connection::workers::{RuntimeThread, Workers};
+use crate::front::etcd;
+use crate::front::http::request::HttpApi;
+use crate::front::http::{dispatch, metrics_port};
+use crate::front::shared::Shared;
+use crate::node::{KvNode, NodeTls};
+use crate::sharding::ShardingState;
+
+/// How often the files with certificates and tokens are checked for changes.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Server {
+    /// Starts to listen and opens the data directory. Forming a cluster and reading the log
+    /// continue in the background; `/readyz` reports when both are done.
+    pub async fn start(config: Config) -> Result<Server, Exit> {
+        Server::start_replacing(None, config, &AddedFlags::default()).await
+    }
+
+    /// Like [`Server::start`]. If `damaged_dir` is given, starts a new node that replaces the node
+    /// with that damaged data directory.
+    pub(super) async fn start_replacing(
+        damaged_dir: Option<DamagedDir>,
+        config: Config,
+        added: &AddedFlags,
+    ) -> Result<Server, Exit> {
+        let StartupFiles { initial_map, security, node_tls, tokens, data_dir_opener } =
+            StartupFiles::read(&config)?;
+        let security = Arc::new(security);
+        let tls = NodeTls {
+            between_nodes: node_tls.clone(),
+            is_used_by_clients: config.security.client_tls.is_some(),
+        };
+        // Each request to another cluster needs a socket, so these requests are limited too.
+        let remote_requests_max =
+            config.http.connections_max.div_ceil(CLIENT_CONNECTIONS_PER_REMOTE_REQUEST);
+        let sharding = ShardingState::new(
+            config.cluster_name.clone(),
+            initial_map,
+            node_tls,
+            remote_requests_max,
+        );
+        let listener = match listen(&config.flags.host, config.flags.port).await {
+            Ok(listener) => listener,
+            Err(error) => return Err(listen_error(&config, &error).await),
+        };
+        let address = listener.local_addr().map_err(|error| Exit::other(error.to_string()))?;
+        let mut listeners = vec![listener];
+        for (flag, port) in
+            [("--http-port", config.flags.http_port), ("--grpc-port", config.flags.grpc_port)]
+        {
+            let Some(port) = port.filter(|port| *port != address.port()) else { continue };
+            let port_error = |why| Exit::other(format!("{flag} {port} cannot be used: {why}"));
+            listeners.push(listen(&config.flags.host, port).await.map_err(port_error)?);
+        }
+        let mut metrics_listener = None;
+        if let Some(port) = added.metrics_port {
+            let port_error =
+                |why| Exit::other(format!("--metrics-port {port} cannot be used: {why}"));
+            metrics_listener = Some(listen(&config.flags.host, port).await.map_err(port_error)?);
+        }
+        let dir = open_dir(&config, &data_dir_opener, damaged_dir.as_ref(), address.port())?;
+        let me = Identity {
+            node_id: dir.meta().node_id,
+            name: dir.meta().name.clone(),
+            address: config.advertised_address(address.port()),
+        };
+        let value_bytes_max = config.flags.max_value_size;
+        let node = Arc::new(KvNode::new(
+            me,
+            cluster_settings(&config, damaged_dir.is_some()),
+            value_bytes_max,
+            config.memory_shares().with_history(added.history_bytes),
+            sharding,
+            tls,
+            added.add_to(config.to_json()),
+        ));
+        load_cluster(&node, &dir)?;
+        tokio::spawn(Arc::clone(&node).watch_memory());
+        let hello_node = Arc::clone(&node);
+        let peer_server = PeerServer::new(move || hello_node.hello());
+        let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone(), tokens));
+        let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));
+        tokio::spawn(refresh_files(Arc::clone(&shared), Arc::clone(&security)));
+        let handlers = Handlers {
+            peers: peer_routes(peer_server.clone()).boxed(),
+            etcd_json: etcd::gateway::filter(Arc::clone(&shared)),
+            clients: dispatch::client_filter(Arc::clone(&api)),
+            grpc: etcd::grpc::connection_handler(shared),
+        };
+        let thread_error = |error| Exit::other(format!("cannot start threads: {error}"));
+        let workers = Workers::start().map_err(thread_error)?;
+        let control_thread = RuntimeThread::start("peer-control").map_err(thread_error)?;
+        let log_thread = RuntimeThread::start("peer-log").map_err(thread_error)?;
+        let peer_threads = PeerThreads {
+            outgoing: workers.first_runtime(),
+            control: control_thread.handle(),
+            log: log_thread.handle(),
+            bulk: runtime::Handle::current(),
+        };
+        let limits = config.http.clone();
+        let raft_node = SharedRaftNode::default();
+        let task = NodeTask {
+            config,
+            added: added.clone(),
+            damaged_dir,
+            node: Arc::clone(&node),
+            peer_server,
+            raft_node: raft_node.clone(),
+            peer_threads,
+        };
+        task.offer_levels(&dir);
+        let accept_loop = AcceptLoop::start(listeners, limits, workers, security, handlers);
+        let metrics_task = JoinSet::from_iter(
+            metrics_listener.map(|it| metrics_port::serve(it, Arc::clone(&api))),
+        );
+        let node_task =
+            tokio::spawn(async move { task.run(dir).await.unwrap_or_else(|exit| exit) });
+        Ok(Server {
+            node,
+            api,
+            address,
+            accept_loop,
+            metrics_task,
+            raft_node,
+            node_task,
+            _peer_threads: [control_thread, log_thread],
+        })
+    }
+}
+
+/// Reads certificates and tokens again when their files change.
+async fn refresh_files(shared: Arc<Shared>, security: Arc<ConnectionSecurity>) {
+    let what = "the certificates";
+    while !shared.node.is_stopping() {
+        tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+        security.reload_if_changed();
+        if let Some(tls) = &shared.node.tls.between_nodes {
+            log_reload_result(what, tls.reload_if_changed());
+        }
+        if let Some(tokens) = &shared.tokens {
+            log_reload_result("the tokens", tokens.reload_if_changed());
+        }
+    }
+}
+
+/// Explains why the port cannot be used: which process uses it, and which flag selects another
+/// port.
+async fn listen_error(config: &Config, error: &io::Error) -> Exit {
+    let address = format_host_port(&config.flags.host, config.flags.port);
+    if error.kind() != io::ErrorKind::AddrInUse {
+        return Exit::other(format!("cannot listen on {address}: {error}; see --host and --port"));
+    }
+    let owner = match discovery::fetch_hello(&address, None).await {
+        Ok(hello) => format!("kv-daemon {}", hello.identity.name),
+        Err(_) => "another process".to_owned(),
+    };
+    Exit {
+        code: 10,
+        message: format!("{address} is in use by {owner}: stop it, or choose another --port"),
+    }
+}

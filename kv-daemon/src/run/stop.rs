@@ -1,0 +1,100 @@
+//! The order in which a server stops.
+
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use sd_notify::NotifyState;
+
+use super::Server;
+use super::announce::notify_service_manager;
+use crate::node::name_of;
+
+/// How long a stopping leader waits for another node to take over.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for requests in progress.
+const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for the last writes to the disk.
+const SYNC_TIMEOUT: Duration = Duration::from_millis(1200);
+/// How long a stopping node waits for clients to read the end of their responses. This timeout and
+/// the three above it must add up to less than the 5 s that [`Server::stop`] promises.
+const RESPONSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
+
+impl Server {
+    /// Transfers leadership, waits for requests in progress, syncs the log, and closes all
+    /// connections. This takes less than 5 s, even without a majority.
+    pub async fn stop(self) {
+        notify_service_manager(NotifyState::Stopping);
+        self.shut_down().await;
+    }
+
+    pub(super) async fn shut_down(mut self) {
+        self.node.refuse_new_requests();
+        self.transfer_leadership().await;
+        let deadline = Instant::now() + REQUEST_DRAIN_TIMEOUT;
+        let inflight_count =
+            || self.api.metrics.inflight() + self.api.shared.etcd_call_metrics.inflight();
+        while 0 < inflight_count() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let in_progress = inflight_count();
+        if 0 < in_progress {
+            log::info!(
+                "stopping: {in_progress} requests are still in progress after {REQUEST_DRAIN_TIMEOUT:?}"
+            );
+        }
+        self.accept_loop.stop();
+        self.node_task.abort();
+        let raft = self.raft_node.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(raft) = raft {
+            // Stopping Raft also answers the waiting requests, with their outcome if it is known.
+            let stop_task = tokio::task::spawn_blocking(|| raft.stop());
+            match tokio::time::timeout(SYNC_TIMEOUT, stop_task).await {
+                Ok(Ok(Ok(()))) => log::info!("stopping: the log is synced"),
+                Ok(Ok(Err(failure))) => log::error!("stopping: {failure}"),
+                Ok(Err(_)) | Err(_) => {
+                    log::error!("stopping: the log could not be synced within {SYNC_TIMEOUT:?}")
+                }
+            }
+        }
+        if let Some(raft) = self.node.raft() {
+            raft.peers.stop();
+        }
+        self.accept_loop.finish(RESPONSE_FLUSH_TIMEOUT).await;
+        self.metrics_task.shutdown().await;
+        log::info!("stopped");
+    }
+
+    async fn transfer_leadership(&self) {
+        let Some(raft) = self.node.raft() else { return };
+        let status = raft.handle.status();
+        let voters = status.core.membership.voters();
+        if !status.is_leader() || voters.iter().all(|id| *id == self.node.me.node_id) {
+            return;
+        }
+        log::info!("stopping: transferring leadership");
+        match tokio::time::timeout(TRANSFER_TIMEOUT, raft.handle.transfer_leadership(None)).await {
+            Ok(Ok(leader)) => {
+                log::info!("stopping: {} is the new leader", name_of(&status, leader))
+            }
+            Ok(Err(failure)) => {
+                log::info!("stopping: no other node took over leadership ({failure:?})")
+            }
+            Err(_) => log::info!(
+                "stopping: no other node took over leadership within {TRANSFER_TIMEOUT:?}"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopping_takes_less_than_five_seconds() {
+        assert!(
+            TRANSFER_TIMEOUT + REQUEST_DRAIN_TIMEOUT + SYNC_TIMEOUT + RESPONSE_FLUSH_TIMEOUT
+                < Duration::from_secs(5)
+        );
+    }
+}
