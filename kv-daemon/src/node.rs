@@ -66,6 +66,8 @@ pub struct KvNode {
     cluster: OnceLock<ClusterId>,
     raft: OnceLock<RunningRaft>,
     driver: Mutex<Driver>,
+    /// What `driver` said after its last step.
+    is_fenced: AtomicBool,
     /// Leads to the task that can restart this node, or says why the node cannot join a cluster.
     pub join_orders: OnceLock<Result<mpsc::Sender<JoinOrder>, String>>,
     /// Whether this node has just formed its cluster, and waits for the level to rise.
@@ -152,6 +154,7 @@ impl KvNode {
             settings,
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
+            is_fenced: AtomicBool::new(false),
             join_orders: OnceLock::new(),
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),

@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
-use futures_util::future::select_ok;
+use futures_util::future::join_all;
 use kv_client::json::members::{JoinRequest, Joining};
-use kv_service::admin::join::{check_nothing_to_lose, check_target};
+use kv_service::admin::join::{check_nothing_to_lose, choose_target};
 use kv_service::admin::members::parse_address;
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use raft_core::membership::MEMBERS_MAX;
@@ -33,20 +33,15 @@ pub async fn begin(
         read.await.map_err(|why| refuse(why.to_string()))?;
     }
     check(node).map_err(refuse)?;
-    let probe = async |address: String| {
-        let hello = fetch_hello(&address, node.tls.between_nodes.as_deref()).await;
-        check_target(
-            &node.me,
-            &hello.map_err(|why| format!("no node answers at {address} ({why})"))?,
-        )
-    };
-    let probes = Vec::from_iter(members.iter().map(|it| Box::pin(probe(it.address.clone()))));
-    let cluster = select_ok(probes).await.map_err(refuse)?.0.to_string();
+    let tls = node.tls.between_nodes.as_deref();
+    let hellos = join_all(members.iter().map(|it| fetch_hello(&it.address, tls))).await;
+    let (cluster, members) =
+        choose_target(&node.me, members.into_iter().zip(hellos)).map_err(refuse)?;
     let not_now = || refuse("this node is stopping, or its program cannot restart it".to_owned());
     let orders = node.join_orders.get().ok_or_else(not_now)?.clone().map_err(refuse)?;
     orders.try_send(JoinOrder { members, wants_to_vote: request.voter }).map_err(|_| not_now())?;
     node.refuse_new_requests();
-    Ok(Joining { cluster })
+    Ok(Joining { cluster: cluster.to_string() })
 }
 
 /// Fails if the node has anything to lose.

@@ -1,5 +1,6 @@
 //! What this node is to its cluster, according to its [`Driver`].
 
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,13 +26,17 @@ impl KvNode {
     pub fn step_driver(&self, input: Input) -> Vec<Action> {
         let raft = self.raft().map(|raft| (raft.handle.status(), raft.handle.now()));
         let raft = raft.as_ref().map(|(status, now)| RaftView { status: &status.core, now: *now });
-        self.driver().step(self.now(), raft, input)
+        let (mut driver, now) = (self.driver(), self.now());
+        let actions = driver.step(now, raft, input);
+        self.is_fenced.store(driver.is_fenced(now), Ordering::Relaxed);
+        actions
     }
 
     /// Called once the data directory is known to belong to a cluster. The node then reports this
     /// cluster to clients and peers, even before the Raft node has started.
     pub fn set_cluster(&self, cluster: ClusterId, founding: Founding) {
         self.driver().set_cluster(self.now(), cluster, founding);
+        self.is_fenced.store(matches!(founding, Founding::Fenced(_)), Ordering::Relaxed);
         let _ = self.cluster.set(cluster);
     }
 
@@ -64,7 +69,8 @@ impl KvNode {
             return Some(Reason::Restoring);
         }
         // The usual case takes no lock.
-        if 1 < status.core.membership.voters().len() && !status.core.is_removed {
+        let may_be_removed = status.core.is_removed || status.core.membership.is_empty();
+        if !may_be_removed && !self.is_fenced.load(Ordering::Relaxed) {
             return None;
         }
         match self.standing(status) {

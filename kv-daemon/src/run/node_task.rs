@@ -74,6 +74,9 @@ impl NodeTask {
         };
         let peers = Peers::new(peers_config, self.peer_threads.clone());
         peers.set_program(program);
+        if self.node.driver().is_fenced(self.node.now()) {
+            peers.stop();
+        }
         let store = SharedStore::new();
         store.pins().limit(shares.store, shares.pinned);
         let (state_machine, transport) = (store.clone(), peers.transport());

@@ -71,13 +71,18 @@ async fn carry_out(node: &KvNode, disk: &Arc<dyn Disk>, action: Action) -> Optio
         Action::Fence(by) => {
             log::error!("{}", Standing::Fenced(by));
             node.watches.end_all();
-            let disk = Arc::clone(disk);
-            let storing = tokio::task::spawn_blocking(move || Founding::Fenced(by).store(&*disk));
-            let error = storing.await.ok()?.err()?;
-            log::error!("a restart will forget that this node is fenced: {error}");
+            node.raft().inspect(|raft| raft.peers.stop());
+            store(Founding::Fenced(by), Arc::clone(disk)).await;
         }
+        Action::ConfirmFounding => store(Founding::Deliberate, Arc::clone(disk)).await,
     }
     None
+}
+
+async fn store(founding: Founding, disk: Arc<dyn Disk>) {
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || founding.store(&*disk)).await {
+        log::error!("a restart will not know whether this node is fenced: {error}");
+    }
 }
 
 /// Looks up the names of other nodes before they are needed. A follower connects to the other

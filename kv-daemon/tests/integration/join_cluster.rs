@@ -8,7 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::fake_server::closed_address;
 use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv};
-use crate::support::wait_for;
+use crate::support::{wait_for, wait_until};
 
 fn start_each_alone(node_count: usize) -> Cluster {
     let mut cluster = Cluster::prepare(node_count, &[]);
@@ -32,6 +32,7 @@ fn only_a_node_with_nothing_to_lose_joins() {
     };
     cluster.put(0, "/kv/color", b"blue");
     check_refusal(0, &second, "keys (1)");
+    check_refusal(2, &format!("{first},{second}"), "different clusters");
     check_refusal(1, &second, "this node itself");
     check_refusal(1, &closed_address().to_string(), "No node answers");
     let lease = cluster.call(1, &Request::post("/leases", br#"{"ttl":"1h"}"#)).json();
@@ -52,6 +53,8 @@ fn only_a_node_with_nothing_to_lose_joins() {
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_voters(&[0, 1, 2]);
+    let mark = cluster.node_setup_mut(0).data_dir.join("ALONE");
+    wait_until("the first node can no longer be fenced", || !mark.exists());
 }
 
 #[test]
@@ -70,4 +73,22 @@ fn a_write_that_ends_after_the_first_check_is_not_lost() {
     let is_stored = cluster.call(1, &Request::get("/kv/late")).status == 200;
     assert!(is_stored || !answer.starts_with("HTTP/1.1 2"), "{answer}");
     assert_eq!(cluster.members(1).len(), if is_stored { 1 } else { 2 });
+}
+
+#[test]
+fn nobody_reads_through_a_fenced_node() {
+    let mut cluster = Cluster::start_only_first(4);
+    (1..3).for_each(|i| cluster.start_node(i));
+    cluster.wait_voters(&[0, 1, 2]);
+    cluster.kill_all();
+    fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).unwrap();
+    for i in [0, 3] {
+        cluster.start_node(i);
+        cluster.daemon(i).wait_ready();
+    }
+    cluster.start_all();
+    cluster.wait_health(0, "is fenced", |it| it.status.contains("expects a member"));
+    wait_until("its learner refuses reads", || {
+        cluster.call(3, &Request::get("/kv/a")).status == 503
+    });
 }

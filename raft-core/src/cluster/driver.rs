@@ -74,7 +74,11 @@ impl Driver {
         let mut actions = match (input, raft) {
             (Input::Wake, _) if self.cluster.is_none() => self.search.wake(now),
             (Input::Wake, Some(raft)) if self.addresses.next_round_at <= now => {
-                self.addresses.begin_round(now, &self.me, &self.settings, raft)
+                let has_grown = 1 < raft.status.committed_membership.voters().len();
+                let lifted = self.fence.take_if(|fence| has_grown && fence.claimant(now).is_none());
+                let mut actions = self.addresses.begin_round(now, &self.me, &self.settings, raft);
+                actions.extend(lifted.map(|_| Action::ConfirmFounding));
+                actions
             }
             (Input::Wake, _) => Vec::new(),
             (Input::Admission(result), _) => {
@@ -128,6 +132,11 @@ impl Driver {
             _ => return None,
         };
         Some((why, now.since(self.search.bootstrap.unchanged_since())))
+    }
+
+    /// Whether the standing is [`Standing::Fenced`].
+    pub fn is_fenced(&self, now: Time) -> bool {
+        self.fence.as_ref().is_some_and(|fence| fence.claimant(now).is_some())
     }
 
     /// What this node is to its cluster. It must not serve if it is fenced or removed.

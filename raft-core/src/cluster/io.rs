@@ -96,8 +96,10 @@ pub enum Action {
     Route(NodeId, String),
     /// Propose this change. If it fails, it is asked for again.
     Propose(MembershipChange),
-    /// Record durably that this cluster has a member at this node's address.
+    /// Record durably that this cluster has a member at this node's address, and stop replicating.
     Fence(ClusterId),
+    /// Record that the node's cluster has gained voters, and so can no longer be fenced.
+    ConfirmFounding,
 }
 
 /// A request for a [`Hello`].

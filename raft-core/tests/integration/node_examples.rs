@@ -198,6 +198,7 @@ fn a_wiped_first_process_stops_serving_when_its_cluster_returns() {
     let mut others = [1, 2].map(start);
     ask_until(&mut first, "lost", "failed");
     assert!(first.ask("?").contains("expects a member at this address"));
+    ask_until(&mut first, "lost", "has stopped or failed");
     ask_until(&mut others[0], "new", "added");
     drop((first, others));
     let lines = Vec::from_iter(spawn(0).stdout_lines.iter().take_while(|it| !it.contains("ready")));

@@ -1,7 +1,7 @@
 //! When a running node may give up its own cluster to join another. The errors are for operators.
 
 use raft_core::bootstrap::address::canonical_address;
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
+use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec};
 use raft_core::membership::Membership;
 use raft_core::types::ClusterId;
 
@@ -28,8 +28,30 @@ pub fn check_nothing_to_lose(membership: &Membership, store: &Store) -> Result<(
     ))
 }
 
+/// The one cluster at these addresses, and those of them at which a member has answered.
+pub fn choose_target(
+    me: &Identity,
+    answers: impl Iterator<Item = (PeerSpec, Result<Hello, String>)>,
+) -> Result<(ClusterId, Vec<PeerSpec>), String> {
+    let (mut target, mut members, mut problems) = (None, Vec::new(), Vec::new());
+    for (member, hello) in answers {
+        let hello = hello.map_err(|why| format!("no node answers at {member} ({why})"));
+        match hello.and_then(|hello| check_target(me, &hello)) {
+            Ok(cluster) if *target.get_or_insert(cluster) == cluster => members.push(member),
+            Ok(_) => {
+                return Err(format!(
+                    "the nodes at {} and {member} are in different clusters: name one",
+                    members[0]
+                ));
+            }
+            Err(why) => problems.push(why),
+        }
+    }
+    target.map(|cluster| (cluster, members)).ok_or_else(|| problems.join("; "))
+}
+
 /// The cluster of the node that sent `hello`, unless `me` certainly cannot join it.
-pub fn check_target(me: &Identity, hello: &Hello) -> Result<ClusterId, String> {
+fn check_target(me: &Identity, hello: &Hello) -> Result<ClusterId, String> {
     let other = &hello.identity;
     let has_our_name = |it: &&Identity| {
         it.name == me.name && canonical_address(&it.address) != canonical_address(&me.address)

@@ -200,9 +200,13 @@ impl PeerServer {
         if let Ok(PeerHeaders { cluster: Some(cluster), to: Some(_), .. }) = peer_headers
             && shared.as_ref().is_none_or(|shared| shared.config.cluster != cluster)
         {
-            let address = sender.clone().map(|it| it.address);
-            let contact = Contact { cluster, address, id: None, expects_member: true };
-            self.inner.contacts.send_replace(Some(contact));
+            self.inner.contacts.send_modify(|last| {
+                // Only the requests that open a stream have an address.
+                let known =
+                    last.take().filter(|it| it.cluster == cluster).and_then(|it| it.address);
+                let address = sender.clone().map(|it| it.address).or(known);
+                *last = Some(Contact { cluster, address, id: None, expects_member: true });
+            });
         }
         let Some(shared) = shared.filter(|shared| shared.local_node.get().is_some()) else {
             if let Some(sender) = sender {

@@ -104,7 +104,7 @@ async function act(action) {
 
 const write = (method, body, { key, revision, lease, ttl } = current) => act(async () => {
   // Send the lease or time to live again. Otherwise the new value would never expire.
-  const expiry = method !== "PUT" || !ttl ? "" : lease ? `&lease=${lease}` : `&ttl=${ttl}ms`;
+  const expiry = method !== "PUT" ? "" : lease ? `&lease=${lease}` : ttl ? `&ttl=${ttl}ms` : "";
   await request(method, `${pathOf(key)}?cas=${revision}${expiry}`, { body });
   if (wantedKey === key) await load(key, ["good", method === "PUT" ? "Saved." : "Deleted."]);
 });

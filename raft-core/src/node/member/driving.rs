@@ -1,6 +1,7 @@
 //! Carries out the actions of the [`Driver`](crate::cluster::Driver), each on a thread of its own.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Instant;
 
@@ -64,17 +65,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         });
     }
 
-    /// Ends the node if the caller shows that it must not serve, before the caller is answered.
     pub(super) fn on_caller(&self, Caller { identity, cluster, expects_member }: Caller) {
         let (id, address) = (Some(identity.node_id), Some(identity.address));
         self.feed(Input::Contact(Contact { cluster, address, id, expects_member }));
-        if let (standing @ Standing::Fenced(by), Some(node)) = (self.standing(), self.node.get())
-            && (by, expects_member) == (cluster, true)
-            && node.shared.failure().is_none()
-        {
-            log::error!("{standing}");
-            node.shared.fail(NodeFailure::StateMachine(standing.to_string()));
-        }
     }
 
     pub(super) fn standing(&self) -> Standing {
@@ -85,7 +78,12 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     fn step(&self, input: Input) -> Vec<Action> {
         let raft = self.node.get().map(|node| (node.status(), node.now()));
         let raft = raft.as_ref().map(|(status, now)| RaftView { status: &status.core, now: *now });
-        lock(&self.driver).step(self.clock.now(), raft, input)
+        let (mut driver, now) = (lock(&self.driver), self.clock.now());
+        let actions = driver.step(now, raft, input);
+        if let Some(node) = self.node.get() {
+            node.shared.is_fenced.store(driver.is_fenced(now), Ordering::Relaxed);
+        }
+        actions
     }
 
     fn feed(&self, input: Input) {
@@ -109,7 +107,12 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
                 if let Err(error) = Founding::Fenced(by).store(&*self.disk) {
                     log::error!("a restart will forget that this node is fenced: {error}");
                 }
+                let why = Standing::Fenced(by).to_string();
+                log::error!("{why}");
+                self.node.get().inspect(|node| node.shared.fail(NodeFailure::StateMachine(why)));
             }
+            // If this fails, the next process tries again.
+            Action::ConfirmFounding => drop(Founding::Deliberate.store(&*self.disk)),
         }
     }
 

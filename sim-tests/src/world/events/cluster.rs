@@ -11,6 +11,7 @@ use raft_core::consensus::event::MembershipChange;
 use raft_core::level::LevelReport;
 use raft_core::membership::{LearnerGoal, Member};
 use raft_core::replica;
+use raft_core::storage::Founding;
 use raft_core::types::{NodeId, ReadId, Time};
 
 use super::membership::CHANGE_TIMEOUT;
@@ -109,6 +110,10 @@ impl<A: App> World<A> {
                 );
             }
             Action::Propose(change) => self.propose_change(machine, change, LevelReport::default()),
+            Action::ConfirmFounding => {
+                // If this fails, the next process tries again.
+                let _ = host.running().map(|it| Founding::Deliberate.store(&**it.dir.disk()));
+            }
             // A machine answers at both of its addresses, and a fenced node is not restarted as it is.
             Action::Announce(_) | Action::Route(..) | Action::Fence(_) => {}
         }
