@@ -9,6 +9,7 @@ use kv_client::json::members::JoinRequest;
 use kv_client::json::status::Health;
 use kv_client::{HttpRequest, ServerUrl};
 use kv_service::text::bare_address;
+use serde::de::IgnoredAny;
 
 use crate::args::GlobalArgs;
 use crate::exit::{CliError, UNHEALTHY};
@@ -50,13 +51,11 @@ pub async fn run(
     let [server] = &session.client.settings().servers[..] else {
         return Err(CliError::usage("name the one node that is to join, with -p or --server"));
     };
-    let name = match health(session, server).await? {
-        Some(health) => health.id,
-        None => {
-            let why = format!("{server} is in use by another program: choose another port");
-            return Err(CliError::new(PORT_IN_USE, why));
-        }
-    };
+    let reply = session.client.request_to_server(server, HttpRequest::get("/health")).await?;
+    if serde_json::from_slice::<IgnoredAny>(&reply.body).is_err() {
+        let why = format!("{server} is in use by another program: choose another port");
+        return Err(CliError::new(PORT_IN_USE, why));
+    }
     let addresses = members.iter().map(|it| bare_address(it).to_owned()).collect();
     let request = JoinRequest { addresses, voter: !is_learner };
     let cluster = session.client.join_cluster(&request).await?.cluster;
@@ -64,23 +63,27 @@ pub async fn run(
     let (started_at, mut status) = (Instant::now(), "it does not answer".to_owned());
     while started_at.elapsed() < wait {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Ok(Some(health)) = health(session, server).await else { continue };
+        let Some(health) = health(session, server).await else { continue };
         if !health.is_ok() {
             status = health.status;
         } else if health.cluster.as_ref() == Some(&cluster) {
-            session.print_note(format!("{name} has joined cluster {cluster}; see kv member list"));
+            session
+                .print_note(format!("{server} has joined cluster {cluster}; see kv member list"));
             return Ok(());
         } else {
             return Err(CliError::other(format!(
-                "{name} has not joined cluster {cluster}, probably because a write arrived just \
-                 before it closed; its log has the reason"
+                "{server} has not joined cluster {cluster}: a write arrived just before it closed, or its \
+                 directory cannot be renamed. Its log has the reason"
             )));
         }
     }
-    Err(CliError::new(UNHEALTHY, format!("{name} has not joined yet, and keeps trying: {status}")))
+    Err(CliError::new(
+        UNHEALTHY,
+        format!("{server} has not joined yet, and keeps trying: {status}"),
+    ))
 }
 
-async fn health(session: &Session, server: &ServerUrl) -> Result<Option<Health>, CliError> {
-    let reply = session.client.request_to_server(server, HttpRequest::get("/health")).await?;
-    Ok(serde_json::from_slice(&reply.body).ok())
+async fn health(session: &Session, server: &ServerUrl) -> Option<Health> {
+    let reply = session.client.request_to_server(server, HttpRequest::get("/health")).await.ok()?;
+    serde_json::from_slice(&reply.body).ok()
 }

@@ -59,6 +59,10 @@ impl KvNode {
         self.driver().standing(self.now(), Some(&status.core))
     }
 
+    pub fn is_fenced(&self) -> bool {
+        self.is_fenced.load(Ordering::Relaxed)
+    }
+
     pub fn is_removed(&self, status: &NodeStatus) -> bool {
         self.standing(status) == Standing::Removed
     }
@@ -70,7 +74,7 @@ impl KvNode {
         }
         // The usual case takes no lock.
         let may_be_removed = status.core.is_removed || status.core.membership.is_empty();
-        if !may_be_removed && !self.is_fenced.load(Ordering::Relaxed) {
+        if !may_be_removed && !self.is_fenced() {
             return None;
         }
         match self.standing(status) {

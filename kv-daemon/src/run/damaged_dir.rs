@@ -180,8 +180,8 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), Exit> {
 /// point to another disk, so a replacement created beside the link could be on the wrong disk.
 pub fn check_can_be_renamed(path: &Path) -> io::Result<()> {
     let (metadata, parent_metadata) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
-    match path.file_name().is_some() && metadata.is_dir() && metadata.dev() == parent_metadata.dev()
-    {
+    path.file_name().ok_or(io::Error::other("its path ends in no name"))?;
+    match metadata.is_dir() && metadata.dev() == parent_metadata.dev() {
         true => Ok(()),
         false => Err(io::Error::other("it is a mount point or a link")),
     }

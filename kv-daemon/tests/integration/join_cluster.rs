@@ -88,6 +88,8 @@ fn nobody_reads_through_a_fenced_node() {
     }
     cluster.start_all();
     cluster.wait_health(0, "is fenced", |it| it.status.contains("expects a member"));
+    let servers = [0, 1, 2].map(|i| format!("http://127.0.0.1:{}", cluster.ports()[i])).join(",");
+    wait_until("clients pass it by", || kv(&["-s", &servers, "put", "a", "1"]).code == Some(0));
     wait_until("its learner refuses reads", || {
         cluster.call(3, &Request::get("/kv/a")).status == 503
     });

@@ -11,9 +11,8 @@ use crate::store::Store;
 pub fn check_nothing_to_lose(membership: &Membership, store: &Store) -> Result<(), String> {
     if membership.members().count() != 1 {
         return Err(
-            "this node already has a cluster with other members: to move it, run kv member \
-                    remove, and start it with --join and an empty data directory"
-                .to_owned(),
+            "this node is already in a cluster with other members, which kv member list shows. If \
+                    that is the wrong one, remove the node from it, and start it with --join and an empty data directory".to_owned(),
         );
     }
     let data = match (store.key_count(), store.lease_count()) {
@@ -23,8 +22,8 @@ pub fn check_nothing_to_lose(membership: &Membership, store: &Store) -> Result<(
         (count, _) => format!("keys ({count})"),
     };
     Err(format!(
-        "this node has {data}, which it would lose: let the other nodes join this one instead, or \
-         save what you need with kv export and start it with --join and an empty data directory"
+        "this node has {data}, which it would lose: stop it, move its data directory away (kv debug \
+         keys reads it), and start it with --join"
     ))
 }
 
