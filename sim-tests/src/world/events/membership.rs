@@ -189,7 +189,9 @@ impl<A: App> World<A> {
         let was_member = memberships.has_member(NodeId(node_id_for(machine, host.wipe_count)));
         host.disk.wipe();
         host.wipe_count += 1;
-        host.replaces_damaged_disk = std::mem::take(&mut host.is_disk_damaged) && was_member;
+        // The daemon replaces a damaged directory by itself, but an operator may swap the disk.
+        host.replaces_damaged_disk =
+            std::mem::take(&mut host.is_disk_damaged) && was_member && host.rng.coin();
         // Choose the flag for the restart. A founder (an initial member) uses `--peers`, which can
         // form a cluster. Other nodes use `--join`, which cannot. A removed founder must also use
         // `--join`, or it might form a second cluster with other removed founders. The same goes
