@@ -12,7 +12,7 @@ use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
 use crate::json::map_changes::{
-    AddClusterRequest, LimitRequest, PlanRequest, UpdateClusterRequest,
+    AddClusterRequest, ClusterWeight, LimitRequest, PlanRequest, UpdateClusterRequest,
 };
 use crate::json::shard_map::{MovesProgress, PlannedChange};
 use crate::keys::parse_json;
@@ -58,7 +58,7 @@ impl Client {
             Change::Add(member) => PlanRequest::Add(member_json(&member)),
             Change::Drain(id) => PlanRequest::Drain(id),
             Change::Remove(id) => PlanRequest::Remove(id),
-            Change::Weight(id, weight) => PlanRequest::Weight { id, weight },
+            Change::Weight(id, weight) => PlanRequest::Weight(ClusterWeight { id, weight }),
         };
         let request = json_request(Method::POST, "/carp/plan", &body);
         parse_json(&self.request(None, RequestKind::Read, request).await?)

@@ -192,9 +192,10 @@ pub const REQUEST_DIGESTS: Operation =
 pub const TAKE_SNAPSHOT: Operation = Operation::new("POST", "take_snapshot", "Take a snapshot")
     .returns(&[(200, json::<Snapshot>())]);
 
+// Generators drop a response unless they know one of its media types.
 pub const GET_BACKUP: Operation = Operation::new("GET", "get_backup", "Download a backup")
     .with(&[BACKUP])
-    .returns(&[(200, BACKUP_FILE)]);
+    .returns(&[(200, BACKUP_FILE), (200, BYTES)]);
 
 pub const PAUSE_WRITES: Operation =
     Operation::new("POST", "pause_writes", "Hold writes for a moment")

@@ -1,6 +1,6 @@
 //! Parameters and headers, in the groups that operations have them in.
 
-use kv_service::request::KEY_BYTES_MAX;
+use kv_service::request::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX};
 use schemars::{SchemaGenerator, json_schema};
 
 use super::{Location, Param, SchemaFn};
@@ -10,6 +10,8 @@ pub const NUMBER: SchemaFn = SchemaGenerator::subschema_for::<u64>;
 pub const FLAG: SchemaFn = SchemaGenerator::subschema_for::<bool>;
 pub const KEY: SchemaFn =
     |_| json_schema!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX });
+const WRITE_ID: SchemaFn =
+    |_| json_schema!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX });
 const DURATION: SchemaFn =
     |_| json_schema!({ "type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ns|us|ms|s|m|h)$" });
 const READ_LEVEL: SchemaFn =
@@ -72,7 +74,7 @@ pub const KEY_WRITE: &[Param] = &[
 ];
 
 pub const IDEMPOTENCY: &[Param] =
-    &[header("Idempotency-Key", TEXT, "a unique id; retries with it are applied only once")];
+    &[header("Idempotency-Key", WRITE_ID, "a unique id; retries with it are applied only once")];
 
 pub const EXPIRY: &[Param] = &[
     query("ttl", DURATION, "delete the key if it is not written again within this time"),

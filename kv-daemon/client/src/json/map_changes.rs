@@ -13,7 +13,15 @@ pub enum PlanRequest {
     Add(AddClusterRequest),
     Drain(ClusterName),
     Remove(ClusterName),
-    Weight { id: ClusterName, weight: u32 },
+    Weight(ClusterWeight),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ClusterWeight {
+    pub id: ClusterName,
+    pub weight: u32,
 }
 
 /// The answer to `POST /carp/plan`.
@@ -81,7 +89,7 @@ impl From<PlanRequest> for Change {
             PlanRequest::Add(cluster) => cluster.into(),
             PlanRequest::Drain(id) => Change::Drain(id),
             PlanRequest::Remove(id) => Change::Remove(id),
-            PlanRequest::Weight { id, weight } => Change::Weight(id, weight),
+            PlanRequest::Weight(ClusterWeight { id, weight }) => Change::Weight(id, weight),
         }
     }
 }

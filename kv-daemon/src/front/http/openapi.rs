@@ -63,15 +63,20 @@ fn describe(operation: &Operation, schemas: &mut SchemaGenerator) -> Value {
                 continue;
             }
         };
-        parameters.push(json!({
+        let mut parameter = json!({
             "name": param.name, "in": location, "required": param.is_required,
             "description": param.description, "schema": schema,
-        }));
+        });
+        if schema.get("type").is_some_and(|it| it == "boolean") {
+            parameter["allowEmptyValue"] = true.into();
+        }
+        parameters.push(parameter);
     }
     let problem = json!({ "schema": schemas.subschema_for::<ProblemJson>() });
     let failure =
         json!({ "description": "Failure", "content": { "application/problem+json": problem } });
-    let mut responses = BTreeMap::from([("default".to_owned(), failure)]);
+    let too_long = json!({ "description": "The URL and the headers are too long" });
+    let mut responses = BTreeMap::from([("default".to_owned(), failure), ("431".into(), too_long)]);
     for (status, body) in operation.responses {
         let reason = StatusCode::from_u16(*status).ok().and_then(|it| it.canonical_reason());
         let response = responses

@@ -1,0 +1,182 @@
+"""Compares /openapi.json with what throwaway nodes do: check.py KV_DAEMON"""
+
+import contextlib
+import copy
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import requests
+import schemathesis
+from schemathesis.specs.openapi import checks
+
+HERE = Path(__file__).resolve().parent
+
+# A node connects to the addresses in some bodies, so only these bodies, which have none, are
+# generated. Every other operation with a body needs a fixed example.
+GENERATED_BODIES = {
+    "put_key",
+    "run_transaction",
+    "grant_lease",
+    "transfer_leader",
+    "update_cluster",
+    "limit_moves",
+}
+STREAMS = {"watch", "stream_events"}
+
+# The fields for programs of the release ac9c422, which the document leaves out.
+OLD_FIELDS = (
+    "^(meta|table|least|above|served_by|array|settled|said|epoch_then"
+    "|slots_(owned|coming|in_use|now|then))$"
+)
+
+
+@contextlib.contextmanager
+def node(program, cluster):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    flags = f"--host 127.0.0.1 --port {port} --id {cluster}1 --cluster-name {cluster} --data-dir {cluster}"
+    url = f"http://127.0.0.1:{port}"
+    with subprocess.Popen([program, *flags.split()], env={"RUST_LOG": "error"}) as process:
+        try:
+            for _ in range(600):
+                with contextlib.suppress(requests.ConnectionError):
+                    if requests.get(f"{url}/readyz", timeout=30).ok:
+                        break
+                time.sleep(0.1)
+            yield url
+            assert process.poll() is None, "the node has ended"
+        finally:
+            process.kill()
+
+
+def operations(document):
+    return [
+        (path, method, operation)
+        for path, item in document["paths"].items()
+        for method, operation in item.items()
+    ]
+
+
+def is_generated(operation):
+    if "requestBody" in operation:
+        return operation["operationId"] in GENERATED_BODIES
+    return operation["operationId"] not in STREAMS
+
+
+def forbid_unlisted_fields(document):
+    """Clients must accept the fields of newer servers, but this server must list all of its own."""
+    for schema in document["components"]["schemas"].values():
+        if "properties" in schema and "additionalProperties" not in schema:
+            schema.update(additionalProperties=False, patternProperties={OLD_FIELDS: {}})
+
+
+def check_client(url):
+    generate = (
+        f"openapi-python-client generate --url {url}/openapi.json --meta none --fail-on-warning"
+    )
+    subprocess.run(generate.split(), check=True)
+    subprocess.run(
+        [sys.executable, HERE / "use_client.py", url],
+        env=os.environ | {"PYTHONPATH": "."},
+        check=True,
+    )
+
+
+def check_examples(document, url, other_url, joining_url):
+    """What must not be generated, and the answers that generated requests hardly reach."""
+    schema = schemathesis.openapi.from_dict(document)
+    unchecked = {it["operationId"] for _, _, it in operations(document) if not is_generated(it)}
+
+    def call(name, status=200, path=None, server=url, **parts):
+        case = schema.find_operation_by_id(name).Case(path_parameters=path, **parts)
+        response = case.call(base_url=server, timeout=60)
+        assert response.status_code == status, (name, response.text)
+        case.validate_response(
+            response,
+            checks=[
+                checks.content_type_conformance,
+                checks.response_headers_conformance,
+                checks.response_schema_conformance,
+            ],
+        )
+        unchecked.discard(name)
+        return response
+
+    for path, _, operation in operations(document):
+        if operation["operationId"] in STREAMS:
+            with requests.get(url + path, stream=True, timeout=60) as response:
+                assert response.headers["content-type"] in operation["responses"]["200"]["content"]
+            unchecked.remove(operation["operationId"])
+
+    lease = call("grant_lease", 201, body={"ttl": "1h"}).json()["id"]
+    key = {"key": "a"}
+    call("put_key", 201, key, query={"lease": lease}, body=b"\xff")
+    call("put_key", 200, key, query={"lease": lease, "prev": "true"}, body=b"1")
+    call("list_keys", query={"separator": "/"})
+    for name in ["get_lease", "renew_lease", "revoke_lease"]:
+        call(name, path={"id": lease})
+    steps = [{"put": key | {"value": "1"}}, {"get": key}, {"list": {}}, {"expire": key}]
+    call(
+        "run_transaction",
+        body={"success": [{"transaction": {"success": steps}}, {"delete": {"key": "b"}}]},
+    )
+    call("get_digest", query=call("request_digests").json())
+    call("resume_writes", path=call("pause_writes").json())
+
+    address = url.removeprefix("http://")
+    call("add_member", body={"address": address})
+    call("update_member", path={"id": "a1"}, body={"address": address})
+    call("transfer_leader", body={"id": "a1"})
+
+    first_map = {"carp": 2, "name": "kv", "slot_bits": 4, "members": [{"id": "a", "urls": [url]}]}
+    call("put_map", query={"dry_run": "true"}, body=first_map)
+    call("put_map", body=first_map)
+    call("plan_change", body={"add": {"id": "b", "urls": [other_url]}})
+    call("add_cluster", body={"id": "b", "urls": [other_url]})
+    call("get_map", query={"since": 1})
+    call("ask_cluster", 400, headers={"KV-Time-Left-Ms": "1000"}, body=b"")
+    call(
+        "join_cluster",
+        202,
+        server=joining_url,
+        body={"addresses": [other_url.removeprefix("http://")]},
+    )
+    assert not unchecked, f"these operations need an example: {unchecked}"
+
+
+def check_generated_requests(document, url):
+    document = copy.deepcopy(document)
+    for path, method, operation in operations(document):
+        if not is_generated(operation):
+            del document["paths"][path][method]
+    # Numbers are unsigned. `int64` is the nearest format that generators of clients know.
+    Path("generated.json").write_text(json.dumps(document).replace('"int64"', '"uint64"'))
+    command = ["schemathesis", "--config-file", HERE / "schemathesis.toml", "run", "generated.json"]
+    environment = os.environ | {"SCHEMATHESIS_HOOKS": str(HERE / "hooks.py")}
+    subprocess.run([*command, "--url", url], env=environment, check=True, timeout=600)
+
+
+def main(program):
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        contextlib.chdir(scratch),
+        node(program, "a") as url,
+        node(program, "b") as other_url,
+        node(program, "c") as joining_url,
+    ):
+        check_client(url)
+        document = requests.get(f"{url}/openapi.json", timeout=60).json()
+        schemathesis.openapi.from_dict(document).validate()
+        forbid_unlisted_fields(document)
+        check_examples(document, url, other_url, joining_url)
+        check_generated_requests(document, url)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
