@@ -9,10 +9,10 @@ use bytes::Bytes;
 use carp::{ClusterName, ShardMap};
 use futures_util::future::join_all;
 use hyper::Method;
-use serde_json::Value;
 
 use super::remote::RemoteClusters;
 use kv_client::headers::CLUSTER;
+use kv_client::json::problem::ProblemJson;
 use kv_client::pool::HttpRequest;
 
 /// How long to wait for the answer of a node of another cluster. That node might have to scan all
@@ -44,8 +44,8 @@ pub async fn check_with_other_clusters(
                 )),
             },
             Some(reply) => {
-                let problem: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-                let why = problem["detail"].as_str().unwrap_or("it gave no reason.");
+                let detail = ProblemJson::parse(&reply.body).detail;
+                let why = if detail.is_empty() { "it gave no reason." } else { &detail };
                 Err(format!("Cluster {} refuses this map: {why}", other.id))
             }
             None => Ok(()),

@@ -6,6 +6,7 @@
 
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use kv_client::json::problem::ProblemJson;
 use raft_core::transport::stream::PeerLink;
 use raft_core::types::{ClusterId, NodeId};
 use serde_json::json;
@@ -148,8 +149,7 @@ impl RequestRefused {
 /// the body's text.
 pub(crate) fn problem_detail(body: &[u8]) -> String {
     const CHARS_MAX: usize = 600;
-    let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
-    let detail = parsed.as_ref().and_then(|problem| problem.get("detail")?.as_str());
-    let text = detail.map_or_else(|| String::from_utf8_lossy(body).into_owned(), str::to_owned);
+    let detail = ProblemJson::parse(body).detail;
+    let text = if detail.is_empty() { String::from_utf8_lossy(body) } else { detail.into() };
     text.chars().filter(|c| !c.is_control()).take(CHARS_MAX).collect()
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::ClusterName;
 use serde::Serialize;
-use serde_json::{Value, json};
 use warp::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use warp::http::{HeaderValue, StatusCode};
 
@@ -15,6 +14,7 @@ use crate::connection::body::BodyError;
 use crate::front::access::Denied;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
+use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
 use kv_service::admin::{AdminError, Class, LeaderProblem};
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
@@ -52,7 +52,7 @@ pub struct Problem {
     /// The revision of the store at which the request failed, if known.
     pub revision: Option<u64>,
     /// Additional machine-readable fields of the body.
-    pub extra_fields: Option<Value>,
+    pub extra_fields: Option<ProblemFields>,
     /// The body with which the leader has refused a forwarded request. It is passed on unchanged.
     pub leader_body: Option<Bytes>,
 }
@@ -166,47 +166,28 @@ impl Problem {
     }
 
     /// Adds fields to the body.
-    fn with_fields(mut self: Box<Problem>, fields: Value) -> Box<Problem> {
+    fn with_fields(mut self: Box<Problem>, fields: ProblemFields) -> Box<Problem> {
         self.extra_fields = Some(fields);
         self
     }
 
     pub fn into_response(self, context: &ProblemContext, pretty: bool) -> Response {
-        #[derive(Serialize)]
-        struct ProblemJson<'a> {
-            r#type: String,
-            title: &'a str,
-            status: u16,
-            detail: &'a str,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            outcome: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            current_revision: Option<u64>,
-            leader: Option<&'a str>,
-            node: &'a str,
-            term: u64,
-            revision: u64,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            retry_after_ms: Option<u128>,
-            #[serde(flatten)]
-            more: Option<&'a Value>,
-        }
         let problem = ProblemJson {
             r#type: format!("urn:kv:{}", self.kind),
-            title: self.title,
+            title: self.title.to_owned(),
             status: self.status.as_u16(),
-            detail: &self.detail,
+            detail: self.detail,
             outcome: self.outcome.map(|outcome| match outcome {
-                Outcome::NotApplied => "not_applied",
-                Outcome::Unknown => "unknown",
+                Outcome::NotApplied => WriteOutcome::NotApplied,
+                Outcome::Unknown => WriteOutcome::Unknown,
             }),
             current_revision: self.mod_revision,
-            leader: context.leader_url.as_deref(),
-            node: &context.node_name,
+            leader: context.leader_url.clone(),
+            node: context.node_name.clone(),
             term: context.term,
             revision: self.revision.unwrap_or(context.revision),
-            retry_after_ms: self.retry_after.map(|after| after.as_millis()),
-            more: self.extra_fields.as_ref(),
+            retry_after_ms: self.retry_after.map(|after| after.as_millis() as u64),
+            more: self.extra_fields,
         };
         let mut response = match self.leader_body {
             Some(body) => with_content_type(self.status, &PROBLEM_JSON, body),
@@ -293,7 +274,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "the revision is too old",
             format!("The history begins at revision {oldest}; read the current state and continue from there."),
         )
-        .with_fields(json!({ "oldest_revision": oldest })),
+        .with_fields(ProblemFields { oldest_revision: Some(oldest), ..Default::default() }),
         Reason::FutureRevision { current } => Problem::new(
             StatusCode::BAD_REQUEST,
             "future-revision",
@@ -362,21 +343,21 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             let detail = format!("Slot {} belongs to {}.", moved.slot, moved.owner);
             let title = "the key belongs to another cluster";
             Problem::new(StatusCode::MISDIRECTED_REQUEST, "moved", title, detail)
-                .with_fields(json!(moved))
+                .with_fields((*moved).into())
         }
         Reason::SeveralClusters { owners } => {
             let escape_keys = |keys: &Vec<Bytes>| -> Vec<String> {
                 keys.iter().map(|key| key.escape_ascii().to_string()).collect()
             };
-            let owners: BTreeMap<&ClusterName, Vec<String>> =
-                owners.iter().map(|(owner, keys)| (owner, escape_keys(keys))).collect();
+            let owners: BTreeMap<ClusterName, Vec<String>> =
+                owners.iter().map(|(owner, keys)| (owner.clone(), escape_keys(keys))).collect();
             Problem::new(
                 StatusCode::CONFLICT,
                 "keys-apart",
                 "the keys belong to several clusters",
                 "Give keys that belong together the same {tag}, or send one request per key.",
             )
-            .with_fields(json!({ "owners": owners }))
+            .with_fields(ProblemFields { owners: Some(owners), ..Default::default() })
         }
         Reason::Moving => unavailable(
             "moving",
@@ -386,7 +367,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::Unreachable { cluster } => {
             let detail = format!("No node of {cluster} answers; see its GET /health.");
             unavailable("unreachable", "another cluster cannot be reached", detail)
-                .with_fields(json!({ "cluster": cluster }))
+                .with_fields(ProblemFields { cluster: Some(cluster), ..Default::default() })
         }
         Reason::MapBehind { epoch } => unavailable(
             "map-behind",
@@ -398,7 +379,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "another cluster has no shard map",
             format!("{cluster} answers, but it has no shard map; see POST /carp/check."),
         )
-        .with_fields(json!({ "cluster": cluster })),
+        .with_fields(ProblemFields { cluster: Some(cluster), ..Default::default() }),
         Reason::MapRefused { why } => {
             let title = "the shard map was refused; the old one stays in force";
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
