@@ -324,6 +324,14 @@ described_enum! {
     /// a leader found a member at a new address
     NewAddressFound,
 
+    // The marks below are about sequences of faults.
+    /// a partition left a leader a majority of only the old or only the new voters
+    OldAndNewVotersSplit,
+    /// a voter was elected during the change that removes it
+    DepartingVoterElected,
+    /// the power failed right after a recovery
+    PowerLossAfterRecovery,
+
     // The marks below are about backups of several clusters.
     /// a set of backups was taken while slots were being copied
     BackupDuringMove,

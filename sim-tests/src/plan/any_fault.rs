@@ -51,6 +51,37 @@ pub enum AddedFault {
         lasts: Duration,
         effect: TriggeredFault,
     },
+    /// Waits until the target, a leader, has appended `entry` and not committed it.
+    DuringChange {
+        target: Target,
+        entry: ChangeEntry,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        effect: ChangeFault,
+    },
+}
+
+/// One of the two entries that change the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeEntry {
+    /// The membership with the old and the new voters.
+    Joint,
+    /// The membership with only the new voters.
+    Final,
+}
+
+/// What happens when an [`AddedFault::DuringChange`] fires, and for how long. A partition also ends
+/// with its fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeFault {
+    /// A partition leaves the leader a bare majority of the old voters, with few new ones.
+    KeepOldVoters(#[serde(with = "duration")] Duration),
+    /// A partition leaves the leader a bare majority of the new voters, with few old ones.
+    KeepNewVoters(#[serde(with = "duration")] Duration),
+    /// The leader crashes, and its last messages reach only the voters that depart.
+    Crash(#[serde(with = "duration")] Duration),
 }
 
 /// A [`Moment`](super::Moment) that only a script can wait for.
@@ -59,6 +90,10 @@ pub enum AddedFault {
 pub enum AddedMoment {
     /// The process records in META that it has prepared a level.
     PreparingLevel,
+    /// It writes to its log.
+    Writing,
+    /// It has started since the fault began to wait, and has run for this long.
+    Restarted(#[serde(with = "duration")] Duration),
 }
 
 impl AnyFault {
@@ -74,7 +109,11 @@ impl AnyFault {
         matches!(
             self,
             AnyFault::Basic(Fault::Triggered { .. } | Fault::DuringMove { .. })
-                | AnyFault::Added(AddedFault::Triggered { .. } | AddedFault::FillDisk { .. })
+                | AnyFault::Added(
+                    AddedFault::Triggered { .. }
+                        | AddedFault::FillDisk { .. }
+                        | AddedFault::DuringChange { .. }
+                )
         )
     }
 

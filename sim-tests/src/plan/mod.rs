@@ -23,6 +23,7 @@ mod machines;
 mod moves;
 mod scenarios;
 mod script;
+mod sequences;
 mod shrink;
 mod space;
 mod text;
@@ -31,7 +32,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use any_fault::{AddedFault, AddedMoment, AnyFault};
+pub(crate) use any_fault::{AddedFault, AddedMoment, AnyFault, ChangeEntry, ChangeFault};
 pub use fault::*;
 pub use generate::generate;
 pub(crate) use levels::{LevelSettings, Program};

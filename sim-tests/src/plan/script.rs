@@ -2,6 +2,7 @@
 //! and [`Moment`](super::Moment) are exhaustive, so they cannot grow without breaking programs.
 
 use super::generate_levels::add_levels;
+use super::sequences::add_sequences;
 use super::space::add_space_limits;
 use super::{AnyFault, Fault, LevelSettings, Plan, SpaceSettings, Timed, generate};
 
@@ -17,11 +18,13 @@ pub struct Script {
 }
 
 impl Script {
-    /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks and quotas.
+    /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks, quotas and
+    /// sequences of faults.
     pub fn generate(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
         add_levels(&mut script);
         add_space_limits(&mut script);
+        add_sequences(&mut script);
         script
     }
 

@@ -108,6 +108,8 @@ pub struct World<A: App> {
     cluster_progress: Vec<ClusterProgress>,
     /// For each cluster: the current period without faults; `None` outside such a period.
     calm_periods: Vec<Option<CalmPeriod>>,
+    /// For each cluster: the current period in which a quorum runs without a leader.
+    leaderless_periods: Vec<Option<events::LeaderlessPeriod>>,
     phase: Phase,
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
@@ -199,6 +201,7 @@ impl<A: App> World<A> {
             agreed_to_form_at: BTreeMap::new(),
             memberships: plan.clusters().map(|_| Memberships::default()).collect(),
             cluster_progress: vec![ClusterProgress::default(); plan.clusters.into()],
+            leaderless_periods: plan.clusters().map(|_| None).collect(),
             calm_periods: plan.clusters().map(|_| None).collect(),
             phase: Phase::Faults,
             rng: rng_stream("world", 0),

@@ -115,6 +115,10 @@ impl Network {
         }
     }
 
+    pub(super) fn has_faults(&self) -> bool {
+        !self.faults.is_empty()
+    }
+
     pub(super) fn is_link_up(&self, from: Machine, to: Machine) -> bool {
         self.link_qualities[self.link_index(from, to)].is_some()
     }

@@ -1,6 +1,7 @@
 //! Checks that a cluster recovers between faults. After a long enough calm period (a period without
 //! faults), all nodes must have followed the same leader at some point, and each lagging node must
 //! have made progress. Clients keep writing, so a node need not catch up completely.
+//! While some members are down or the voters change, a quorum must at least elect a leader.
 //!
 //! These checks run during the *fault phase*, the part of a run in which faults are injected. After
 //! that phase, `final_checks.rs` checks that the nodes catch up completely.
@@ -34,6 +35,14 @@ pub(in crate::world) struct CalmPeriod {
     members: MachineSet,
 }
 
+/// An ongoing period in which a quorum has run undisturbed, and no check has found a leader.
+pub(in crate::world) struct LeaderlessPeriod {
+    since: Time,
+    fault_count_at_start: u64,
+    /// The machines that run.
+    machines: MachineSet,
+}
+
 impl<A: App> World<A> {
     /// Runs periodically during the fault phase. Tracks the calm period of each cluster, and checks
     /// the cluster once that period is long enough.
@@ -45,6 +54,7 @@ impl<A: App> World<A> {
         let time_limit =
             election_timeout_max * RECOVERY_ELECTION_TIMEOUTS + self.plan.disk.sync_max * 20;
         for cluster in self.plan.clusters() {
+            self.check_election(cluster, time_limit);
             let cluster_index = usize::from(cluster.0);
             let previous_period = self.calm_periods[cluster_index].take();
             let Some(members) = self.settled_members(cluster) else { continue };
@@ -68,6 +78,34 @@ impl<A: App> World<A> {
             self.calm_periods[cluster_index] = Some(period);
         }
         self.schedule(election_timeout_max, Event::CheckBetweenFaults);
+    }
+
+    /// Nodes that are a quorum in every possible membership elect a leader without the others.
+    fn check_election(&mut self, cluster: Cluster, time_limit: Duration) {
+        let cluster_index = usize::from(cluster.0);
+        let previous_period = self.leaderless_periods[cluster_index].take();
+        let all = self.plan.machines_of(cluster);
+        let machines: MachineSet = all.filter(|it| self.hosts[*it].running().is_some()).collect();
+        let memberships = &self.memberships[cluster_index];
+        if !self.plan.recoverable
+            || self.leader_among(machines.iter()).is_some()
+            || memberships.is_empty()
+            || !memberships.have_quorum(|node| machines.iter().any(|it| self.hosts[it].id == node))
+        {
+            return;
+        }
+        let fault_count_at_start = self.counts.faults;
+        let period = previous_period
+            .filter(|it| it.fault_count_at_start == fault_count_at_start && it.machines == machines)
+            .unwrap_or(LeaderlessPeriod { since: self.now, fault_count_at_start, machines });
+        if !self.is_calm(machines, period.since) {
+            return;
+        }
+        if period.since + time_limit <= self.now {
+            let message = format!("a quorum of {cluster} has elected no leader in {time_limit:?}");
+            self.record_violation(Rule::Liveness, message);
+        }
+        self.leaderless_periods[cluster_index] = Some(period);
     }
 
     /// The machines of the members, or of the initial members if the cluster has not formed yet.
@@ -96,6 +134,7 @@ impl<A: App> World<A> {
         let normal_calls_end_at =
             self.now + self.plan.disk.sync_max * 2 + Duration::from_millis(10);
         !has_fault
+            && !self.network.has_faults()
             && members.iter().all(|machine| {
                 let host = &self.hosts[machine];
                 let usage = host.running().and_then(|it| it.replica.disk_usage());

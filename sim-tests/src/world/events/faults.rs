@@ -149,6 +149,10 @@ impl<A: App> World<A> {
                         self.install_program(machine, program, down)
                     }
                     AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
+                    AddedFault::DuringChange { .. } => {
+                        self.network.end_fault(fault_index);
+                        self.switch_trigger(fault_index, switch)
+                    }
                     AddedFault::Triggered { .. } | AddedFault::FillDisk { .. } => {
                         self.switch_trigger(fault_index, switch)
                     }

@@ -12,12 +12,13 @@
 //! sharding                                         which cluster owns which keys
 //! upkeep                                           commands that leaders propose on their own
 //! tasks                                            how leaders and operators move keys
-//! faults, triggers                                 injects the faults planned for the run
+//! faults, triggers, change_faults                  injects the faults planned for the run
 //! checks_between_faults                            checks that clusters recover between faults
 //! final_checks                                     the end of the faults, and the checks after it
 //! ```
 
 mod calls;
+mod change_faults;
 mod checks_between_faults;
 mod clients;
 mod cluster;
@@ -37,6 +38,6 @@ mod tasks;
 mod triggers;
 mod upkeep;
 
-pub(super) use checks_between_faults::CalmPeriod;
+pub(super) use checks_between_faults::{CalmPeriod, LeaderlessPeriod};
 pub(super) use final_checks::RecoveryCheck;
 pub(super) use space::Filler;

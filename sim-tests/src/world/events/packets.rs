@@ -48,7 +48,7 @@ impl<A: App> World<A> {
         self.drop_frames_if(|rng, from, _| from == machine && rng.coin());
     }
 
-    fn drop_frames_if(&mut self, is_lost: impl Fn(&mut Rng, Machine, Machine) -> bool) {
+    pub(super) fn drop_frames_if(&mut self, is_lost: impl Fn(&mut Rng, Machine, Machine) -> bool) {
         for packet_index in 0..self.packets.len() {
             if let Some(Packet::Frame { copy_id, from, to, .. }) = self.packets[packet_index]
                 && is_lost(&mut self.rng, from, to)

@@ -20,7 +20,7 @@ use raft_core::write::{SnapshotWrite, Write};
 use crate::app::observed::StateEvent;
 use crate::app::{App, CallInput};
 use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{DeliveryId, Exit, LossReason, MachineEvent, TraceEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
@@ -473,6 +473,10 @@ impl<A: App> World<A> {
             (_, RoleName::Leader) => {
                 progress.election_count += 1;
                 self.marks.hit(CoverageMark::LeaderElected);
+                let raft = running.replica.raft();
+                if !raft.log().membership().voters().contains(&raft.status().id) {
+                    self.marks.hit_added(AddedMark::DepartingVoterElected);
+                }
             }
             (RoleName::Leader, _) => self.marks.hit(CoverageMark::SteppedDown),
             (RoleName::PreCandidate, RoleName::Follower) => {

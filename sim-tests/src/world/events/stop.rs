@@ -186,6 +186,15 @@ impl<A: App> World<A> {
             CrashLoss::Garbage if !self.is_damage_allowed(machine) => CrashLoss::RandomSectors,
             loss => loss,
         };
+        if loss == CrashLoss::RandomSectors {
+            let host = &self.hosts[machine];
+            if !host.is_up() {
+                // The cache still holds what the last process did not sync.
+                host.disk.crash(Crash::Power);
+            } else if host.running().is_some_and(|it| it.started_at == self.now) {
+                self.marks.hit_added(AddedMark::PowerLossAfterRecovery);
+            }
+        }
         self.crash(machine, after_disk_ops, loss);
         self.hosts[machine].is_disk_damaged |= loss == CrashLoss::Garbage;
         self.schedule_start(machine, downtime);

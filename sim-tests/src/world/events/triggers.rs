@@ -4,6 +4,7 @@
 
 use raft_core::consensus::event::RoleName;
 use raft_core::replica::Input;
+use raft_core::types::Time;
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
@@ -30,7 +31,7 @@ impl<A: App> World<A> {
                 ),
                 AnyFault::Added(AddedFault::Triggered { target, moment, effect, .. }) => (
                     self.resolve_target(target)
-                        .filter(|it| self.hosts[*it].is_at_added_moment(moment)),
+                        .filter(|it| self.is_at_added_moment(*it, moment, fault_index)),
                     effect,
                 ),
                 AnyFault::Basic(Fault::DuringMove { step, role, effect, .. }) => {
@@ -39,14 +40,18 @@ impl<A: App> World<A> {
                 AnyFault::Added(AddedFault::FillDisk { when, stays, keeps_filling, .. }) => {
                     if let Some(machine) = self.victim_of_filler(machines_with_new_commands, when) {
                         next_trigger -= 1;
-                        self.waiting_triggers.remove(next_trigger);
-                        let fault = self.faults[fault_index].what;
-                        self.emit(TraceEvent::Fault {
-                            fault_index,
-                            fault: &fault,
-                            target: Some(machine),
-                        });
+                        self.take_trigger(next_trigger, machine);
                         self.fill_disk(machine, stays, keeps_filling);
+                    }
+                    continue;
+                }
+                AnyFault::Added(AddedFault::DuringChange { target, entry, effect, .. }) => {
+                    if let Some(leader) = self.resolve_target(target)
+                        && let Some(joint) = self.change_at(leader, entry)
+                    {
+                        next_trigger -= 1;
+                        self.take_trigger(next_trigger, leader);
+                        self.interrupt_change(fault_index, leader, &joint, effect);
                     }
                     continue;
                 }
@@ -58,8 +63,7 @@ impl<A: App> World<A> {
                 self.marks.hit(CoverageMark::FaultDuringMove);
             }
             next_trigger -= 1;
-            self.waiting_triggers.remove(next_trigger);
-            self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: Some(machine) });
+            self.take_trigger(next_trigger, machine);
             match effect {
                 TriggeredFault::Crash { down, after_disk_ops, loss } => {
                     if self.rng.coin() {
@@ -76,6 +80,34 @@ impl<A: App> World<A> {
                     self.pause(machine, duration);
                 }
             }
+        }
+    }
+
+    /// Ends the wait of the fault at `position` of `waiting_triggers`, which strikes `victim`.
+    fn take_trigger(&mut self, position: usize, victim: Machine) {
+        let fault_index = self.waiting_triggers.remove(position);
+        let fault = self.faults[fault_index].what;
+        self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: Some(victim) });
+    }
+
+    fn is_at_added_moment(
+        &self,
+        machine: Machine,
+        moment: AddedMoment,
+        fault_index: usize,
+    ) -> bool {
+        let host = &self.hosts[machine];
+        match moment {
+            AddedMoment::PreparingLevel => !host.levels_to_prepare.is_empty(),
+            AddedMoment::Writing => {
+                let writes =
+                    host.running().and_then(|it| it.log_thread.writes_in_progress.as_ref());
+                writes.is_some_and(|it| !it.is_empty())
+            }
+            AddedMoment::Restarted(uptime) => host.running().is_some_and(|it| {
+                Time(0) + self.faults[fault_index].at < it.started_at
+                    && it.started_at + uptime <= self.now
+            }),
         }
     }
 
@@ -113,12 +145,6 @@ impl<A: App> World<A> {
 }
 
 impl<A: App> Host<A> {
-    fn is_at_added_moment(&self, moment: AddedMoment) -> bool {
-        match moment {
-            AddedMoment::PreparingLevel => !self.levels_to_prepare.is_empty(),
-        }
-    }
-
     fn is_at_moment(&self, moment: Moment) -> bool {
         match &self.process {
             Process::Opening => moment == Moment::Recovering,

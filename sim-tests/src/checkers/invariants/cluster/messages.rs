@@ -77,6 +77,7 @@ impl<A: App> ClusterRules<A> {
             process::check_known_term(machine, *term, self.highest_term)?;
         }
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
+        process.read_confirmations.record_received(message);
         if body.is_from_leader() && *term == raft.term() {
             if (*term, *id) < process.newest_leader_message {
                 process.last_contact_before_late_message = Some(raft.last_contact());
@@ -134,7 +135,7 @@ impl<A: App> ClusterRules<A> {
     }
 
     /// Called for each sent message. Records vote requests, and checks that snapshot chunks
-    /// are not resent too often (I22).
+    /// are not resent too often (I22), and that reads are confirmed (I12).
     pub(super) fn check_sent_request(
         &mut self,
         now: Time,
@@ -146,6 +147,13 @@ impl<A: App> ClusterRules<A> {
         match &message.body {
             Body::PreVote { .. } | Body::RequestVote { .. } => {
                 process.campaign.record_request(message)
+            }
+            // If this step has changed the membership, an earlier one may have confirmed the read.
+            Body::ReadIndexReply { index: Some(_) } if process.membership_changed_at < now => {
+                let raft = view.replica(machine).map(|it| it.raft());
+                if let Some(raft) = raft.filter(|it| it.role_name() == RoleName::Leader) {
+                    process.read_confirmations.check_reply(message, raft.log().membership())?;
+                }
             }
             Body::InstallSnapshot { meta, offset, .. } => {
                 let resend_pause = view.plan().settings.election_timeout_min * 4 / 5;

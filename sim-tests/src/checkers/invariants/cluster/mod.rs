@@ -16,7 +16,7 @@ use raft_core::write::{RecoveredState, SnapshotWrite, Write};
 
 use self::messages::{Campaign, IgnoredMessage};
 use super::durability::DurableState;
-use super::freshness::Freshness;
+use super::freshness::{Freshness, ReadConfirmations};
 use super::log_history::{LogHistory, LogPositions};
 use super::process::{self, InjectedFaults, RetainedData};
 use super::raft_state::{self, RaftState};
@@ -106,6 +106,9 @@ struct ProcessRecord {
     heartbeat_reply_at_last_step: Time,
     /// For each node: the term and round of the newest heartbeat that it has answered.
     answered_rounds: BTreeMap<NodeId, (Term, u64)>,
+    read_confirmations: ReadConfirmations,
+    /// When this process last appended a membership.
+    membership_changed_at: Time,
     /// The term and id of the newest message received from a leader.
     newest_leader_message: (Term, u64),
     /// A copy of `Raft::last_contact`, the time at which the replica last heard from its leader.
@@ -354,6 +357,8 @@ impl<A: App> ClusterRules<A> {
             last_heartbeat_reply_at: Time(0),
             heartbeat_reply_at_last_step: Time(0),
             answered_rounds: BTreeMap::new(),
+            read_confirmations: ReadConfirmations::default(),
+            membership_changed_at: Time(0),
             newest_leader_message: (Term(0), 0),
             last_contact_before_late_message: None,
             snapshot_due_since: None,

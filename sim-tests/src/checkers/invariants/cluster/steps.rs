@@ -86,6 +86,9 @@ impl<A: App> ClusterRules<A> {
         process.assertion_baseline.update(raft);
 
         let log = raft.log();
+        if previous_state.last.index < log.membership_position().index {
+            process.membership_changed_at = time;
+        }
         if state.role == RoleName::Leader {
             if process.last_term_led < state.hard_state.term {
                 // A leader does not resume the snapshot transfers that it began in an earlier term.
