@@ -24,9 +24,10 @@ use raft_core::membership::Membership;
 use raft_core::types::{Index, NodeId, Term, Time};
 use twox_hash::XxHash64;
 
+use super::history::revision_of;
 use super::limits::KvLimiter;
 use super::sharding::{self, initial_shard_map, to_cluster_name};
-use super::tasks;
+use super::{random_transactions, tasks};
 use crate::app::limits::Limiter;
 use crate::app::task::Task;
 use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId};
@@ -87,8 +88,14 @@ impl App for Kv {
         };
         let if_absent =
             Condition { if_none_match: Some(RevisionMatch::Any), ..Condition::default() };
+        let store_revision = last_answer.and_then(|it| revision_of(it.as_ref().ok()?));
+        let has_rare_option = op.size % 8 == 7;
+        // Most of these revisions are old, some are compacted, and a few are not reached yet.
+        let revision = store_revision
+            .filter(|_| has_rare_option)
+            .map(|seen| (seen + 2).saturating_sub(u64::from(id.0 % 8)).max(1));
         let request = match op.kind {
-            OpKind::Get | OpKind::GetStale => Request::Get { key, revision: None, level },
+            OpKind::Get | OpKind::GetStale => Request::Get { key, revision, level },
             OpKind::Put => Request::Put { key, value: value(), condition: Condition::default() },
             OpKind::PutNew => Request::Put { key, value: value(), condition: if_absent },
             OpKind::Cas => {
@@ -105,6 +112,15 @@ impl App for Kv {
                 let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"k")))];
                 Command { then, ..Command::default() }.into_request()
             }
+            OpKind::Delete if has_rare_option => {
+                let seen = last_answer.and_then(last_mod_revision);
+                let condition = Condition {
+                    if_match: Some(RevisionMatch::Any),
+                    if_none_match: seen.map(|it| RevisionMatch::Revisions(vec![it])),
+                    ..Condition::default()
+                };
+                Request::Delete { key, condition }
+            }
             OpKind::Delete => Request::Delete { key, condition: Condition::default() },
             OpKind::List => {
                 let shapes = [ListShape::Items, ListShape::Keys, ListShape::Count];
@@ -113,7 +129,7 @@ impl App for Kv {
                     _ => None,
                 };
                 let (reverse, has_end) = (op.size.is_multiple_of(3), op.size.is_multiple_of(5));
-                let all_keys = KeyRange::with_prefix(b"k");
+                let all_keys = KeyRange::with_prefix(if op.size % 7 == 6 { b"" } else { b"k" });
                 let query = ListQuery {
                     range: KeyRange { end: if has_end { key } else { all_keys.end }, ..all_keys },
                     after: previous_page_end,
@@ -121,7 +137,13 @@ impl App for Kv {
                     shape: shapes[usize::from(op.key) % 3],
                     reverse,
                 };
-                Request::List { query, revision: None, level }
+                Request::List { query, revision, level }
+            }
+            OpKind::Transaction if 32 <= op.size => {
+                let seed = mix(mix(id.0.into(), op.size.into()), op.key.into());
+                // About one operation in four makes a revision.
+                let revision = store_revision.unwrap_or(u64::from(id.0 / 4));
+                random_transactions::draw(seed, revision).into_request()
             }
             OpKind::Transaction => {
                 let seen_revision = last_answer.and_then(last_mod_revision);
@@ -421,8 +443,8 @@ fn last_mod_revision(answer: &KvResult) -> Option<u64> {
         Answer::Got { record, .. } => record.as_ref().map(|record| record.mod_revision),
         Answer::Put { revision, .. } => Some(*revision),
         Answer::ConditionFailed { current, .. } => *current,
-        // In this workload, a transaction either writes its key, or is read-only and reads its key
-        // first.
+        // A transaction over ordinary keys either writes its key, or reads it first. After a random
+        // transaction the result is wrong, which only makes the client's next condition fail.
         Answer::Transaction(result) => {
             let is_put = |it: &OperationResult| matches!(it, OperationResult::Put { .. });
             match result.operations.first()? {

@@ -7,8 +7,8 @@
 //!
 //! The search covers answered linearizable reads of a key, answered writes, and writes with an
 //! unknown outcome. Failed reads and refused writes do not matter. Leases, lists, transactions with
-//! lists, and reads that allow stale data are left to checker A (`white_box.rs`), which replays the
-//! log.
+//! lists, random transactions, and reads of stale or old data are left to checker A
+//! (`white_box.rs`), which replays the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,7 @@ use super::linearizability::{self, Call, SearchResult, Verdict};
 use super::model::{
     Compare, Op, OperationResult, Predicate, ReadRecord, Reply, Step, StoreModel, Value,
 };
+use super::random_transactions::is_random;
 use crate::app::OpId;
 
 /// Limits the steps of the search for one group of keys. A correct history needs about one step for
@@ -209,7 +210,8 @@ impl Action {
                 (key, condition, TransactionStep::Delete(vec![key]))
             }
             Request::Transaction { command, .. } => {
-                return Action::of_transaction(&Command::decode(command).ok()?, all_keys);
+                let command = Command::decode(command).ok().filter(|it| !is_random(it))?;
+                return Action::of_transaction(&command, all_keys);
             }
             Request::Lease { .. }
             | Request::List { .. }

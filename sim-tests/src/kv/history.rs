@@ -245,11 +245,12 @@ impl Operation {
         self.request.is_write() && is_unknown
     }
 
-    /// Whether the operation has to be linearizable: true except for reads that allow stale data.
+    /// Whether the operation has to be linearizable: true except for reads that allow stale data
+    /// or name a revision.
     pub fn is_linearizable(&self) -> bool {
         match &self.request {
-            Request::Get { level, .. } | Request::List { level, .. } => {
-                *level == ReadLevel::Linearizable
+            Request::Get { level, revision, .. } | Request::List { level, revision, .. } => {
+                *level == ReadLevel::Linearizable && revision.is_none()
             }
             Request::Put { .. }
             | Request::Delete { .. }
@@ -323,7 +324,11 @@ impl fmt::Display for Operation {
             Request::SetMap { cluster, .. } => write!(f, " set map of {cluster}")?,
             Request::Shard(request) => write!(f, " {request:?}")?,
         }
-        if !self.is_linearizable() {
+        if let Request::Get { revision: Some(revision), .. }
+        | Request::List { revision: Some(revision), .. } = request
+        {
+            write!(f, " at revision {revision}")?;
+        } else if !self.is_linearizable() {
             f.write_str(" (may be stale)")?;
         }
         match ending {

@@ -18,7 +18,8 @@
 //!
 //! A and B share no code except the history, so a bug in one checker does not affect the other.
 //! To keep its search short, B first tries the order that A found. That order is only a hint: B
-//! still checks that the order explains every answer. B skips list requests and stale reads.
+//! still checks that the order explains every answer. B skips list requests, stale reads, reads
+//! at old revisions, and the transactions of `random_transactions`.
 //!
 //! The checkers use the real store's code only to decode commands. They execute the commands with
 //! code of their own, so that they do not repeat the store's bugs. The checkers read no clock.
@@ -32,6 +33,7 @@ mod limits;
 pub mod linearizability;
 pub mod model;
 pub mod moves;
+mod random_transactions;
 mod reference;
 mod sharding;
 mod tasks;

@@ -11,6 +11,7 @@ use twox_hash::XxHash64;
 
 use super::Inconsistency;
 use super::history::{History, Operation};
+use super::random_transactions::{all_operations, with_nested};
 
 /// Returns an error for the first read whose value has no matching put.
 pub fn check(history: &History) -> Result<(), Inconsistency> {
@@ -18,7 +19,7 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
     let mut puts = Vec::new();
     let hash = |value: &Bytes| XxHash64::oneshot(0, value);
     for operation in history.operations().iter().filter(|it| may_be_visible(it)) {
-        for (key, value) in written_values(&operation.request) {
+        for (key, value) in written_values(operation) {
             puts.push((hash(&value), key, value, operation.begin.sequence_number));
         }
     }
@@ -47,28 +48,35 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
 /// Whether reads are allowed to return the values of this write: the write succeeded, or its
 /// outcome is unknown.
 fn may_be_visible(write: &Operation) -> bool {
-    let has_succeeded = match write.answer_and_index() {
-        Some((Answer::Put { .. }, _)) => true,
-        Some((Answer::Transaction(result), _)) => result.succeeded,
-        _ => false,
-    };
-    has_succeeded || write.may_take_effect()
+    matches!(write.answer_and_index(), Some((Answer::Put { .. } | Answer::Transaction(_), _)))
+        || write.may_take_effect()
 }
 
-/// The keys and values that a request writes if its conditions hold.
-fn written_values(request: &Request) -> Vec<(Bytes, Bytes)> {
-    match request {
+/// The keys and values that an operation may have written.
+fn written_values(write: &Operation) -> Vec<(Bytes, Bytes)> {
+    match &write.request {
         Request::Put { key, value, .. } => vec![(key.clone(), value.clone())],
         Request::Transaction { command, .. } => {
             let command = Command::decode(command).unwrap_or_default();
-            let key_and_value = |operation| match operation {
-                command::Operation::Put { key, value } => Some((key, value)),
+            let operations = match write.answer_and_index() {
+                Some((Answer::Transaction(it), _)) => with_nested(branch(&command, it.succeeded)),
+                _ => all_operations(&command).collect(),
+            };
+            let key_and_value = |operation: &command::Operation| match operation {
+                command::Operation::Put { key, value }
+                | command::Operation::PutKeepingExpiry { key, value: Some(value) } => {
+                    Some((key.clone(), value.clone()))
+                }
                 _ => None,
             };
-            command.then.into_iter().filter_map(key_and_value).collect()
+            operations.into_iter().filter_map(key_and_value).collect()
         }
         _ => Vec::new(),
     }
+}
+
+fn branch(command: &Command, succeeded: bool) -> &[command::Operation] {
+    if succeeded { &command.then } else { &command.otherwise }
 }
 
 /// The keys and values in the answer to an operation.
@@ -87,10 +95,15 @@ fn returned_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
         (Request::List { .. }, Answer::Listed(page)) => listed_values(page),
         (Request::Transaction { command, .. }, Answer::Transaction(result)) => {
             let command = Command::decode(command).unwrap_or_default();
-            let operations = if result.succeeded { command.then } else { command.otherwise };
+            let mut pending = Vec::from_iter(branch(&command, result.succeeded).iter().rev());
             let mut values = Vec::new();
-            for (operation, result) in operations.iter().zip(&result.operations) {
+            for result in &result.operations {
+                let Some(operation) = pending.pop() else { break };
                 match (operation, result) {
+                    (
+                        command::Operation::Transaction(inner),
+                        OperationResult::Transaction { succeeded, .. },
+                    ) => pending.extend(branch(inner, *succeeded).iter().rev()),
                     (command::Operation::Get(key), OperationResult::Got(Some(record))) => {
                         values.push((key.clone(), record.value.clone()));
                     }

@@ -172,7 +172,7 @@ fn check_read(reference: &mut ReferenceStore, read: &Operation) -> Result<(), In
             format!("the state after {at} gives {answer:?}, but the answer was {given_answer:?}")
         }
         None => {
-            format!("the state after {at} does not serve the keys, but answered {given_answer:?}")
+            format!("the state after {at} has to refuse the read, but answered {given_answer:?}")
         }
     };
     Err(inconsistency(what, read))

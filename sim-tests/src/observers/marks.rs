@@ -332,6 +332,10 @@ described_enum! {
     /// the power failed right after a recovery
     PowerLossAfterRecovery,
 
+    // The mark below is about the background work of leaders.
+    /// a leader proposed a command that it had decided on in an earlier term
+    ProposedInLaterTerm,
+
     // The marks below are about backups of several clusters.
     /// a set of backups was taken while slots were being copied
     BackupDuringMove,

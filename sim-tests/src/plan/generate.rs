@@ -313,10 +313,10 @@ fn draw_client_ops(
     while at < fault_phase {
         let kind = if rng.below(100) < write_percent {
             match rng.below(12) {
-                0..=4 => OpKind::Put,
+                0..=3 => OpKind::Put,
                 5 | 6 => OpKind::Cas,
                 7 => OpKind::PutNew,
-                8 => OpKind::Transaction,
+                4 | 8 => OpKind::Transaction,
                 9 | 10 => OpKind::Lease,
                 _ => OpKind::Delete,
             }

@@ -40,6 +40,7 @@ use super::cluster_packet::PendingChange;
 use super::events::Filler;
 use super::node_config::node_name;
 use super::survey::{LevelQuestion, Survey, SurveyResult};
+use super::task::LateProposal;
 use crate::app::limits::Limiter;
 use crate::app::observed::ObservedState;
 use crate::app::{App, NodeView};
@@ -211,6 +212,7 @@ pub(super) struct RunningNode<A: App> {
     /// The last id given to a proposal, a read or an admin request.
     pub(super) last_request_id: u64,
     pub(super) proposals: BTreeMap<ProposalId, CallId>,
+    pub(super) late_proposals: Vec<LateProposal>,
     pub(super) reads: BTreeMap<ReadId, CallId>,
     pub(super) changes_at_barrier: BTreeMap<ReadId, Box<PendingChange>>,
     pub(super) surveys: BTreeMap<CallId, Survey>,

@@ -1,7 +1,8 @@
 //! The background tasks that leaders and simulated operators are working on, such as moving slots
 //! (groups of keys) to another cluster.
 
-use raft_core::types::Term;
+use bytes::Bytes;
+use raft_core::types::{Term, Time};
 
 use crate::app::App;
 use crate::app::task::{Task, TaskInput};
@@ -28,6 +29,14 @@ pub(super) struct Leadership {
     /// Tells the processes of the machine apart: it changes with each restart.
     pub(super) incarnation: u32,
     pub(super) term: Term,
+}
+
+/// A command that a leader has decided on in the background, and that has not reached Raft yet.
+pub(super) struct LateProposal {
+    pub(super) command: Bytes,
+    /// The term in which it was decided. It is due as soon as the node leads in another one.
+    pub(super) term: Term,
+    pub(super) due_at: Time,
 }
 
 impl<A: App> ActiveTask<A> {

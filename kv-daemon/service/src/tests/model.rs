@@ -1,6 +1,7 @@
 //! A reference model of the store, as simple as possible and built on a sorted map. The tests
 //! compare the real store with it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -9,8 +10,9 @@ use crate::request::{
     Expiry, ListQuery, ListResult, ListShape, OperationResult, Record, TransactionResult,
 };
 use crate::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation, Reply,
 };
+use crate::store::query::{Query, SortBy};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Model {
@@ -20,6 +22,10 @@ pub(crate) struct Model {
     pub leases: BTreeSet<u64>,
     /// For each key that expires: the id of its lease, or 0 if the key has its own TTL instead.
     pub lease_by_key: BTreeMap<Bytes, u64>,
+    /// Every record that was written (`None` for a delete) with its revision and key, oldest first.
+    writes: Vec<(u64, Bytes, Option<Record>)>,
+    /// Older revisions cannot be read.
+    pub oldest_revision: u64,
 }
 
 impl Default for Model {
@@ -29,6 +35,8 @@ impl Default for Model {
             revision: 1,
             leases: BTreeSet::new(),
             lease_by_key: BTreeMap::new(),
+            writes: Vec::new(),
+            oldest_revision: 0,
         }
     }
 }
@@ -39,9 +47,17 @@ impl Model {
             return Reply::Refused(Refusal::NoLease { id });
         }
         let (next_revision, mut operations) = (self.revision + 1, Vec::new());
-        let succeeded = self.execute(&self.clone(), command, next_revision, &mut operations);
-        let revision = self.revision;
-        Reply::Transaction(TransactionResult { succeeded, revision, operations })
+        let before = self.clone();
+        match self.execute(&before, command, next_revision, &mut operations) {
+            Ok(succeeded) => {
+                let revision = self.revision;
+                Reply::Transaction(TransactionResult { succeeded, revision, operations })
+            }
+            Err(refusal) => {
+                *self = before;
+                Reply::Refused(refusal)
+            }
+        }
     }
 
     /// Runs a transaction, and returns whether all its compares held. The compares, including those
@@ -52,15 +68,23 @@ impl Model {
         command: &Command,
         next_revision: u64,
         results: &mut Vec<OperationResult>,
-    ) -> bool {
+    ) -> Result<bool, Refusal> {
         let succeeded = command.compares.iter().all(|compare| state_before.holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
             let result = match operation {
-                Operation::Put { key, value } => self.put(key, value, next_revision),
+                Operation::Put { key, value } => {
+                    self.lease_by_key.remove(key);
+                    self.put(key, value, next_revision)
+                }
+                Operation::PutKeepingExpiry { key, value } => {
+                    let old = self.records.get(key).ok_or(Refusal::KeyNotFound)?.value.clone();
+                    self.put(key, value.as_ref().unwrap_or(&old), next_revision)
+                }
                 Operation::Delete(keys) => {
                     let deleted_keys = self.keys_in(keys);
                     for key in &deleted_keys {
                         self.records.remove(key);
+                        self.writes.push((next_revision, key.clone(), None));
                         self.lease_by_key.remove(key);
                     }
                     if !deleted_keys.is_empty() {
@@ -84,16 +108,25 @@ impl Model {
                     }
                     if let Some(record) = self.records.get_mut(key) {
                         record.lease = self.lease_by_key.get(key).copied().unwrap_or(0);
+                        // A new expiry makes no revision: it amends the last write.
+                        let last_write = self.writes.iter_mut().rfind(|it| it.1 == key).unwrap();
+                        last_write.2 = Some(record.clone());
                     }
                     OperationResult::ExpirySet { found: key_exists }
                 }
-                Operation::Query(_) | Operation::PutKeepingExpiry { .. } => {
-                    unreachable!("`Query` and `PutKeepingExpiry` are tested in `query.rs`")
-                }
+                Operation::Query(query) => match query.revision {
+                    Some(revision) if state_before.revision < revision => {
+                        return Err(Refusal::FutureRevision { current: state_before.revision });
+                    }
+                    Some(revision) if revision < self.oldest_revision => {
+                        return Err(Refusal::Compacted { oldest: self.oldest_revision });
+                    }
+                    _ => OperationResult::Listed(Box::new(self.query(query))),
+                },
                 Operation::Transaction(inner) => {
                     let mut nested_results = Vec::new();
                     let succeeded =
-                        self.execute(state_before, inner, next_revision, &mut nested_results);
+                        self.execute(state_before, inner, next_revision, &mut nested_results)?;
                     let result_count = nested_results.len() as u32;
                     results.push(OperationResult::Transaction { succeeded, result_count });
                     results.extend(nested_results);
@@ -102,21 +135,21 @@ impl Model {
             };
             results.push(result);
         }
-        succeeded
+        Ok(succeeded)
     }
 
     fn put(&mut self, key: &Bytes, value: &Bytes, revision: u64) -> OperationResult {
         self.revision = revision;
-        self.lease_by_key.remove(key);
         let old = self.records.get(key);
         let record = Record {
             value: value.clone(),
             create_revision: old.map_or(revision, |old| old.create_revision),
             mod_revision: revision,
             version: old.map_or(1, |old| old.version + 1),
-            lease: 0,
+            lease: self.lease_by_key.get(key).copied().unwrap_or(0),
         };
         let (created, version) = (old.is_none(), record.version);
+        self.writes.push((revision, key.clone(), Some(record.clone())));
         self.records.insert(key.clone(), record);
         OperationResult::Put { created, version }
     }
@@ -143,10 +176,10 @@ impl Model {
                     RecordField::ModRevision => record.mod_revision,
                     RecordField::Lease => lease,
                 });
-                relation.holds(number.cmp(wanted))
+                relates(&number, *relation, wanted)
             }
             Predicate::Value(relation, wanted) => {
-                record.is_some_and(|record| relation.holds(record.value.cmp(wanted)))
+                record.is_some_and(|record| relates(&record.value, *relation, wanted))
             }
             Predicate::RevisionAmong(revisions) => {
                 record.is_some_and(|record| revisions.contains(&record.mod_revision))
@@ -193,7 +226,52 @@ impl Model {
         listed
     }
 
+    fn query(&self, query: &Query) -> ListResult {
+        let (Query { shape, limit, .. }, revision) = (*query, self.revision);
+        let mut last_writes = BTreeMap::new();
+        for (written_at, key, record) in &self.writes {
+            if *written_at <= query.revision.unwrap_or(revision) && query.range.contains(key) {
+                last_writes.insert(key.clone(), record.clone());
+            }
+        }
+        let mut items =
+            Vec::from_iter(last_writes.into_iter().filter_map(|it| Some((it.0, it.1?))));
+        let count = items.len() as u64;
+        items.retain(|(_, record)| {
+            shape != ListShape::Count
+                && query.create_revisions.contains(&record.create_revision)
+                && query.mod_revisions.contains(&record.mod_revision)
+        });
+        let rank = |(key, record): &(Bytes, Record)| match query.sort_by {
+            SortBy::Key => key.to_vec(),
+            SortBy::Value => record.value.to_vec(),
+            SortBy::Version => record.version.to_be_bytes().to_vec(),
+            SortBy::CreateRevision => record.create_revision.to_be_bytes().to_vec(),
+            SortBy::ModRevision => record.mod_revision.to_be_bytes().to_vec(),
+        };
+        match query.reverse {
+            true => items.sort_by_key(|item| Reverse(rank(item))),
+            false => items.sort_by_key(rank),
+        }
+        let has_more = limit < items.len() as u64;
+        items.truncate(limit as usize);
+        if shape == ListShape::Keys {
+            items.iter_mut().for_each(|(_, record)| record.value = Bytes::new());
+        }
+        let next = items.last().filter(|_| has_more).map(|(key, _)| key.clone());
+        ListResult { shape, items, count, next, revision, slots_digest: 0 }
+    }
+
     pub fn key_and_value_bytes(&self) -> u64 {
         self.records.iter().map(|(key, record)| (key.len() + record.value.len()) as u64).sum()
+    }
+}
+
+fn relates<T: Ord>(actual: &T, relation: Relation, wanted: &T) -> bool {
+    match relation {
+        Relation::Equal => actual == wanted,
+        Relation::NotEqual => actual != wanted,
+        Relation::Greater => wanted < actual,
+        Relation::Less => actual < wanted,
     }
 }

@@ -10,6 +10,7 @@ use crate::store::command::{
     Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation,
     TRANSACTION_BYTES_MAX, encode_compact,
 };
+use crate::store::query::{Query, SortBy};
 use crate::store::{LIST_BYTES_MAX, LeaseCommand, Store};
 
 pub fn store_of(requests: &[Request]) -> Store {
@@ -401,12 +402,15 @@ fn any_key_or_range() -> impl Strategy<Value = KeyOrRange> {
 }
 
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
-    let value = || prop_oneof!["[a-z]{0,4}", "[a-z]{200}"].prop_map(Bytes::from);
+    let value = || prop_oneof![3 => "[ab]{0,2}", 1 => "[a-z]{200}"].prop_map(Bytes::from);
     let operation = prop_oneof![
         6 => (any_key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
         2 => any_key_or_range().prop_map(Operation::Delete),
         1 => any_key().prop_map(Operation::Get),
         1 => any_query().prop_map(|query| Operation::List(Box::new(query))),
+        2 => any_sorted_query().prop_map(|query| Operation::Query(Box::new(query))),
+        1 => (any_key(), prop::option::of(value()))
+            .prop_map(|(key, value)| Operation::PutKeepingExpiry { key, value }),
         2 => (any_key(), any_expiry()).prop_map(|(key, expiry)| Operation::Expire { key, expiry }),
     ];
     let revisions = || prop::collection::vec(0..40u64, 0..12);
@@ -422,9 +426,10 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         Just(RecordField::Version),
         Just(RecordField::CreateRevision),
         Just(RecordField::ModRevision),
+        Just(RecordField::Lease),
     ];
     let test = prop_oneof![
-        (field, relation(), 0..9u64)
+        (field, relation(), prop_oneof![0..3u64, 0..20u64])
             .prop_map(|(field, relation, number)| Predicate::Number(field, relation, number)),
         (relation(), value()).prop_map(|(relation, value)| Predicate::Value(relation, value)),
         revisions().prop_map(Predicate::RevisionAmong),
@@ -432,17 +437,42 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
     ];
     let compares = prop::collection::vec(
         (any_key_or_range(), test).prop_map(|(keys, predicate)| Compare { keys, predicate }),
-        0..2,
-    );
-    let operations = prop::collection::vec(operation, 0..3).boxed();
-    let flat_transaction = (compares, operations.clone(), operations)
-        .prop_map(|(compares, then, otherwise)| Command { compares, then, otherwise })
-        .boxed();
-    // One transaction in four contains a nested transaction.
-    (flat_transaction.clone(), prop::option::weighted(0.25, flat_transaction)).prop_map(
-        |(mut outer, inner)| {
-            outer.then.extend(inner.map(|inner| Operation::Transaction(Box::new(inner))));
-            outer
+        0..4,
+    )
+    .boxed();
+    let transaction_of = |operation: BoxedStrategy<Operation>| {
+        let operations = prop::collection::vec(operation, 0..4);
+        (compares.clone(), operations.clone(), operations)
+            .prop_map(|(compares, then, otherwise)| Command { compares, then, otherwise })
+            .boxed()
+    };
+    // Transactions are nested up to two deep, at any place in either branch.
+    let operation = operation.boxed();
+    (0..2).fold(transaction_of(operation.clone()), |inner, _| {
+        let nested = inner.prop_map(|inner| Operation::Transaction(Box::new(inner)));
+        transaction_of(prop_oneof![7 => operation.clone(), 1 => nested].boxed())
+    })
+}
+
+/// Half of the queries name a revision, which may be compacted or in the future.
+fn any_sorted_query() -> impl Strategy<Value = Query> {
+    use SortBy::{CreateRevision, Key, ModRevision, Value, Version};
+    let sort_by = prop::sample::select(&[Key, Version, CreateRevision, ModRevision, Value][..]);
+    let filter =
+        || prop_oneof![3 => Just(0..=u64::MAX), 1 => (0..15u64).prop_map(|it| it..=it + 5)];
+    (any_query(), prop::option::of(1..15u64), filter(), filter(), sort_by).prop_map(
+        |(list, revision, create_revisions, mod_revisions, sort_by)| {
+            let (limit, ListQuery { range, reverse, shape, .. }) = (list.limit.into(), list);
+            Query {
+                range,
+                revision,
+                create_revisions,
+                mod_revisions,
+                sort_by,
+                reverse,
+                limit,
+                shape,
+            }
         },
     )
 }
@@ -457,6 +487,7 @@ proptest! {
     fn the_store_agrees_with_the_model(
         commands in prop::collection::vec(any_command(), 1..60),
         queries in prop::collection::vec(any_query(), 1..10),
+        kept_revisions in 0..20u64,
     ) {
         let (mut store, mut model) = store_and_model_with_leases();
         for command in &commands {
@@ -466,6 +497,8 @@ proptest! {
             prop_assert_eq!(store.revision(), model.revision);
             prop_assert_eq!(view.digest(), digest);
             prop_assert_eq!(store.digest() == digest, store == view);
+            model.oldest_revision = model.revision.saturating_sub(kept_revisions);
+            store.apply(&encode_compact(model.oldest_revision));
         }
         prop_assert_eq!(store.key_count(), model.records.len() as u64);
         prop_assert_eq!(store.bytes(), model.key_and_value_bytes());

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use carp::moves::{CancelReason, MoveId};
 use carp::{Ownership, ShardMap, Slot};
 use kv_service::request::{Expiry, LeaseAction, Request};
-use kv_service::store::command::{Command, Operation, Reply};
+use kv_service::store::command::{Operation, Reply};
 use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
 use kv_service::store::moves::MoveCommand;
@@ -49,6 +49,7 @@ use self::ownership_tracker::OwnershipTracker;
 use self::speed::SpeedChecker;
 use super::app::answer_retention;
 use super::history::History;
+use super::random_transactions::all_operations;
 use super::sharding::{cluster_of, initial_shard_map, routing_keys, unserved_key_count};
 use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
 use crate::plan::{Cluster, Plan};
@@ -476,8 +477,7 @@ impl ClusterState {
 fn uses_lease(command: &LogCommand) -> bool {
     match command {
         LogCommand::WithIdempotencyKey { command, .. } => uses_lease(command),
-        LogCommand::Transaction(Command { then, .. }, _) => then
-            .iter()
+        LogCommand::Transaction(command, _) => all_operations(command)
             .any(|it| matches!(it, Operation::Expire { expiry: Expiry::WithLease { .. }, .. })),
         command => matches!(command, LogCommand::Lease(LeaseCommand::Revoke { .. })),
     }

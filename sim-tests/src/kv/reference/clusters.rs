@@ -17,8 +17,10 @@ use bytes::Bytes;
 use carp::moves::MoveId;
 use carp::slots::slot_hash;
 use carp::{ShardMap, Slot};
+use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Event, Record};
 use kv_service::store::LogCommand;
+use kv_service::store::command::routing_key;
 use raft_core::types::Time;
 
 use super::{Lease, ReferenceStore};
@@ -50,12 +52,15 @@ pub(in crate::kv) enum Effect {
 }
 
 /// The slots of one cluster.
+#[derive(Clone)]
 pub(super) struct ClusterSlots {
     map: Arc<ShardMap>,
     /// Whether the shard map contains other clusters.
     has_other_clusters: bool,
     served: BTreeSet<Slot>,
     frozen: BTreeSet<Slot>,
+    /// The revision at which each slot last arrived or left.
+    moved_at: BTreeMap<Slot, u64>,
     /// The ids of the leases that are moving to this cluster, while the move is ready but not yet
     /// activated. A new lease must not get one of these ids.
     pub incoming_lease_ids: BTreeSet<u64>,
@@ -180,6 +185,21 @@ impl ReferenceStore {
         served.map(|slot| slot_hash(*slot)).fold(0, u64::wrapping_add)
     }
 
+    /// The revision of the last move that may have brought or taken keys of `range`.
+    pub(super) fn last_move_revision(&self, range: &KeyRange) -> u64 {
+        let Some(ClusterSlots { map, moved_at, .. }) = &self.slots else { return 0 };
+        let revision = match routing_key(range) {
+            Some(key) => moved_at.get(&map.slot(key)),
+            None => moved_at.values().max(),
+        };
+        revision.copied().unwrap_or(0)
+    }
+
+    fn record_move(&mut self, slots: &BTreeSet<Slot>) {
+        let revision = self.revision;
+        self.slots_mut().moved_at.extend(slots.iter().map(|slot| (*slot, revision)));
+    }
+
     fn is_frozen(&self, key: &[u8]) -> bool {
         self.slots.as_ref().is_some_and(|slots| slots.frozen.contains(&slots.map.slot(key)))
     }
@@ -198,6 +218,7 @@ impl ReferenceStore {
             has_other_clusters: true,
             served: map.slot_bits().all_slots().filter(is_ours).collect(),
             frozen: BTreeSet::new(),
+            moved_at: BTreeMap::new(),
             incoming_lease_ids: BTreeSet::new(),
         });
         slots.has_other_clusters = map.members().iter().any(|member| member.id != own_id);
@@ -230,6 +251,7 @@ impl ReferenceStore {
         self.records.retain(|key, _| !moved.slots.contains(&map.slot(key)));
         self.leases.retain(|_, lease| !moved.slots.contains(&map.slot(&lease.routing_key)));
         self.revision += 1;
+        self.record_move(&moved.slots);
         moved.source_revision = self.revision;
     }
 
@@ -237,9 +259,10 @@ impl ReferenceStore {
     /// TTL starts again. The TTL of a lease that a client created starts `now`. The TTL of a key's
     /// hidden lease (id 0) counts from the time at which the destination received the key.
     fn activate(&mut self, moved: MovedData, now: Time) -> Result<(), Inconsistency> {
-        self.slots_mut().served.extend(moved.slots);
+        self.slots_mut().served.extend(&moved.slots);
         self.slots_mut().incoming_lease_ids.clear();
         self.revision = self.revision.max(moved.source_revision) + 1;
+        self.record_move(&moved.slots);
         self.records.extend(moved.records);
         for lease in moved.leases {
             let (id, routing_key) = (lease.id, &lease.routing_key);

@@ -5,6 +5,7 @@
 //! slot is frozen: its keys and leases can be read but not changed.
 
 mod clusters;
+mod queries;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,11 +28,15 @@ use self::clusters::ClusterSlots;
 pub(super) use self::clusters::{Effect, ReferenceStores};
 use super::Inconsistency;
 use super::history::{self, LoggedCommand};
+use super::random_transactions::all_operations;
 
 /// The state of a cluster after an entry of its log.
+#[derive(Clone)]
 pub(super) struct ReferenceStore {
     records: BTreeMap<Bytes, Record>,
     revision: u64,
+    /// Older revisions cannot be read.
+    compacted_revision: u64,
     /// The leases, by internal number.
     leases: BTreeMap<u64, Lease>,
     /// The internal number of the newest lease.
@@ -59,11 +64,18 @@ struct Lease {
     renewed_at: Time,
 }
 
+/// A part of a transaction that has one result.
+enum Step<'a> {
+    Run(&'a Operation),
+    BeginNested { succeeded: bool, result_count: u32 },
+}
+
 impl Default for ReferenceStore {
     fn default() -> ReferenceStore {
         ReferenceStore {
             records: BTreeMap::new(),
             revision: 1,
+            compacted_revision: 0,
             leases: BTreeMap::new(),
             last_lease_number: 0,
             last_lease_id: 0,
@@ -85,7 +97,7 @@ impl ReferenceStore {
         Ok(match command {
             _ if !self.can_serve_command(command, true) => None,
             LogCommand::Transaction(command, _) if !self.has_required_leases(command) => None,
-            LogCommand::Transaction(command, _) => Some(self.execute(command, now)),
+            LogCommand::Transaction(command, _) => self.execute(command, now),
             LogCommand::Lease(LeaseCommand::Grant { id, ttl_ms, key }) => {
                 self.grant(*id, key, *ttl_ms, now)
             }
@@ -112,10 +124,11 @@ impl ReferenceStore {
             LogCommand::WithIdempotencyKey { .. } => {
                 unreachable!("`ReferenceStores` unwraps this command and applies the inner one")
             }
-            LogCommand::Compact(_)
-            | LogCommand::ForgetAnswers(_)
-            | LogCommand::Checkpoint
-            | LogCommand::Move(_) => None,
+            LogCommand::Compact(revision) => {
+                self.compacted_revision = self.compacted_revision.max(self.revision.min(*revision));
+                None
+            }
+            LogCommand::ForgetAnswers(_) | LogCommand::Checkpoint | LogCommand::Move(_) => None,
         })
     }
 
@@ -144,7 +157,7 @@ impl ReferenceStore {
     /// A transaction can attach keys to leases. Returns whether each of these leases exists and is
     /// not frozen.
     fn has_required_leases(&self, command: &Command) -> bool {
-        command.then.iter().chain(&command.otherwise).all(|operation| match operation {
+        all_operations(command).all(|operation| match operation {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
                 self.lease_number(*id).is_some_and(|number| !self.is_lease_frozen(number))
             }
@@ -220,12 +233,66 @@ impl ReferenceStore {
         deleted
     }
 
-    fn execute(&mut self, command: &Command, now: Time) -> Answer {
-        let (next_revision, mut results) = (self.revision + 1, Vec::new());
+    /// Returns `None`, and changes nothing, if the store has to refuse the transaction.
+    fn execute(&mut self, command: &Command, now: Time) -> Option<Answer> {
+        let mut steps = Vec::new();
+        let succeeded = self.choose_steps(command, &mut steps);
+        let can_fail = |step: &Step<'_>| {
+            matches!(step, Step::Run(Operation::Query(_) | Operation::PutKeepingExpiry { .. }))
+        };
+        let before = steps.iter().any(can_fail).then(|| {
+            (self.records.clone(), self.leases.clone(), self.last_lease_number, self.revision)
+        });
+        let event_count = self.events.len();
+        let Some(operations) = self.run_steps(steps, now) else {
+            (self.records, self.leases, self.last_lease_number, self.revision) =
+                before.expect("no other step fails");
+            self.events.truncate(event_count);
+            return None;
+        };
+        Some(Answer::Transaction(TransactionResult {
+            succeeded,
+            revision: self.revision,
+            operations,
+        }))
+    }
+
+    /// Evaluates all compares, also the nested ones, before anything is written. Returns whether those
+    /// of `command` itself hold.
+    fn choose_steps<'a>(&self, command: &'a Command, steps: &mut Vec<Step<'a>>) -> bool {
         let succeeded = command.compares.iter().all(|compare| self.compare_holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
+            if let Operation::Transaction(inner) = operation {
+                let mut nested = Vec::new();
+                let succeeded = self.choose_steps(inner, &mut nested);
+                steps.push(Step::BeginNested { succeeded, result_count: nested.len() as u32 });
+                steps.extend(nested);
+            } else {
+                steps.push(Step::Run(operation));
+            }
+        }
+        succeeded
+    }
+
+    fn run_steps(&mut self, steps: Vec<Step<'_>>, now: Time) -> Option<Vec<OperationResult>> {
+        let (next_revision, mut results) = (self.revision + 1, Vec::new());
+        for step in steps {
+            let operation = match step {
+                Step::Run(operation) => operation,
+                Step::BeginNested { succeeded, result_count } => {
+                    results.push(OperationResult::Transaction { succeeded, result_count });
+                    continue;
+                }
+            };
             let result = match operation {
-                Operation::Put { key, value } => self.put(key, value, next_revision),
+                Operation::Put { key, value } => {
+                    self.detach_from_lease(key);
+                    self.put(key, value, 0, next_revision)
+                }
+                Operation::PutKeepingExpiry { key, value } => {
+                    let old = self.records.get(key)?.clone();
+                    self.put(key, value.as_ref().unwrap_or(&old.value), old.lease, next_revision)
+                }
                 Operation::Delete(keys) => {
                     let keys: Vec<Bytes> = self.records_of(keys).map(|it| it.0.clone()).collect();
                     keys.iter().for_each(|key| self.delete(key, next_revision));
@@ -241,23 +308,16 @@ impl ReferenceStore {
                     }
                     OperationResult::ExpirySet { found }
                 }
-                Operation::Transaction(_)
-                | Operation::Query(_)
-                | Operation::PutKeepingExpiry { .. } => {
-                    unreachable!("no simulated client sends this")
-                }
+                Operation::Query(query) if Some(next_revision) <= query.revision => return None,
+                Operation::Query(query) => OperationResult::Listed(Box::new(self.query(query)?)),
+                Operation::Transaction(_) => unreachable!("`choose_steps` has replaced it"),
             };
             results.push(result);
         }
-        Answer::Transaction(TransactionResult {
-            succeeded,
-            revision: self.revision,
-            operations: results,
-        })
+        Some(results)
     }
 
-    fn put(&mut self, key: &Bytes, value: &Bytes, revision: u64) -> OperationResult {
-        self.detach_from_lease(key);
+    fn put(&mut self, key: &Bytes, value: &Bytes, lease: u64, revision: u64) -> OperationResult {
         self.revision = revision;
         let previous = self.records.get(key).cloned();
         let record = Record {
@@ -265,7 +325,7 @@ impl ReferenceStore {
             create_revision: previous.as_ref().map_or(revision, |it| it.create_revision),
             mod_revision: revision,
             version: previous.as_ref().map_or(0, |it| it.version) + 1,
-            lease: 0,
+            lease,
         };
         let (created, version) = (previous.is_none(), record.version);
         self.records.insert(key.clone(), record);
@@ -354,7 +414,7 @@ impl ReferenceStore {
         }
     }
 
-    /// The correct answer to a read of this state; `None` if the cluster does not serve its keys.
+    /// The correct answer to a read of this state; `None` if the cluster has to refuse it.
     /// `actual_answer` is the answer that the client actually got. A lease's remaining TTL is
     /// copied from `actual_answer`, because only the leader knows that value.
     pub fn read(&mut self, read: &history::Operation, actual_answer: &Answer) -> Option<Answer> {
@@ -362,8 +422,12 @@ impl ReferenceStore {
             return None;
         }
         Some(match &read.request {
-            Request::Get { key, .. } => {
-                Answer::Got { record: self.records.get(key).cloned(), revision: self.revision }
+            Request::Get { key, revision, .. } => {
+                let state = self.at(*revision, &KeyRange::of_key(key))?;
+                Answer::Got { record: state.records.get(key).cloned(), revision: state.revision }
+            }
+            Request::List { query, revision: revision @ Some(_), .. } => {
+                Answer::Listed(self.at(*revision, &query.range)?.list(query))
             }
             Request::List { query, .. } => {
                 Answer::Listed(ListResult { slots_digest: self.slots_digest(), ..self.list(query) })
@@ -373,11 +437,8 @@ impl ReferenceStore {
                 if !self.can_serve_command(&LogCommand::Transaction(command.clone(), 0), false) {
                     return None;
                 }
-                // The command runs on a copy, so that it has no effect even if it writes.
-                let ReferenceStore { records, leases, .. } = self;
-                let (records, leases, events) = (records.clone(), leases.clone(), Vec::new());
-                let mut copy = ReferenceStore { records, leases, slots: None, events, ..*self };
-                copy.execute(&command, Time::default())
+                // If the command writes after all, later answers differ from those of the real store.
+                self.execute(&command, Time::default())?
             }
             Request::Lease { action: LeaseAction::List { after }, .. } => {
                 let ids: BTreeSet<u64> = self.leases.values().map(|lease| lease.id).collect();

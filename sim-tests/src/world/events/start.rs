@@ -153,6 +153,7 @@ impl<A: App> World<A> {
             log_writer,
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             inbox: Inbox::default(),
+            late_proposals: Vec::new(),
             started_at: self.now,
             busy_until: self.now,
             is_pass_scheduled: false,

@@ -25,6 +25,9 @@ use crate::world::packet::Packet;
 use crate::world::queue::Event;
 use crate::world::task::{ActiveTask, Leadership};
 
+/// A move needs many proposals, so only a few may be late.
+const LATE_PROPOSALS_PPM: u32 = 60_000;
+
 impl<A: App> World<A> {
     /// Starts the tasks of the node on this machine if it has become the leader.
     pub(super) fn start_leader_tasks(&mut self, machine: Machine) {
@@ -88,6 +91,10 @@ impl<A: App> World<A> {
                     let refused = Outcome::Refused(ProposalRefusal::NoSpace);
                     return self.record_task_result(id, CallInput::Proposed(refused));
                 }
+                if self.hold_back(machine, &command, LATE_PROPOSALS_PPM) {
+                    return self.record_task_result(id, CallInput::DeadlinePassed);
+                }
+                let running = self.hosts[machine].running_mut().expect("a leader runs");
                 let (proposal, deadline) = (ProposalId(running.next_request_id()), now + timeout);
                 running.proposals.insert(proposal, id);
                 running.inbox.requests.push_back(Input::Propose {

@@ -1,18 +1,28 @@
 //! Lets each leader propose maintenance commands that no client requested, such as ending expired
 //! leases. Also starts the background tasks of new leaders, such as moving keys between clusters.
+//!
+//! The server awaits one such proposal after the other, so any time can pass between a decision and
+//! its entry, and other nodes may lead meanwhile. Here some proposals are held back while the
+//! background work goes on, which changes the state as another leader would.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::replica::Input;
 use raft_core::types::ProposalId;
 
 use crate::app::App;
+use crate::observers::marks::AddedMark;
+use crate::plan::Machine;
 use crate::world::queue::Event;
+use crate::world::task::LateProposal;
 use crate::world::{Phase, World};
 
 /// How often each leader checks whether any maintenance is due.
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const LATE_PROPOSALS_PPM: u32 = 300_000;
+const PROPOSAL_DELAY_MAX: Duration = Duration::from_secs(8);
 
 impl<A: App> World<A> {
     pub(in crate::world) fn run_upkeep(&mut self) {
@@ -41,8 +51,18 @@ impl<A: App> World<A> {
                 let disks = running.log_writer.space_gauge().reports(local_now);
                 limiter.adapt_maintenance(&mut commands, &disks);
             }
+            commands.retain(|command| !self.hold_back(machine, command, LATE_PROPOSALS_PPM));
+            let running = self.hosts[machine].running_mut().expect("a leader runs");
+            let is_due = |it: &mut LateProposal| it.due_at <= self.now || it.term != term;
+            for late in running.late_proposals.extract_if(.., is_due) {
+                if late.term != term {
+                    self.marks.hit_added(AddedMark::ProposedInLaterTerm);
+                }
+                commands.push(late.command);
+            }
             if matches!(self.phase, Phase::Faults) {
                 let round = self.now.0 / UPKEEP_INTERVAL.as_nanos() as u64;
+                let state = running.replica.state().inner();
                 commands.extend(A::operator_command(state, &self.plan, round));
             }
             if commands.is_empty() {
@@ -58,5 +78,20 @@ impl<A: App> World<A> {
             self.wake_raft_thread(machine);
         }
         self.schedule(UPKEEP_INTERVAL, Event::Upkeep);
+    }
+
+    /// Keeps a leader's command for later, with a chance of `ppm` in a million, and returns whether it
+    /// did. This is a fault of three seeds in five.
+    pub(super) fn hold_back(&mut self, machine: Machine, command: &Bytes, ppm: u32) -> bool {
+        let is_enabled = matches!(self.phase, Phase::Faults) && 2 <= self.plan.seed % 5;
+        if !is_enabled || !self.rng.chance_ppm(ppm) {
+            return false;
+        }
+        let term = self.leadership(machine).expect("only a leader proposes").term;
+        let due_at =
+            self.now + self.rng.log_uniform_duration(UPKEEP_INTERVAL / 2, PROPOSAL_DELAY_MAX);
+        let running = self.hosts[machine].running_mut().expect("a leader runs");
+        running.late_proposals.push(LateProposal { command: command.clone(), term, due_at });
+        true
     }
 }
