@@ -227,7 +227,7 @@ impl Model {
     }
 
     fn query(&self, query: &Query) -> ListResult {
-        let (Query { shape, limit, .. }, revision) = (*query, self.revision);
+        let (&Query { shape, limit, .. }, revision) = (query, self.revision);
         let mut last_writes = BTreeMap::new();
         for (written_at, key, record) in &self.writes {
             if *written_at <= query.revision.unwrap_or(revision) && query.range.contains(key) {
