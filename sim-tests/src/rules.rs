@@ -61,7 +61,8 @@ described_enum! {
     I10,
     /// only entries of the leader's own term are committed by counting replicas
     I11,
-    /// a linearizable read sees every write that was acknowledged before it began
+    /// a linearizable read sees every write that was acknowledged before it began; a follower gets
+    /// a read index only after a quorum has answered the leader
     I12,
     /// a reference state machine that never crashes or restores agrees with all nodes
     I13,
