@@ -57,7 +57,7 @@ pub struct Report {
     /// Its shard map as JSON, if the caller does not have it yet.
     pub map: Option<Bytes>,
     /// Slots that have moved to this cluster although its map still shows the old owner, each with
-    /// its slot epoch (the version of its ownership); see [`Ownership::unpublished_own_slots`].
+    /// its slot epoch (the version of its ownership); see `Ownership::unpublished_own_slots`.
     pub gained_slots: Vec<(Slot, u32)>,
     /// The number of slots that it serves.
     pub slots_serving: u64,
