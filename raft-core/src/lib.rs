@@ -126,5 +126,6 @@ pub mod storage;
 pub mod transport;
 pub mod typed;
 pub mod types;
+pub mod values;
 pub mod write;
 pub mod yielding;

@@ -15,6 +15,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::types::LogPosition;
+use crate::values::{ValueId, ValueStore};
 
 /// The maximum size of a piece: 1 MiB. A state machine writes its snapshot as a sequence of byte
 /// strings, called *pieces*, and has to split a larger value into several pieces. The limit ensures
@@ -120,6 +121,11 @@ pub trait StateMachine: Send + 'static {
     fn space_priority(&self, _command: &Bytes) -> SpacePriority {
         SpacePriority::Ordinary
     }
+
+    /// The [values](crate::values) that this state keeps in files. Always the same store.
+    fn value_store(&self) -> Option<&ValueStore> {
+        None
+    }
 }
 
 /// How much of the last room on a full disk a command may use. Each priority leaves some for the
@@ -144,6 +150,12 @@ pub enum SpacePriority {
 pub trait SnapshotSource: Send {
     /// The next piece, or `None` at the end of the snapshot.
     fn next_piece(&mut self) -> Option<Bytes>;
+
+    /// The [values](crate::values) that the snapshot names, in any order, repeated or not. Called
+    /// before the first piece. The source must hold references to them until that piece is taken.
+    fn value_ids(&self) -> Vec<ValueId> {
+        Vec::new()
+    }
 }
 
 /// Every iterator over pieces is a `SnapshotSource`.
