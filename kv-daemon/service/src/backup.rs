@@ -1,4 +1,4 @@
-//! A backup: the snapshot of a store as a file, with checksums.
+//! A backup: the snapshot of a store as a file, with checksums. It has all values, and no references.
 //!
 //! The file consists of:
 //!
@@ -31,12 +31,14 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use carp::Ownership;
-use raft_core::state_machine::{RestoreStep, SnapshotSource, StateMachine};
+use raft_core::state_machine::{RestoreStep, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
+use crate::request::Reason;
 use crate::store::Store;
+use crate::store::files::Layout;
 use crate::store::level::LEVEL_MAX;
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
@@ -140,7 +142,7 @@ impl BackupEncoder {
     /// Begins a backup of `store`. The backup leaves out the store's history of changes.
     pub fn new(store: &Store, info: BackupInfo) -> BackupEncoder {
         BackupEncoder {
-            snapshot: SnapshotEncoder::new(Store { paused_at: None, ..store.without_history() }),
+            snapshot: SnapshotEncoder::for_backup(store),
             snapshot_hasher: XxHash64::with_seed(0),
             offset: 0,
             next_part: NextPart::Info(Box::new(FirstBlock { info, set: None })),
@@ -161,6 +163,13 @@ impl BackupEncoder {
     /// The first piece of the snapshot can take longer, because that piece encodes all leases and
     /// all answers that the store keeps for retried writes.
     pub fn next_piece(&mut self) -> Option<Bytes> {
+        self.read_next_piece().ok()?
+    }
+
+    /// Like `next_piece`, which ends early at a damaged value. Reads values from their files, and can
+    /// be called again after an error.
+    #[doc(hidden)]
+    pub fn read_next_piece(&mut self) -> Result<Option<Bytes>, Reason> {
         let mut out = Vec::new();
         match &self.next_part {
             NextPart::Info(info) => {
@@ -170,7 +179,7 @@ impl BackupEncoder {
                 self.next_part = NextPart::Snapshot;
             }
             NextPart::Snapshot => {
-                let piece = self.snapshot.next_piece().unwrap_or_default();
+                let piece = self.snapshot.read_next_piece()?.unwrap_or_default();
                 self.snapshot_hasher.write(&piece);
                 if piece.is_empty() {
                     self.next_part = NextPart::Digest;
@@ -188,10 +197,10 @@ impl BackupEncoder {
                 put_block(&mut out, self.offset, &content);
                 self.next_part = NextPart::Done;
             }
-            NextPart::Done => return None,
+            NextPart::Done => return Ok(None),
         }
         self.offset += out.len() as u64;
-        Some(out.into())
+        Ok(Some(out.into()))
     }
 }
 
@@ -225,19 +234,25 @@ pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
 /// # Errors
 /// The same errors as in [`verify`], or the snapshot cannot be decoded.
 pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError> {
-    restore_with_set(file).map(|(info, _, store)| (info, store))
+    let mut store = SharedStore::new();
+    restore_into(&mut store, file, None, || Ok(())).map(|(info, _)| (info, store))
 }
 
-/// Like [`restore`], and also returns the number of the file's set.
+/// Like [`restore`], and also returns the number of the file's set. With a `layout`, the values go to
+/// the store's `ValueStore` if the backup's level allows it, and `after_piece` can write them to files.
 #[doc(hidden)]
-pub fn restore_with_set(
+pub fn restore_into(
+    store: &mut SharedStore,
     file: impl Read,
-) -> Result<(BackupInfo, Option<u64>, SharedStore), BackupError> {
-    let mut store = SharedStore::new();
-    let mut restore_step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
-    restore_step(RestoreStep::Begin).expect("an empty store can be restored");
-    let (verified, set) = read_backup(file, restore_step)?;
-    Ok((verified.info, set, store))
+    layout: Option<Layout>,
+    mut after_piece: impl FnMut() -> Result<(), String>,
+) -> Result<(BackupInfo, Option<u64>), BackupError> {
+    store.begin_restore(layout);
+    let (verified, set) = read_backup(file, |step| {
+        store.restore(step).map_err(|malformed| malformed.to_string())?;
+        after_piece()
+    })?;
+    Ok((verified.info, set))
 }
 
 /// Reads only as much of a backup as it takes to know which slots its cluster served.

@@ -56,6 +56,7 @@ pub(crate) fn destination(
 ) -> Destination {
     let transaction_key;
     let key = match request {
+        _ if request.is_part_of_upload() => return Destination::ThisCluster,
         Request::Transaction { command, idempotency_key, .. } => {
             match transaction_routing_key(ownership, command, idempotency_key.is_some()) {
                 Ok(Some(key)) => transaction_key = key,

@@ -14,6 +14,8 @@
 //! - The store remembers its recent changes, and a `watch::Watch` reports them to a client.
 //! - `upkeep` proposes maintenance commands, such as ending expired leases. `retention` decides
 //!   how much history is kept.
+//! - Larger values are kept in files (`store::files`), and results carry a `reference` to them. The
+//!   largest reach the log in chunks (`upload`).
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups, and `admin` the rules for operators' calls.
 //! - `text` and `units` read what people write, for all programs.
@@ -42,6 +44,8 @@ pub mod params;
 pub mod quota;
 mod reader;
 #[doc(hidden)]
+pub mod reference;
+#[doc(hidden)]
 pub mod request;
 #[doc(hidden)]
 pub mod retention;
@@ -56,6 +60,8 @@ pub mod text;
 pub mod units;
 #[doc(hidden)]
 pub mod upkeep;
+#[doc(hidden)]
+pub mod upload;
 #[doc(hidden)]
 pub mod watch;
 

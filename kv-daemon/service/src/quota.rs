@@ -3,6 +3,9 @@
 //! The store itself does not check the quota: nodes with different quotas would end up with
 //! different data. Instead, the leader refuses writes before it proposes them. The leader never
 //! refuses a delete, or a value that is not larger than the one it replaces.
+//!
+//! One quota covers all keys and values. With a second one for the disk, values in files count
+//! against that instead.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,10 +15,22 @@ use bytes::Bytes;
 use crate::request::{LeaseAction, Request};
 use crate::store::Store;
 use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::files::{FileCommand, Layout};
 use crate::store::shared::SharedStore;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 const KEY_OVERHEAD_BYTES: u64 = 200;
+
+/// The memory that a chunk in a file takes: its id, and its place.
+const CHUNK_OVERHEAD_BYTES: u64 = 200;
+
+/// What a quota counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Measure {
+    All,
+    Memory,
+    Files,
+}
 
 /// The quota, and how much of it is used. Every write checks the quota, so the check has to be cheap.
 /// The usage is therefore only an estimate, which the node corrects regularly.
@@ -24,12 +39,35 @@ pub struct Meter {
     /// The quota.
     pub bytes_max: u64,
     used_bytes: AtomicU64,
+    measure: Measure,
+    disk: Option<Box<Meter>>,
 }
 
 impl Meter {
     /// A meter for an empty store.
     pub fn new(bytes_max: u64) -> Meter {
-        Meter { bytes_max, used_bytes: AtomicU64::new(0) }
+        Meter { bytes_max, used_bytes: AtomicU64::new(0), measure: Measure::All, disk: None }
+    }
+
+    /// Counts values in files against a quota of their own.
+    #[must_use]
+    pub fn with_disk_quota(self, bytes_max: u64) -> Meter {
+        let disk = Some(Box::new(Meter { measure: Measure::Files, ..Meter::new(bytes_max) }));
+        Meter { measure: Measure::Memory, disk, ..self }
+    }
+
+    /// The meter of the disk quota.
+    pub fn disk(&self) -> Option<&Meter> {
+        self.disk.as_deref()
+    }
+
+    /// The real usage.
+    pub fn measure(&self, store: &SharedStore) -> u64 {
+        store.with_store(|store| match self.measure {
+            Measure::All => store.used_bytes(),
+            Measure::Memory => store.memory_bytes(),
+            Measure::Files => store.file_bytes(),
+        })
     }
 
     /// The estimate.
@@ -50,11 +88,16 @@ impl Meter {
     /// Adds a write to the estimate. Returns `false` and adds nothing if the store has reached its
     /// quota and the write needs more memory.
     pub fn try_reserve(&self, request: &Request, store: &SharedStore) -> bool {
-        let bytes = written_bytes_max(request);
+        if self.disk().is_some_and(|disk| !disk.try_reserve(request, store)) {
+            return false;
+        }
+        let mut bytes = written_bytes_max(request);
         let exceeds_quota = self.would_be_reached_by(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
-            self.set_used_bytes(store.used_bytes());
-            self.would_be_reached_by(bytes) && needs_more_memory(request, store)
+            self.set_used_bytes(self.measure(store));
+            let added_bytes = added_bytes_if_growing(request, store, self.measure);
+            bytes = bytes.min(added_bytes.unwrap_or(bytes));
+            self.would_be_reached_by(bytes) && added_bytes.is_some()
         };
         if !exceeds_quota && bytes != 0 {
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -64,51 +107,78 @@ impl Meter {
 
     /// Whether a piece of the slots that move to this cluster stays within the quota.
     pub fn has_room_for_piece(&self, piece: &[u8], store: &SharedStore) -> bool {
-        store.used_bytes() + piece.len() as u64 <= self.bytes_max
+        self.has_room_for_value(piece.len(), store)
+    }
+
+    /// Whether one more value of this length stays within the quota.
+    pub fn has_room_for_value(&self, length: usize, store: &SharedStore) -> bool {
+        self.measure(store) + self.measure.of_value(length, store.layout()) <= self.bytes_max
+            && self.disk().is_none_or(|disk| disk.has_room_for_value(length, store))
+    }
+}
+
+impl Measure {
+    fn of_value(self, length: usize, layout: Option<Layout>) -> u64 {
+        match (self, layout.filter(|layout| layout.is_filed(length))) {
+            (Measure::Memory, Some(it)) => {
+                CHUNK_OVERHEAD_BYTES * length.div_ceil(it.chunk_bytes) as u64
+            }
+            (Measure::Files, None) => 0,
+            _ => length as u64,
+        }
+    }
+
+    fn of_key(self, key: &[u8]) -> u64 {
+        if self == Measure::Files { 0 } else { KEY_OVERHEAD_BYTES + key.len() as u64 }
     }
 }
 
 impl Store {
-    /// About how much memory all keys, values and leases take, in bytes. The history of changes and
+    /// About how much room all keys, values and leases take, in bytes. The history of changes and
     /// the saved answers to retried writes are not counted, because they have limits of their own.
     pub fn used_bytes(&self) -> u64 {
-        self.bytes() + KEY_OVERHEAD_BYTES * (self.key_count() + self.lease_count())
+        self.bytes()
+            + self.staged_bytes()
+            + KEY_OVERHEAD_BYTES * (self.key_count() + self.lease_count())
     }
 
-    /// The memory that a key and its value take; 0 if the key does not exist.
-    fn used_bytes_of(&self, key: &[u8]) -> u64 {
-        let stored = self.map.get(key);
-        stored.map_or(0, |stored| KEY_OVERHEAD_BYTES + (key.len() + stored.value.len()) as u64)
+    /// Like `used_bytes`, without the contents of values in files.
+    #[doc(hidden)]
+    pub fn memory_bytes(&self) -> u64 {
+        self.used_bytes() - self.file_bytes() + CHUNK_OVERHEAD_BYTES * self.filed.chunk_count
     }
 
-    /// Whether these operations add more bytes than they free. Bytes freed by range deletes are not
-    /// counted.
-    fn would_grow(&self, operations: &[Operation]) -> bool {
-        let (mut added_bytes, mut freed_bytes) = (0, 0);
+    /// The bytes that these operations add, if that is more than they free. Bytes freed by range
+    /// deletes are not counted.
+    fn growth(&self, operations: &[Operation], measure: Measure) -> Option<u64> {
+        let (mut added_bytes, mut freed_bytes, mut nested_bytes) = (0, 0, 0);
+        let bytes_of =
+            |key: &[u8], length| measure.of_key(key) + measure.of_value(length, self.layout());
         // Count the freed bytes of a key only once, even if several operations touch the key.
         let mut freed_keys = BTreeSet::new();
-        let mut bytes_freed_by =
-            |key: &Bytes| if freed_keys.insert(key.clone()) { self.used_bytes_of(key) } else { 0 };
+        let mut bytes_freed_by = |key: &Bytes| {
+            let stored = self.map.get(&key[..]).filter(|_| freed_keys.insert(key.clone()));
+            stored.map_or(0, |stored| bytes_of(key, stored.value_length()))
+        };
         for operation in operations {
             match operation {
                 Operation::Put { key, value }
                 | Operation::PutKeepingExpiry { key, value: Some(value) } => {
-                    added_bytes += KEY_OVERHEAD_BYTES + (key.len() + value.len()) as u64;
+                    added_bytes += bytes_of(key, value.len());
                     freed_bytes += bytes_freed_by(key);
                 }
                 Operation::Delete(KeyOrRange::One(key)) => freed_bytes += bytes_freed_by(key),
-                Operation::Transaction(inner) if self.either_branch_would_grow(inner) => {
-                    return true;
+                Operation::Transaction(inner) => {
+                    nested_bytes += self.growth_of_either_branch(inner, measure).unwrap_or(0);
                 }
                 _ => {}
             }
         }
-        freed_bytes < added_bytes
+        (freed_bytes < added_bytes || nested_bytes != 0).then_some(added_bytes + nested_bytes)
     }
 
-    /// Whether either branch of the transaction adds more bytes than it frees.
-    fn either_branch_would_grow(&self, command: &Command) -> bool {
-        self.would_grow(&command.then) || self.would_grow(&command.otherwise)
+    fn growth_of_either_branch(&self, command: &Command, measure: Measure) -> Option<u64> {
+        self.growth(&command.then, measure).max(self.growth(&command.otherwise, measure))
     }
 }
 
@@ -124,25 +194,34 @@ pub fn written_bytes_max(request: &Request) -> u64 {
 /// Whether a write might make the store use more memory. Such a write is refused once the store has
 /// reached its quota.
 pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
+    added_bytes_if_growing(request, store, Measure::All).is_some()
+}
+
+fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measure) -> Option<u64> {
     // A retry of a write that was already applied needs no memory: the store only repeats the
     // answer that it has saved under the request's idempotency key.
     if request
         .idempotency_key()
         .is_some_and(|key| store.with_store(|store| store.saved_answers.contains(key)))
     {
-        return false;
+        return None;
     }
     let put_operation =
         |key: &Bytes, value: &Bytes| Operation::Put { key: key.clone(), value: value.clone() };
     match request {
         Request::Put { key, value, .. } => {
-            store.with_store(|store| store.would_grow(&[put_operation(key, value)]))
+            store.with_store(|store| store.growth(&[put_operation(key, value)], measure))
         }
-        Request::Transaction { command, only_reads: false, .. } => Command::decode(command)
-            .is_ok_and(|command| {
-                store.with_store(|store| store.either_branch_would_grow(&command))
-            }),
-        Request::Lease { action: LeaseAction::Grant { .. }, .. } => true,
+        Request::Transaction { command, only_reads: false, .. } => {
+            if let Some(Ok(FileCommand::Stage { .. })) = FileCommand::decode(command) {
+                return Some(measure.of_value(command.len(), store.layout()));
+            }
+            let command = Command::decode(command).ok()?;
+            store.with_store(|store| store.growth_of_either_branch(&command, measure))
+        }
+        Request::Lease { action: LeaseAction::Grant { .. }, .. } => {
+            (measure != Measure::Files).then_some(KEY_OVERHEAD_BYTES)
+        }
         Request::Get { .. }
         | Request::List { .. }
         | Request::Delete { .. }
@@ -150,6 +229,6 @@ pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
         | Request::Lease { .. }
         | Request::SetMap { .. }
         | Request::Shard(_)
-        | Request::Compact { .. } => false,
+        | Request::Compact { .. } => None,
     }
 }

@@ -6,7 +6,8 @@
 //! - drop the keys of slots that have moved away (a slot is a group of keys that moves between
 //!   clusters as a unit);
 //! - cancel moves whose slots have been frozen (closed to writes) for too long;
-//! - end the pause of a backup that has not ended it in time.
+//! - end the pause of a backup that has not ended it in time;
+//! - start to keep values in files, convert the older ones, and drop uploads that have stalled.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
 //! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
@@ -38,6 +39,7 @@ use crate::store::Store;
 use crate::store::answers::encode_forget_answers;
 use crate::store::command::encode_compact;
 use crate::store::control::Control;
+use crate::store::files::{FileCommand, Layout};
 use crate::store::leases::LeaseCommand;
 use crate::store::moves::MoveCommand;
 use crate::store::shared::SharedStore;
@@ -106,6 +108,8 @@ pub(crate) struct LeaderTimers {
     frozen_since: BTreeMap<MoveId, Time>,
     /// The last pause for a backup, and the time at which this leader first saw it.
     paused_since: (Index, Time),
+    /// For each upload with its number of chunks: the time at which this leader first saw that.
+    staged_since: BTreeMap<(u64, u64), Time>,
 }
 
 impl Upkeep {
@@ -149,6 +153,31 @@ impl Upkeep {
         commands.extend(forget_below.filter(has_answers_below).map(encode_forget_answers));
         commands.extend(store_view.has_keys_to_drop().then(|| MoveCommand::DropKeys.encode()));
         commands
+    }
+
+    /// Like `due_commands`, for a driver that can load references. An upload may stall for half as
+    /// long as answers are kept.
+    #[doc(hidden)]
+    pub fn due_file_commands(
+        &self,
+        store: &SharedStore,
+        layout: Layout,
+        now: Time,
+        term: Term,
+    ) -> Vec<Bytes> {
+        let mut timers = store.leader_timers();
+        timers.begin_term(term);
+        let view = store.view();
+        let first_seen =
+            |upload| (upload, timers.staged_since.get(&upload).copied().unwrap_or(now));
+        timers.staged_since = view.uploads().into_iter().map(first_seen).collect();
+        let stalled =
+            timers.staged_since.iter().filter(|it| self.answers_kept_for / 2 <= now.since(*it.1));
+        let commands = stalled
+            .map(|((upload, _), _)| FileCommand::Abandon(*upload))
+            .chain(view.can_start_files().then_some(FileCommand::Start(layout)))
+            .chain(view.is_converting().then_some(FileCommand::Convert));
+        commands.map(|command| command.encode()).collect()
     }
 }
 

@@ -27,8 +27,10 @@ pub fn restore(
     let backup_error =
         |why: String| Exit { code: 2, message: format!("--restore {}: {why}", backup.display()) };
     let file = File::open(backup).map_err(|error| backup_error(error.to_string()))?;
-    let (info, set, mut store) = kv_service::backup::restore_with_set(BufReader::new(file))
-        .map_err(|error| backup_error(error.to_string()))?;
+    let mut store = kv_service::store::shared::SharedStore::new();
+    let (info, set) =
+        kv_service::backup::restore_into(&mut store, BufReader::new(file), None, || Ok(()))
+            .map_err(|error| backup_error(error.to_string()))?;
     let digest = store.view().digest();
     // Clients might remember revisions of the old cluster, or of another cluster restored from the
     // same backup. Start at the Unix time in seconds times 2^20 (about a million), so that a later

@@ -58,10 +58,12 @@ use crate::request::{
 use crate::sharding::{ShardAnswer, ShardRequest};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply, encode_compact};
+use crate::store::files::UNPREPARED;
 use crate::store::moves::MoveCommand;
 use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, LeaseCommand, Store};
+use crate::upload;
 
 /// The maximum number of times that a request is forwarded between nodes. While the leader changes,
 /// two nodes may each take the other for the leader, and send a request back and forth. This limit
@@ -104,6 +106,7 @@ pub struct Call {
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
     may_use_relay: bool,
+    orders_values: bool,
     /// The member that was last probed.
     relay: NodeId,
 }
@@ -139,6 +142,7 @@ impl Call {
             wait_deadline: None,
             wait_reason: Reason::NoLeader,
             may_use_relay: false,
+            orders_values: false,
             relay: NodeId(0),
         }
     }
@@ -159,6 +163,14 @@ impl Call {
     /// Whether the request has had to wait because its key was moving to another cluster.
     pub fn has_waited_for_move(&self) -> bool {
         0 < self.move_pause_count
+    }
+
+    /// Whether [`Call::read`] may wait for the disk; for a write, whether its command needs a
+    /// [`Proposal`](crate::upload::Proposal) whatever its size.
+    #[doc(hidden)]
+    pub fn reads_files(&self) -> bool {
+        self.orders_values
+            || matches!(&self.request, Request::Shard(it) if matches!(**it, ShardRequest::Piece { .. }))
     }
 
     /// The time by which the client wants an answer.
@@ -243,9 +255,12 @@ impl Call {
             }
             // The transaction only reads, so it can run on a copy-on-write clone of the store.
             Request::Transaction { command, only_reads: true, .. } => {
-                match store.view().apply(command) {
-                    Reply::WrongCluster(_) => None,
-                    reply => Some(answer_of(&self.request, reply).map_err(Failure::from_reason)),
+                match store.view().read_transaction(command) {
+                    Ok(Reply::WrongCluster(_)) => None,
+                    reply => {
+                        let answer = reply.and_then(|reply| answer_of(&self.request, reply));
+                        Some(answer.map_err(Failure::from_reason))
+                    }
                 }
             }
             Request::Put { .. }
@@ -298,11 +313,14 @@ impl Call {
 
     /// Refuses an invalid or oversized request before anything is sent. The leader would refuse it
     /// too.
-    fn validate(&self) -> Result<(), Reason> {
+    fn validate(&mut self) -> Result<(), Reason> {
         self.request.validate().map_err(Reason::invalid)?;
         let bytes_max = self.limits.value_bytes_max.min(VALUE_BYTES_MAX);
         let largest_value_bytes = match &self.request {
             Request::Put { value, .. } => value.len(),
+            Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
+                return upload::validate(command);
+            }
             Request::Transaction { command, only_reads, .. } => {
                 let decoded =
                     Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
@@ -312,6 +330,7 @@ impl Call {
                         "the request's read-only flag does not match its operations",
                     ));
                 }
+                self.orders_values = decoded.orders_values();
                 decoded.largest_value_bytes()
             }
             _ => 0,
@@ -382,6 +401,9 @@ impl Call {
                 }
                 _ => unreachable!("only writes are proposed"),
             },
+            Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
+                return command.clone();
+            }
             Request::Transaction { command, .. } => command.clone(),
             Request::Compact { revision } => encode_compact(*revision),
             Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {
@@ -439,6 +461,17 @@ impl Call {
         outcome: proposals::Outcome<Reply>,
     ) -> Step {
         match outcome {
+            // The chunks are gone, or in the wrong cluster, and only the client can send them again.
+            proposals::Outcome::Applied { reply, .. }
+                if self.request.is_part_of_upload()
+                    && (reply == UNPREPARED
+                        || reply == Reply::WrongCluster(WrongCluster::Elsewhere)) =>
+            {
+                self.fail(Reason::Busy, Outcome::NotApplied)
+            }
+            proposals::Outcome::Applied { reply, .. } if reply == UNPREPARED => {
+                self.attempt(now, view)
+            }
             // The key's slot moved after the command was proposed. `view` shows the new owner.
             proposals::Outcome::Applied {
                 reply: Reply::WrongCluster(WrongCluster::Elsewhere),

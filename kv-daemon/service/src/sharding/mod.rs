@@ -28,14 +28,14 @@ impl ShardRequest {
     /// Answers a request that only reads. Reading a piece can be slow: it may visit all keys.
     ///
     /// # Errors
-    /// Fails if the request is a write.
+    /// Fails if the request is a write, or if a value of the piece is damaged.
     pub fn read(&self, store: &Store) -> Result<ShardAnswer, Reason> {
         Ok(match self {
             ShardRequest::Report { known_epoch } => {
                 ShardAnswer::Report(Report::of(store, *known_epoch))
             }
             ShardRequest::Piece { id, from, bytes_max } => {
-                let piece = store.read_piece(id, from, PIECE_BYTES_MAX.min(*bytes_max) as usize);
+                let piece = store.read_piece(id, from, PIECE_BYTES_MAX.min(*bytes_max) as usize)?;
                 piece
                     .map_or_else(|| ShardAnswer::Export(store.export_state(id)), ShardAnswer::Piece)
             }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
+use raft_core::values::{ValueId, ValueStore};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
@@ -24,7 +25,10 @@ use super::ordered_map::OrderedMap;
 use super::record::Key;
 use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
-use crate::request::{IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, TransactionResult};
+use crate::reference::Records;
+use crate::request::{
+    IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Reason, Record, TransactionResult,
+};
 use crate::shard_messages::AnswerPosition;
 use crate::store::command::Reply;
 
@@ -219,6 +223,7 @@ impl SavedAnswers {
         {
             for operation in &mut result.operations {
                 if let OperationResult::Got(Some(record)) = operation {
+                    record.take_reference();
                     record.value = Bytes::new();
                 }
             }
@@ -293,6 +298,34 @@ impl SavedAnswers {
         self.by_position.first().map(|((index, _), _)| Index(*index))
     }
 
+    /// The chunks that the answers name.
+    pub fn value_ids(&self) -> Vec<ValueId> {
+        let mut ids = Vec::new();
+        for (_, mut answer) in self.decoded() {
+            answer.for_each_record(&mut |record| {
+                ids.extend(ValueId::list(&record.take_reference().unwrap_or_default()));
+            });
+        }
+        ids
+    }
+
+    /// The same answers with values instead of references. May wait for the disk.
+    pub fn loaded(&self, values: &ValueStore) -> Result<SavedAnswers, Reason> {
+        let mut loaded = self.clone();
+        for (position, mut answer) in self.decoded() {
+            answer.load(values)?;
+            loaded.by_position.insert(position.clone(), PackedAnswer::new(&position.1, answer));
+        }
+        Ok(loaded)
+    }
+
+    /// The answers that may have references.
+    fn decoded(&self) -> impl Iterator<Item = (&AnswerPosition, SavedAnswer)> {
+        let answers = self.by_position.iter();
+        let decoded = answers.filter(|(_, it)| matches!(it.form, AnswerForm::Decoded(_)));
+        decoded.map(|(position, packed)| (position, packed.to_answer()))
+    }
+
     /// Appends the answers for a snapshot, encoded like [`AnswerList`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         // bincode encodes a list as its length, followed by its items.
@@ -334,9 +367,10 @@ pub(crate) fn is_valid_idempotency_key(key: &Key) -> bool {
 }
 
 impl PackedAnswer {
-    fn new(key: &IdempotencyKey, answer: SavedAnswer) -> PackedAnswer {
+    fn new(key: &IdempotencyKey, mut answer: SavedAnswer) -> PackedAnswer {
         let memory_bytes = answer.memory_bytes(key);
-        if ENCODED_BYTES_MAX < memory_bytes {
+        // An encoded reference would not keep its value alive.
+        if ENCODED_BYTES_MAX < memory_bytes || answer.has_references() {
             return PackedAnswer { memory_bytes, form: AnswerForm::Decoded(Arc::new(answer)) };
         }
         let mut encoded = Vec::with_capacity(memory_bytes as usize);
@@ -355,7 +389,21 @@ impl PackedAnswer {
     }
 }
 
+impl Records for SavedAnswer {
+    fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
+        if let SavedReply::Transaction(result) = &mut self.reply {
+            result.for_each_record(visit);
+        }
+    }
+}
+
 impl SavedAnswer {
+    pub fn has_references(&mut self) -> bool {
+        let mut has_references = false;
+        self.for_each_record(&mut |record| has_references |= record.is_reference());
+        has_references
+    }
+
     /// About how much memory the answer takes.
     pub fn memory_bytes(&self, key: &IdempotencyKey) -> u64 {
         let results = match &self.reply {
@@ -363,10 +411,12 @@ impl SavedAnswer {
             SavedReply::Granted { .. } | SavedReply::LeasesEnded { .. } => &[],
         };
         let payload_bytes = |result: &OperationResult| match result {
-            OperationResult::Got(Some(record)) => record.value.len() as u64,
-            OperationResult::Listed(listed) => {
-                listed.items.iter().map(|(key, it)| (key.len() + it.value.len()) as u64 + 100).sum()
-            }
+            OperationResult::Got(Some(record)) => record.value_length() as u64,
+            OperationResult::Listed(listed) => listed
+                .items
+                .iter()
+                .map(|(key, it)| (key.len() + it.value_length()) as u64 + 100)
+                .sum(),
             _ => 0,
         };
         // 64 is the estimated overhead of a result, and 100 (above) that of a listed item.

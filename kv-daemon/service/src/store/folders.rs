@@ -57,7 +57,7 @@ impl Store {
                 }
                 None => (key.to_bytes(), Some(stored.to_record_without_value())),
             };
-            value_bytes += record.as_ref().map_or(0, |record| record.value.len());
+            value_bytes += record.as_ref().map_or(0, |record| record.value_length());
             let is_full = page.items.len() == query.limit as usize || LIST_BYTES_MAX < value_bytes;
             if is_full && let Some((last, _)) = page.items.last() {
                 page.next = Some(last.clone());

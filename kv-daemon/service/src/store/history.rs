@@ -7,10 +7,11 @@
 //! Nodes do not compact on their own: they may be configured with different size limits, so their
 //! states would diverge.
 
-use std::collections::{BTreeMap, LinkedList};
+use std::collections::{BTreeMap, BTreeSet, LinkedList};
 use std::ops::Bound;
 
 use super::Store;
+use super::files::Filed;
 use super::ordered_map::{Builder, OrderedMap};
 use super::record::{Key, StoredRecord};
 use crate::key_range::KeyRange;
@@ -44,6 +45,10 @@ pub(crate) struct History {
     bytes: u64,
     /// The size of the values that the changes have written.
     written_bytes: u64,
+    /// The part of the old values that is in files.
+    pub old_filed: Filed,
+    /// The part of `written_bytes` that is in files.
+    pub written_filed: Filed,
 }
 
 /// One change of one key.
@@ -92,9 +97,43 @@ impl History {
         let is_same_revision = self.last_id.revision == revision && self.changes.len() != 0;
         let number = if is_same_revision { self.last_id.number + 1 } else { 0 };
         self.last_id = EventId { revision, number };
+        self.count_in(&change);
+        self.changes.append(self.last_id, change);
+    }
+
+    fn count_in(&mut self, change: &Change) {
         self.bytes += change.bytes();
         self.written_bytes += change.written_bytes();
-        self.changes.append(self.last_id, change);
+        change.before.iter().for_each(|it| self.old_filed.add(it));
+        change.after.iter().for_each(|it| self.written_filed.add(it));
+    }
+
+    pub fn has_references(&self) -> bool {
+        self.old_filed.chunk_count + self.written_filed.chunk_count != 0
+    }
+
+    /// Gives the changes that have written these records their references.
+    pub fn replace_last_values(&mut self, records: BTreeMap<&Key, &StoredRecord>) {
+        let mut last_changes = BTreeMap::new();
+        for revision in BTreeSet::from_iter(records.values().map(|it| it.mod_revision)) {
+            let changes = self.changes_from(EventId { revision, number: 0 });
+            for (id, change) in changes.take_while(|(id, _)| id.revision == revision) {
+                if let Some((key, stored)) = records.get_key_value(&change.key)
+                    && stored.mod_revision == revision
+                {
+                    last_changes.insert(*key, (*id, *stored));
+                }
+            }
+        }
+        for (id, stored) in last_changes.into_values() {
+            if let Some(Change { after: Some(after), .. }) = self.changes.get_mut(&id)
+                && after.value_length() == stored.value_length()
+            {
+                self.written_filed.subtract(after);
+                *after = StoredRecord { lease: after.lease, ..stored.clone() };
+                self.written_filed.add(after);
+            }
+        }
     }
 
     /// Sets the lease in the last change, if that change is a put of this key at this revision. A
@@ -139,8 +178,7 @@ impl History {
         let mut map = Builder::new();
         for (id, change) in changes.into_iter().rev() {
             history.last_id = id;
-            history.bytes += change.bytes();
-            history.written_bytes += change.written_bytes();
+            history.count_in(&change);
             map.push(id, change);
         }
         History { changes: map.finish(), ..history }
@@ -166,6 +204,8 @@ impl History {
             }
             self.bytes -= change.bytes();
             self.written_bytes -= change.written_bytes();
+            change.before.iter().for_each(|it| self.old_filed.subtract(it));
+            change.after.iter().for_each(|it| self.written_filed.subtract(it));
             forgotten_count += 1;
             if forgotten_count == COMPACTED_CHANGES_MAX {
                 oldest_revision = id.revision + 1;
@@ -183,11 +223,11 @@ impl History {
 
 impl Change {
     fn written_bytes(&self) -> u64 {
-        self.after.as_ref().map_or(0, |after| after.value.len() as u64)
+        self.after.as_ref().map_or(0, |after| after.value_length() as u64)
     }
 
     fn bytes(&self) -> u64 {
-        let old_value_len = self.before.as_ref().map_or(0, |before| before.value.len());
+        let old_value_len = self.before.as_ref().map_or(0, |before| before.value_length());
         CHANGE_OVERHEAD_BYTES + (self.key.as_bytes().len() + old_value_len) as u64
     }
 }
@@ -244,7 +284,7 @@ impl Store {
             }
             if range.contains(change.key.as_bytes()) && !self.history.is_of_step(*id, change) {
                 let event = change.to_event(*id);
-                bytes += event.key.len() + event.record.as_ref().map_or(0, |it| it.value.len());
+                bytes += event.key.len() + event.record.as_ref().map_or(0, |it| it.value_length());
                 if bytes_max < bytes && !events.is_empty() {
                     return Ok((events, *id));
                 }

@@ -28,6 +28,8 @@ mod codec;
 pub mod command;
 #[doc(hidden)]
 pub mod control;
+#[doc(hidden)]
+pub mod files;
 pub mod folders;
 mod history;
 pub(crate) mod leases;
@@ -65,6 +67,7 @@ use crate::store::answers::{
     decode_forget_answers, decode_with_idempotency_key, fingerprint,
 };
 use crate::store::command::{COMPACT_TAG, Command, Reply, TRANSACTION_TAG, decode_compact};
+use crate::store::files::{Filed, Files, Prepared};
 pub use crate::store::history::Compacted;
 use crate::store::history::History;
 pub use crate::store::leases::LeaseCommand;
@@ -89,6 +92,10 @@ pub struct Store {
     pub(crate) revision: u64,
     /// The total size of all keys and values.
     pub(crate) bytes: u64,
+    /// The part of `bytes` that is in files.
+    pub(crate) filed: Filed,
+    /// `None` as long as all values are in memory.
+    pub(crate) files: Option<Files>,
     /// The recent changes.
     pub(crate) history: History,
     pub(crate) leases: Leases,
@@ -112,6 +119,8 @@ impl Default for Store {
             map: OrderedMap::default(),
             revision: 1,
             bytes: 0,
+            filed: Filed::default(),
+            files: None,
             history: History::default(),
             leases: Leases::default(),
             saved_answers: SavedAnswers::default(),
@@ -205,7 +214,11 @@ impl LogCommand {
             matches!(
                 *kind,
                 SET_MAP_TAG | COMPACT_TAG
-                    ..=TRANSACTION_TAG | MOVE_TAG | level::RAISE_TAG | control::CONTROL_TAG
+                    ..=TRANSACTION_TAG
+                        | MOVE_TAG
+                        | level::RAISE_TAG
+                        | control::CONTROL_TAG
+                        | files::FILES_TAG
             )
         })
     }
@@ -255,6 +268,15 @@ impl Store {
 
     /// Applies the command of the log entry at `position`.
     pub(crate) fn apply_at(&mut self, position: LogPosition, command: LogCommand) -> Reply {
+        self.apply_prepared(position, command, Prepared::NOTHING)
+    }
+
+    fn apply_prepared(
+        &mut self,
+        position: LogPosition,
+        command: LogCommand,
+        prepared: &Prepared,
+    ) -> Reply {
         self.old_map = None;
         if self.holds_back(&command) {
             return Reply::WrongCluster(WrongCluster::Frozen);
@@ -262,7 +284,9 @@ impl Store {
         let (command, length) = match command {
             LogCommand::Transaction(command, length) => (command, length),
             LogCommand::SetMap(command) => return self.set_map(command),
-            LogCommand::Move(command) => return self.apply_move(*command, position.index),
+            LogCommand::Move(command) => {
+                return self.apply_move(*command, position.index, prepared);
+            }
             LogCommand::Lease(command) => return self.apply_lease(command, position.term),
             LogCommand::WithIdempotencyKey {
                 idempotency_key,
@@ -282,7 +306,7 @@ impl Store {
                 if routing_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
                     return Reply::WrongCluster(WrongCluster::Elsewhere);
                 }
-                let reply = self.apply_at(position, *command);
+                let reply = self.apply_prepared(position, *command, prepared);
                 let answers = &mut self.saved_answers;
                 answers.save(
                     &idempotency_key,
@@ -307,7 +331,7 @@ impl Store {
         // Check that this cluster owns the keys. The node that proposed the command has checked
         // that too, but a slot may have moved since.
         match self.check_transaction_ownership(&command) {
-            Ok(()) => self.execute(command, length),
+            Ok(()) => self.execute(command, length, prepared),
             Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
         }
     }
@@ -425,6 +449,18 @@ impl Store {
         snapshot::digest(self)
     }
 
+    /// Counts a record that enters the map.
+    fn count_in(&mut self, key: &[u8], stored: &StoredRecord) {
+        self.bytes += (key.len() + stored.value_length()) as u64;
+        self.filed.add(stored);
+    }
+
+    /// Counts a record that has left the map.
+    fn count_out(&mut self, key: &[u8], stored: &StoredRecord) {
+        self.bytes -= (key.len() + stored.value_length()) as u64;
+        self.filed.subtract(stored);
+    }
+
     /// The keys that the query selects, in the query's order, starting after `query.after`. A query
     /// for a count ignores `query.after`.
     fn matching_records<'a>(
@@ -466,12 +502,12 @@ fn take_page<'a>(
     for (key, stored) in records {
         let record = stored.to_list_item(query.shape);
         let is_full =
-            page.items.len() == items_max || LIST_BYTES_MAX < value_bytes + record.value.len();
+            page.items.len() == items_max || LIST_BYTES_MAX < value_bytes + record.value_length();
         if is_full && let Some((last_key, _)) = page.items.last() {
             page.next = Some(last_key.clone());
             break;
         }
-        value_bytes += record.value.len();
+        value_bytes += record.value_length();
         page.items.push((key.to_bytes(), record));
     }
     page.count = page.items.len() as u64;

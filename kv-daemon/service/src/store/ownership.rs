@@ -123,7 +123,7 @@ impl Store {
             let Slot(slot) = ownership.shard_map().slot(key.as_bytes());
             let load = &mut loads[usize::from(slot)];
             load.keys += 1;
-            load.bytes += (key.as_bytes().len() + stored.value.len()) as u64;
+            load.bytes += (key.as_bytes().len() + stored.value_length()) as u64;
         }
         loads
     }

@@ -125,7 +125,7 @@ impl Pins {
             let Some(before) = &change.before else { continue };
             let (address, bytes) = (before.value.as_ptr().addr(), before.value.len() as u64);
             if let Some(readers) = readers.get_mut(&Subject::Value { address }) {
-                readers.value_bytes = bytes;
+                readers.value_bytes = before.value_length() as u64;
             }
             let first = Subject::View { revision: before.mod_revision, has_history: false };
             for (subject, readers) in readers.range_mut(first..) {
@@ -141,8 +141,8 @@ impl Pins {
     /// Cancels readers until the others are within the limit.
     pub(super) fn enforce_limit(&self, store: &Store) {
         let Some((quota_bytes, bytes_max)) = self.limit.get() else { return };
-        self.is_store_large.store(quota_bytes / 16 < store.used_bytes(), Ordering::Relaxed);
-        let bytes_max = bytes_max + quota_bytes.saturating_sub(store.used_bytes());
+        self.is_store_large.store(quota_bytes / 16 < store.memory_bytes(), Ordering::Relaxed);
+        let bytes_max = bytes_max + quota_bytes.saturating_sub(store.memory_bytes());
         let leaf_bytes = |subject: &Subject| match subject {
             Subject::Value { .. } => 0,
             Subject::View { revision, .. } => {

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 
 use super::command::Refusal;
+use super::files::Ranking;
 use super::record::{Key, StoredRecord};
 use super::{Compacted, ITEM_OVERHEAD_BYTES, Store, merge};
 use crate::key_range::KeyRange;
@@ -72,7 +73,7 @@ impl Query {
     fn compare(&self, (key_a, a): &Item<'_>, (key_b, b): &Item<'_>) -> Ordering {
         let ascending = match self.sort_by {
             SortBy::Key => key_a.cmp(key_b),
-            SortBy::Version => a.version.cmp(&b.version),
+            SortBy::Version => a.version().cmp(&b.version()),
             SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),
             SortBy::ModRevision => a.mod_revision.cmp(&b.mod_revision),
             SortBy::Value => a.value.cmp(&b.value),
@@ -89,7 +90,17 @@ impl Store {
     /// # Errors
     /// - The revision is compacted or in the future.
     /// - The result has more than one item and is larger than `bytes_max`.
+    /// - The query sorts values that are in files; see [`Store::read_query`].
     pub fn query(&self, query: &Query, bytes_max: usize) -> Result<ListResult, Refusal> {
+        self.ranked_query(query, bytes_max, &Ranking::EMPTY)
+    }
+
+    pub(super) fn ranked_query(
+        &self,
+        query: &Query,
+        bytes_max: usize,
+        ranking: &Ranking,
+    ) -> Result<ListResult, Refusal> {
         let revision = query.revision.unwrap_or(self.revision);
         if self.revision < revision {
             return Err(Refusal::FutureRevision { current: self.revision });
@@ -112,14 +123,22 @@ impl Store {
                 selected.push((key, stored));
             }
         }
-        if needs_sorting {
+        if query.sort_by == SortBy::Value && selected.iter().any(|(_, it)| it.is_reference()) {
+            let mut ranked = Vec::new();
+            for item in selected.drain(..) {
+                let rank = ranking.rank(self, item.1.value()).ok_or(Refusal::TooManyKeys)?;
+                ranked.push((if query.reverse { usize::MAX - rank } else { rank }, item));
+            }
+            ranked.sort_by_key(|(rank, _)| *rank);
+            selected.extend(ranked.into_iter().map(|(_, item)| item));
+        } else if needs_sorting {
             selected.sort_by(|a, b| query.compare(a, b));
         }
 
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, stored) in selected.iter().take(limit) {
             let record = stored.to_list_item(query.shape);
-            bytes += ITEM_OVERHEAD_BYTES + key.as_bytes().len() + record.value.len();
+            bytes += ITEM_OVERHEAD_BYTES + key.as_bytes().len() + record.value_length();
             if bytes_max < bytes && !items.is_empty() {
                 return Err(Refusal::ResultsTooLarge);
             }

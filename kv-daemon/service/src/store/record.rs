@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::LogCommand;
 use super::command::Operation;
+use super::files::Value;
 pub(crate) use crate::key::Key;
+use crate::reference::REFERENCE_BIT;
 use crate::request::{ListShape, Record};
 
 /// The largest revision, version or internal lease number that is accepted from a snapshot or
@@ -18,26 +20,44 @@ pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredRecord {
     /// A slice of the log entry that wrote the value, or a separate buffer; see
-    /// [`slice_or_copy_value`].
+    /// [`slice_or_copy_value`]. Or a [`crate::reference`].
     pub value: Bytes,
     pub create_revision: u64,
     pub mod_revision: u64,
-    pub version: u64,
+    /// The version, and the bit that marks a reference.
+    pub marked_version: u64,
     pub lease: u64,
 }
 
 impl StoredRecord {
+    pub fn version(&self) -> u64 {
+        self.marked_version & !REFERENCE_BIT
+    }
+
+    pub fn is_reference(&self) -> bool {
+        self.marked_version & REFERENCE_BIT != 0
+    }
+
+    pub fn value(&self) -> Value<'_> {
+        if self.is_reference() { Value::Reference(&self.value) } else { Value::Inline(&self.value) }
+    }
+
+    pub fn value_length(&self) -> usize {
+        self.value().length()
+    }
+
     /// Whether the record's revisions and version are valid for a store at `revision`.
     pub fn is_valid_at(&self, revision: u64) -> bool {
         1 <= self.create_revision
             && self.create_revision <= self.mod_revision
             && self.mod_revision <= revision
-            && (1..=COUNTER_MAX).contains(&self.version)
+            && (1..=COUNTER_MAX).contains(&self.version())
     }
 
     /// The record for an answer to a client. It shares the value's buffer.
     pub fn to_record(&self) -> Record {
-        Record { value: self.value.clone(), ..self.to_record_without_value() }
+        let (value, version) = (self.value.clone(), self.marked_version);
+        Record { value, version, ..self.to_record_without_value() }
     }
 
     /// The record for the answer to a list request. It has a value only if `shape` asks for values.
@@ -53,7 +73,7 @@ impl StoredRecord {
             value: Bytes::new(),
             create_revision: self.create_revision,
             mod_revision: self.mod_revision,
-            version: self.version,
+            version: self.version(),
             lease: self.lease,
         }
     }

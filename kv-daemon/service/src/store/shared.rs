@@ -13,10 +13,12 @@ use raft_core::state_machine::{
     Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
 };
 use raft_core::types::{Index, LogPosition, Term, Time};
+use raft_core::values::ValueStore;
 
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
 use crate::store::control::{CONTROL_LEVEL, Control};
+use crate::store::files::{FILES_LEVEL, FileCommand, Files, Layout};
 use crate::store::history::History;
 use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
@@ -52,6 +54,9 @@ pub struct SharedStore {
     /// index, for comparing replicas. Kept until `remove_checkpoint` is called.
     checkpoint: Arc<Mutex<Option<Checkpoint>>>,
     pins: Arc<Pins>,
+    values: ValueStore,
+    /// How many revisions uploads have made since the start of the process.
+    upload_revisions: Arc<AtomicU64>,
     /// Rises when the store is [vacated](SharedStore::is_vacated), and when it is whole again.
     vacancy_changes: Arc<AtomicU64>,
     /// State that only the leader keeps, such as the expiry times of leases. Not replicated.
@@ -83,6 +88,8 @@ impl SharedStore {
             listener: Arc::default(),
             checkpoint: Arc::default(),
             pins: Arc::default(),
+            values: ValueStore::default(),
+            upload_revisions: Arc::default(),
             vacancy_changes: Arc::default(),
             leader_timers: Arc::default(),
             snapshot_decoder: None,
@@ -192,6 +199,23 @@ impl SharedStore {
         &self.pins
     }
 
+    /// Where references are [loaded](crate::reference::Records) from.
+    #[doc(hidden)]
+    pub fn values(&self) -> &ValueStore {
+        &self.values
+    }
+
+    /// See [`Store::layout`].
+    #[doc(hidden)]
+    pub fn layout(&self) -> Option<Layout> {
+        self.read().layout()
+    }
+
+    /// A number that changes with each write that is not an upload.
+    pub(crate) fn small_write_count(&self) -> u64 {
+        self.revision().wrapping_sub(self.upload_revisions.load(Ordering::Relaxed))
+    }
+
     /// Whether keys, leases and history are gone, to make room for a snapshot that is being
     /// restored. This happens only if memory is [limited](Pins::limit).
     #[doc(hidden)]
@@ -295,6 +319,16 @@ impl SharedStore {
             drop(store);
             return Ok(self.empty_reply(took_effect));
         }
+        if let Some(command) = FileCommand::decode(command) {
+            level::check_supported(FILES_LEVEL, self.level_max)?;
+            // Hashing takes too long for the lock.
+            let mut next_store = self.view();
+            let reply = next_store.apply_file_command(position, command?, &self.values);
+            self.upload_revisions
+                .fetch_add(next_store.revision - self.revision(), Ordering::Relaxed);
+            self.replace(next_store);
+            return Ok(reply);
+        }
         let mut command = LogCommand::decode(command)?;
         if self.pins.is_store_large() {
             super::record::copy_values_of_smaller_class(&mut command);
@@ -352,6 +386,15 @@ impl SharedStore {
         self.notify(StoreNotice::Changed);
     }
 
+    pub(crate) fn begin_restore(&mut self, new_layout: Option<Layout>) {
+        if self.pins.is_limited() {
+            self.vacate();
+        }
+        let decoder = SnapshotDecoder::up_to_level(self.level_max);
+        self.snapshot_decoder =
+            Some(Box::new(decoder.with_values(self.values.clone(), new_layout)));
+    }
+
     fn vacate(&mut self) {
         self.vacancy_changes.fetch_or(1, Ordering::SeqCst);
         self.pins.cancel_all();
@@ -359,6 +402,8 @@ impl SharedStore {
         let vacated = Store {
             map: Default::default(),
             bytes: 0,
+            filed: Default::default(),
+            files: view.layout().map(|layout| Files::new(self.values.clone(), layout)),
             history: History::starting_at(view.revision + 1),
             leases: Default::default(),
             saved_answers: Default::default(),
@@ -381,6 +426,8 @@ impl Clone for SharedStore {
             listener: Arc::clone(&self.listener),
             checkpoint: Arc::clone(&self.checkpoint),
             pins: Arc::clone(&self.pins),
+            values: self.values.clone(),
+            upload_revisions: Arc::clone(&self.upload_revisions),
             vacancy_changes: Arc::clone(&self.vacancy_changes),
             leader_timers: Arc::clone(&self.leader_timers),
             snapshot_decoder: None,
@@ -424,13 +471,7 @@ impl StateMachine for SharedStore {
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         match step {
-            RestoreStep::Begin => {
-                if self.pins.is_limited() {
-                    self.vacate();
-                }
-                self.snapshot_decoder =
-                    Some(Box::new(SnapshotDecoder::up_to_level(self.level_max)));
-            }
+            RestoreStep::Begin => self.begin_restore(None),
             RestoreStep::Piece(piece) => {
                 let decoder = self.snapshot_decoder.as_mut();
                 decoder
@@ -447,6 +488,10 @@ impl StateMachine for SharedStore {
             }
         }
         Ok(())
+    }
+
+    fn value_store(&self) -> Option<&ValueStore> {
+        Some(&self.values)
     }
 
     fn failure(&self) -> Option<&Malformed> {

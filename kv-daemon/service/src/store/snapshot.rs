@@ -17,6 +17,7 @@
 //! | 1 | version of the format: 5 at level 0, and 6 above |
 //! | 4 | the level; only in version 6 |
 //! | 8 | the index of the pause that is in force, or 0; only from level 2 on |
+//! | 4, n | length and bincode of the layout, the conversion and the staged chunks ([`Files`]), or 0; only from level 3 on |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -33,7 +34,7 @@
 //! | 8, 8, 8, 8 | create_revision, mod_revision, version, lease |
 //! | 4 | value length |
 //! | 2, n | key length (1 to 4096), key |
-//! | n | value |
+//! | n | value; a [`crate::reference`] if the highest bit of the version is set |
 //!
 //! | change | field |
 //! |---|---|
@@ -66,13 +67,16 @@ use carp::ownership::OWNERSHIP_BYTES_MAX;
 use raft_core::buffer;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
 use raft_core::types::Index;
+use raft_core::values::{ValueId, ValueStore};
 use raft_core::yielding::yield_if_due;
 use serde::Deserialize;
 use twox_hash::XxHash64;
 
-use crate::request::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::reference::{Records, read_chunk};
+use crate::request::{EventId, KEY_BYTES_MAX, Reason, VALUE_BYTES_MAX};
 use crate::store::answers::{AnswerList, SavedAnswers};
 use crate::store::control::CONTROL_LEVEL;
+use crate::store::files::{FILES_LEVEL, Files, Layout};
 use crate::store::history::{Change, History};
 use crate::store::leases::{Leases, StoredLeases};
 use crate::store::moves::Moves;
@@ -124,6 +128,10 @@ pub(crate) struct SnapshotEncoder {
     /// The bytes that did not fit into the last piece: the end of the ownership and extras, or the
     /// end of a value.
     overflow: Bytes,
+    /// For a backup: where to read the values that are written in the place of references.
+    inlined: Option<ValueStore>,
+    /// The chunks of such a value that come after `overflow`.
+    unread_ids: Bytes,
 }
 
 impl SnapshotEncoder {
@@ -136,7 +144,31 @@ impl SnapshotEncoder {
             last_change,
             has_written_dummy: false,
             overflow,
+            inlined: None,
+            unread_ids: Bytes::new(),
         }
+    }
+
+    /// Encodes a view as if it had neither history nor files.
+    pub fn for_backup(view: &Store) -> SnapshotEncoder {
+        let mut view = Store { paused_at: None, ..view.without_history() };
+        let inlined = view.files.take().map(|files| files.values);
+        SnapshotEncoder { inlined, ..SnapshotEncoder::new(view) }
+    }
+
+    /// The next piece of a backup. May wait for the disk, and can be called again after an error.
+    pub fn read_next_piece(&mut self) -> Result<Option<Bytes>, Reason> {
+        if let Some(values) = &self.inlined {
+            if !self.has_encoded_preamble {
+                self.view.saved_answers = self.view.saved_answers.loaded(values)?;
+            }
+            let next_id = ValueId::list(&self.unread_ids).next();
+            if let Some(id) = next_id.filter(|_| self.overflow.is_empty()) {
+                self.overflow = read_chunk(values, id)?;
+                self.unread_ids.advance(ValueId::BYTES);
+            }
+        }
+        Ok(self.next_piece())
     }
 
     /// The buffer size for a piece: the estimated size of the whole snapshot, but at most
@@ -171,6 +203,10 @@ impl SnapshotEncoder {
 }
 
 impl SnapshotSource for SnapshotEncoder {
+    fn value_ids(&self) -> Vec<ValueId> {
+        self.view.value_ids()
+    }
+
     fn next_piece(&mut self) -> Option<Bytes> {
         let mut piece = match mem::replace(&mut self.has_encoded_preamble, true) {
             false => self.encode_preamble(),
@@ -184,7 +220,7 @@ impl SnapshotSource for SnapshotEncoder {
             piece.reserve_exact(self.piece_capacity(self.overflow.len() as u64));
         }
         self.overflow.advance(append_what_fits(&mut piece, &self.overflow));
-        if !self.overflow.is_empty() {
+        if !self.overflow.is_empty() || !self.unread_ids.is_empty() {
             return Some(Bytes::from(piece));
         }
         if self.last_change.is_none() {
@@ -213,9 +249,16 @@ impl SnapshotEncoder {
             if PIECE_BYTES < piece.len() + RECORD_HEAD_BYTES + key.as_bytes().len() {
                 break;
             }
+            last_key = Some(key);
+            if let Some(values) = self.inlined.as_ref().filter(|_| stored.is_reference()) {
+                self.unread_ids = put_inlined_record(piece, key, stored, values);
+                if self.unread_ids.is_empty() {
+                    continue;
+                }
+                break;
+            }
             piece.extend_from_slice(&encode_record_head(key, Some(stored)));
             piece.extend_from_slice(key.as_bytes());
-            last_key = Some(key);
             // Keep a reference to the value (in `overflow`) only if the value does not fit. A new
             // reference is slow, because the reference count is probably not in the CPU cache.
             let copied_bytes = append_what_fits(piece, &stored.value);
@@ -267,7 +310,30 @@ impl SnapshotEncoder {
     }
 }
 
-fn put_version(out: &mut Vec<u8>, &Store { level, paused_at, .. }: &Store) {
+/// Adds a record with its value in the place of its reference, up to the first chunk that does not
+/// fit or cannot be read. Returns the ids from that chunk on.
+fn put_inlined_record(
+    piece: &mut Vec<u8>,
+    key: &Key,
+    stored: &StoredRecord,
+    values: &ValueStore,
+) -> Bytes {
+    let mut head = encode_record_head(key, Some(stored));
+    head[16..24].copy_from_slice(&stored.version().to_le_bytes());
+    head[32..36].copy_from_slice(&(stored.value_length() as u32).to_le_bytes());
+    piece.extend_from_slice(&head);
+    piece.extend_from_slice(key.as_bytes());
+    let mut unread_ids = stored.value.clone();
+    for id in ValueId::list(&stored.value) {
+        let fits = piece.len() + id.length() <= PIECE_BYTES;
+        let Some(Ok(chunk)) = fits.then(|| read_chunk(values, id)) else { break };
+        piece.extend_from_slice(&chunk);
+        unread_ids.advance(ValueId::BYTES);
+    }
+    unread_ids
+}
+
+fn put_version(out: &mut Vec<u8>, &Store { level, paused_at, ref files, .. }: &Store) {
     if level == 0 {
         return out.put_u8(VERSION_WITHOUT_LEVEL);
     }
@@ -275,6 +341,12 @@ fn put_version(out: &mut Vec<u8>, &Store { level, paused_at, .. }: &Store) {
     out.put_u32_le(level);
     if CONTROL_LEVEL <= level {
         out.put_u64_le(paused_at.map_or(0, |index| index.0));
+    }
+    if FILES_LEVEL <= level {
+        let mut encoded = Vec::new();
+        files.iter().for_each(|files| files.encode(&mut encoded));
+        out.put_u32_le(encoded.len() as u32);
+        out.put_slice(&encoded);
     }
 }
 
@@ -313,7 +385,8 @@ fn put_ownership(out: &mut Vec<u8>, store: &Store) {
 fn encode_record_head(key: &Key, stored: Option<&StoredRecord>) -> [u8; RECORD_HEAD_BYTES] {
     let mut head = [0; RECORD_HEAD_BYTES];
     if let Some(stored) = stored {
-        let numbers = [stored.create_revision, stored.mod_revision, stored.version, stored.lease];
+        let numbers =
+            [stored.create_revision, stored.mod_revision, stored.marked_version, stored.lease];
         head[..32].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
         head[32..36].copy_from_slice(&(stored.value.len() as u32).to_le_bytes());
     }
@@ -351,6 +424,8 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         ownership: _,
         moves,
         old_map: _,
+        filed: _,
+        files: _,
         level: _,
         paused_at: _,
     } = store;
@@ -397,6 +472,9 @@ pub(crate) struct SnapshotDecoder {
     /// Reads the whole snapshot instead, if release ac9c422 wrote it.
     legacy: Option<legacy::Decoder>,
     level_max: u32,
+    values: ValueStore,
+    /// For a backup: how to convert its values while they are read, if its level allows that.
+    new_layout: Option<Layout>,
 }
 
 /// The field of the snapshot that the decoder expects next.
@@ -404,6 +482,8 @@ enum Field {
     Version,
     Level,
     Pause,
+    FilesLength,
+    Files,
     Header,
     Ownership,
     Extras,
@@ -444,7 +524,13 @@ impl SnapshotDecoder {
             legacy: None,
             next_field_length: 1,
             level_max,
+            values: ValueStore::default(),
+            new_layout: None,
         }
+    }
+
+    pub fn with_values(self, values: ValueStore, new_layout: Option<Layout>) -> SnapshotDecoder {
+        SnapshotDecoder { values, new_layout, ..self }
     }
 
     /// Reads the next piece.
@@ -504,9 +590,11 @@ impl SnapshotDecoder {
 
     /// The store without its keys, as soon as its ownership has been read.
     pub fn head(&self) -> Option<&Store> {
-        use Field::{Header, Invalid, Level, Ownership, Pause, Version};
-        let is_unread =
-            matches!(self.next_field, Version | Level | Pause | Header | Ownership | Invalid);
+        use Field::{Files, FilesLength, Header, Invalid, Level, Ownership, Pause, Version};
+        let is_unread = matches!(
+            self.next_field,
+            Version | Level | Pause | FilesLength | Files | Header | Ownership | Invalid
+        );
         (!is_unread).then_some(&self.store)
     }
 
@@ -525,6 +613,8 @@ impl SnapshotDecoder {
             Field::Version
             | Field::Level
             | Field::Pause
+            | Field::FilesLength
+            | Field::Files
             | Field::Header
             | Field::Ownership
             | Field::Extras
@@ -570,6 +660,20 @@ impl SnapshotDecoder {
             }
             Field::Pause => {
                 self.store.paused_at = Some(Index((&*field).get_u64_le())).filter(|it| it.0 != 0);
+                match FILES_LEVEL <= self.store.level {
+                    true => self.expect_field(Field::FilesLength, 4),
+                    false => self.expect_field(Field::Header, HEADER_BYTES),
+                }
+            }
+            Field::FilesLength => self.expect_field(Field::Files, (&*field).get_u32_le() as usize),
+            Field::Files => {
+                let values = self.values.clone();
+                self.store.files = match field.is_empty() {
+                    true => self.new_layout.map(|layout| Files::new(values, layout)),
+                    false => Some(Files::decode(&field, values).map_err(|why| {
+                        malformed(format_args!("invalid layout or uploads: {why}"))
+                    })?),
+                };
                 self.expect_field(Field::Header, HEADER_BYTES);
             }
             Field::Header => {
@@ -611,9 +715,11 @@ impl SnapshotDecoder {
                 let invalid_extras = |why: &dyn Display| {
                     malformed(format_args!("invalid leases, answers or moves: {why}"))
                 };
-                let extras: Extras = codec::decode(&field).map_err(|why| invalid_extras(&why))?;
+                let mut extras: Extras =
+                    codec::decode(&field).map_err(|why| invalid_extras(&why))?;
                 extras.moves.validate().map_err(|why| invalid_extras(&why))?;
                 self.store.moves = extras.moves;
+                self.hold_references(&mut extras.answers)?;
                 self.store.leases =
                     Leases::restore(extras.leases).map_err(|why| invalid_extras(&why))?;
                 self.store.saved_answers =
@@ -633,8 +739,12 @@ impl SnapshotDecoder {
                 self.expect_field(Field::Value(key, stored), value_length);
             }
             Field::Value(key, mut stored) => {
-                stored.value = into_value(field);
-                self.store.bytes += (key.as_bytes().len() + stored.value.len()) as u64;
+                stored.value = self.value_of(&stored, field)?;
+                if let Some(files) = self.store.files.as_ref().filter(|_| self.new_layout.is_some())
+                {
+                    files.convert(&mut stored);
+                }
+                self.store.count_in(key.as_bytes(), &stored);
                 self.map_builder.push(key, stored);
                 self.expect_record();
             }
@@ -645,13 +755,13 @@ impl SnapshotDecoder {
                 let (before, value_length, key_length) = read_record_head(fields);
                 // Version 0 means that the key did not exist before the change. The other numbers
                 // of the record must then be 0 too.
-                if before.version != 0 {
+                if before.marked_version != 0 {
                     self.check_record(&before, value_length, key_length)?;
                 }
                 let previous_id = self.changes.back().map(|(id, _)| *id);
                 let other_numbers =
                     (before.create_revision, before.mod_revision, before.lease, value_length);
-                let is_consistent = before.version != 0 || other_numbers == (0, 0, 0, 0);
+                let is_consistent = before.marked_version != 0 || other_numbers == (0, 0, 0, 0);
                 let is_in_order = previous_id
                     .is_none_or(|it| id < it || number == DUMMY_CHANGE_NUMBER)
                     && (self.store.history.oldest_revision()..=self.store.revision)
@@ -669,13 +779,34 @@ impl SnapshotDecoder {
                 self.expect_field(Field::ChangeValue(head, Key::new(&field), before), value_length);
             }
             Field::ChangeValue(head, key, mut before) => {
-                before.value = into_value(field);
-                self.add_change(head, key, (before.version != 0).then_some(before))?;
+                before.value = self.value_of(&before, field)?;
+                self.add_change(head, key, (before.marked_version != 0).then_some(before))?;
                 self.expect_change();
             }
             Field::End | Field::Invalid => unreachable!("no field is expected any more"),
         }
         Ok(())
+    }
+
+    fn value_of(&self, stored: &StoredRecord, field: Cow<'_, [u8]>) -> Result<Bytes, Malformed> {
+        if stored.is_reference() { self.hold(&field) } else { Ok(into_value(field)) }
+    }
+
+    fn hold_references(&self, answers: &mut AnswerList) -> Result<(), Malformed> {
+        let mut result = Ok(());
+        for (_, answer) in answers {
+            answer.for_each_record(&mut |record| {
+                if record.is_reference() && result.is_ok() {
+                    result = self.hold(&record.value).map(|reference| record.value = reference);
+                }
+            });
+        }
+        result
+    }
+
+    fn hold(&self, ids: &[u8]) -> Result<Bytes, Malformed> {
+        let reference = self.store.files.as_ref().and_then(|files| files.hold(ids));
+        reference.ok_or_else(|| malformed(format_args!("an impossible version or reference")))
     }
 
     fn expect_extras(&mut self) {
@@ -746,7 +877,7 @@ impl SnapshotDecoder {
                 "invalid length: key of {key_length}, value of {value_length} bytes"
             )));
         }
-        let StoredRecord { create_revision, mod_revision, version, .. } = *stored;
+        let StoredRecord { create_revision, mod_revision, marked_version: version, .. } = *stored;
         let revision = self.store.revision;
         if !stored.is_valid_at(revision.max(self.store.moves.source_revision_max)) {
             return Err(malformed(format_args!(
@@ -765,7 +896,7 @@ fn read_record_head(mut field: &[u8]) -> (StoredRecord, usize, usize) {
         value: Bytes::new(),
         create_revision: field.get_u64_le(),
         mod_revision: field.get_u64_le(),
-        version: field.get_u64_le(),
+        marked_version: field.get_u64_le(),
         lease: field.get_u64_le(),
     };
     (stored, field.get_u32_le() as usize, usize::from(field.get_u16_le()))

@@ -3,9 +3,11 @@
 
 use bytes::Bytes;
 use raft_core::state_machine::SpacePriority;
+use raft_core::values::ValueId;
 
 use super::command::{Command, KeyOrRange, Operation};
 use super::control::Control;
+use super::files::{FileCommand, Filed, Files};
 use super::moves::MoveCommand;
 use super::snapshot::{CHANGE_HEAD_BYTES, RECORD_HEAD_BYTES};
 use super::{LeaseCommand, LogCommand, Store};
@@ -17,6 +19,9 @@ const WORTHWHILE_BYTES: u64 = 4096;
 /// This many keys take [`WORTHWHILE_BYTES`], however short they are.
 const COUNTED_KEYS_MAX: usize = WORTHWHILE_BYTES as usize / RECORD_HEAD_BYTES;
 
+/// A snapshot has the id of a chunk twice: in a record, and in the list of its values.
+const CHUNK_BYTES: u64 = 2 * ValueId::BYTES as u64;
+
 impl Store {
     /// About the size of a snapshot, and rather more than less.
     pub(super) fn snapshot_bytes(&self) -> u64 {
@@ -26,9 +31,14 @@ impl Store {
         });
         let head_bytes =
             RECORD_HEAD_BYTES * self.map.len() + CHANGE_HEAD_BYTES * self.history.len();
-        let bytes = self.bytes
-            + self.history.payload_bytes()
-            + self.moved_history_bytes_max()
+        let stored = |bytes: u64, filed: Filed| match bytes {
+            0 => 0,
+            _ => bytes - filed.bytes + CHUNK_BYTES * filed.chunk_count,
+        };
+        let bytes = stored(self.bytes, self.filed)
+            + stored(self.history.payload_bytes(), self.history.old_filed)
+            + stored(self.moved_history_bytes_max(), self.history.written_filed)
+            + (CHUNK_BYTES + 20) * self.files.as_ref().map_or(0, Files::staged_count)
             + self.leases.bytes()
             + self.saved_answers.snapshot_bytes()
             + (head_bytes + map_bytes) as u64;
@@ -36,6 +46,14 @@ impl Store {
     }
 
     pub(super) fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        match FileCommand::decode(command) {
+            Some(Ok(FileCommand::Abandon(upload))) if self.uploads().contains_key(&upload) => {
+                return SpacePriority::FreesSpace;
+            }
+            Some(Ok(FileCommand::Finish(finish))) => return self.space_priority(&finish.command),
+            Some(_) => return SpacePriority::Ordinary,
+            None => {}
+        }
         match Control::decode(command) {
             Some(Ok(Control::Resume(index))) if self.paused_at == Some(index) => {
                 SpacePriority::Essential
@@ -109,7 +127,7 @@ impl Store {
     /// The size of the first of these keys in a snapshot.
     fn stored_bytes<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> u64 {
         let bytes_of =
-            |key: &[u8]| Some(RECORD_HEAD_BYTES + key.len() + self.map.get(key)?.value.len());
+            |key: &[u8]| Some(RECORD_HEAD_BYTES + key.len() + self.map.get(key)?.value_length());
         keys.into_iter().take(COUNTED_KEYS_MAX).filter_map(bytes_of).sum::<usize>() as u64
     }
 }

@@ -4,12 +4,14 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::files::{Prepared, Ranking, Value};
 use super::history::Change;
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
-use super::record::{Key, StoredRecord, slice_or_copy_value};
+use super::record::{COUNTER_MAX, Key, StoredRecord, slice_or_copy_value};
 use super::{ITEM_OVERHEAD_BYTES, LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
+use crate::reference::REFERENCE_BIT;
 use crate::request::{EventId, ListResult, ListShape, OperationResult, Record, TransactionResult};
 use crate::store::command::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
@@ -57,7 +59,12 @@ impl Command {
 
 impl Store {
     /// Executes a transaction. `command_bytes` is the size of the encoded command in bytes.
-    pub(super) fn execute(&mut self, command: Command, command_bytes: usize) -> Reply {
+    pub(super) fn execute(
+        &mut self,
+        command: Command,
+        command_bytes: usize,
+        prepared: &Prepared,
+    ) -> Reply {
         let lease_ids = command.lease_ids();
         if let Err(refusal) = self.leases.check_attachable(&lease_ids) {
             return Reply::Refused(refusal);
@@ -69,12 +76,15 @@ impl Store {
         if self.leases.are_full() && command.has_expiries() {
             return Reply::NoRoomForLeases;
         }
+        if let Err(reply) = self.check_ranking(&command, prepared) {
+            return reply;
+        }
         if command.is_quick() {
-            let result = Execution::run(self, None, command, command_bytes);
+            let result = Execution::run(self, None, command, command_bytes, prepared);
             return Reply::Transaction(result.expect("a quick transaction cannot be refused"));
         }
         let mut working_copy = self.clone();
-        match Execution::run(&mut working_copy, Some(self), command, command_bytes) {
+        match Execution::run(&mut working_copy, Some(self), command, command_bytes, prepared) {
             Ok(result) => {
                 *self = working_copy;
                 Reply::Transaction(result)
@@ -94,32 +104,34 @@ impl Store {
 
     /// Writes a key, and stores `lease` (0 for none) in its record. The caller must keep
     /// `self.leases` consistent with the record, by attaching or detaching the key there.
-    fn put(&mut self, key: &[u8], value: Bytes, lease: u64, revision: u64) -> OperationResult {
+    fn put(&mut self, key: &[u8], value: NewValue, lease: u64, revision: u64) -> OperationResult {
         self.revision = revision;
-        self.bytes += value.len() as u64;
-        let new = StoredRecord {
-            value,
+        let mut after = StoredRecord {
+            value: value.bytes,
             create_revision: revision,
             mod_revision: revision,
-            version: 1,
+            marked_version: if value.is_reference { REFERENCE_BIT | 1 } else { 1 },
             lease,
         };
-        let (key, after, before) = match self.map.get_mut(key) {
+        if let Some(files) = &self.files {
+            files.convert(&mut after);
+        }
+        self.count_in(key, &after);
+        let (key, before) = match self.map.get_mut(key) {
             Some(stored) => {
-                self.bytes -= stored.value.len() as u64;
-                let (create_revision, version) = (stored.create_revision, stored.version + 1);
-                let after = StoredRecord { create_revision, version, ..new };
+                after.create_revision = stored.create_revision;
+                after.marked_version += stored.version().min(COUNTER_MAX - 1);
                 let before = std::mem::replace(stored, after.clone());
-                (Key::new(key), after, Some(before))
+                self.count_out(key, &before);
+                (Key::new(key), Some(before))
             }
             None => {
-                self.bytes += key.len() as u64;
                 let key = Key::new(key);
-                self.map.insert(key.clone(), new.clone());
-                (key, new, None)
+                self.map.insert(key.clone(), after.clone());
+                (key, None)
             }
         };
-        let result = OperationResult::Put { created: before.is_none(), version: after.version };
+        let result = OperationResult::Put { created: before.is_none(), version: after.version() };
         self.history.push(revision, Change { key, after: Some(after), before });
         result
     }
@@ -132,12 +144,18 @@ impl Store {
             store.leases.detach(key);
             let Some(before) = store.map.remove(key) else { return 0 };
             store.revision = revision;
-            store.bytes -= (key.len() + before.value.len()) as u64;
+            store.count_out(key, &before);
             let change = Change { key: Key::new(key), after: None, before: Some(before) };
             store.history.push(revision, change);
             1
         })
     }
+}
+
+/// The value of a put.
+struct NewValue {
+    bytes: Bytes,
+    is_reference: bool,
 }
 
 /// The state of a transaction that is being executed.
@@ -152,6 +170,7 @@ struct Execution<'a> {
     revision: u64,
     /// The length of the encoded command.
     command_bytes: usize,
+    prepared: &'a Prepared,
     results: Vec<OperationResult>,
     /// The size of the keys and values in `results`.
     result_bytes: usize,
@@ -176,6 +195,7 @@ impl Execution<'_> {
         original_store: Option<&Store>,
         command: Command,
         command_bytes: usize,
+        prepared: &Prepared,
     ) -> Result<TransactionResult, Refusal> {
         let revision = store.revision + 1;
         let results = Vec::with_capacity(command.then.len());
@@ -184,6 +204,7 @@ impl Execution<'_> {
             original_store,
             revision,
             command_bytes,
+            prepared,
             results,
             result_bytes: 0,
             visit_counter: VisitCounter(0),
@@ -213,7 +234,7 @@ impl Execution<'_> {
     fn run_operation(&mut self, operation: Operation) -> Result<(), Refusal> {
         let result = match operation {
             Operation::Put { key, value } => {
-                let value = slice_or_copy_value(value, self.command_bytes);
+                let value = self.new_value(value);
                 self.store.with_export_tracking(&key, |store| {
                     store.leases.detach(&key);
                     store.put(&key, value, 0, self.revision)
@@ -222,8 +243,8 @@ impl Execution<'_> {
             Operation::PutKeepingExpiry { key, value } => {
                 let old = self.store.map.get(key.as_ref()).ok_or(Refusal::KeyNotFound)?;
                 let value = value.map_or_else(
-                    || old.value.clone(),
-                    |it| slice_or_copy_value(it, self.command_bytes),
+                    || NewValue { bytes: old.value.clone(), is_reference: old.is_reference() },
+                    |it| self.new_value(it),
                 );
                 let lease = old.lease;
                 self.store.with_export_tracking(&key, |store| {
@@ -232,7 +253,12 @@ impl Execution<'_> {
             }
             Operation::Query(query) => {
                 self.count_query_visits(&query)?;
-                self.checked_list_result(self.store.query(&query, LIST_BYTES_MAX)?)?
+                let ranking = &self.prepared.ranking;
+                self.checked_list_result(self.store.ranked_query(
+                    &query,
+                    LIST_BYTES_MAX,
+                    ranking,
+                )?)?
             }
             Operation::Delete(KeyOrRange::One(key)) => {
                 OperationResult::Deleted { deleted: self.store.delete(&key, self.revision) }
@@ -245,7 +271,7 @@ impl Execution<'_> {
             }
             Operation::Get(key) => {
                 let record = self.store.map.get(key.as_ref()).map(StoredRecord::to_record);
-                self.count_result_bytes(record.as_ref().map_or(0, |record| record.value.len()))?;
+                self.count_result_bytes(record.as_ref().map_or(0, Record::value_length))?;
                 OperationResult::Got(record)
             }
             Operation::List(query) => {
@@ -276,25 +302,34 @@ impl Execution<'_> {
         Ok(())
     }
 
+    fn new_value(&self, value: Bytes) -> NewValue {
+        let is_reference = matches!(self.prepared.value(&value), Value::Reference(_));
+        let bytes =
+            if is_reference { value } else { slice_or_copy_value(value, self.command_bytes) };
+        NewValue { bytes, is_reference }
+    }
+
     fn checked_list_result(&mut self, listed: ListResult) -> Result<OperationResult, Refusal> {
-        let item_bytes =
-            |(key, record): &(Bytes, Record)| ITEM_OVERHEAD_BYTES + key.len() + record.value.len();
+        let item_bytes = |(key, record): &(Bytes, Record)| {
+            ITEM_OVERHEAD_BYTES + key.len() + record.value_length()
+        };
         self.count_result_bytes(listed.items.iter().map(item_bytes).sum())?;
         Ok(OperationResult::Listed(Box::new(listed)))
     }
 
     fn compare_holds(&mut self, Compare { keys, predicate }: &Compare) -> Result<bool, Refusal> {
         let store = self.original_store.unwrap_or(self.store);
+        let holds = |stored| predicate.holds(stored, store, &self.prepared.ranking);
         let range = match keys {
-            KeyOrRange::One(key) => return Ok(predicate.holds(store.map.get(key.as_ref()))),
+            KeyOrRange::One(key) => return Ok(holds(store.map.get(key.as_ref()))),
             KeyOrRange::Range(range) => range,
         };
         self.visit_counter.add(store.range(range))?;
         let mut keys = store.range(range).peekable();
         if keys.peek().is_none() {
-            return Ok(predicate.holds(None));
+            return Ok(holds(None));
         }
-        Ok(keys.all(|(_, stored)| predicate.holds(Some(stored))))
+        Ok(keys.all(|(_, stored)| holds(Some(stored))))
     }
 
     /// Adds the work of a query to `visit_counter`, and refuses a query that would take too long.
@@ -316,7 +351,7 @@ impl Execution<'_> {
             // Sorting compares the values. Count one visit per KiB of values, because comparing a
             // KiB takes about as long as visiting a key.
             let value_lengths =
-                self.store.range(&query.range).map(|(_, stored)| stored.value.len());
+                self.store.range(&query.range).map(|(_, stored)| stored.value_length());
             self.visit_counter.add(0..value_lengths.sum::<usize>() >> 10)?;
         }
         Ok(())
@@ -335,12 +370,12 @@ impl Execution<'_> {
 
 impl Predicate {
     /// Whether the test holds for this record. `stored` is `None` if the key does not exist.
-    fn holds(&self, stored: Option<&StoredRecord>) -> bool {
+    fn holds(&self, stored: Option<&StoredRecord>, store: &Store, ranking: &Ranking) -> bool {
         let mod_revision = stored.map(|stored| stored.mod_revision);
         match self {
             Predicate::Number(field, relation, wanted) => {
                 let number = stored.map_or(0, |stored| match field {
-                    RecordField::Version => stored.version,
+                    RecordField::Version => stored.version(),
                     RecordField::CreateRevision => stored.create_revision,
                     RecordField::ModRevision => stored.mod_revision,
                     RecordField::Lease => stored.lease,
@@ -348,7 +383,7 @@ impl Predicate {
                 relation.holds(number.cmp(wanted))
             }
             Predicate::Value(relation, wanted) => {
-                stored.is_some_and(|stored| relation.holds(stored.value.cmp(wanted)))
+                stored.is_some_and(|stored| ranking.holds(store, stored.value(), *relation, wanted))
             }
             Predicate::RevisionAmong(revisions) => {
                 mod_revision.is_some_and(|it| revisions.contains(&it))

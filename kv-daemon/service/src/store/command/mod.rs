@@ -412,7 +412,7 @@ impl Command {
         1 < routing_keys.len() && routing_keys.iter().any(Option::is_none)
     }
 
-    fn operations(&self) -> impl Iterator<Item = &Operation> {
+    pub(super) fn operations(&self) -> impl Iterator<Item = &Operation> {
         self.then.iter().chain(&self.otherwise)
     }
 

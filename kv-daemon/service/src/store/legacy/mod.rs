@@ -220,7 +220,7 @@ impl Store {
             }
         }
         self.revision = self.old_revision();
-        let reply = self.execute(command, length);
+        let reply = self.execute(command, length, super::files::Prepared::NOTHING);
         self.set_old_revision(self.revision);
         reply
     }

@@ -63,7 +63,7 @@ pub(in crate::store) fn encode_snapshot(store: &Store) -> Option<Box<dyn Snapsho
 }
 
 fn put_record(out: &mut Vec<u8>, key: &Key, record: &StoredRecord) {
-    for number in [record.create_revision, record.mod_revision, record.version] {
+    for number in [record.create_revision, record.mod_revision, record.version()] {
         out.put_u64_le(number);
     }
     out.put_u32_le(record.value.len() as u32);
@@ -146,10 +146,16 @@ impl Decoder {
         };
         let [create_revision, mod_revision, version] = [(); 3].map(|()| head.get_u64_le());
         let (value_length, key_length) = (head.get_u32_le() as usize, head.get_u16_le().into());
-        let mut record =
-            StoredRecord { value: Bytes::new(), create_revision, mod_revision, version, lease: 0 };
+        let mut record = StoredRecord {
+            value: Bytes::new(),
+            create_revision,
+            mod_revision,
+            marked_version: version,
+            lease: 0,
+        };
         if !(1..=KEY_BYTES_MAX).contains(&key_length)
             || VALUE_BYTES_MAX < value_length as u64
+            || record.is_reference()
             || !record.is_valid_at(self.store.old_revision())
         {
             return Err(malformed(format_args!("record {} is invalid", self.key_count())));

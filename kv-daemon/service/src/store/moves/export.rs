@@ -13,7 +13,8 @@ use carp::{Ownership, Slot, SlotState};
 use serde::{Deserialize, Serialize};
 
 use super::ExportStep;
-use super::piece::{MovedRecord, Piece, Trailer, digest_of};
+use super::piece::{MovedRecord, Piece, Trailer};
+use crate::request::Reason;
 use crate::shard_messages::{Cursor, Position};
 use crate::store::leases::Lease;
 use crate::store::ordered_map::OrderedMap;
@@ -169,7 +170,24 @@ impl Store {
     /// 2. The keys that have changed since the export began, and the answers kept for retries.
     /// 3. Once the slots are frozen and nothing else is left: a trailer with the slots, their
     ///    leases and the final digest.
-    pub(crate) fn read_piece(&self, id: &MoveId, from: &Cursor, bytes_max: usize) -> Option<Bytes> {
+    ///
+    /// Values in files are read from the disk.
+    pub(crate) fn read_piece(
+        &self,
+        id: &MoveId,
+        from: &Cursor,
+        bytes_max: usize,
+    ) -> Result<Option<Bytes>, Reason> {
+        let Some(mut piece) = self.select_piece(id, from, bytes_max) else { return Ok(None) };
+        if let Some(files) = &self.files {
+            piece.load(&files.values)?;
+        }
+        let mut bytes = Vec::new();
+        codec::encode(&piece, &mut bytes);
+        Ok(Some(bytes.into()))
+    }
+
+    fn select_piece(&self, id: &MoveId, from: &Cursor, bytes_max: usize) -> Option<Piece> {
         let state = self.export_state(id).filter(|state| state.is_open())?;
         let (ownership, changed_keys) =
             (self.ownership.as_deref()?, self.moves.changed_keys.get(&id.to)?);
@@ -196,9 +214,7 @@ impl Store {
                 digest: initial_digest ^ changed_keys.digest_change,
             });
         }
-        let mut bytes = Vec::new();
-        codec::encode(&piece, &mut bytes);
-        Some(bytes.into())
+        Some(piece)
     }
 
     /// The id of the open export that is moving the slot of `key`, if there is one.
@@ -277,7 +293,7 @@ impl PieceReader<'_> {
         // time: digest = digest at the beginning of the export XOR `digest_change`.
         let moving_records = store.map.iter().filter(|(key, _)| self.is_moving(key));
         let digest = moving_records.fold(0, |digest, (key, stored)| {
-            digest ^ digest_of(key.as_bytes(), stored, store.own_ttl_ms(key.as_bytes()))
+            digest ^ store.digest_of(key.as_bytes(), stored, store.own_ttl_ms(key.as_bytes()))
         });
         Position::Changes {
             last_change: 0,
@@ -325,7 +341,7 @@ impl PieceReader<'_> {
     /// Adds a record to the piece; `stored` is `None` for a deleted key. Returns false if the piece
     /// has no room for the record.
     fn try_add_record(&mut self, key: &Key, stored: Option<&StoredRecord>) -> bool {
-        let value_bytes = stored.map_or(0, |stored| stored.value.len());
+        let value_bytes = stored.map_or(0, |stored| stored.value_length());
         let fits = self.try_reserve(RECORD_OVERHEAD_BYTES + key.as_bytes().len() + value_bytes);
         if fits {
             let ttl_ms = self.store.own_ttl_ms(key.as_bytes());

@@ -12,10 +12,10 @@ use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
 
 use super::Moves;
-use super::piece::{
-    MOVED_COUNTER_MAX, MovedLease, MovedRecord, Piece, Trailer, digest_of, is_valid_lease,
-};
+use super::piece::{MOVED_COUNTER_MAX, MovedLease, MovedRecord, Piece, Trailer, is_valid_lease};
+use crate::reference::length_of;
 use crate::shard_messages::{Cursor, ImportError, ImportTotals};
+use crate::store::files::Prepared;
 use crate::store::record::Key;
 use crate::store::{Store, codec};
 
@@ -73,7 +73,13 @@ impl Store {
     ///
     /// If the piece is invalid or cannot be added, discards the whole import. No keys are lost: the
     /// source keeps the slots at least until this cluster has added the last piece.
-    pub(super) fn import_piece(&mut self, id: &MoveId, bytes: &[u8], log_index: Index) -> bool {
+    pub(super) fn import_piece(
+        &mut self,
+        id: &MoveId,
+        bytes: &[u8],
+        log_index: Index,
+        prepared: &Prepared,
+    ) -> bool {
         let Some(ownership) = self.ownership.clone() else { return false };
         if ownership.import().is_none_or(|import| import.id != *id || import.is_ready()) {
             return false;
@@ -81,13 +87,19 @@ impl Store {
         let is_importing =
             |key: &Key| ownership.state_of_key(key.as_bytes()) == SlotState::Importing;
         let piece = codec::decode::<Piece>(bytes).ok().filter(|piece| piece.is_valid(is_importing));
-        let Some(piece) = piece else { return self.discard_import(id, ImportError::Corrupt) };
+        let Some(mut piece) = piece else { return self.discard_import(id, ImportError::Corrupt) };
+        if piece.answers.iter_mut().any(|(_, answer)| answer.has_references()) {
+            return self.discard_import(id, ImportError::Corrupt);
+        }
+        piece.insert_references(&prepared.references);
+        let staged_bytes: usize =
+            prepared.references.iter().flatten().map(|it| length_of(it)).sum();
         if piece.start != self.import_progress().next {
             return false;
         }
         let totals = Arc::make_mut(&mut self.moves.import_totals);
         totals.keys = totals.keys.saturating_add(piece.records.len() as u64);
-        totals.bytes = totals.bytes.saturating_add(bytes.len() as u64);
+        totals.bytes = totals.bytes.saturating_add((bytes.len() + staged_bytes) as u64);
         match self.add_piece(piece, log_index) {
             Ok(()) => true,
             Err(error) => self.discard_import(id, error),
@@ -125,18 +137,22 @@ impl Store {
     /// key has its own time to live, the countdown restarts now, so the key never expires early.
     fn insert_hidden_key(&mut self, key: Key, record: MovedRecord) -> u64 {
         let MovedRecord { mut stored, ttl_ms } = record;
-        let digest = digest_of(key.as_bytes(), &stored, ttl_ms);
-        stored.value = buffer::from_vec(stored.value.into());
+        if !stored.is_reference() {
+            stored.value = buffer::from_vec(stored.value.into());
+        }
+        if let Some(files) = &self.files {
+            files.convert(&mut stored);
+        }
+        let digest = self.digest_of(key.as_bytes(), &stored, ttl_ms);
         self.leases.detach(key.as_bytes());
         if let Some(ttl_ms) = ttl_ms {
             self.leases.grant_key_ttl(key.as_bytes(), ttl_ms);
         }
-        let key_length = key.as_bytes().len();
-        self.bytes += (key_length + stored.value.len()) as u64;
+        self.count_in(key.as_bytes(), &stored);
         // `add_piece` has removed any earlier copy, so the key can exist only if the piece is
         // invalid. The digest check after the last piece then fails.
-        if let Some(replaced) = self.map.insert(key, stored) {
-            self.bytes -= (key_length + replaced.value.len()) as u64;
+        if let Some(replaced) = self.map.insert(key.clone(), stored) {
+            self.count_out(key.as_bytes(), &replaced);
         }
         digest
     }

@@ -33,7 +33,9 @@ use self::boundaries::Boundaries;
 use self::export::ChangedKeys;
 pub use self::import::ImportProgress;
 use self::import::OpenImport;
+pub(crate) use self::piece::with_values_taken;
 use super::command::Reply;
+use super::files::Prepared;
 use super::record::{COUNTER_MAX, Key};
 use super::{Store, codec};
 pub use crate::shard_messages::{Cursor, ExportStep, ImportError, ImportTotals};
@@ -129,7 +131,12 @@ impl Moves {
 
 impl Store {
     /// Applies the command of the entry with this index.
-    pub(super) fn apply_move(&mut self, command: MoveCommand, index: Index) -> Reply {
+    pub(super) fn apply_move(
+        &mut self,
+        command: MoveCommand,
+        index: Index,
+        prepared: &Prepared,
+    ) -> Reply {
         let changed = match command {
             // With different maps, do not even report a move that is known. A destination that was
             // emptied and added again reuses the ids of its earlier moves.
@@ -147,7 +154,7 @@ impl Store {
                 return Reply::ExportStep(self.export_state(&id));
             }
             MoveCommand::BeginImport(id, slots) => self.begin_import(id, slots),
-            MoveCommand::ImportPiece(id, piece) => self.import_piece(&id, &piece, index),
+            MoveCommand::ImportPiece(id, piece) => self.import_piece(&id, &piece, index, prepared),
             MoveCommand::ActivateImport(id, released_at) => self.activate_import(&id, released_at),
             MoveCommand::DiscardImport(id, error) => self.discard_import(&id, error),
             MoveCommand::DropKeys => self.drop_keys(),
@@ -251,7 +258,7 @@ impl Store {
     pub(super) fn remove_hidden_key(&mut self, key: &[u8]) {
         self.leases.detach(key);
         if let Some(stored) = self.map.remove(key) {
-            self.bytes -= (key.len() + stored.value.len()) as u64;
+            self.count_out(key, &stored);
         }
     }
 }

@@ -11,16 +11,19 @@
 
 use std::hash::Hasher;
 
+use bytes::Bytes;
 use carp::Slot;
+use raft_core::values::ValueStore;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::request::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
+use crate::reference::{REFERENCE_BIT, Records, read_value};
+use crate::request::{KEY_BYTES_MAX, Reason, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use crate::shard_messages::Cursor;
-use crate::store::Store;
 use crate::store::answers::{AnswerList, is_valid_idempotency_key};
 use crate::store::leases::Lease;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
+use crate::store::{Store, codec};
 
 /// The largest revision or version that is accepted from the source cluster. It is only half of
 /// `COUNTER_MAX`, the limit in snapshots, so that the destination has room to keep incrementing
@@ -70,7 +73,7 @@ impl Piece {
     pub fn is_valid(&self, is_moving: impl Fn(&Key) -> bool) -> bool {
         let is_valid_record = |MovedRecord { stored, ttl_ms }: &MovedRecord| {
             stored.is_valid_at(self.revision)
-                && stored.version <= MOVED_COUNTER_MAX
+                && stored.marked_version <= MOVED_COUNTER_MAX
                 && stored.value.len() as u64 <= VALUE_BYTES_MAX
                 && ttl_ms.is_none_or(|ttl_ms| TTL_MS_RANGE.contains(&ttl_ms))
         };
@@ -85,6 +88,37 @@ impl Piece {
                 .all(|(idempotency_key, _)| is_valid_idempotency_key(idempotency_key))
             && leases.all(|lease| is_valid_lease(lease) && lease.1.iter().all(&is_moving))
     }
+
+    /// Replaces references by their values, before the piece is sent. May wait for the disk.
+    pub fn load(&mut self, values: &ValueStore) -> Result<(), Reason> {
+        for stored in self.stored_records().filter(|stored| stored.is_reference()) {
+            (stored.value, stored.marked_version) =
+                (read_value(values, &stored.value)?, stored.version());
+        }
+        self.answers.iter_mut().try_for_each(|(_, answer)| answer.load(values))
+    }
+
+    /// Puts references in the place of the values that were [taken](with_values_taken).
+    pub fn insert_references(&mut self, references: &[Option<Bytes>]) {
+        for (stored, reference) in self.stored_records().zip(references) {
+            if let Some(reference) = reference {
+                stored.value = reference.clone();
+                stored.marked_version |= REFERENCE_BIT;
+            }
+        }
+    }
+
+    fn stored_records(&mut self) -> impl Iterator<Item = &mut StoredRecord> {
+        self.records.iter_mut().filter_map(|(_, record)| Some(&mut record.as_mut()?.stored))
+    }
+}
+
+/// An encoded piece after `take` was called with each of its values; `None` if it is malformed.
+pub(crate) fn with_values_taken(piece: &[u8], take: impl FnMut(&mut Bytes)) -> Option<Bytes> {
+    let (mut piece, mut out) = (codec::decode::<Piece>(piece).ok()?, Vec::new());
+    piece.stored_records().map(|stored| &mut stored.value).for_each(take);
+    codec::encode(&piece, &mut out);
+    Some(out.into())
 }
 
 pub(super) fn is_valid_lease((lease, keys): &MovedLease) -> bool {
@@ -104,15 +138,21 @@ impl Store {
 
     /// A hash of everything that moves with a key; 0 if the key does not exist.
     pub(super) fn digest_of_key(&self, key: &[u8]) -> u64 {
-        self.map.get(key).map_or(0, |stored| digest_of(key, stored, self.own_ttl_ms(key)))
+        self.map.get(key).map_or(0, |stored| self.digest_of(key, stored, self.own_ttl_ms(key)))
     }
-}
 
-pub(super) fn digest_of(key: &[u8], stored: &StoredRecord, ttl_ms: Option<u64>) -> u64 {
-    let StoredRecord { value, create_revision, mod_revision, version, lease } = stored;
-    let numbers = [*create_revision, *mod_revision, *version, *lease, ttl_ms.unwrap_or(0)];
-    let mut hasher = XxHash64::with_seed(XxHash64::oneshot(0, key));
-    hasher.write(numbers.map(u64::to_le_bytes).as_flattened());
-    hasher.write(value);
-    hasher.finish()
+    /// With values in files, the digest covers their ids, whether a value is converted yet or not.
+    pub(super) fn digest_of(&self, key: &[u8], stored: &StoredRecord, ttl_ms: Option<u64>) -> u64 {
+        let StoredRecord { value, create_revision, mod_revision, marked_version: _, lease } =
+            stored;
+        let numbers =
+            [*create_revision, *mod_revision, stored.version(), *lease, ttl_ms.unwrap_or(0)];
+        let mut hasher = XxHash64::with_seed(XxHash64::oneshot(0, key));
+        hasher.write(numbers.map(u64::to_le_bytes).as_flattened());
+        match self.layout() {
+            Some(layout) => hasher.write(&layout.stored_form(stored.value())),
+            None => hasher.write(value),
+        }
+        hasher.finish()
+    }
 }

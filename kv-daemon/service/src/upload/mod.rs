@@ -1,0 +1,34 @@
+//! Brings large values into the log without holding up small writes. One entry of 16 MiB would occupy
+//! the log for 100 ms, so its values go ahead in chunks, and small writes pass between them. The
+//! command follows without these values: its conditions, revision and events happen there, once.
+//! Every failure before it leaves the write not applied.
+//!
+//! - [`Proposal`]: how the leader splits any command.
+//! - [`Pace`]: how many chunks go into one entry.
+//! - [`StreamedPut`]: how any node passes a value on while it still arrives.
+
+mod pace;
+mod proposal;
+mod streamed;
+
+use bytes::Bytes;
+
+pub use self::pace::{CHUNKS_PER_ENTRY_MAX, ENTRIES_IN_FLIGHT, Pace};
+pub use self::proposal::Proposal;
+pub use self::streamed::StreamedPut;
+use crate::request::Reason;
+use crate::store::LogCommand;
+use crate::store::files::FileCommand;
+
+/// Checks a command that another node has sent for its [`StreamedPut`].
+pub(crate) fn validate(command: &Bytes) -> Result<(), Reason> {
+    let refusal = || Reason::invalid("the request is no part of an upload");
+    match FileCommand::decode(command) {
+        Some(Ok(FileCommand::Stage { .. } | FileCommand::Abandon(_))) => Ok(()),
+        Some(Ok(FileCommand::Finish(finish))) => {
+            let mut inner = LogCommand::decode(&finish.command).map_err(|_| refusal())?;
+            inner.transaction_mut().ok_or_else(refusal)?.validate(command.len())
+        }
+        _ => Err(refusal()),
+    }
+}
