@@ -5,6 +5,7 @@
 //! | topic | see |
 //! |---|---|
 //! | your state machine | [`TypedState`](typed::TypedState); or, for a large state, [`StateMachine`](state_machine::StateMachine) |
+//! | more data than memory | [`values`] |
 //! | starting a node | [`Node::open`](node::Node::open), [`Node::open_member`](node::Node::open_member), [`MemberOptions`](node::MemberOptions) |
 //! | using it | [`Handle::submit`](node::Handle::submit), [`Handle::read`](node::Handle::read), [`Handle::status`](node::Handle::status), [`Handle::events`](node::Handle::events) |
 //! | the network | [`TcpTransport`](transport::TcpTransport), [`InMemoryNetwork`](transport::InMemoryNetwork), or [your own](transport) |
@@ -126,6 +127,8 @@ pub mod storage;
 pub mod transport;
 pub mod typed;
 pub mod types;
+#[doc(hidden)]
+pub mod value_job;
 pub mod values;
 pub mod write;
 pub mod yielding;

@@ -101,7 +101,8 @@ pub enum Body {
         applied: Index,
     },
     /// A chunk of a snapshot, for a follower whose next entry is no longer in the leader's log
-    /// (thesis 5.3).
+    /// (thesis 5.3). With an empty `meta`, it carries [values](crate::values) between any two nodes,
+    /// and gets no [`Body::SnapshotReply`].
     InstallSnapshot {
         /// Which snapshot.
         meta: SnapshotMeta,
@@ -151,6 +152,24 @@ pub enum AppendResult {
 }
 
 impl Body {
+    /// The encoded `ValueMessage`, if this is one. It has the form of a chunk that no snapshot can
+    /// have, so that every transport carries it, apart from votes and appends.
+    #[doc(hidden)]
+    pub fn value_message(&self) -> Option<&Bytes> {
+        match self {
+            Body::InstallSnapshot { meta, offset: u64::MAX, data }
+                if meta.membership.is_empty() =>
+            {
+                Some(data)
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn of_value_message(data: Bytes) -> Body {
+        Body::InstallSnapshot { meta: SnapshotMeta::default(), offset: u64::MAX, data }
+    }
+
     /// Whether this is an answer, which repeats the id of its request.
     pub fn is_reply(&self) -> bool {
         match self {
@@ -179,7 +198,7 @@ impl Body {
                 | Body::Heartbeat { .. }
                 | Body::InstallSnapshot { .. }
                 | Body::TimeoutNow { .. }
-        )
+        ) && self.value_message().is_none()
     }
 
     /// The name of this kind of message, for logs and endpoints.
@@ -193,6 +212,7 @@ impl Body {
             Body::AppendReply { .. } => "append-reply",
             Body::Heartbeat { .. } => "heartbeat",
             Body::HeartbeatReply { .. } => "heartbeat-reply",
+            Body::InstallSnapshot { .. } if self.value_message().is_some() => "values",
             Body::InstallSnapshot { .. } => "install-snapshot",
             Body::SnapshotReply { .. } => "snapshot-reply",
             Body::TimeoutNow { .. } => "timeout-now",

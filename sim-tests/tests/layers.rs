@@ -33,11 +33,13 @@ const LAYERS: [Layers; 3] = [
             ("state_machine", 1),
             ("space", 1),
             ("typed", 1),
+            ("values", 1),
             ("consensus", 2),
             ("storage", 2),
             ("replica", 3),
             ("cluster", 3),
             ("log_writer", 3),
+            ("value_job", 3),
             ("proposals", 3),
             ("transport", 4),
             ("node", 4),
@@ -106,7 +108,7 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 24] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 26] = [
     ("raft-core/src/cluster", NONDETERMINISTIC_NAMES),
     ("raft-core/src/types", NONDETERMINISTIC_NAMES),
     ("raft-core/src/membership", NONDETERMINISTIC_NAMES),
@@ -118,6 +120,8 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 24] = [
     ("raft-core/src/state_machine", NONDETERMINISTIC_NAMES),
     ("raft-core/src/typed", NONDETERMINISTIC_NAMES),
     ("raft-core/src/space", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/values", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/value_job", NONDETERMINISTIC_NAMES),
     ("raft-core/src/level", NONDETERMINISTIC_NAMES),
     // `bootstrap` may use `std::net`, which it needs to parse addresses.
     ("raft-core/src/bootstrap", &["std::fs", "std::thread", "Instant", "SystemTime", "HashMap"]),

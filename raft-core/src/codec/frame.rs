@@ -205,6 +205,7 @@ enum HeadBody {
     TimeoutNow { last: LogPosition },
     ReadIndex,
     ReadIndexReply { index: Option<Index> },
+    Values { data_length: u32 },
 }
 
 /// An entry without its index and payload.
@@ -224,7 +225,9 @@ impl HeadBody {
     fn payload_lengths(&self) -> impl Iterator<Item = usize> {
         let (entries, data) = match self {
             HeadBody::Append { entries, .. } => (&entries[..], None),
-            HeadBody::InstallSnapshot { data_length, .. } => (&[][..], Some(*data_length)),
+            HeadBody::InstallSnapshot { data_length, .. } | HeadBody::Values { data_length } => {
+                (&[][..], Some(*data_length))
+            }
             _ => (&[][..], None),
         };
         entries.iter().map(|entry| entry.length).chain(data).map(|length| length as usize)
@@ -282,7 +285,15 @@ fn to_head_body(body: &Body) -> HeadBody {
         },
         Body::InstallSnapshot { meta, offset, data } => {
             let data_length = length_of(data);
-            HeadBody::InstallSnapshot { meta: Box::new(meta.clone()), offset: *offset, data_length }
+            if body.value_message().is_some() {
+                HeadBody::Values { data_length }
+            } else {
+                HeadBody::InstallSnapshot {
+                    meta: Box::new(meta.clone()),
+                    offset: *offset,
+                    data_length,
+                }
+            }
         }
         Body::SnapshotReply { position, next_offset } => {
             HeadBody::SnapshotReply { position: *position, next_offset: *next_offset }
@@ -347,6 +358,7 @@ fn build_body(
             }
             Body::InstallSnapshot { meta, offset, data }
         }
+        HeadBody::Values { data_length } => Body::of_value_message(payloads.take(data_length)?),
         HeadBody::SnapshotReply { position, next_offset } => {
             let position = validate_position("the snapshot", position)?;
             Body::SnapshotReply { position, next_offset }

@@ -332,6 +332,9 @@ impl Raft {
         if message.to != common.config.id || message.from == common.config.id {
             return common.drop_message(&message, "it is not for us");
         }
+        if message.body.value_message().is_some() {
+            return common.drop_message(&message, "it is no part of Raft");
+        }
         if our_term.0.saturating_add(TERM_JUMP_MAX) < their_term.0 {
             // If we adopted such a term, there might be no higher term left for the next election.
             return common.drop_message(&message, "no cluster reaches such a term");

@@ -213,6 +213,15 @@ impl Raft {
         })
     }
 
+    /// The followers that get a snapshot, each with its position and the offset of the current chunk.
+    pub(crate) fn snapshot_transfers(&self) -> impl Iterator<Item = (NodeId, (LogPosition, u64))> {
+        let leader = if let Role::Leader(leader) = &self.role { Some(leader) } else { None };
+        leader.into_iter().flat_map(|it| it.progress.iter()).filter_map(|(id, progress)| {
+            let ProgressState::Snapshot(transfer) = &progress.state else { return None };
+            Some((*id, (transfer.meta.position, transfer.offset)))
+        })
+    }
+
     /// Sends our snapshot to a follower that has no room for the committed entries that it lacks.
     /// Returns `false` if that takes a new snapshot: ours is too old, or larger than `bytes_max`.
     pub(crate) fn skip_log_for(&mut self, follower: NodeId, bytes_max: u64) -> bool {

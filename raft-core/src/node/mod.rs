@@ -53,9 +53,12 @@ mod submit;
 mod throttle;
 mod ticket;
 mod upgrade;
+mod value_threads;
 mod wal;
 mod worker;
 
+#[doc(hidden)]
+pub use recover::packs_for_new_cluster;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 

@@ -25,9 +25,11 @@ use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine}
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
+use crate::storage::packs::{Packer, Packs};
 use crate::storage::snapshot::{FileOwner, SnapshotStore};
 use crate::storage::{Storage, StorageOptions};
 use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
+use crate::values::ValueStore;
 use crate::write::RecoveredState;
 
 /// The data directory of a stopped node. The directory stays locked while this value exists, and is
@@ -94,12 +96,15 @@ impl StoppedNode {
     }
 
     /// Restores the snapshot and applies *every* entry after it, committed or not. `state` must be
-    /// empty.
+    /// empty. Its [values](crate::values) stay in this directory, and are read from there.
     pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<LogSummary, RecoverError> {
         Meta::load_up_to_level(&*self.disk, state.cluster_level_max())?;
         let (snapshots, recovered) = Storage::read(Arc::clone(&self.disk), &self.meta)?;
         let membership = recovered.memberships().next().cloned().ok_or(RecoverError::NoData)?;
         let snapshot = recovered.snapshot.as_ref().map(|meta| meta.position);
+        if let Some(values) = state.value_store() {
+            snapshots.open_values_read_only(values)?;
+        }
         if let Some(position) = snapshot {
             let mut reader = snapshots.reader(position)?;
             state.restore(RestoreStep::Begin)?;
@@ -130,6 +135,8 @@ impl StoppedNode {
 /// new cluster, and has the name and the address of `old_node`. The state becomes a snapshot,
 /// at the position of the last entry in `old_log`. The ids of the node and of the cluster are
 /// random.
+///
+/// The state's [values](crate::values) are copied. A damaged one is logged, and stays unreadable.
 ///
 /// The `META` file (the node's identity) is written last, so no node can start on a half-written
 /// directory.
@@ -165,7 +172,7 @@ pub fn create_recovered_node<S: StateMachine>(
         &new_meta,
         (old_log.last_entry, old_log.term),
         &sole_membership,
-        pieces,
+        (pieces, state.value_store()),
         options,
     )?;
     new_meta.store(&**disk)?;
@@ -207,9 +214,29 @@ pub fn form_with_state<S: StateMachine>(
     let pieces = state.snapshot();
     check_not_failed(state)
         .map_err(|why| OpenError::Failed(NodeFailure::StateMachine(why.to_string())))?;
-    write_snapshot_and_log(dir.disk(), &meta, (last, last.term), sole_membership, pieces, options)?;
+    write_snapshot_and_log(
+        dir.disk(),
+        &meta,
+        (last, last.term),
+        sole_membership,
+        (pieces, state.value_store()),
+        options,
+    )?;
     dir.set_cluster(cluster)?;
     Ok(cluster)
+}
+
+/// Lets a state that is being built for [`form_with_state`] move its values to the directory early,
+/// with [`Packs::spill`].
+pub fn packs_for_new_cluster(
+    dir: &DataDir,
+    sole_membership: &Membership,
+    values: &ValueStore,
+    options: &StorageOptions,
+) -> Result<Packs, OpenError> {
+    check_can_form(dir, sole_membership, options)?;
+    let owner = FileOwner { cluster: cluster_id_of(sole_membership), node: dir.meta().node_id };
+    Ok(Packs::create(Arc::clone(dir.disk()), owner, values)?)
 }
 
 /// Returns an error if the state machine has failed: it may have skipped commands, and its snapshot
@@ -226,12 +253,26 @@ fn write_snapshot_and_log(
     meta: &Meta,
     (last, term): (LogPosition, Term),
     membership: &Membership,
-    mut pieces: Box<dyn SnapshotSource>,
+    (mut pieces, values): (Box<dyn SnapshotSource>, Option<&ValueStore>),
     options: &StorageOptions,
 ) -> Result<(), StorageError> {
     let cluster = meta.cluster.expect("the caller must set the cluster id");
     let owner = FileOwner { cluster, node: meta.node_id };
     let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.new_writer(last, membership)?;
+    if let Some(values) = values {
+        let mut ids = pieces.value_ids();
+        ids.sort_unstable();
+        ids.dedup();
+        writer.name_values(ids.clone())?;
+        let packer = match Packs::of(disk, owner, values) {
+            Some(packs) => Packer::of_unpacked(&packs, ids),
+            None => {
+                let packs = Packs::create(Arc::clone(disk), owner, &ValueStore::default())?;
+                Packer::new(&packs, values, ids)
+            }
+        };
+        packer.finish()?;
+    }
     while let Some(piece) = pieces.next_piece() {
         writer.write_piece(&piece)?;
     }

@@ -61,6 +61,12 @@ fn write_file(
     mut job: SnapshotJob,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
     let mut writer = snapshots.new_writer(job.position, &job.membership)?;
+    writer.name_values(job.source.value_ids())?;
+    while writer.pack_next_values()? {
+        if !throttle.rest_unless_stopping() {
+            return Ok(None);
+        }
+    }
     while let Some(piece) = job.source.next_piece() {
         writer.write_piece(&piece)?;
         if !throttle.rest_unless_stopping() {

@@ -245,8 +245,10 @@ impl<S: StateMachine> Replica<S> {
             room = room.min((bytes_max / 2).saturating_sub(growth));
         }
         let rate_of_state = self.state.is_short_of_memory().then_some(bytes_max / 16 + 1);
-        let is_transfer_long =
-            bytes_max < log.snapshot().body_bytes && self.raft.is_transfer_advancing();
+        let (value_bytes, is_fetched) =
+            self.values.as_ref().map_or((0, false), |it| it.outgoing(self.now));
+        let is_transfer_long = bytes_max < log.snapshot().body_bytes + value_bytes
+            && (is_fetched || self.raft.is_transfer_advancing());
         let rates = [
             rate_for_room(room, bytes_max / 4),
             rate_of_state,

@@ -19,6 +19,7 @@ mod levels;
 mod log_limit;
 mod membership_changes;
 mod space;
+mod values;
 mod work;
 
 use std::collections::BTreeMap;
@@ -80,6 +81,7 @@ pub struct Replica<S: StateMachine> {
     prepared_level: u32,
     disk_has_room: bool,
     space: SpaceWatch,
+    values: Option<Box<values::Values>>,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     end_cause: Option<UnknownOutcomeCause>,
     /// The work collected since the last `take_work`.
@@ -132,6 +134,7 @@ impl<S: StateMachine> Replica<S> {
             prepared_level: 0,
             disk_has_room: true,
             space: SpaceWatch::default(),
+            values: None,
             end_cause: None,
             work: Box::default(),
         }
@@ -148,11 +151,7 @@ impl<S: StateMachine> Replica<S> {
         }
         match input {
             Input::Wake => self.raft.step(now, Event::Wake),
-            Input::Receive(mut message) => {
-                if self.fit_message(&mut message) {
-                    self.receive_in_turn(message);
-                }
-            }
+            Input::Receive(message) => self.receive(message),
             Input::Propose { id, command, deadline } => self.propose_in_turn(id, command, deadline),
             Input::Read { id, deadline } => self.read(id, deadline),
             Input::Persisted(id) => {
@@ -211,6 +210,7 @@ impl<S: StateMachine> Replica<S> {
         if self.end_cause.is_some() {
             return;
         }
+        self.tend_values();
         self.enforce_log_limit();
         let Effects {
             write,
@@ -230,6 +230,9 @@ impl<S: StateMachine> Replica<S> {
         }
         // Only the core adds to `work.send`, so it is still empty, and a swap loses nothing.
         mem::swap(&mut work.send, send);
+        if let Some(values) = &mut self.values {
+            values.drain_messages_into(&mut work.send);
+        }
         // The `if` only saves time: these three lists are nearly always empty.
         if !follower_chunk_requests.is_empty()
             || !decision_notes.is_empty()
@@ -300,7 +303,8 @@ impl<S: StateMachine> Replica<S> {
         }
         let client_deadline =
             self.appended_proposals.next_deadline().min(self.reads.next_deadline());
-        let client_deadline = client_deadline.min(self.log_limit.deadline());
+        let values_deadline = self.values.as_ref().map_or(Time::NEVER, |it| it.deadline(self.now));
+        let client_deadline = client_deadline.min(self.log_limit.deadline()).min(values_deadline);
         self.raft.deadline().min(client_deadline).min(self.membership_changes.next_deadline())
     }
 
@@ -509,6 +513,7 @@ impl<S: StateMachine> Replica<S> {
                 .or_else(|| self.raft.snapshot_due())
                 .or_else(|| self.snapshot_for_room())
                 .or_else(|| self.snapshot_when_idle())
+                .or_else(|| self.snapshot_for_values())
         } else {
             None
         };

@@ -42,6 +42,8 @@ pub(super) struct SpaceWatch {
     usage: Option<DiskUsage>,
     members: Vec<(NodeId, DiskReport)>,
     demand: Demand,
+    /// The part of `demand.state_bytes` that goes into packs.
+    unpacked_bytes: u64,
     /// The applied index to which `demand.state_bytes` belongs.
     estimated_at: Option<Index>,
     /// Since when a snapshot of our own state waits for room.
@@ -80,13 +82,15 @@ impl<S: StateMachine> Replica<S> {
 
     /// The size of the last snapshot, or of the next if that is known to be larger.
     pub(super) fn state_bytes(&self) -> u64 {
-        self.space.demand.state_bytes.max(self.raft.log().snapshot().body_bytes)
+        (self.space.demand.state_bytes - self.space.unpacked_bytes)
+            .max(self.raft.log().snapshot().body_bytes)
     }
 
     /// Tells the log writer what this replica needs, and learns what the disk has.
     pub(super) fn read_gauge(&mut self) {
         let (space, snapshot) = (&mut self.space, self.raft.log().snapshot());
         let Some(gauge) = &space.gauge else { return };
+        space.demand.state_bytes -= space.unpacked_bytes;
         if space.usage.is_some() && space.estimated_at != Some(self.applied) {
             let is_restored = snapshot.position.index <= self.applied;
             let estimate = is_restored.then(|| self.state.snapshot_bytes()).flatten();
@@ -94,6 +98,9 @@ impl<S: StateMachine> Replica<S> {
             space.demand.state_bytes =
                 estimate.unwrap_or(snapshot.body_bytes).min(COUNTED_BYTES_MAX);
         }
+        (space.unpacked_bytes, space.demand.pack_bytes) =
+            self.values.as_ref().map_or((0, 0), |it| it.demand());
+        space.demand.state_bytes += space.unpacked_bytes;
         let is_over = |it: &mut IncomingSnapshot| {
             it.index <= self.raft.log().committed()
                 || it.last_chunk_at + TRANSFER_PAUSE_MAX <= self.now
@@ -221,7 +228,7 @@ impl<S: StateMachine> Replica<S> {
             || first_chunk_at + ROOM_WAIT_MAX <= now
     }
 
-    fn holds(&self, position: LogPosition) -> bool {
+    pub(super) fn holds(&self, position: LogPosition) -> bool {
         position.index <= self.raft.log().committed() || self.raft.log().contains(position)
     }
 

@@ -6,6 +6,9 @@
 //! |<------------ essential ----------->|<----------------- available ---------------->|
 //! ```
 //!
+//! Packs of values are essential too. Unpacked values count as a part of the next snapshot. A pack
+//! has the size of a unit at most, so the margin of a full disk has room for a merge.
+//!
 //! The rules use the capacity rather than the free space, because the capacity stays the same while
 //! other threads write and remove files. Margins are counted in *units*, the size of a segment.
 
@@ -48,6 +51,8 @@ pub(crate) struct FileSizes {
     pub snapshot_index: Index,
     pub snapshot_bytes: u64,
     pub fallback_bytes: u64,
+    /// All packs of values.
+    pub value_bytes: u64,
     /// Whether the snapshot was found damaged. The fallback then counts among the closed segments.
     pub is_snapshot_damaged: bool,
     /// The closed segments that the newest snapshot does not cover, and their highest entry.
@@ -74,6 +79,8 @@ pub(crate) struct Demand {
     pub own_snapshot_bytes: u64,
     /// The same for a snapshot from the leader.
     pub incoming_snapshot_bytes: u64,
+    /// The same for a pack of merged or fetched values.
+    pub pack_bytes: u64,
     /// Whether there was no room for the last entry or snapshot from the leader.
     pub is_refusing_leader: bool,
 }
@@ -89,14 +96,15 @@ impl DiskUsage {
         self.free_bytes
     }
 
-    /// The sizes of the newest snapshot, the log since it, the fallback and the reserve, by name.
-    pub fn parts(&self) -> [(&'static str, u64); 4] {
+    /// The sizes of the newest snapshot, the log since it, the fallback, the reserve and the packs.
+    pub fn parts(&self) -> [(&'static str, u64); 5] {
         let files = &self.files;
         [
             ("snapshot", files.snapshot_bytes),
             ("log", files.closed_bytes + files.current_bytes + files.next_bytes),
             ("fallback", files.fallback_bytes),
             ("reserve", self.reserve_bytes),
+            ("values", files.value_bytes),
         ]
     }
 
@@ -106,7 +114,9 @@ impl DiskUsage {
 
     /// The capacity below which the disk is full even right after a snapshot.
     pub fn needed_bytes(&self) -> u64 {
-        2 * self.demand.state_bytes + (FULL_MARGIN_UNITS + 1) * self.unit_bytes()
+        self.files.value_bytes
+            + 2 * self.demand.state_bytes
+            + (FULL_MARGIN_UNITS + 1) * self.unit_bytes()
     }
 
     /// What the leader should know.
@@ -114,7 +124,8 @@ impl DiskUsage {
         use SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
         let admits = |priority: &SpacePriority| self.admits_proposal(*priority, 0);
         let margin_bytes = (FULL_MARGIN_UNITS + 1) * self.unit_bytes();
-        let lasting_bytes = self.capacity_bytes.saturating_sub(margin_bytes) / 2;
+        let lasting_bytes =
+            self.capacity_bytes.saturating_sub(margin_bytes + self.files.value_bytes) / 2;
         let priority_min = [Ordinary, FreesLittle, FreesSpace].into_iter().find(admits);
         DiskReport {
             capacity_bytes: self.capacity_bytes,
@@ -170,6 +181,11 @@ impl DiskUsage {
         2 * bytes + self.demand.unapplied_bytes < self.bytes_beyond_margin(APPEND_MARGIN_UNITS)
             || self.snapshot_room_bytes() < self.demand.state_bytes
                 && bytes + self.unit_bytes() / 2 <= self.files.current_room_bytes
+    }
+
+    /// Whether there is room for more values from peers, beside the snapshot that names them.
+    pub(crate) fn admits_fetched_values(&self) -> bool {
+        self.demand.incoming_snapshot_bytes + self.unit_bytes() < self.snapshot_room_bytes()
     }
 
     // Snapshots.
@@ -239,6 +255,8 @@ impl DiskUsage {
         let total_bytes_max = (5 * state_bytes + 2 * unit_bytes)
             .max(4 * state_bytes + 5 * unit_bytes)
             + 2 * interval_bytes
+            + files.value_bytes
+            + self.demand.pack_bytes
             + RESERVE_BYTES_MIN;
         0 < files.fallback_bytes
             && (is_in_the_way
@@ -282,6 +300,7 @@ impl DiskUsage {
         let with_headers = |bytes: u64| if bytes == 0 { 0 } else { bytes + 4 * PAGE_BYTES };
         with_headers(self.demand.own_snapshot_bytes + self.demand.incoming_snapshot_bytes)
             + with_headers(self.blocked_bytes)
+            + with_headers(self.demand.pack_bytes)
             + self.missing_segment_bytes()
     }
 
@@ -301,11 +320,12 @@ impl DiskUsage {
     }
 
     fn available_bytes(&self) -> u64 {
-        let FileSizes { snapshot_bytes, closed_bytes, current_bytes, .. } = self.files;
-        self.capacity_bytes.saturating_sub(snapshot_bytes + closed_bytes + current_bytes)
+        let FileSizes { snapshot_bytes, closed_bytes, current_bytes, value_bytes, .. } = self.files;
+        self.capacity_bytes
+            .saturating_sub(snapshot_bytes + closed_bytes + current_bytes + value_bytes)
     }
 
-    fn unit_bytes(&self) -> u64 {
+    pub(crate) fn unit_bytes(&self) -> u64 {
         let for_state = USUAL_UNIT_BYTES.max(self.demand.state_bytes / 8);
         for_state
             .min(self.files.segment_bytes_max)

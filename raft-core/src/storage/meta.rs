@@ -30,6 +30,7 @@ use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{u32_at, u64_at};
 use super::level_mark::LevelMark;
+use super::packs::{self, PACK_DIR};
 use super::segment::{WAL_DIR, is_temporary};
 use super::snapshot::{self, SNAPSHOT_DIR};
 use crate::legacy::STORED_NAME_BYTES_MAX;
@@ -354,9 +355,9 @@ fn find_log_or_snapshot(disk: &dyn Disk) -> Result<Option<String>, StorageError>
     // A mounted volume brings other names along, such as `lost+found`.
     let is_ours = |name: &&String| {
         let is_log = name.strip_suffix(".log").is_some_and(|it| it.parse::<u64>().is_ok());
-        is_log || is_temporary(name) || snapshot::is_own_file(name)
+        is_log || is_temporary(name) || snapshot::is_own_file(name) || packs::is_own_file(name)
     };
-    for dir in [WAL_DIR, SNAPSHOT_DIR] {
+    for dir in [WAL_DIR, SNAPSHOT_DIR, PACK_DIR] {
         if let Some(name) =
             disk.list(dir).map_err(disk.error_mapper("list", dir))?.iter().find(is_ours)
         {

@@ -13,7 +13,7 @@
 //! meta      the disk's identity and lock     recovery  reads and checks the log at startup
 //! format    the bytes of the log             snapshot  snapshot files, written whole or not at all
 //! records   the meaning of these bytes       removal   deletes files that are not needed again
-//! space     sizes of files, and the reserve
+//! space     sizes of files, and the reserve  packs     the files of values
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -28,6 +28,8 @@ pub mod format;
 mod founding;
 mod level_mark;
 pub mod meta;
+#[doc(hidden)]
+pub mod packs;
 mod records;
 mod recovery;
 mod removal;
@@ -170,6 +172,7 @@ impl Storage {
         for entry in entries {
             apply_and_encode(&mut state, &mut records, LogRecord::Entry(entry));
         }
+        packs::remove_files(&*disk, |_| true)?;
         create_log(disk, meta, options, &records, &[])
     }
 

@@ -62,8 +62,12 @@ impl RemovalJob {
             self.segment_paths.remove(0);
         }
         let newest_kept = self.kept_snapshots.last().expect("one snapshot is always kept");
+        let is_obsolete = |position: LogPosition| {
+            position.index < newest_kept.index && !self.kept_snapshots.contains(&position)
+        };
+        self.snapshots.retire(is_obsolete)?;
         for position in self.snapshots.list()? {
-            if position.index < newest_kept.index && !self.kept_snapshots.contains(&position) {
+            if is_obsolete(position) && !self.snapshots.names_values(position) {
                 self.snapshots.remove(position)?;
             }
         }

@@ -81,7 +81,9 @@ impl Storage {
     /// The free space of the disk, and the size of this node's files; `None` if it does not tell.
     pub(crate) fn measure(&self) -> Option<(u64, u64)> {
         let disk = self.wal.disk();
-        let used_bytes = || Some(disk.used_bytes(WAL_DIR)? + disk.used_bytes(SNAPSHOT_DIR)?);
+        let used_bytes = || {
+            Some(disk.used_bytes(WAL_DIR)? + disk.used_bytes(SNAPSHOT_DIR)? + self.value_bytes())
+        };
         // Other threads write and remove files meanwhile. Their bytes must be in one of the numbers.
         let (used_before, free_bytes) = (used_bytes()?, disk.free_bytes()?);
         // `file_sizes` leaves out the headers of snapshots and of encrypted files.
@@ -99,12 +101,18 @@ impl Storage {
         });
         FileSizes {
             is_snapshot_damaged,
+            value_bytes: self.value_bytes(),
             closed_bytes: log.closed_bytes + if is_snapshot_damaged { dropped_bytes } else { 0 },
             snapshot_index: newest.map(|it| it.position.index).unwrap_or_default(),
             snapshot_bytes: newest.map_or(0, |it| it.body_bytes),
             fallback_bytes: log.fallback_bytes + snapshots.map(|it| it.body_bytes).sum::<u64>(),
             ..log
         }
+    }
+
+    /// Packs can be too many to list at each measurement.
+    fn value_bytes(&self) -> u64 {
+        self.snapshots.packs().map_or(0, |packs| packs.store().table().counts.file_bytes)
     }
 
     /// About how much room these writes take in the log.

@@ -36,6 +36,7 @@ mod support;
 mod thesis;
 mod transports;
 mod typed_state;
+mod value_files;
 mod wal_crash;
 mod wal_format;
 mod wal_props;

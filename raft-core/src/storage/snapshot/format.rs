@@ -14,7 +14,10 @@
 //!            40  meta             the `SnapshotMeta`, encoded by `codec`; then zeroes up to
 //!                                 `length`
 //!
-//! body = record* | footer
+//! body = manifest* | record* | footer
+//!
+//! manifest    like a record, but with the top bit of `len` set and `crc` inverted; in place of a
+//!             piece it has ids of the values that the snapshot names, sorted
 //!
 //! record      0  len       u32 4  1 to PIECE_BYTES_MAX
 //!             4  crc       u32 4  CRC-32 of `len` and the piece
@@ -42,6 +45,7 @@ use crate::state_machine::PIECE_BYTES_MAX;
 use crate::storage::error::StorageError;
 use crate::storage::format::{crc_without_field, u32_at, u64_at};
 use crate::types::{ClusterId, Index, LogPosition, NodeId, Term};
+use crate::values::ValueId;
 use crate::write::SnapshotMeta;
 
 /// The newest snapshot format that this program reads, and the one it writes.
@@ -56,6 +60,7 @@ pub const RECORD_HEAD_BYTES: usize = 8;
 /// Bytes of the footer.
 pub const FOOTER_BYTES: usize = 24;
 
+const MANIFEST_FLAG: u32 = 1 << 31;
 const MAGIC: &[u8; 8] = b"RAFTSNAP";
 const CRC_OFFSET: usize = 36;
 const META_OFFSET: usize = 40;
@@ -215,6 +220,69 @@ pub fn encode_record(piece: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(piece.len() as u32).to_le_bytes());
     out.extend_from_slice(&record_crc(piece).to_le_bytes());
     out.extend_from_slice(piece);
+}
+
+/// Appends a record of the manifest.
+pub fn encode_manifest(ids: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&(ids.len() as u32 | MANIFEST_FLAG).to_le_bytes());
+    out.extend_from_slice(&(!record_crc(ids)).to_le_bytes());
+    out.extend_from_slice(ids);
+}
+
+/// The length of the record with this head, if it is one of the manifest.
+pub fn manifest_record_bytes(head: &[u8]) -> Option<usize> {
+    let length = u32_at(head, 0).checked_sub(MANIFEST_FLAG)? as usize;
+    let is_valid = length <= PIECE_BYTES_MAX && length.is_multiple_of(ValueId::BYTES);
+    is_valid.then_some(RECORD_HEAD_BYTES + length)
+}
+
+/// The encoded ids in a record of the manifest, if its CRC is correct.
+pub fn decode_manifest(record: &[u8]) -> Option<&[u8]> {
+    Some(&record[RECORD_HEAD_BYTES..]).filter(|ids| !record_crc(ids) == u32_at(record, 4))
+}
+
+/// Finds the manifest in the chunks of a body. It ends at the first other record, or at damage.
+#[derive(Default)]
+pub struct ManifestDecoder {
+    next_offset: u64,
+    buffer: Vec<u8>,
+    has_ended: bool,
+}
+
+impl ManifestDecoder {
+    /// Whether a body with this first chunk can have a manifest.
+    pub fn may_begin(chunk: &[u8]) -> bool {
+        chunk.len() < 4 || manifest_record_bytes(chunk).is_some()
+    }
+
+    /// Takes a chunk, which may be repeated or out of turn. Returns the encoded ids that it completes.
+    pub fn feed(&mut self, offset: u64, chunk: &[u8]) -> Vec<u8> {
+        let known_bytes = self.next_offset.checked_sub(offset).filter(|_| !self.has_ended);
+        let new = known_bytes.and_then(|known| chunk.get(known as usize..)).unwrap_or_default();
+        self.next_offset += new.len() as u64;
+        self.buffer.extend_from_slice(new);
+        let (mut ids, mut rest) = (Vec::new(), &self.buffer[..]);
+        while RECORD_HEAD_BYTES <= rest.len() {
+            let length = manifest_record_bytes(rest);
+            if length.is_some_and(|length| rest.len() < length) {
+                break;
+            }
+            match length.and_then(|length| decode_manifest(&rest[..length])) {
+                Some(more) => {
+                    ids.extend_from_slice(more);
+                    rest = &rest[RECORD_HEAD_BYTES + more.len()..];
+                }
+                None => (self.has_ended, rest) = (true, &[]),
+            }
+        }
+        self.buffer.drain(..self.buffer.len() - rest.len());
+        ids
+    }
+
+    /// Whether no more ids will come.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended
+    }
 }
 
 /// Encodes the footer.

@@ -16,13 +16,14 @@
 mod format;
 mod read;
 mod receive;
+mod values;
 mod write;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
-pub use self::format::{FileOwner, PAGE_BYTES};
+pub use self::format::{FileOwner, ManifestDecoder, PAGE_BYTES};
 use self::format::{file_name, parse_file_name};
 pub use self::read::SnapshotReader;
 pub use self::receive::ReceiveError;
@@ -30,6 +31,7 @@ use self::receive::SnapshotReceiver;
 pub use self::write::{SealedSnapshot, SnapshotWriter};
 use super::disk::Disk;
 use super::error::StorageError;
+use super::packs::Packs;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
 
@@ -51,6 +53,9 @@ struct StoreInner {
     sending_files: Mutex<Vec<SendingFile>>,
     /// See [`SnapshotStore::verify_and_remember`].
     damaged: Mutex<Option<LogPosition>>,
+    packs: OnceLock<Packs>,
+    /// Held during [`SnapshotStore::retire`].
+    retiring: Mutex<()>,
 }
 
 struct SendingFile {
@@ -77,7 +82,15 @@ impl SnapshotStore {
     /// Opens the snapshots on this disk without changing anything. Their folder need not exist.
     pub(super) fn open_read_only(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
         let (receiver, sending_files) = (Mutex::new(None), Mutex::new(Vec::new()));
-        let shared = StoreInner { disk, owner, receiver, sending_files, damaged: Mutex::default() };
+        let shared = StoreInner {
+            disk,
+            owner,
+            receiver,
+            sending_files,
+            damaged: Mutex::default(),
+            packs: OnceLock::new(),
+            retiring: Mutex::default(),
+        };
         SnapshotStore { shared: Arc::new(shared) }
     }
 

@@ -10,7 +10,7 @@ use twox_hash::XxHash64;
 
 use super::format::{
     FOOTER_BYTES, PAGE_BYTES, RECORD_HEAD_BYTES, RecordHead, decode_footer, decode_header,
-    decode_header_length, decode_record_head, record_crc,
+    decode_header_length, decode_manifest, decode_record_head, manifest_record_bytes, record_crc,
 };
 use super::{SnapshotStore, path_of};
 use crate::storage::disk::DiskFile;
@@ -37,6 +37,7 @@ pub struct SnapshotReader {
     body_offset: u64,
     piece_count: u64,
     digest: XxHash64,
+    is_past_manifest: bool,
     is_at_end: bool,
 }
 
@@ -105,6 +106,7 @@ impl SnapshotReader {
             body_offset: 0,
             piece_count: 0,
             digest: XxHash64::with_seed(0),
+            is_past_manifest: false,
             is_at_end: false,
         })
     }
@@ -112,6 +114,24 @@ impl SnapshotReader {
     /// The description of the snapshot in its header.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
+    }
+
+    /// The next encoded ids of values that the snapshot names. Reading a piece skips the rest of them.
+    pub fn next_value_ids(&mut self) -> Result<Option<Vec<u8>>, StorageError> {
+        if self.is_past_manifest {
+            return Ok(None);
+        }
+        self.fill_buffer(RECORD_HEAD_BYTES, "a record")?;
+        let Some(record_length) = manifest_record_bytes(self.unconsumed()) else {
+            self.is_past_manifest = true;
+            return Ok(None);
+        };
+        self.fill_buffer(record_length, "a manifest")?;
+        let Some(ids) = decode_manifest(&self.unconsumed()[..record_length]).map(Vec::from) else {
+            return Err(self.damage_error("a manifest with a valid CRC".into(), "another".into()));
+        };
+        self.consume_record(record_length);
+        Ok(Some(ids))
     }
 
     /// The next piece, in a buffer of its own. Returns `None` at the end, after checking the number
@@ -144,6 +164,9 @@ impl SnapshotReader {
     fn next_record(&mut self) -> Result<Option<usize>, StorageError> {
         if self.is_at_end {
             return Ok(None);
+        }
+        while self.next_value_ids()?.is_some() {
+            self.yield_if_large();
         }
         self.fill_buffer(RECORD_HEAD_BYTES, "a record")?;
         match decode_record_head(self.unconsumed()) {

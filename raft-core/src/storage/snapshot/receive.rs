@@ -98,8 +98,15 @@ impl SnapshotReceiver {
             return Err(ReceiveError::Invalid(Malformed::new(text)));
         }
         self.temp_file.sync()?;
-        match SnapshotReader::open(&self.snapshots, self.temp_file.path(), Vec::new())?.verify() {
-            Ok(_) => {}
+        let mut reader = SnapshotReader::open(&self.snapshots, self.temp_file.path(), Vec::new())?;
+        match self.snapshots.pin_manifest(&mut reader).and_then(|pin| reader.verify().map(|_| pin))
+        {
+            Ok(Some(pin)) if !pin.is_durable() => {
+                return Err(ReceiveError::Invalid(Malformed::new(
+                    "some of its values are missing",
+                )));
+            }
+            Ok(pin) => self.temp_file.pin = pin,
             // The damage may be on our disk, on the sender's, or in the network: the snapshot has
             // to be sent again in any case.
             Err(StorageError::Damage { offset, expected, found, .. }) => {

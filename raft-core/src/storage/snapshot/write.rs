@@ -7,14 +7,17 @@ use std::hash::Hasher;
 use twox_hash::XxHash64;
 
 use super::format::{
-    FOOTER_BYTES, Footer, RECORD_HEAD_BYTES, encode_footer, encode_header, encode_record,
+    FOOTER_BYTES, Footer, RECORD_HEAD_BYTES, encode_footer, encode_header, encode_manifest,
+    encode_record,
 };
 use super::read::SnapshotReader;
 use super::{SNAPSHOT_DIR, SnapshotStore, path_of};
 use crate::membership::Membership;
 use crate::storage::disk::{BYTES_PER_SYNC, DiskFile};
 use crate::storage::error::StorageError;
+use crate::storage::packs::Packer;
 use crate::types::LogPosition;
+use crate::values::{ValueId, ValuePin};
 use crate::write::SnapshotMeta;
 
 /// About how many bytes of records (encoded pieces) are collected before they are written.
@@ -31,6 +34,7 @@ pub struct SnapshotWriter {
     buffer: Vec<u8>,
     piece_count: u64,
     hasher: XxHash64,
+    packer: Option<Packer>,
 }
 
 impl SnapshotStore {
@@ -55,20 +59,50 @@ impl SnapshotStore {
             buffer: Vec::new(),
             piece_count: 0,
             hasher: XxHash64::with_seed(0),
+            packer: None,
         })
     }
 }
 
 impl SnapshotWriter {
+    /// Writes the manifest, and pins its values. Call it before the first piece.
+    pub fn name_values(&mut self, mut ids: Vec<ValueId>) -> Result<(), StorageError> {
+        assert_eq!(self.piece_count, 0, "the manifest comes first");
+        ids.sort_unstable();
+        ids.dedup();
+        for ids in ids.chunks(BUFFER_BYTES / ValueId::BYTES) {
+            let encoded = Vec::from_iter(ids.iter().flat_map(|id| *id.as_bytes()));
+            self.write_record(&encoded, encode_manifest)?;
+        }
+        if let Some(packs) = self.snapshots.packs().filter(|_| !ids.is_empty()) {
+            self.temp_file.pin.insert(ValuePin::new(packs.store())).add(ids.iter().copied());
+            self.packer = Some(Packer::of_unpacked(packs, ids));
+        }
+        Ok(())
+    }
+
+    /// Packs some of the named values that are only in memory; returns `false` when none is left.
+    pub fn pack_next_values(&mut self) -> Result<bool, StorageError> {
+        self.packer.as_mut().map_or(Ok(false), Packer::step)
+    }
+
     /// Appends the next piece.
     ///
     /// # Panics
     ///
     /// Panics if the piece is empty or longer than `PIECE_BYTES_MAX`.
     pub fn write_piece(&mut self, piece: &[u8]) -> Result<(), StorageError> {
+        self.write_record(piece, encode_record)
+    }
+
+    fn write_record(
+        &mut self,
+        piece: &[u8],
+        encode: fn(&[u8], &mut Vec<u8>),
+    ) -> Result<(), StorageError> {
         let record_start = self.buffer.len();
         self.buffer.reserve(RECORD_HEAD_BYTES + piece.len() + FOOTER_BYTES);
-        encode_record(piece, &mut self.buffer);
+        encode(piece, &mut self.buffer);
         self.hasher.write(&self.buffer[record_start..]);
         self.meta.body_bytes += (self.buffer.len() - record_start) as u64;
         self.piece_count += 1;
@@ -89,6 +123,7 @@ impl SnapshotWriter {
     /// Writes and syncs the rest of the file. Afterwards the file still has to be verified and
     /// given its final name.
     pub fn seal(mut self) -> Result<SealedSnapshot, StorageError> {
+        while self.pack_next_values()? {}
         let footer = Footer { piece_count: self.piece_count, digest: self.hasher.finish() };
         let footer = encode_footer(footer);
         self.buffer.extend_from_slice(&footer);
@@ -155,6 +190,8 @@ pub(super) struct TemporaryFile {
     file: Box<dyn DiskFile>,
     unsynced_bytes: u64,
     is_published: bool,
+    /// The values that the snapshot names.
+    pub(super) pin: Option<ValuePin>,
 }
 
 impl TemporaryFile {
@@ -167,7 +204,14 @@ impl TemporaryFile {
         disk.remove_if_exists(&path).map_err(disk.error_mapper("remove", &path))?;
         let file = disk.create(&path).map_err(disk.error_mapper("create", &path))?;
         let snapshots = snapshots.clone();
-        Ok(TemporaryFile { snapshots, path, file, unsynced_bytes: 0, is_published: false })
+        Ok(TemporaryFile {
+            snapshots,
+            path,
+            file,
+            unsynced_bytes: 0,
+            is_published: false,
+            pin: None,
+        })
     }
 
     pub(super) fn path(&self) -> &str {
@@ -193,6 +237,9 @@ impl TemporaryFile {
         let (disk, path) = (self.snapshots.disk(), path_of(position));
         disk.rename(&self.path, &path).map_err(disk.error_mapper("rename", &path))?;
         self.is_published = true;
+        if let Some(pin) = &self.pin {
+            pin.keep_for_snapshot(position);
+        }
         self.snapshots.sync_dir()
     }
 }

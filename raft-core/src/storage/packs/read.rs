@@ -1,0 +1,101 @@
+//! Reads the index of a pack, and single values.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::format::{self, Contents, HEADER_BYTES, TRAILER_BYTES};
+use super::{Packs, path_of};
+use crate::storage::disk::{Disk, DiskFile};
+use crate::storage::error::StorageError;
+use crate::storage::format::PAGE;
+use crate::values::table::{PACK_BYTES_MAX, Pack, Place};
+use crate::values::{PackReader, ValueId, lock};
+
+/// How many files stay open between reads.
+const OPEN_FILES_MAX: usize = 32;
+
+/// No pack is as long as this, although its last value exceeds the limit.
+const FILE_BYTES_MAX: u64 = 2 * PACK_BYTES_MAX;
+
+pub(super) struct OpenPacks {
+    disk: Arc<dyn Disk>,
+    /// The most recently used last. A reader takes its file out, so readers do not wait in turn.
+    files: Mutex<Vec<(u32, Box<dyn DiskFile>)>>,
+}
+
+impl OpenPacks {
+    pub(super) fn new(disk: Arc<dyn Disk>) -> OpenPacks {
+        OpenPacks { disk, files: Mutex::default() }
+    }
+
+    fn read_checked(&self, id: ValueId, place: Place) -> io::Result<Bytes> {
+        let mut files = lock(&self.files);
+        let open = files.iter().rposition(|it| it.0 == place.pack).map(|at| files.remove(at).1);
+        drop(files);
+        let file = open.map_or_else(|| self.disk.open(&path_of(place.pack)), Ok)?;
+        let value = read(&*file, place.offset.get().into(), id.length())?;
+        if ValueId::of(&value) != id {
+            return Err(io::Error::other("the bytes do not match their hash"));
+        }
+        let mut files = lock(&self.files);
+        files.push((place.pack, file));
+        if OPEN_FILES_MAX < files.len() {
+            files.remove(0);
+        }
+        Ok(value.into())
+    }
+}
+
+impl PackReader for OpenPacks {
+    fn read(&self, id: ValueId, place: Place) -> Result<Bytes, String> {
+        self.read_checked(id, place).map_err(|error| {
+            let file = self.disk.display_path(&path_of(place.pack));
+            format!("{file} at byte {}: {error}", place.offset)
+        })
+    }
+
+    fn close(&self, pack: u32) {
+        lock(&self.files).retain(|it| it.0 != pack);
+    }
+}
+
+impl Packs {
+    /// Reads which values a pack has. Damage is no error: what cannot be found is fetched later.
+    pub(super) fn read_contents(&self, number: u32) -> Result<(Pack, Contents), StorageError> {
+        let (disk, path) = (&self.disk, path_of(number));
+        let display_path = disk.display_path(&path);
+        let file = disk.open(&path).map_err(disk.error_mapper("open", &path))?;
+        let file_bytes = file.len().map_err(disk.error_mapper("read", &path))?;
+        let header = read(&*file, 0, HEADER_BYTES).unwrap_or_default();
+        let has_header = format::check_header(&header, self.owner, &display_path)?;
+        if !has_header {
+            log::error!("{display_path} is damaged at byte 0, and will be rewritten");
+        }
+        let index = read_index(&*file, file_bytes);
+        let was_scanned = index.is_none();
+        let contents = index.unwrap_or_else(|| {
+            log::error!("{display_path} has a damaged index before byte {file_bytes}: scanning it");
+            let mut bytes = vec![0; file_bytes.min(FILE_BYTES_MAX) as usize];
+            for (number, page) in bytes.chunks_mut(PAGE).enumerate() {
+                // An unreadable page costs only the values in it.
+                let _ = file.read_at((number * PAGE) as u64, page);
+            }
+            format::scan(&bytes)
+        });
+        let needs_rewrite = was_scanned || !has_header;
+        Ok((Pack { file_bytes, needs_rewrite, was_scanned, ..Pack::default() }, contents))
+    }
+}
+
+fn read_index(file: &dyn DiskFile, file_bytes: u64) -> Option<Contents> {
+    let read_end = |bytes: u64| read(file, file_bytes.checked_sub(bytes)?, bytes as usize).ok();
+    let index_bytes = format::index_bytes(&read_end(TRAILER_BYTES as u64)?);
+    format::decode_index(&read_end(index_bytes.min(FILE_BYTES_MAX))?, file_bytes)
+}
+
+fn read(file: &dyn DiskFile, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length];
+    file.read_at(offset, &mut bytes).map(|()| bytes)
+}

@@ -1,0 +1,167 @@
+//! Writes values into new packs, in short steps, so that the caller can pause or stop between them.
+
+use std::io;
+
+use super::{PACK_DIR, Packs, format, path_of, temporary_path_of};
+use crate::storage::disk::{BYTES_PER_SYNC, DiskFile};
+use crate::storage::error::StorageError;
+use crate::values::table::{Pack, packed_bytes};
+use crate::values::{ValueId, ValueStore};
+use crate::yielding::yield_if_due;
+
+/// About how many bytes are collected before they are written.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Writes a list of values into as many packs as they need.
+pub(crate) struct Packer {
+    packs: Packs,
+    source: ValueStore,
+    ids: std::vec::IntoIter<ValueId>,
+    current: Option<NewPack>,
+}
+
+/// A pack that is being written. It is removed unless it is published.
+struct NewPack {
+    packs: Packs,
+    number: u32,
+    file: Box<dyn DiskFile>,
+    file_bytes: u64,
+    buffer: Vec<u8>,
+    ids: Vec<ValueId>,
+    value_bytes: u64,
+    is_published: bool,
+}
+
+impl Packer {
+    /// Copies values from `source`. Leaves out those that have died or cannot be read.
+    pub(crate) fn new(packs: &Packs, source: &ValueStore, ids: Vec<ValueId>) -> Packer {
+        Packer { packs: packs.clone(), source: source.clone(), ids: ids.into_iter(), current: None }
+    }
+
+    /// Packs those of the values that are only in memory.
+    pub(crate) fn of_unpacked(packs: &Packs, ids: Vec<ValueId>) -> Packer {
+        let mut unpacked = Vec::new();
+        packs.store.for_each(ids, |table, id| {
+            unpacked.extend(table.unpacked.contains_key(&id).then_some(id));
+        });
+        Packer::new(packs, &packs.store, unpacked)
+    }
+
+    /// Writes some values, or completes a pack. Returns `false` when all values are durable.
+    pub(crate) fn step(&mut self) -> Result<bool, StorageError> {
+        let pack_bytes = self.packs.store.table().pack_bytes();
+        let is_last = self.ids.len() == 0;
+        if let Some(pack) = self.current.take_if(|it| is_last || pack_bytes <= it.value_bytes) {
+            return pack.publish().map(|()| !is_last);
+        }
+        let mut step_bytes = 0;
+        for id in self.ids.by_ref() {
+            let Ok(value) = self.source.read_once(id) else { continue };
+            let pack = match &mut self.current {
+                Some(pack) => pack,
+                none => none.insert(NewPack::create(&self.packs)?),
+            };
+            pack.append(id, &value)?;
+            step_bytes += packed_bytes(id);
+            if pack_bytes <= pack.value_bytes {
+                break;
+            }
+            if BYTES_PER_SYNC <= step_bytes {
+                pack.sync()?;
+                break;
+            }
+        }
+        Ok(!is_last)
+    }
+
+    pub(crate) fn finish(mut self) -> Result<(), StorageError> {
+        while self.step()? {}
+        Ok(())
+    }
+}
+
+impl NewPack {
+    fn create(packs: &Packs) -> Result<NewPack, StorageError> {
+        let (disk, mut table) = (&packs.disk, packs.store.table());
+        let mut number = table.last_pack.wrapping_add(1);
+        while table.packs.contains_key(&number) {
+            number = number.wrapping_add(1);
+        }
+        table.last_pack = number;
+        let is_first = table.packs.is_empty();
+        drop(table);
+        if is_first {
+            let created = disk.create_dir(PACK_DIR).and_then(|()| disk.sync_dir(""));
+            created.map_err(disk.error_mapper("create", PACK_DIR))?;
+        }
+        let path = temporary_path_of(number);
+        let file = disk.create(&path).map_err(disk.error_mapper("create", &path))?;
+        let pack = Pack { is_being_written: true, ..Pack::default() };
+        packs.store.table().packs.insert(number, pack);
+        Ok(NewPack {
+            packs: packs.clone(),
+            number,
+            file,
+            file_bytes: 0,
+            buffer: format::encode_header(packs.owner),
+            ids: Vec::new(),
+            value_bytes: 0,
+            is_published: false,
+        })
+    }
+
+    fn append(&mut self, id: ValueId, value: &[u8]) -> Result<(), StorageError> {
+        format::encode_record(value, &mut self.buffer);
+        self.ids.push(id);
+        self.value_bytes += packed_bytes(id);
+        if BUFFER_BYTES <= self.buffer.len() {
+            self.flush()?;
+            yield_if_due();
+        }
+        Ok(())
+    }
+
+    fn publish(mut self) -> Result<(), StorageError> {
+        let index = format::encode_index(&self.ids);
+        self.buffer.extend_from_slice(&index);
+        self.flush()?;
+        self.sync()?;
+        let (disk, number) = (&self.packs.disk, self.number);
+        let renamed = disk.rename(&temporary_path_of(number), &path_of(number));
+        renamed.map_err(|error| self.error("rename", error))?;
+        disk.sync_dir(PACK_DIR).map_err(disk.error_mapper("sync", PACK_DIR))?;
+        self.is_published = true;
+        let contents = format::decode_index(&index, self.file_bytes);
+        self.packs.set_places(number, contents.expect("the index describes what was written"));
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        let (offset, bytes) = (self.file_bytes, self.buffer.len() as u64);
+        self.file_bytes += bytes;
+        let mut table = self.packs.store.table();
+        table.pack_mut(self.number).file_bytes += bytes;
+        table.counts.file_bytes += bytes;
+        drop(table);
+        self.file.write_at(offset, &self.buffer).map_err(|error| self.error("write", error))?;
+        self.buffer.clear();
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        self.file.sync().map_err(|error| self.error("sync", error))
+    }
+
+    fn error(&self, op: &'static str, error: io::Error) -> StorageError {
+        self.packs.disk.error_mapper(op, &temporary_path_of(self.number))(error)
+    }
+}
+
+impl Drop for NewPack {
+    fn drop(&mut self) {
+        // If the removal fails, the pack is collected like any other without live values.
+        if self.is_published || self.packs.remove(self.number).is_err() {
+            self.packs.store.table().pack_mut(self.number).is_being_written = false;
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The messages with which any node gets values from any other. They take no part in Raft.
+//!
+//! ```text
+//! request   1 | id*
+//! answer    2 | (length u32, little-endian | value)*
+//! ```
+
+use bytes::{Buf, Bytes};
+
+use super::{VALUE_BYTES_MAX, ValueId};
+use crate::message::Body;
+use crate::state_machine::Malformed;
+
+const REQUEST: u8 = 1;
+const ANSWER: u8 = 2;
+
+/// A request for values, or its answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ValueMessage {
+    /// Send me these values.
+    Request(Vec<ValueId>),
+    /// Those that I could read. Their hashes tell which they are.
+    Answer(Vec<Bytes>),
+}
+
+impl ValueMessage {
+    /// The most values in a message. Together they have at most [`VALUE_BYTES_MAX`] bytes.
+    pub const VALUES_MAX: usize = 1024;
+
+    /// The body that carries this message.
+    pub fn encode(&self) -> Body {
+        let mut data = Vec::new();
+        match self {
+            ValueMessage::Request(ids) => {
+                data.push(REQUEST);
+                ids.iter().for_each(|id| data.extend_from_slice(id.as_bytes()));
+            }
+            ValueMessage::Answer(values) => {
+                data.reserve(1 + values.iter().map(|value| 4 + value.len()).sum::<usize>());
+                data.push(ANSWER);
+                for value in values {
+                    data.extend_from_slice(&(value.len() as u32).to_le_bytes());
+                    data.extend_from_slice(value);
+                }
+            }
+        }
+        Body::of_value_message(data.into())
+    }
+
+    /// Decodes the result of [`Body::value_message`].
+    pub fn decode(data: &Bytes) -> Result<ValueMessage, Malformed> {
+        ValueMessage::parse(data.clone()).ok_or_else(|| {
+            Malformed::new("expected the ids or the bytes of up to 1024 values, 1 MiB in all")
+        })
+    }
+
+    fn parse(mut data: Bytes) -> Option<ValueMessage> {
+        let fits = |count, bytes| count <= Self::VALUES_MAX && bytes <= VALUE_BYTES_MAX as u64;
+        match data.try_get_u8().ok()? {
+            REQUEST if data.len().is_multiple_of(ValueId::BYTES) => {
+                let ids = ValueId::list(&data);
+                fits(ids.len(), ids.clone().map(|id| id.length() as u64).sum())
+                    .then(|| ValueMessage::Request(ids.collect()))
+            }
+            ANSWER => {
+                let (mut values, mut bytes) = (Vec::new(), 0);
+                while !data.is_empty() {
+                    let length = data.try_get_u32_le().ok()? as usize;
+                    bytes += length as u64;
+                    if data.len() < length || !fits(values.len() + 1, bytes) {
+                        return None;
+                    }
+                    values.push(data.split_to(length));
+                }
+                Some(ValueMessage::Answer(values))
+            }
+            _ => None,
+        }
+    }
+}
