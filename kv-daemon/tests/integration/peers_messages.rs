@@ -16,8 +16,10 @@ use crate::support::wait_until;
 use bytes::{Bytes, BytesMut};
 use kv_daemon::cluster::transport::{LocalNode, PeersConfig};
 use raft_core::codec::encode_frame;
+use raft_core::membership::Membership;
 use raft_core::message::Body;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
+use raft_core::values::ValueMessage;
 use raft_core::write::SnapshotMeta;
 
 fn last_position() -> LogPosition {
@@ -93,6 +95,30 @@ fn a_snapshot_is_sent_in_chunks() {
     assert_eq!(two.core.received_ids(|_| true), [1, 2, 3]);
     let final_reply = Body::SnapshotReply { position: last_position(), next_offset: None };
     assert_eq!(one.core.received_bodies().last(), Some(&final_reply));
+}
+
+/// Node 2 is new, and has no membership. The snapshot does not list its sender.
+#[test]
+fn values_travel_in_both_directions_while_a_chunk_waits_for_its_answer() {
+    let listeners = bind_listeners(3);
+    let membership = membership_at(&listeners);
+    let nodes = Vec::from_iter(listeners.into_iter().zip(1..).map(|(listener, id)| {
+        let known = if id == 2 { Membership::default() } else { membership.clone() };
+        Node::start(NodeId(id), CLUSTER, listener, known, Box::new(|_| None))
+    }));
+    let membership =
+        Membership::of_voters(membership.members().skip(1).map(|(id, it)| (id, it.clone())));
+    let meta = SnapshotMeta { position: last_position(), membership, body_bytes: 9, digest: 1 };
+    nodes[0].send(message(1, 2, 1, Body::InstallSnapshot { meta, offset: 0, data: "a".into() }));
+    wait_until("the chunk arrives", || nodes[1].core.received_ids(|_| true) == [1]);
+
+    let values = ValueMessage::Answer(vec![vec![7; 1 << 20].into()]).encode();
+    for (from, to) in [(2, 1), (2, 3), (1, 2)] {
+        (1..=4).for_each(|id| nodes[from as usize - 1].send(message(from, to, id, values.clone())));
+        wait_until("the values arrive", || {
+            nodes[to as usize - 1].core.received_ids(|body| *body == values) == [1, 2, 3, 4]
+        });
+    }
 }
 
 /// The receiver blocks while it handles an append. Heartbeats are still answered.

@@ -201,7 +201,7 @@ impl PeerServer {
             && shared.as_ref().is_none_or(|shared| shared.config.cluster != cluster)
         {
             self.inner.contacts.send_modify(|last| {
-                // Only the requests that open a stream have an address.
+                // Not every request has an address.
                 let known =
                     last.take().filter(|it| it.cluster == cluster).and_then(|it| it.address);
                 let address = sender.clone().map(|it| it.address).or(known);
@@ -219,6 +219,11 @@ impl PeerServer {
         }
         let peer_headers = peer_headers?;
         shared.check_headers(&peer_headers)?;
+        if let (Endpoint::Message, Some(from), Some(sender)) =
+            (&endpoint, peer_headers.from, sender)
+        {
+            *lock(&shared.peer(from).address_hint) = Some(sender.address);
+        }
         match endpoint {
             Endpoint::Hello | Endpoint::Level => unreachable!("answered above"),
             Endpoint::Disk => {
@@ -272,7 +277,7 @@ impl Endpoint {
             "disk" => Endpoint::Disk,
             "level" => Endpoint::Level,
             "pre-vote" | "request-vote" | "heartbeat" | "timeout-now" | "read-index"
-            | "append-entries" | "install-snapshot" => Endpoint::Message,
+            | "append-entries" | "install-snapshot" | "values" => Endpoint::Message,
             "control" => Endpoint::Stream(StreamKind::Control),
             "log" => Endpoint::Stream(StreamKind::Log),
             "propose" | "propose-large" => Endpoint::ForwardedRequests,
@@ -360,20 +365,26 @@ impl Shared {
     /// To bound memory use, a frame may exceed 64 KiB only if it is an append or a snapshot chunk
     /// and the `kv-from` header names its `sender`. The node handles one such request per sender at
     /// a time. A new request cancels the previous one, because a peer sends a new request only
-    /// after it has given up on the previous one.
+    /// after it has given up on the previous one. Value messages take turns of their own in this way.
     async fn answer_frame(
         self: &Arc<Self>,
         endpoint_name: &str,
         sender: Option<NodeId>,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
-        let may_be_large = ["append-entries", "install-snapshot"].contains(&endpoint_name);
+        let may_be_large =
+            ["append-entries", "install-snapshot", "values"].contains(&endpoint_name);
         let sender = sender.filter(|_| may_be_large).map(|sender| self.peer(sender));
         let Some(sender) = sender else {
             return self.answer_frame_up_to(CONTROL_BYTES_MAX, endpoint_name, body).await;
         };
-        let mut newer_message = sender.newest_large_message.subscribe();
-        sender.newest_large_message.send_modify(|count| *count += 1);
+        let newest = if endpoint_name == "values" {
+            &sender.newest_value_message
+        } else {
+            &sender.newest_large_message
+        };
+        let mut newer_message = newest.subscribe();
+        newest.send_modify(|count| *count += 1);
         newer_message.mark_unchanged();
         tokio::select! {
             answer = self.answer_frame_up_to(FRAME_BYTES_MAX, endpoint_name, body) => answer,
@@ -451,6 +462,13 @@ impl Shared {
             )));
         }
         self.check_sender_and_receiver(Some(cluster), Some(message.from), Some(message.to))?;
+        if message.body.value_message().is_some() {
+            self.deliver(vec![message]);
+            return Ok(None);
+        }
+        if let Body::InstallSnapshot { meta, .. } = &message.body {
+            self.hint_addresses(&meta.membership);
+        }
         let answer_receiver = self.pending_responses.register(message.from, message.id);
         let answer_receiver = answer_receiver
             .ok_or_else(|| RequestRefused::unavailable("too many requests are waiting"))?;

@@ -9,6 +9,7 @@
 //! | control stream | votes, heartbeats, read indexes, and their answers |
 //! | log stream | appends and their answers |
 //! | snapshots | snapshot chunks, one `POST /raft/install-snapshot` after the other |
+//! | values | requests for values and their answers, one `POST /raft/values` after the other |
 //! | small requests | client requests forwarded to the leader, in the endless body of a `POST` |
 //! | large requests | forwarded requests above 64 KiB, sent in the same way |
 //!

@@ -17,8 +17,11 @@ use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::opened_streams::OpenedStreams;
 use crate::cluster::transport::reachability::Reachability;
 use crate::cluster::transport::shared::{Shared, lock};
-use crate::cluster::transport::snapshots::NextChunk;
+use crate::cluster::transport::snapshots::BulkQueue;
 use crate::cluster::transport::stream_io::MessageWriter;
+
+/// Room for the requests that a node has in flight, and for the answers to those of the peer.
+const VALUE_MESSAGES_MAX: usize = 16;
 
 pub(super) struct Peer {
     pub(super) id: NodeId,
@@ -44,15 +47,20 @@ pub(super) struct Peer {
     /// task that handles such a message watches the number, and gives up when a newer message
     /// arrives.
     pub(super) newest_large_message: watch::Sender<u64>,
+    pub(super) newest_value_message: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
     pub(super) forwarded_request_readers: Mutex<VecDeque<AbortHandle>>,
     /// The next snapshot chunk to send to the peer.
-    pub(super) next_chunk: NextChunk,
+    pub(super) next_chunk: BulkQueue,
+    pub(super) value_messages: BulkQueue,
+    /// Where to ask the peer for values. A node that is receiving a snapshot has no membership yet,
+    /// or an old one.
+    pub(super) address_hint: Mutex<Option<String>>,
     /// The client requests that this node forwards to the peer, in two queues by size.
     pub(super) small_requests: Arc<ForwardQueue>,
     pub(super) large_requests: Arc<ForwardQueue>,
     /// Whether each task has been started, indexed by [`PeerTask`].
-    pub(super) is_task_started: [AtomicBool; 4],
+    pub(super) is_task_started: [AtomicBool; 5],
     /// The total size of the snapshot chunks that were sent to the peer. The streams count their
     /// own bytes.
     pub(super) sent_snapshot_bytes: AtomicU64,
@@ -66,6 +74,7 @@ pub(super) struct Peer {
 pub(super) enum PeerTask {
     Streams,
     Snapshots,
+    Values,
     SmallRequests,
     LargeRequests,
 }
@@ -109,8 +118,11 @@ impl Peer {
             log_stream: Mutex::default(),
             reconnect_count: watch::Sender::new(0),
             newest_large_message: watch::Sender::new(0),
+            newest_value_message: watch::Sender::new(0),
             forwarded_request_readers: Mutex::default(),
-            next_chunk: NextChunk::default(),
+            next_chunk: BulkQueue::new(1),
+            value_messages: BulkQueue::new(VALUE_MESSAGES_MAX),
+            address_hint: Mutex::default(),
             small_requests: forward_queue("/raft/propose", config.answer_timeout),
             large_requests: forward_queue("/raft/propose-large", LARGE_ANSWER_TIMEOUT),
             is_task_started: Default::default(),

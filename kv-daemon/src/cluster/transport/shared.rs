@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use hyper::header::HeaderValue;
 use log::warn;
-use raft_core::membership::MEMBERS_MAX;
+use raft_core::membership::{MEMBERS_MAX, Membership};
 use raft_core::message::Message;
 use raft_core::transport::stream::{PeerLink, StreamKind};
 use raft_core::types::{ClusterId, NodeId, Time};
@@ -73,13 +73,17 @@ impl Shared {
     pub(super) fn send_request(self: &Arc<Self>, now: Time, message: Message, should_flush: bool) {
         let peer = self.peer(message.to);
         let Some(kind) = StreamKind::of(&message.body) else {
-            // The message is a snapshot chunk. Chunks do not travel on a stream: a separate task
-            // sends them. Only one chunk can wait, so a new chunk replaces an unsent one.
-            let has_replaced_chunk = peer.next_chunk.put(message);
+            // Snapshot chunks and values do not travel on a stream: separate tasks send them. In a
+            // full queue, a new message replaces the oldest.
+            let (queue, task) = match message.body.value_message() {
+                Some(_) => (&peer.value_messages, PeerTask::Values),
+                None => (&peer.next_chunk, PeerTask::Snapshots),
+            };
+            let has_replaced_chunk = queue.put(message);
             if has_replaced_chunk {
                 peer.dropped_chunks.fetch_add(1, Ordering::Relaxed);
             }
-            return self.ensure_task_started(&peer, PeerTask::Snapshots);
+            return self.ensure_task_started(&peer, task);
         };
         let writer = peer.opened_streams.writer(kind);
         if writer.queue(now, message) {
@@ -120,7 +124,12 @@ impl Shared {
         let (shared, peer, threads) = (self.clone(), peer.clone(), &self.threads);
         match task {
             PeerTask::Streams => drop(threads.outgoing.spawn(opened_streams::run(shared, peer))),
-            PeerTask::Snapshots => drop(threads.bulk.spawn(snapshots::run(shared, peer))),
+            PeerTask::Snapshots => {
+                threads.bulk.spawn(snapshots::run(shared, peer, |it| &it.next_chunk));
+            }
+            PeerTask::Values => {
+                threads.bulk.spawn(snapshots::run(shared, peer, |it| &it.value_messages));
+            }
             PeerTask::SmallRequests => {
                 let queue = peer.small_requests.clone();
                 threads.outgoing.spawn(forwarding::run(shared, peer, queue));
@@ -167,6 +176,16 @@ impl Shared {
         };
         peer.reachability.set_peer_name(format!("{} ({address})", member.name));
         Some(address)
+    }
+
+    /// Notes where the members of a snapshot are that this node does not know yet.
+    pub(super) fn hint_addresses(&self, membership: &Membership) {
+        let Some(known) = self.local_node.get().map(|node| node.membership()) else { return };
+        for (id, member) in membership.members() {
+            if id != self.config.node_id && !known.contains(id) && self.has_room_for(id) {
+                lock(&self.peer(id).address_hint).get_or_insert_with(|| member.address.clone());
+            }
+        }
     }
 
     /// The address at which other nodes reach this one.

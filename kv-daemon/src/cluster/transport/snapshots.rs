@@ -4,7 +4,11 @@
 //! The Raft core sends one chunk at a time, and sends it again if no answer arrives. So this module
 //! keeps only the newest chunk. The answer arrives in the HTTP response, or later on the log stream
 //! (the long-lived connection that carries appends and their answers).
+//!
+//! Value messages are sent in the same way, on another connection: the answer to a chunk may wait
+//! for them.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,9 +24,9 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::cluster::transport::headers::{
-    FRAMES_CONTENT_TYPE, insert_peer_headers, problem_detail,
+    FRAMES_CONTENT_TYPE, KV_ADDRESS, insert_peer_headers, problem_detail,
 };
-use crate::cluster::transport::http1::{OpenConnection, PeerError, full_body, open_to_peer};
+use crate::cluster::transport::http1::{OpenConnection, PeerError, full_body, open, open_to_peer};
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 
@@ -32,24 +36,29 @@ use crate::cluster::transport::shared::{Shared, lock};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// The newest chunk for a peer, if it has not been sent yet.
-#[derive(Default)]
-pub(super) struct NextChunk {
-    chunk: Mutex<Option<Message>>,
+/// The newest chunks or value messages for a peer that have not been sent yet.
+pub(super) struct BulkQueue {
+    chunks: Mutex<VecDeque<Message>>,
+    count_max: usize,
     chunk_stored: Notify,
 }
 
-impl NextChunk {
-    /// Stores a newer chunk. Returns whether it replaced one that was not sent.
+impl BulkQueue {
+    pub(super) fn new(count_max: usize) -> BulkQueue {
+        BulkQueue { chunks: Mutex::default(), count_max, chunk_stored: Notify::new() }
+    }
+
+    /// Stores a newer message. Returns whether it replaced one that was not sent.
     pub(super) fn put(&self, chunk: Message) -> bool {
-        let replaced = lock(&self.chunk).replace(chunk);
+        let mut chunks = lock(&self.chunks);
+        chunks.push_back(chunk);
         self.chunk_stored.notify_one();
-        replaced.is_some()
+        self.count_max < chunks.len() && chunks.pop_front().is_some()
     }
 
     async fn take(&self) -> Message {
         loop {
-            let chunk = lock(&self.chunk).take();
+            let chunk = lock(&self.chunks).pop_front();
             match chunk {
                 Some(chunk) => return chunk,
                 None => self.chunk_stored.notified().await,
@@ -59,19 +68,19 @@ impl NextChunk {
 }
 
 /// Sends the chunks for this peer until the node stops.
-pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
+pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, queue_of: fn(&Peer) -> &BulkQueue) {
     let mut stopping = shared.stopping.subscribe();
     tokio::select! {
-        () = send_chunks(&shared, &peer) => {}
+        () = send_chunks(&shared, &peer, queue_of(&peer)) => {}
         _ = stopping.wait_for(|stop| *stop) => {}
     }
 }
 
-async fn send_chunks(shared: &Arc<Shared>, peer: &Arc<Peer>) {
+async fn send_chunks(shared: &Arc<Shared>, peer: &Arc<Peer>, queue: &BulkQueue) {
     let mut connection = None;
     let mut reconnects = peer.reconnect_count.subscribe();
     loop {
-        let chunk = peer.next_chunk.take().await;
+        let chunk = queue.take().await;
         // This node has several connections to the peer. If a stuck Raft stream is replaced
         // while the chunk is being sent, the connection for snapshots is probably stuck too, so
         // give up without waiting for the timeout. Reconnects before this point do not count.
@@ -88,6 +97,7 @@ async fn send_chunks(shared: &Arc<Shared>, peer: &Arc<Peer>) {
             Err(_) => PeerError::Failed("no answer in time".to_owned()),
         };
         connection = None;
+        *lock(&peer.address_hint) = None;
         if matches!(error, PeerError::Failed(_)) {
             peer.dropped_chunks.fetch_add(1, Ordering::Relaxed);
         }
@@ -105,7 +115,15 @@ async fn send_chunk(
 ) -> Result<(), PeerError> {
     let connection = match kept_connection {
         Some(kept_connection) if !kept_connection.sender.is_closed() => kept_connection,
-        _ => kept_connection.insert(open_to_peer(shared, peer).await?),
+        _ => {
+            let hint = chunk.body.value_message().and_then(|_| lock(&peer.address_hint).clone());
+            kept_connection.insert(match hint {
+                Some(address) => {
+                    open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)?
+                }
+                None => open_to_peer(shared, peer).await?,
+            })
+        }
     };
     let mut frame = BytesMut::new();
     encode_frame(shared.config.cluster, chunk, &mut frame);
@@ -118,6 +136,9 @@ async fn send_chunk(
         .map_err(|error| PeerError::Failed(error.to_string()))?;
     let link = shared.link_to(peer.id);
     insert_peer_headers(link, request.headers_mut());
+    if let Some(address) = shared.own_address_header() {
+        request.headers_mut().insert(KV_ADDRESS, address);
+    }
     let response = connection.exchange(request, ANSWER_BYTES_MAX).await;
     let (status, body) = response.map_err(PeerError::Failed)?;
     match status {
