@@ -21,6 +21,8 @@
 //! | release every lock that `send` needs before it calls `receive` | `receive` may call `send` on the same thread, which would deadlock |
 //! | connect again by itself, at the address that [`Endpoint::address_of`] currently returns | members restart, and may change their address |
 //!
+//! Any member may send to any other: followers, too, ask for [values](crate::values) and send them.
+//!
 //! A transport *may* lose, duplicate, delay and reorder messages: Raft resends as needed.
 //! Replication is much faster, though, if appends to one peer usually keep their order. A transport
 //! *may* call [`Endpoint::peer_down`] when it knows that a peer's process has ended.

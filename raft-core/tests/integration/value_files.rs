@@ -194,6 +194,7 @@ impl Cluster {
         let mut cluster = Cluster { disks, running: BTreeMap::new(), now: Time(0), last_id: 0 };
         (0..cluster.disks.len()).for_each(|node| cluster.start(node));
         cluster.leader();
+        cluster.run(20);
         cluster
     }
 
@@ -564,7 +565,9 @@ fn values_can_fill_most_of_a_disk_and_deletes_free_it() {
     assert!((140..200).contains(&count), "{count}");
     cluster.delete((0..120).step_by(4));
     cluster.run(5000);
-    assert_eq!(fill(&mut cluster, 210..230), count - 10);
+    // Until it is packed, a value needs room twice, so a write may be refused for a moment.
+    let new_count = fill(&mut cluster, 210..255);
+    assert!(count - 8 <= new_count, "{count}, then {new_count}");
     assert!(cluster.map(0).references.keys().all(|key| cluster.map(0).get(*key).is_some()));
 }
 
