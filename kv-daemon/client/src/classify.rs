@@ -79,6 +79,10 @@ pub(super) fn classify(
             let moved = Moved::from_json(&response.body);
             NextStep::Redirect { moved, error: Error::NotApplied(problem) }
         }
+        // The server has already asked its peers for a good copy.
+        500 if may_send_again && problem.kind == "value-damaged" => {
+            NextStep::Fail(Error::NotApplied(problem))
+        }
         408 | 429 | 500..=599 if may_send_again => {
             let delay = retry_after_ms.map(Duration::from_millis);
             NextStep::Retry { delay, error: temporary_error(request_kind, problem) }

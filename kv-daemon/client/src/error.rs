@@ -11,7 +11,8 @@ pub enum Error {
     Unavailable(String),
     /// The server cannot carry out the request now, for example because it is busy or its disk is
     /// full. All retries within the timeout failed, but a later attempt may succeed. Nothing was
-    /// changed.
+    /// changed. The kind `value-damaged` says that no good copy of a value was found, and is not
+    /// retried.
     NotApplied(Problem),
     /// The outcome of a write is unknown: it might have been applied, or might be applied later.
     /// Read the key before writing again.

@@ -74,7 +74,7 @@ pub struct DeleteResult {
 const DELETE_STEP_PAGES: usize = 5;
 
 /// A request of etcd's API has at most 10 MiB, so a larger value is sent over HTTP.
-const GRPC_VALUE_BYTES_MAX: usize = (10 << 20) - (32 << 10);
+pub(super) const GRPC_VALUE_BYTES_MAX: usize = (10 << 20) - (32 << 10);
 
 impl Client {
     /// Sets `key` (1 to 4096 bytes) to `value`.
@@ -88,25 +88,13 @@ impl Client {
         value: impl Into<Bytes>,
         options: impl Into<PutOptions>,
     ) -> Result<PutResult, Error> {
-        let options @ PutOptions { precondition, expiry } = options.into();
-        self.check_lease(key, expiry)?;
+        let options: PutOptions = options.into();
+        self.check_lease(key, options.expiry)?;
         let value: Bytes = value.into();
         if self.uses_grpc() && value.len() <= GRPC_VALUE_BYTES_MAX {
             return grpc::keys::put(self, key, value, options).await;
         }
-        let mut request = HttpRequest::new(Method::PUT, key_path(key));
-        request.body = value;
-        match expiry {
-            Expiry::Never => {}
-            Expiry::After { ttl_ms } => {
-                push_param(&mut request.path_and_query, "ttl", format!("{ttl_ms}ms").as_bytes());
-            }
-            Expiry::WithLease { id } => {
-                push_param(&mut request.path_and_query, "lease", id.to_string().as_bytes());
-            }
-        }
-        set_precondition(&mut request, precondition);
-        self.add_idempotency_key(&mut request);
+        let request = HttpRequest { body: value, ..self.put_request(key, options) };
         parse_json(&self.request(Some(key), RequestKind::Write, request).await?)
     }
 
@@ -118,24 +106,7 @@ impl Client {
         if self.uses_grpc() {
             return grpc::keys::get(self, key, level).await;
         }
-        let mut request = HttpRequest::get(key_path(key));
-        push_read_level(&mut request.path_and_query, level);
-        let response = self.request(Some(key), RequestKind::Read, request).await?;
-        if response.status == hyper::StatusCode::NOT_FOUND {
-            return Ok(None);
-        }
-        let missing_headers =
-            || Error::InvalidAnswer("the key's revision headers are missing".to_owned());
-        let etag_revision = response.header(&ETAG).map(|tag| tag.trim_matches('"').parse());
-        Ok(Some(Record {
-            mod_revision: etag_revision.and_then(Result::ok).ok_or_else(missing_headers)?,
-            create_revision: response
-                .numeric_header(&CREATE_REVISION)
-                .ok_or_else(missing_headers)?,
-            version: response.numeric_header(&VERSION).ok_or_else(missing_headers)?,
-            lease: response.numeric_header(&LEASE).unwrap_or(0),
-            value: response.body,
-        }))
+        parse_record(self.request(Some(key), RequestKind::Read, get_request(key, level)).await?)
     }
 
     /// Deletes `key`. A missing key is not an error.
@@ -268,6 +239,24 @@ impl Client {
 }
 
 impl Client {
+    /// A `PUT` without its body.
+    pub(super) fn put_request(&self, key: &[u8], options: PutOptions) -> HttpRequest {
+        let PutOptions { precondition, expiry } = options;
+        let mut request = HttpRequest::new(Method::PUT, key_path(key));
+        match expiry {
+            Expiry::Never => {}
+            Expiry::After { ttl_ms } => {
+                push_param(&mut request.path_and_query, "ttl", format!("{ttl_ms}ms").as_bytes());
+            }
+            Expiry::WithLease { id } => {
+                push_param(&mut request.path_and_query, "lease", id.to_string().as_bytes());
+            }
+        }
+        set_precondition(&mut request, precondition);
+        self.add_idempotency_key(&mut request);
+        request
+    }
+
     /// If `idempotent_writes` is set, adds a random `Idempotency-Key`, which makes the write safe
     /// to retry.
     pub(super) fn add_idempotency_key(&self, request: &mut HttpRequest) {
@@ -286,11 +275,36 @@ fn set_precondition(request: &mut HttpRequest, precondition: Precondition) {
         Precondition::Absent => drop(request.headers.insert(IF_NONE_MATCH, any)),
         Precondition::Exists => drop(request.headers.insert(IF_MATCH, any)),
         Precondition::AtRevision(revision) => {
-            let etag = HeaderValue::from_str(&format!("\"{revision}\""));
-            let etag = etag.expect("digits in quotes are visible ASCII");
-            request.headers.insert(IF_MATCH, etag);
+            drop(request.headers.insert(IF_MATCH, etag(revision)))
         }
     }
+}
+
+pub(super) fn etag(revision: u64) -> HeaderValue {
+    HeaderValue::try_from(format!("\"{revision}\"")).expect("digits in quotes are visible ASCII")
+}
+
+pub(super) fn get_request(key: &[u8], level: ReadLevel) -> HttpRequest {
+    let mut request = HttpRequest::get(key_path(key));
+    push_read_level(&mut request.path_and_query, level);
+    request
+}
+
+/// Reads the answer to a [`get_request`].
+pub(super) fn parse_record(response: HttpResponse) -> Result<Option<Record>, Error> {
+    if response.status == hyper::StatusCode::NOT_FOUND {
+        return Ok(None);
+    }
+    let missing_headers =
+        || Error::InvalidAnswer("the key's revision headers are missing".to_owned());
+    let etag_revision = response.header(&ETAG).map(|tag| tag.trim_matches('"').parse());
+    Ok(Some(Record {
+        mod_revision: etag_revision.and_then(Result::ok).ok_or_else(missing_headers)?,
+        create_revision: response.numeric_header(&CREATE_REVISION).ok_or_else(missing_headers)?,
+        version: response.numeric_header(&VERSION).ok_or_else(missing_headers)?,
+        lease: response.numeric_header(&LEASE).unwrap_or(0),
+        value: response.body,
+    }))
 }
 
 /// For a stale read, adds the query parameters `consistency=stale` and, if set, `max_stale`. Adds

@@ -31,6 +31,9 @@
 //!   or if a server reports `not_applied`. With [`Settings::idempotent_writes`], a write is also
 //!   retried if its outcome is unknown: the header `Idempotency-Key` lets the servers detect the
 //!   duplicate and apply the write only once.
+//! - [`Client::put_file`] and [`Client::get_stream`] carry large values in little memory, and take
+//!   as long as they advance. An upload that was cut short is not applied, so it is sent again. A
+//!   download resumes where it was cut.
 //! - After all servers have failed, the client waits before the next round, with exponential
 //!   backoff and jitter.
 //! - Several clusters may share a shard map, which says which cluster owns each key
@@ -54,6 +57,7 @@
 //! (attempts, timeout), `route_cache` and `failover` (which server), `pool` (one exchange, idle
 //! connections) and `classify` (what the answer means). A watch (`watch`) and a backup (`backup`)
 //! have connections of their own. `discovery` keeps the addresses up to date.
+//! `upload` and `download` stream the bodies of large values.
 
 #[cfg(feature = "schema")]
 #[doc(hidden)]
@@ -65,6 +69,7 @@ mod compat;
 #[doc(hidden)]
 pub mod connect;
 mod discovery;
+mod download;
 mod error;
 mod failover;
 pub mod grpc;
@@ -94,6 +99,7 @@ pub mod tls_errors;
 #[doc(hidden)]
 pub mod token;
 pub mod transaction;
+mod upload;
 #[doc(hidden)]
 pub mod url;
 mod watch;
@@ -106,6 +112,7 @@ use std::time::Duration;
 
 pub use backup::BackupStream;
 pub use classify::problem_from_response;
+pub use download::ValueStream;
 pub use error::{Error, Problem};
 pub use json::shard_map::{
     ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedChange, PlannedMove,

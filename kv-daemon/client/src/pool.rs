@@ -3,19 +3,21 @@
 //! never resends a request that may have been sent.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http1;
-use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
+use hyper::header::{AUTHORIZATION, EXPECT, HOST, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raft_core::transport::names;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{timeout, timeout_at};
 
@@ -38,6 +40,9 @@ pub const IDLE_CONNECTIONS_MAX: usize = 256;
 /// The longest body that is read: the largest possible value, with room for its JSON encoding.
 const BODY_BYTES_MAX: usize = (VALUE_BYTES_MAX as usize).saturating_mul(7);
 
+/// Values up to this size are not worth streaming.
+pub const BUFFERED_BYTES_MAX: u64 = 256 << 10;
+
 pub(crate) const NO_DOWNGRADE: &str = "the token is not sent to an http:// URL, because only \
     https:// URLs were given: start that node with --tls-cert, or give its URL too";
 
@@ -50,7 +55,7 @@ pub struct HttpRequest {
     pub path_and_query: String,
     /// All headers except `Host`, the token, and those that describe the length of the body.
     pub headers: HeaderMap,
-    /// The body; may be empty.
+    /// The body; may be empty. A streamed body is not here, and has a `Content-Length` in `headers`.
     pub body: Bytes,
 }
 
@@ -78,7 +83,7 @@ pub struct HttpResponse {
     pub status: StatusCode,
     /// All headers.
     pub headers: HeaderMap,
-    /// The body.
+    /// The body; empty if it is streamed.
     pub body: Bytes,
 }
 
@@ -97,14 +102,14 @@ impl HttpResponse {
 /// Why there is no response. The strings are human-readable messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExchangeError {
-    /// No part of the request was sent.
+    /// No part of the request was sent, or an upload lacks its end, so that no server can apply it.
     NothingSent(String),
     /// The server may have received the request.
     MaybeSent(String),
 }
 
-struct Sender {
-    requests: http1::SendRequest<Full<Bytes>>,
+struct Sender<B = Full<Bytes>> {
+    requests: http1::SendRequest<B>,
     address: SocketAddr,
     task: ConnectionTask,
 }
@@ -195,6 +200,17 @@ impl Pool {
         http_request: &HttpRequest,
         deadline: Instant,
     ) -> Result<HttpResponse, ExchangeError> {
+        self.exchange_or_stream(server, http_request, deadline, None).await
+    }
+
+    /// Like [`Pool::exchange`], but leaves the long body of a success in `unread`, if that is given.
+    pub(crate) async fn exchange_or_stream(
+        &self,
+        server: &ServerUrl,
+        http_request: &HttpRequest,
+        deadline: Instant,
+        unread: Option<&mut Option<(ServerUrl, Incoming)>>,
+    ) -> Result<HttpResponse, ExchangeError> {
         use ExchangeError::{MaybeSent, NothingSent};
 
         let timeout_message = || "no answer in time".to_owned();
@@ -239,17 +255,20 @@ impl Pool {
                 },
                 Err(_) => return Err(MaybeSent(timeout_message())),
             };
-            let (head, body) = response.into_parts();
-            let body = timeout_at(deadline.into(), Limited::new(body, BODY_BYTES_MAX).collect());
-            let body = match body.await {
-                Ok(Ok(body)) => body.to_bytes(),
-                Ok(Err(error)) => return Err(MaybeSent(error.to_string())),
-                Err(_) => return Err(MaybeSent(timeout_message())),
-            };
-            let response = HttpResponse { status: head.status, headers: head.headers, body };
-            if asks_for_tls(&response) {
-                return Err(NothingSent(format!("{PREFIX}: {NEEDS_TLS}")));
+            if let Some(unread) = unread
+                && response.status().is_success()
+                && BUFFERED_BYTES_MAX < response.size_hint().lower()
+            {
+                let (head, body) = response.into_parts();
+                *unread = Some((server.clone(), body));
+                return Ok(HttpResponse {
+                    status: head.status,
+                    headers: head.headers,
+                    body: Bytes::new(),
+                });
             }
+            let response = timeout_at(deadline.into(), read_whole(response)).await;
+            let response = response.map_err(|_| MaybeSent(timeout_message()))??;
             self.return_to_pool(server, sender);
             return Ok(response);
         }
@@ -279,6 +298,40 @@ impl Pool {
             Ok(Err(error)) => Err(sender.task.failure(error, MaybeSent).await),
             Err(_) => Err(MaybeSent("no answer in time".to_owned())),
         }
+    }
+
+    /// Opens a dedicated connection before `deadline`. The returned future sends `http_request` with
+    /// `chunks` as its body, and reads the response, without a timeout.
+    ///
+    /// The chunks should wait for `may_continue`. A server that refuses a body closes the
+    /// connection, and its answer can get lost if the client is still writing.
+    pub(crate) async fn begin_upload(
+        &self,
+        server: &ServerUrl,
+        http_request: &HttpRequest,
+        mut chunks: mpsc::Receiver<Bytes>,
+        may_continue: Arc<Notify>,
+        deadline: Instant,
+    ) -> Result<impl Future<Output = Result<HttpResponse, ExchangeError>> + use<>, ExchangeError>
+    {
+        use ExchangeError::{MaybeSent, NothingSent};
+
+        let frames = futures_util::stream::poll_fn(move |context| {
+            chunks.poll_recv(context).map(|chunk| chunk.map(Frame::data).map(Ok::<_, Infallible>))
+        });
+        let request = self.build_request(server, http_request).map_err(NothingSent)?;
+        let mut request = request.map(|_| StreamBody::new(frames));
+        request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
+        hyper::ext::on_informational(&mut request, move |_| may_continue.notify_one());
+        let sender = timeout_at(deadline.into(), self.open_sender(server)).await;
+        let mut sender =
+            sender.unwrap_or_else(|_| Err(no_connection_text(server))).map_err(NothingSent)?;
+        Ok(async move {
+            match sender.requests.send_request(request).await {
+                Ok(response) => read_whole(response).await,
+                Err(error) => Err(sender.task.failure(error, MaybeSent).await),
+            }
+        })
     }
 
     /// Takes the most recently used idle connection to `server`. Discards connections that were
@@ -333,7 +386,10 @@ impl Pool {
         Ok(request)
     }
 
-    async fn open_sender(&self, server: &ServerUrl) -> Result<Sender, String> {
+    async fn open_sender<B>(&self, server: &ServerUrl) -> Result<Sender<B>, String>
+    where
+        B: Body<Data = Bytes, Error = Infallible> + Send + 'static,
+    {
         let stream = self.connect(server).await?;
         let address = stream.socket().peer_addr().map_err(|error| error.to_string())?;
         let (requests, connection) =
@@ -366,6 +422,17 @@ impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool").field("tls", &self.tls).finish_non_exhaustive()
     }
+}
+
+async fn read_whole(response: Response<Incoming>) -> Result<HttpResponse, ExchangeError> {
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| ExchangeError::MaybeSent(error.to_string()))?.to_bytes();
+    let response = HttpResponse { status: head.status, headers: head.headers, body };
+    if asks_for_tls(&response) {
+        return Err(ExchangeError::NothingSent(format!("{PREFIX}: {NEEDS_TLS}")));
+    }
+    Ok(response)
 }
 
 /// Why there is no connection to `server` by the deadline.

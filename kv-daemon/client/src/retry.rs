@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use carp::{Epoch, ShardMap, ShardMapError};
+use futures_util::FutureExt;
+use hyper::body::Incoming;
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
 
 use crate::classify::{NextStep, RequestKind, classify, problem_from_response};
@@ -14,6 +16,7 @@ use crate::headers::{EPOCH, IDEMPOTENCY_KEY};
 use crate::health::Round;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::route_cache::{MapFetch, Route};
+use crate::upload::Upload;
 use crate::url::{ServerUrl, push_param};
 use crate::{Client, Exchange, tls_errors};
 
@@ -41,6 +44,15 @@ pub(super) struct Target<'a> {
     pub skip_count: usize,
 }
 
+/// How the bodies of a request and its response travel.
+pub(super) enum Transfer<'a> {
+    /// Both are in memory.
+    Buffered,
+    Upload(Box<Upload<'a>>),
+    /// A long response body is left here, with the server that sends it.
+    Download(&'a mut Option<(ServerUrl, Incoming)>),
+}
+
 impl Client {
     /// Sends a request, with retries, until it is answered or its timeout has passed. `key` is the
     /// key that the request reads or writes, or `None` if the request is not about a single key.
@@ -58,7 +70,18 @@ impl Client {
         &self,
         target: Target<'_>,
         request_kind: RequestKind,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, Error> {
+        self.request_with(target, request_kind, request, Transfer::Buffered).await
+    }
+
+    /// Like [`Client::request_for`], for bodies that may be streamed.
+    pub(super) async fn request_with(
+        &self,
+        target: Target<'_>,
+        request_kind: RequestKind,
         mut request: HttpRequest,
+        mut transfer: Transfer<'_>,
     ) -> Result<HttpResponse, Error> {
         let Target { key, lease, skip_count } = target;
         // A known lease depends only on its own cluster.
@@ -72,7 +95,7 @@ impl Client {
             }
         };
         let routes = &self.inner.routes;
-        let deadline = Instant::now() + self.settings().timeout;
+        let mut deadline = Instant::now() + self.settings().timeout;
         self.refresh_map(deadline, skip_count).await;
         let (mut round, mut backoff_count) = (Round::skipping(skip_count), 0);
         // A write with an idempotency key is safe to resend. `may_be_applied` is set
@@ -106,9 +129,16 @@ impl Client {
                 true => ANSWER_GRACE_PERIOD.min(timeout / 4),
                 false => ANSWER_GRACE_PERIOD,
             };
+            let attempt_deadline = Instant::now() + timeout + grace;
             let result = self
-                .send(server, &attempt_request, Instant::now() + timeout + grace, can_fail_over)
+                .send_with(server, &attempt_request, attempt_deadline, can_fail_over, &mut transfer)
                 .await;
+            // The time of an upload must not use up the time for its retries.
+            if let Transfer::Upload(upload) = &mut transfer
+                && upload.finish_attempt().map_err(|it| error_to_report(it, may_be_applied))?
+            {
+                deadline = Instant::now() + self.settings().timeout;
+            }
             let next_step = classify(request_kind, result);
             let is_outcome_unknown = matches!(next_step, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_outcome_unknown;
@@ -382,8 +412,30 @@ impl Client {
         deadline: Instant,
         can_fail_over: bool,
     ) -> Result<HttpResponse, ExchangeError> {
+        self.send_with(server, request, deadline, can_fail_over, &mut Transfer::Buffered).await
+    }
+
+    async fn send_with(
+        &self,
+        server: &ServerUrl,
+        request: &HttpRequest,
+        deadline: Instant,
+        can_fail_over: bool,
+        transfer: &mut Transfer<'_>,
+    ) -> Result<HttpResponse, ExchangeError> {
         let (started_at, attempt) = (Instant::now(), self.begin_attempt(server));
-        let exchange = std::pin::pin!(self.inner.pool.exchange(server, request, deadline));
+        // An upload may crowd out the probes, so it sends them only when it has stalled.
+        let can_fail_over = can_fail_over && !matches!(transfer, Transfer::Upload(_));
+        let exchange = std::pin::pin!(async {
+            let unread = match transfer {
+                Transfer::Buffered => None,
+                Transfer::Download(unread) => Some(&mut **unread),
+                Transfer::Upload(upload) => {
+                    return upload.exchange(self, server, request, deadline).boxed().await;
+                }
+            };
+            self.inner.pool.exchange_or_stream(server, request, deadline, unread).await
+        });
         let result = match can_fail_over {
             true => self.unless_silent(server, exchange).await,
             false => Some(exchange.await),

@@ -1,0 +1,168 @@
+//! Reads a value a chunk at a time, and resumes after a broken connection. It never joins the bytes
+//! of two revisions, and never ends early without an error.
+
+use bytes::{Buf, Bytes};
+use http_body_util::BodyExt;
+use hyper::StatusCode;
+use hyper::body::{Body, Incoming};
+use hyper::header::{CONTENT_RANGE, HeaderValue, IF_RANGE, RANGE};
+use tokio::time::timeout;
+
+use crate::classify::RequestKind;
+use crate::keys::{etag, get_request, parse_record};
+use crate::pool::HttpRequest;
+use crate::retry::{Target, Transfer};
+use crate::{Client, Error, ReadLevel, Record, ServerUrl};
+
+/// How often in a row a download is resumed without getting a new byte.
+const RESUMPTIONS_MAX: u32 = 3;
+
+/// A value that is being downloaded.
+#[derive(Debug)]
+pub struct ValueStream {
+    client: Client,
+    key: Bytes,
+    level: ReadLevel,
+    /// How many bytes the caller has got.
+    position: u64,
+    answer: Answer,
+}
+
+/// One server's answer, which has the value from `position` to `size`.
+#[derive(Debug)]
+struct Answer {
+    record: Record,
+    position: u64,
+    size: u64,
+    /// A short body has arrived whole.
+    buffered: Bytes,
+    unread: Option<(ServerUrl, Incoming)>,
+}
+
+impl Client {
+    /// Like [`Client::get`], but returns as soon as the value begins to arrive. Memory does not grow
+    /// with the value, except with [`Protocol::Grpc`](crate::Protocol::Grpc).
+    ///
+    /// # Errors
+    /// The key could not be read.
+    pub async fn get_stream(
+        &self,
+        key: &[u8],
+        level: ReadLevel,
+    ) -> Result<Option<ValueStream>, Error> {
+        let answer = match self.uses_grpc() {
+            true => self.get(key, level).await?.map(|record| Answer::new(record, 0, None)),
+            false => self.begin_download(key, get_request(key, level)).await?,
+        };
+        let (client, key) = (self.clone(), Bytes::copy_from_slice(key));
+        match answer {
+            Some(Answer { position: 1.., .. }) => Err(wrong_range()),
+            _ => Ok(answer.map(|answer| ValueStream { client, key, level, position: 0, answer })),
+        }
+    }
+
+    async fn begin_download(
+        &self,
+        key: &[u8],
+        request: HttpRequest,
+    ) -> Result<Option<Answer>, Error> {
+        let (target, mut unread) = (Target { key: Some(key), ..Target::default() }, None);
+        let transfer = Transfer::Download(&mut unread);
+        let response = self.request_with(target, RequestKind::Read, request, transfer).await?;
+        let position = match response.status {
+            StatusCode::PARTIAL_CONTENT => response
+                .header(&CONTENT_RANGE)
+                .and_then(|range| range.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok())
+                .ok_or_else(wrong_range)?,
+            _ => 0,
+        };
+        Ok(parse_record(response)?.map(|record| Answer::new(record, position, unread)))
+    }
+}
+
+impl ValueStream {
+    /// The key's revisions and lease. The field `value` is empty.
+    pub fn record(&self) -> &Record {
+        &self.answer.record
+    }
+
+    /// The length of the whole value, in bytes.
+    pub fn size(&self) -> u64 {
+        self.answer.size
+    }
+
+    /// The next bytes; `None` once the value is complete. If the connection breaks, or is silent
+    /// for [`Settings::timeout`](crate::Settings), the next server is asked for the rest.
+    ///
+    /// # Errors
+    /// The rest could not be read. [`Error::ConditionFailed`] says that the key has changed.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        let mut resumption_count = 0;
+        while self.position < self.size() {
+            // A server that ignores `Range` repeats what the caller has.
+            let repeated_bytes = self.position - self.answer.position;
+            match self.answer.next_chunk(&self.client).await {
+                Ok(chunk) if chunk.len() as u64 <= repeated_bytes => {}
+                Ok(mut chunk) => {
+                    chunk.advance(repeated_bytes as usize);
+                    self.position = self.answer.position;
+                    return Ok(Some(chunk));
+                }
+                Err(error) if resumption_count == RESUMPTIONS_MAX => return Err(error),
+                Err(_) => {
+                    resumption_count += 1;
+                    self.resume().await?;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn resume(&mut self) -> Result<(), Error> {
+        let mut request = get_request(&self.key, self.level);
+        let range = HeaderValue::try_from(format!("bytes={}-", self.position));
+        request.headers.insert(RANGE, range.expect("digits are visible ASCII"));
+        request.headers.insert(IF_RANGE, etag(self.record().mod_revision));
+        match self.client.begin_download(&self.key, request).await? {
+            Some(answer) if answer.record == *self.record() => {
+                if self.position < answer.position || answer.size != self.size() {
+                    return Err(wrong_range());
+                }
+                self.answer = answer;
+                Ok(())
+            }
+            other => Err(Error::ConditionFailed {
+                current_revision: other.map(|it| it.record.mod_revision),
+            }),
+        }
+    }
+}
+
+impl Answer {
+    fn new(mut record: Record, position: u64, unread: Option<(ServerUrl, Incoming)>) -> Answer {
+        let buffered = std::mem::take(&mut record.value);
+        let length = unread.as_ref().map_or(buffered.len() as u64, |it| it.1.size_hint().lower());
+        Answer { record, position, size: position.saturating_add(length), buffered, unread }
+    }
+
+    /// Must not be called at the end of the value.
+    async fn next_chunk(&mut self, client: &Client) -> Result<Bytes, Error> {
+        let chunk = match &mut self.unread {
+            None => std::mem::take(&mut self.buffered),
+            Some((server, body)) => match timeout(client.settings().timeout, body.frame()).await {
+                Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
+                failure => {
+                    client.on_refused(server);
+                    let what = if failure.is_ok() { "was cut short" } else { "has stalled" };
+                    return Err(Error::Timeout(format!("{server}: the download {what}")));
+                }
+            },
+        };
+        self.position += chunk.len() as u64;
+        Ok(chunk)
+    }
+}
+
+fn wrong_range() -> Error {
+    Error::InvalidAnswer("it has another part of the value than was requested".to_owned())
+}
