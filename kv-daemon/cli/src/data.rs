@@ -1,18 +1,19 @@
 //! The commands for keys: `kv put`, `get`, `delete` and `list`.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, Write};
+use std::os::fd::AsFd;
 
-use bytes::Bytes;
 use kv_client::json::insert_bytes;
 use kv_client::{Item, ListOptions, Precondition, PutOptions};
-use kv_service::request::{Expiry, Record, VALUE_BYTES_MAX};
+use kv_service::request::{Expiry, Record};
 use serde_json::{Map, Value, json};
 
 use crate::args::{DeleteArgs, Format, GetArgs, ListArgs, PutArgs};
 use crate::exit::{CliError, KEY_NOT_FOUND};
 use crate::output::{self, Table, count_with_noun, escaped};
 use crate::session::Session;
+use crate::transfer::{self, Source};
 
 /// The maximum number of keys to request at a time.
 const PAGE_KEYS_MAX: u64 = 1000;
@@ -22,10 +23,13 @@ const TABLE_ROWS_MAX: u64 = 10_000;
 pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
     let value = match (&args.file, args.value.as_deref()) {
         (Some(path), _) => {
-            File::open(path).and_then(read_value).map_err(|error| CliError::file(path, error))?
+            File::open(path).and_then(Source::open).map_err(|error| CliError::file(path, error))?
         }
-        (None, Some(value)) if value == "-" => read_value(io::stdin()).map_err(stdin_error)?,
-        (None, value) => session.bytes(value.unwrap_or_default())?,
+        (None, Some(value)) if value == "-" => {
+            let stdin = io::stdin().as_fd().try_clone_to_owned();
+            stdin.map(File::from).and_then(Source::open).map_err(stdin_error)?
+        }
+        (None, value) => Source::Memory(session.bytes(value.unwrap_or_default())?),
     };
     let key = session.bytes(&args.key)?;
     let precondition =
@@ -38,7 +42,7 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
         (None, None) => Expiry::Never,
     };
     let options = PutOptions { precondition, expiry };
-    let response = session.client.put(&key, value, options).await?;
+    let response = value.put(session, &key, options).await?;
     match session.format {
         Format::Json => {
             let mut fields = Map::new();
@@ -58,17 +62,22 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
 
 pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
     let key = &session.bytes(&args.key)?[..];
-    let Some(record) = session.client.get(key, session.read_level).await? else {
+    let Some(value) = session.client.get_stream(key, session.read_level).await? else {
         return Err(CliError::new(
             KEY_NOT_FOUND,
             format!("the key `{}` does not exist", escaped(key)),
         ));
     };
-    let mut out = output::stdout();
+    let (mut out, mut record) = (output::stdout(), value.record().clone());
     if args.rev {
         writeln!(out, "{}", record.mod_revision)?;
     } else if args.meta || (session.format == Format::Json && !args.raw) {
-        let json_fields = record_fields(key, &record, !args.meta);
+        let size = value.size();
+        if !args.meta {
+            record.value = transfer::collect(session, value).await?;
+        }
+        let mut json_fields = record_fields(key, &record, !args.meta);
+        json_fields.entry("bytes").and_modify(|bytes| *bytes = size.into());
         match session.format {
             Format::Json => writeln!(out, "{}", Value::Object(json_fields))?,
             Format::Plain | Format::Table => {
@@ -79,13 +88,7 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
             }
         }
     } else {
-        out.get_mut().is_raw = args.raw;
-        out.write_all(&record.value)?;
-        // On a terminal, add a newline so that the shell's prompt starts on a new line. A pipe or
-        // file gets the exact bytes.
-        if !args.raw && io::stdout().is_terminal() && !record.value.ends_with(b"\n") {
-            out.write_all(b"\n")?;
-        }
+        transfer::print(session, value, args.raw).await?;
     }
     out.flush()?;
     Ok(())
@@ -184,15 +187,6 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         ));
     }
     Ok(())
-}
-
-/// Reads a value, but no more than any server could take.
-pub fn read_value(input: impl Read) -> io::Result<Bytes> {
-    let mut bytes = Vec::new();
-    match input.take(VALUE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
-        ..=VALUE_BYTES_MAX => Ok(bytes.into()),
-        _ => Err(io::Error::other("a value can have at most 1 GiB")),
-    }
 }
 
 fn stdin_error(error: io::Error) -> CliError {

@@ -3,8 +3,8 @@
 //!
 //! `args` parses the command line. Then the command's own module runs the command:
 //!
-//! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `export`,
-//!   `import/`, `mirror/`, `backup`;
+//! - keys: `data` with `transfer`, `transaction`, `watch`, `lease`, `lock`; many keys at once:
+//!   `export`, `import/`, `mirror/`, `backup`;
 //! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
 //! - measurements: `bench/`, `distribution/`;
 //! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
@@ -52,6 +52,7 @@ pub mod svg;
 mod terminal;
 mod token;
 mod transaction;
+mod transfer;
 mod unescape;
 mod upgrade;
 mod user_keys;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::select_ok;
+use hyper::header::CONTENT_LENGTH;
 use kv_client::connect::look_up;
 use kv_client::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
 use kv_client::pool::ExchangeError;
@@ -175,12 +176,16 @@ fn print_exchange(exchange: &Exchange<'_>) {
     }
     // Omit `Idempotency-Key`. If a user ran the curl command with the same key, the server would
     // treat the write as a retry and skip it. `KV-Cluster-Id` would only lengthen the line.
-    for (name, value) in
-        request.headers.iter().filter(|(name, _)| ![&IDEMPOTENCY_KEY, &CLUSTER_ID].contains(name))
+    for (name, value) in request
+        .headers
+        .iter()
+        .filter(|(name, _)| ![&IDEMPOTENCY_KEY, &CLUSTER_ID, &CONTENT_LENGTH].contains(name))
     {
         line += &format!(" -H '{name}: {}'", String::from_utf8_lossy(value.as_bytes()));
     }
-    if !request.body.is_empty() {
+    if let Some(Ok(length)) = request.headers.get(CONTENT_LENGTH).map(|it| it.to_str()) {
+        line += &format!(" --data-binary @VALUE_OF_{length}_BYTES");
+    } else if !request.body.is_empty() {
         // With escapes in it, the command would send another value.
         let is_printable =
             |text: &str| !io::stderr().is_terminal() || terminal::sanitize(text.as_bytes()) == text;
@@ -192,7 +197,10 @@ fn print_exchange(exchange: &Exchange<'_>) {
         }
     }
     let outcome = match result {
-        Ok(reply) => format!("{}, {} bytes", reply.status.as_u16(), reply.body.len()),
+        Ok(reply) => {
+            let length = reply.numeric_header(&CONTENT_LENGTH).unwrap_or(reply.body.len() as u64);
+            format!("{}, {length} bytes", reply.status.as_u16())
+        }
         Err(ExchangeError::NothingSent(why)) => format!("nothing sent: {why}"),
         Err(ExchangeError::MaybeSent(why)) => format!("no answer: {why}"),
     };

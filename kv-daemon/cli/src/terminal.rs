@@ -28,8 +28,30 @@ pub fn sanitize(bytes: &[u8]) -> String {
     text
 }
 
+/// How many of these bytes [`sanitize`] can judge without those that follow.
+pub fn complete_length(bytes: &[u8]) -> usize {
+    match bytes {
+        [before @ .., b'\r'] => before.len(),
+        _ => bytes.len() - bytes.utf8_chunks().last().map_or(0, |it| it.invalid().len()),
+    }
+}
+
 /// Prints a line to stderr. If that is closed, there is nobody to inform.
 pub fn print_message(line: &str) {
     let line = if io::stderr().is_terminal() { &sanitize(line.as_bytes()) } else { line };
     let _ = writeln!(io::stderr(), "{line}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_in_chunks_is_shown_like_the_whole() {
+        let text = ["a\r\n€\r\u{202e}\u{9b}".as_bytes(), b"\xe2\x82z\xff"].concat();
+        for arrived in 0..=text.len() {
+            let (first, rest) = text.split_at(complete_length(&text[..arrived]));
+            assert_eq!(sanitize(first) + &sanitize(rest), sanitize(&text));
+        }
+    }
 }

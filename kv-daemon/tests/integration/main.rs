@@ -22,6 +22,7 @@ mod cli_commands;
 mod cli_dev;
 mod cli_moves;
 mod cli_tools;
+mod cli_transfers;
 mod client_failover;
 mod client_library;
 mod cluster;

@@ -7,7 +7,7 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::input::Entry;
 use super::remarks::Remarks;
-use crate::data::read_value;
+use crate::transfer::read_value;
 
 /// What version control, file systems and file managers add. A ConfigMap of Kubernetes has each file
 /// again below `..data`.
