@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use kv_client::grpc::Channel;
-use kv_client::{Client, ServerUrl, Settings};
+use kv_client::{Client, HttpRequest, ServerUrl, Settings};
 use kv_proto::{StatusRequest, StatusResponse};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -44,6 +44,8 @@ pub struct Cluster {
     // Fields are dropped in this order, so the processes end before their data is removed.
     pub nodes: Vec<Node>,
     pub system: System,
+    /// [`WAIT_MAX`], unless the store is very large.
+    pub wait_max: Duration,
     dir: TempDir,
 }
 
@@ -69,8 +71,12 @@ impl Cluster {
 
     /// Chooses addresses and directories, but starts nothing. With `hosts`, node `i` is on host `i`.
     pub fn prepare(run: &Run, system: System, hosts: Option<&Hosts>) -> Result<Cluster> {
-        let mut cluster =
-            Cluster { nodes: Vec::new(), system, dir: TempDir::new_in(&run.data_dir)? };
+        let mut cluster = Cluster {
+            nodes: Vec::new(),
+            system,
+            wait_max: WAIT_MAX,
+            dir: TempDir::new_in(&run.data_dir)?,
+        };
         for _ in 0..NODE_COUNT {
             cluster.prepare_node(run, hosts)?;
         }
@@ -171,10 +177,10 @@ impl Cluster {
         self.wait_for("a leader", ask).await
     }
 
-    /// Calls `ask` until it succeeds. Gives up after [`WAIT_MAX`], or when a node has ended by
+    /// Calls `ask` until it succeeds. Gives up after `wait_max`, or when a node has ended by
     /// itself, and then shows the end of each node's log.
     pub async fn wait_for<T>(&self, what: &str, ask: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (deadline, mut last_error) = (Instant::now() + WAIT_MAX, "no answer".into());
+        let (deadline, mut last_error) = (Instant::now() + self.wait_max, "no answer".into());
         while Instant::now() < deadline {
             match timeout_at(deadline, ask()).await {
                 Ok(Ok(value)) => return Ok(value),
@@ -204,7 +210,14 @@ impl Cluster {
             let client = node.client();
             self.wait_for("a snapshot", async move || Ok(client.take_snapshot().await?))
         };
-        futures_util::future::try_join_all(self.nodes.iter().map(finish)).await.map(drop)
+        let running = self.nodes.iter().filter(|it| it.process.is_some());
+        futures_util::future::try_join_all(running.map(finish)).await.map(drop)
+    }
+
+    /// Kills node `i`, and removes its data.
+    pub fn wipe(&mut self, i: usize) -> Result {
+        self.nodes[i].kill();
+        Ok(fs::remove_dir_all(self.dir.path().join(&self.nodes[i].name))?)
     }
 
     /// The size of the largest data directory.
@@ -259,6 +272,18 @@ impl Node {
 
     pub async fn channels(&self, count: usize) -> Result<Vec<Channel>> {
         futures_util::future::try_join_all((0..count).map(|_| self.channel())).await
+    }
+
+    /// A metric of raft-kv that has no labels; NaN if the node does not have it.
+    pub async fn metric(&self, name: &str) -> Result<f64> {
+        let response =
+            self.client().request_to_server(&self.url, HttpRequest::get("/metrics")).await?;
+        let value_in = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+        Ok(String::from_utf8_lossy(&response.body).lines().find_map(value_in).unwrap_or(f64::NAN))
+    }
+
+    pub fn read_bytes(&self) -> Option<f64> {
+        machine::read_bytes(self.process.as_ref()?.id())
     }
 
     pub fn resident_bytes(&self) -> Option<f64> {

@@ -8,6 +8,7 @@
 
 mod cluster;
 pub mod hosts;
+mod kv_bench;
 mod load;
 mod machine;
 mod options;
@@ -25,7 +26,7 @@ use tempfile::TempDir;
 
 use crate::cluster::System;
 pub use crate::options::Options;
-use crate::options::{Part, Sizes};
+use crate::options::{Part, Sizes, ValueRows};
 use crate::programs::Programs;
 use crate::report::Page;
 
@@ -36,6 +37,8 @@ pub type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 struct Run {
     programs: Programs,
     sizes: Sizes,
+    /// What the part `values` measures; everything if this is empty.
+    value_rows: Vec<ValueRows>,
     /// Each cluster has its directory in this one.
     data_dir: TempDir,
     /// Where to write the charts of a move, if they are wanted.
@@ -76,8 +79,13 @@ pub async fn run(options: &Options, out: &mut impl Write) -> Result {
     }
     writeln!(out, "{setup}")?;
 
-    let run =
-        Run { programs, sizes: options.sizes(), data_dir, charts_dir: options.update.clone() };
+    let run = Run {
+        programs,
+        sizes: options.sizes(),
+        value_rows: options.rows.clone(),
+        data_dir,
+        charts_dir: options.update.clone(),
+    };
     let mut failed_parts = Vec::new();
     for part in parts {
         let (name, started_at) = (part.name(), Instant::now());

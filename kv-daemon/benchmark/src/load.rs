@@ -48,6 +48,18 @@ pub fn scattered_key(number: u64, key_count: u64) -> Bytes {
     key((number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % key_count)
 }
 
+/// The value with this number. Servers store equal chunks only once, so each block of each value is
+/// unique.
+pub fn distinct_value(number: u64, size: usize) -> Bytes {
+    let mut value = vec![b'x'; size];
+    for (index, block) in value.chunks_mut(4096).enumerate() {
+        let stamp = (u128::from(number) | (index as u128) << 64).to_le_bytes();
+        let length = block.len().min(stamp.len());
+        block[..length].copy_from_slice(&stamp[..length]);
+    }
+    value.into()
+}
+
 pub async fn call<R: Message>(
     channel: &Channel,
     method: &str,

@@ -53,6 +53,11 @@ pub fn take_peak_bytes(pid: u32) -> Option<f64> {
     peak
 }
 
+/// What the process has read from files, also from the page cache.
+pub fn read_bytes(pid: u32) -> Option<f64> {
+    field(&format!("/proc/{pid}/io"), "rchar")?.parse().ok()
+}
+
 /// The size of all files below `dir`.
 pub fn dir_bytes(dir: &Path) -> u64 {
     let bytes_of = |entry: fs::DirEntry| match entry.metadata() {

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 
+/// The number of values in the store of the part `values`, in the full form.
+pub(crate) const STORED_VALUES_FULL: usize = 30_000;
+
 /// Starts clusters of raft-kv and etcd on this machine, measures them in turn, and prints the
 /// tables of docs/performance.md
 #[derive(Debug, Parser)]
@@ -19,6 +22,12 @@ pub struct Options {
     /// The number of keys in the parts restart, memory, maintenance and moves [default: depends on --form]
     #[arg(long, value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     keys: Option<u64>,
+    /// The number of values of 100 KB in the store of the part values [default: 30000 in the full form]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    values: Option<u32>,
+    /// Measure only these rows of the part values [default: all]
+    #[arg(long, value_enum, value_delimiter = ',', conflicts_with = "update")]
+    pub(crate) rows: Vec<ValueRows>,
     /// Measure the programs kv-daemon and kv in this directory [default: make a release build]
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Option<PathBuf>,
@@ -49,13 +58,27 @@ pub(crate) enum Part {
     Maintenance,
     /// Writes while slots move to a new cluster
     Moves,
+    /// Large values beside small ones, and more data than memory
+    Values,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ValueRows {
+    /// Small writes beside four writers of large values
+    Mixed,
+    /// Large values alone
+    Large,
+    /// Reads of cached values
+    Cached,
+    /// Memory, restart, catching up and disk use of a large store; needs a server with --disk-quota
+    Store,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// A million keys; about fifteen minutes on two cores
+    /// A million keys; about twenty minutes on two cores
     Full,
-    /// Fewer keys and rounds; about three minutes
+    /// Fewer keys and rounds; about five minutes
     Short,
     /// Only shows that the benchmark works
     Tiny,
@@ -81,6 +104,9 @@ pub(crate) struct Sizes {
     pub steady_writes_per_s: u32,
     /// The shard map has `2^slot_bits` slots.
     pub slot_bits: u8,
+    pub large_value_bytes: [usize; 2],
+    /// The number of values in a store that is larger than memory.
+    pub stored_values: usize,
 }
 
 impl Options {
@@ -97,6 +123,8 @@ impl Options {
             idle_connections: 10_000,
             steady_writes_per_s: 500,
             slot_bits: 14,
+            large_value_bytes: [16 << 20, 64 << 20],
+            stored_values: STORED_VALUES_FULL,
         };
         let sizes = match self.form {
             Form::Full => full,
@@ -106,6 +134,7 @@ impl Options {
                 keys: 100_000,
                 failures: 3,
                 overwrite_time: full.span,
+                stored_values: STORED_VALUES_FULL / 10,
                 ..full
             },
             Form::Tiny => Sizes {
@@ -120,9 +149,12 @@ impl Options {
                 idle_connections: 50,
                 steady_writes_per_s: 50,
                 slot_bits: 8,
+                large_value_bytes: [512 << 10, 1 << 20],
+                stored_values: 100,
             },
         };
-        Sizes { keys: self.keys.unwrap_or(sizes.keys), ..sizes }
+        let stored_values = self.values.map_or(sizes.stored_values, |it| it as usize);
+        Sizes { keys: self.keys.unwrap_or(sizes.keys), stored_values, ..sizes }
     }
 }
 
@@ -136,6 +168,7 @@ impl Part {
             Part::Watches => "watches",
             Part::Maintenance => "maintenance",
             Part::Moves => "moves",
+            Part::Values => "values",
         }
     }
 }

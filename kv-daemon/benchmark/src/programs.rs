@@ -13,6 +13,8 @@ use crate::{Options, Result, workspace_root};
 pub struct Programs {
     pub daemon: PathBuf,
     pub kv: PathBuf,
+    /// Whether `kv bench` has `--overwrite`. Earlier builds overwrite without it.
+    pub has_overwrite_flag: bool,
     /// The version of raft-kv, and how it was built.
     pub description: String,
     /// The program and its version; `None` if it is not installed.
@@ -35,7 +37,15 @@ impl Programs {
             _ => "built elsewhere",
         };
         let etcd = version_of(&options.etcd)?.map(|version| (options.etcd.clone(), version));
-        Ok(Programs { daemon, kv, description: format!("raft-kv {version}, {build}"), etcd })
+        let help = command(&kv).args(["bench", "--help"]).output()?.stdout;
+        let has_overwrite_flag = String::from_utf8_lossy(&help).contains("--overwrite");
+        Ok(Programs {
+            daemon,
+            kv,
+            has_overwrite_flag,
+            description: format!("raft-kv {version}, {build}"),
+            etcd,
+        })
     }
 }
 

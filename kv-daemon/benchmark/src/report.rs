@@ -59,6 +59,11 @@ pub fn number(value: f64) -> String {
     }
 }
 
+/// Like [`number`], for a value that is NaN if it is unknown.
+pub fn cell(value: f64) -> String {
+    Series::from_iter([value]).to_string()
+}
+
 /// A count with its noun: "1 round", "10,000 keys".
 pub fn count(count: impl TryInto<u64>, noun: &str) -> String {
     let count = count.try_into().unwrap_or(u64::MAX);

@@ -54,6 +54,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         ("watches", 1 + etcd),
         ("maintenance", 5),
         ("moves", 3),
+        ("values", 2 + 2 + 1 + 8),
     ] {
         let text = section(&page, part);
         assert!(output.contains(&format!("## {part}\n\n{text}\n")), "{output}");

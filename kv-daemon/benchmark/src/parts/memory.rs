@@ -4,7 +4,6 @@
 use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
-use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use kv_client::Precondition;
 use tokio::io::AsyncWriteExt;
@@ -77,14 +76,15 @@ async fn measure_workload(
     let Workload { flag, keys, value_bytes, hot_keys, unread_lists } = workload;
     let mut cluster = Cluster::prepare(run, System::RaftKv, None)?;
     cluster.start_nodes(&[flag]).await?;
-    let (value, phase_time) = (Bytes::from(vec![b'x'; *value_bytes]), run.sizes.overwrite_time);
+    let (value_count, phase_time) = (Cell::new(0), run.sizes.overwrite_time);
     let mut fill_failures = failures.take();
     let is_small = *value_bytes == load::VALUE_BYTES;
     load::fill(&cluster, if is_small { *keys } else { 0 }, &mut fill_failures).await?;
     failures.replace(fill_failures);
     let client = cluster.client(cluster.leader().await?);
     let put = async |key: &[u8]| {
-        let result = client.put(key, value.clone(), Precondition::Always).await;
+        let value = load::distinct_value(value_count.replace(value_count.get() + 1), *value_bytes);
+        let result = client.put(key, value, Precondition::Always).await;
         result.inspect_err(|why| failures.borrow_mut().add(flag, &why.to_string(), 1))
     };
     let fill_from = async |first: usize| -> Result {

@@ -7,6 +7,7 @@ mod memory;
 mod moves;
 mod restart;
 mod throughput;
+mod values;
 mod watches;
 
 use crate::options::Part;
@@ -21,5 +22,6 @@ pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
         Part::Watches => watches::measure(run).await,
         Part::Maintenance => maintenance::measure(run).await,
         Part::Moves => moves::measure(run).await,
+        Part::Values => values::measure(run).await,
     }
 }

@@ -2,19 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, Node, System};
 use crate::load::{self, CONNECTIONS_MAX, VALUE_BYTES};
-use crate::programs::{command, output_of};
 use crate::report::{Failures, Series, count, table};
-use crate::{Result, Run, machine};
+use crate::{Result, Run, kv_bench, machine};
 
 const CLIENT_COUNTS: [usize; 4] = [1, 16, 64, 256];
-
-/// What `kv bench` says instead of a report, for example if an election outlasts its run.
-const NO_SUCCESS: &str = "no request succeeded";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
@@ -158,34 +153,15 @@ async fn http_loop(
     span: Duration,
     failures: &mut Failures,
 ) -> Result<Outcome> {
-    let (read_ratio, field) = match case.operation {
-        Operation::Put => ("0", "writes"),
-        Operation::Get => ("1", "reads"),
-    };
-    let mut kv = command(&run.programs.kv);
-    kv.args(["-s", &leader.url.to_string(), "--timeout", &format!("{:?}", load::REQUEST_TIMEOUT)]);
-    kv.args(["bench", "--json", "--no-fill", "--overwrite", "--read-ratio", read_ratio]);
-    kv.args(["--clients", &case.clients.to_string(), "--size", &VALUE_BYTES.to_string()]);
-    kv.args(["--keys", &run.sizes.hot_keys.to_string()]);
-    kv.args(["--seconds", &span.as_secs_f64().to_string()]);
-    let report: Value = match output_of(kv).await {
-        Ok(output) => serde_json::from_str(&output)?,
-        Err(error) if error.to_string().contains(NO_SUCCESS) => json!({"errors": {NO_SUCCESS: 1}}),
-        Err(error) => return Err(error),
-    };
-    let errors = report["errors"].as_object().ok_or("`kv bench` does not report its errors")?;
-    let missing = ("the value is missing", &report["missing"]);
-    for (why, count) in errors.iter().map(|(why, count)| (why.as_str(), count)).chain([missing]) {
-        if let Some(count @ 1..) = count.as_u64() {
-            failures.add(case.target.name, why, count);
-        }
-    }
-    let number = |name: &str| report[field][name].as_f64().unwrap_or(f64::NAN);
+    let flags =
+        format!("--clients={} --size={VALUE_BYTES} --keys={}", case.clients, run.sizes.hot_keys);
+    let report = kv_bench::run(run, leader, case.operation == Operation::Get, span, &flags).await?;
+    report.count_failures(case.target.name, failures)?;
     Ok(Outcome {
-        requests: number("requests"),
-        per_second: number("per_second"),
-        p50_ms: number("p50_us") / 1e3,
-        p99_ms: number("p99_us") / 1e3,
+        requests: report.number("requests"),
+        per_second: report.number("per_second"),
+        p50_ms: report.number("p50_us") / 1e3,
+        p99_ms: report.number("p99_us") / 1e3,
         cpu_us_per_request: f64::NAN,
     })
 }

@@ -1,16 +1,20 @@
 //! One connection of the benchmark, which sends one request at a time.
 //!
 //! Requests bypass the client library, so that the benchmark measures the server and not the
-//! client. Each request is serialized once, and only the digits of its key are overwritten before
-//! each send. Only the necessary parts of an answer are parsed. There are no redirects to follow:
-//! if a key has moved to another cluster, the server forwards the request.
+//! client. Each request is serialized once, and only the digits of its key and the stamps of a
+//! large value are overwritten before each send. Only the necessary parts of an answer are parsed.
+//! There are no redirects to follow: if a key has moved to another cluster, the server forwards
+//! the request.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 
 use kv_client::json::problem::ProblemJson;
 use kv_client::stream::Stream;
 use kv_client::{Client, ServerUrl};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::test_data;
 
 /// The number of digits that follow the prefix of a key.
 const KEY_DIGITS: usize = 10;
@@ -23,6 +27,9 @@ pub struct PreparedRequest {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which the digits of the key begin.
     key_digits_offset: usize,
+    body_offset: usize,
+    /// Begins at random, so that other clients and runs write other values.
+    stamp_counter: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -87,14 +94,16 @@ impl PreparedRequest {
         let host = server.authority();
         let rest_of_head = format!("{query} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
         bytes.extend_from_slice(rest_of_head.as_bytes());
+        let (body_offset, stamp_counter) = (bytes.len(), RandomState::new().hash_one(0));
         bytes.extend_from_slice(body);
-        PreparedRequest { bytes, key_digits_offset }
+        PreparedRequest { bytes, key_digits_offset, body_offset, stamp_counter }
     }
 
     /// The bytes of the request for the key with this number.
     pub fn bytes_for_key(&mut self, key_number: u64) -> &[u8] {
         let digit_range = self.key_digits_offset..self.key_digits_offset + KEY_DIGITS;
         write_digits(key_number, &mut self.bytes[digit_range]);
+        test_data::stamp(&mut self.bytes[self.body_offset..], &mut self.stamp_counter);
         &self.bytes
     }
 }
