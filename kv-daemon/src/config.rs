@@ -161,8 +161,9 @@ pub struct Flags {
     #[arg(long, env = "KV_MAX_VALUE_SIZE", default_value = "64MiB", value_parser = parse_size)]
     pub max_value_size: u64,
 
-    /// The memory for keys and values. Beyond it, writes that need more are refused. The same on
-    /// all nodes. A node needs twice as much [default: half of the memory that it may use]
+    /// The room for keys and values; see also --disk-quota. Beyond it, writes that need more are
+    /// refused. The same on all nodes. A node needs up to twice as much memory [default: half of the
+    /// memory that it may use]
     #[arg(long, env = "KV_QUOTA", value_parser = parse_size)]
     pub quota: Option<u64>,
 

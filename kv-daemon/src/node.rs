@@ -9,6 +9,8 @@ mod room;
 pub mod scatter;
 mod serving;
 mod standing;
+pub mod uploads;
+pub mod value_reader;
 pub mod watches;
 
 use std::collections::VecDeque;
@@ -25,6 +27,8 @@ pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 use crate::cluster::transport::Peers;
 use crate::config::memory::Shares;
 use crate::node::quota::Quota;
+use crate::node::uploads::Uploads;
+use crate::node::value_reader::ValueReader;
 use crate::node::watches::Watches;
 use crate::sharding::ShardingState;
 use crate::telemetry::prometheus::Histogram;
@@ -116,6 +120,8 @@ pub struct RunningRaft {
     /// The store, to which the Raft node applies the log.
     pub store: SharedStore,
     pub peers: Peers,
+    pub reader: ValueReader,
+    uploads: Uploads,
     /// The time at which this node last heard from a leader, on the Raft node's clock; 0 if never.
     /// The time is kept here because Raft forgets it when there is no leader.
     last_leader_contact_ns: AtomicU64,
@@ -141,7 +147,7 @@ impl KvNode {
             driver: Mutex::new(Driver::new(me.clone(), cluster_settings, Time(0))),
             me,
             value_bytes_max,
-            quota: Quota::new(shares.store),
+            quota: Quota::new(shares.store, shares.disk),
             shares,
             is_out_of_memory: AtomicBool::new(false),
             started_at: Instant::now(),
@@ -278,8 +284,11 @@ impl RunningRaft {
         handle: Handle<SharedStore>,
         store: SharedStore,
         peers: Peers,
+        shares: Shares,
     ) -> RunningRaft {
         RunningRaft {
+            reader: ValueReader::new(store.values().clone(), shares.values),
+            uploads: Uploads::new(),
             cluster,
             handle,
             store,

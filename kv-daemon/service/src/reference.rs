@@ -41,6 +41,11 @@ impl Record {
         self.version & REFERENCE_BIT != 0
     }
 
+    /// The version without the mark.
+    pub fn plain_version(&self) -> u64 {
+        self.version & !REFERENCE_BIT
+    }
+
     /// The length of the value, wherever it is.
     pub fn value_length(&self) -> usize {
         if self.is_reference() { length_of(&self.value) } else { self.value.len() }

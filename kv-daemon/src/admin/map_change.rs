@@ -6,6 +6,7 @@
 //! accepts only one map for each epoch (version number), so if another change came first, the node
 //! starts over. The slots (groups of keys) then move in the background ([`crate::tasks::import`]).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member, ShardMap};
@@ -17,7 +18,7 @@ use crate::node::{KvNode, RunningRaft};
 use crate::sharding::identity::COPY_ADVICE;
 use kv_client::json::map_changes::MapChanged;
 use kv_service::admin::map_change::{
-    MapChange, check_scheme, judge_removal, map_refused_failure, newest_map_of,
+    MapChange, check_scheme, judge_levels, judge_removal, map_refused_failure, newest_map_of,
     record_reported_moves, refuse_rival,
 };
 use kv_service::call::LEADER_WAIT_MAX;
@@ -148,6 +149,9 @@ async fn try_change_map(
     }
     let is_forgotten =
         |member: &Member| matches!(change, MapChange::Forget(id) if *id == member.id);
+    if !matches!(change, MapChange::Forget(_)) {
+        check_levels(node, current, &next).await?;
+    }
     for member in next.members().iter().filter(|it| current.member(&it.id).is_none()) {
         admit_member(node, member, current, &next, deadline).await?;
     }
@@ -166,6 +170,19 @@ async fn try_change_map(
         node.sharding.identity.set_standing(Standing::Original);
     }
     Ok(next)
+}
+
+/// Refuses new moves between a cluster that keeps values in files and one that cannot.
+async fn check_levels(node: &KvNode, current: &ShardMap, next: &ShardMap) -> Result<(), Failure> {
+    let pairs =
+        |map: &ShardMap| BTreeSet::from_iter(map.moves().into_iter().map(|it| [it.from, it.to]));
+    let new_pairs = &pairs(next) - &pairs(current);
+    let names = BTreeSet::from_iter(new_pairs.iter().flatten());
+    let fetch =
+        |name| async move { Some((name, clusters::fetch_level(node, next.member(name)?).await?)) };
+    let levels = join_all(Vec::from_iter(names.into_iter().map(fetch))).await;
+    let levels = BTreeMap::from_iter(levels.into_iter().flatten());
+    new_pairs.iter().try_for_each(|pair| judge_levels(pair, &levels))
 }
 
 fn own_member<'a>(node: &KvNode, map: &'a ShardMap) -> Result<&'a Member, Failure> {

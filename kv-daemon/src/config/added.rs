@@ -11,7 +11,7 @@ use kv_service::text::parse_bool;
 use kv_service::units::{parse_duration, parse_size};
 use serde_json::{Value, json};
 
-use super::Flags;
+use super::{Config, Flags};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 #[command(about = None, long_about = None)]
@@ -38,6 +38,10 @@ pub(crate) struct AddedFlags {
     /// history is larger than both 64MiB and a quarter of the data [default: 5m]
     #[arg(long, env = "KV_HISTORY_AGE", value_parser = parse_duration)]
     pub history_age: Option<Duration>,
+    /// The room for values of 1KiB or more, which are kept in files and then do not count towards
+    /// --quota. The same on all nodes [default: without --quota, a third of the file system]
+    #[arg(long, env = "KV_DISK_QUOTA", value_parser = parse_disk_quota)]
+    pub disk_quota: Option<u64>,
 }
 
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
@@ -46,8 +50,22 @@ fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
     Ok((name.trim().to_owned().try_into()?, url.trim().parse()?))
 }
 
+fn parse_disk_quota(text: &str) -> Result<u64, String> {
+    let bytes = Some(parse_size(text)?).filter(|bytes| (1 << 20..=1 << 50).contains(bytes));
+    bytes.ok_or_else(|| "expected 1MiB to 1024TiB, such as 8GiB".to_owned())
+}
+
 impl AddedFlags {
-    /// Adds these settings to those of [`Config::to_json`](super::Config::to_json).
+    /// The disk quota in force. Files take up to twice their live values, and the log comes on top.
+    pub fn disk_quota_bytes(&self, config: &Config) -> Option<u64> {
+        if self.disk_quota.is_some() || config.flags.quota.is_some() {
+            return self.disk_quota;
+        }
+        let disk = rustix::fs::statvfs(&config.data_dir).ok()?;
+        Some(disk.f_blocks.saturating_mul(disk.f_frsize) / 3).filter(|bytes| *bytes != 0)
+    }
+
+    /// Adds these settings to those of [`Config::to_json`].
     pub fn add_to(&self, mut settings: Value) -> Value {
         settings["max_level"] = json!(self.max_level);
         settings["metrics_port"] = json!(self.metrics_port);
@@ -57,6 +75,7 @@ impl AddedFlags {
         let quota_bytes = settings["quota"].as_u64();
         settings["history_bytes"] = json!(quota_bytes.map(|it| self.history_bytes_max(it)));
         settings["history_age_ms"] = json!(self.history_age().as_millis() as u64);
+        settings["disk_quota"] = json!(self.disk_quota);
         settings
     }
 

@@ -4,6 +4,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -258,10 +259,7 @@ pub async fn read(
     timeout: Duration,
     budget: &MemoryBudget,
 ) -> Result<Body, BodyError> {
-    let declared_length = headers
-        .get(CONTENT_LENGTH)
-        .and_then(|value| value.to_str().ok())
-        .and_then(|value| value.parse::<u64>().ok());
+    let declared_length = declared_length(headers);
     if declared_length.is_some_and(|declared_length| bytes_max < declared_length) {
         return Err(BodyError::TooLarge { bytes_max });
     }
@@ -275,6 +273,39 @@ pub async fn read(
     }
     // Few requests need `read_chunks`. Boxing its future keeps the future of every request small.
     Box::pin(read_chunks(stream, first_poll, declared_length, bytes_max, timeout, budget)).await
+}
+
+/// The `content-length`.
+pub fn declared_length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+/// Reads the next `length` bytes of a body, or fewer at its end. `surplus` holds what has arrived
+/// beyond them, for the next call.
+pub async fn read_part(
+    mut stream: Pin<&mut BodyStream<'_>>,
+    surplus: &mut Bytes,
+    length: usize,
+    timeout: Duration,
+    budget: &MemoryBudget,
+) -> Result<Body, BodyError> {
+    let mut bytes_left = length;
+    let part = futures_util::stream::poll_fn(|task| {
+        if bytes_left == 0 {
+            return Poll::Ready(None);
+        }
+        if surplus.is_empty() {
+            match ready!(stream.as_mut().poll_next(task)) {
+                Some(Ok(chunk)) => *surplus = chunk,
+                end => return Poll::Ready(end),
+            }
+        }
+        let chunk = surplus.split_to(bytes_left.min(surplus.len()));
+        bytes_left -= chunk.len();
+        Poll::Ready(Some(Ok(chunk)))
+    });
+    let part = std::pin::pin!(part);
+    read_chunks(part, None, None, length as u64, timeout, budget).await
 }
 
 /// Reads a body that did not arrive together with the headers, chunk by chunk. `first_poll` is the

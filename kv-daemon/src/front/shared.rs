@@ -98,7 +98,8 @@ impl Shared {
         // requires have been applied.
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
-        let origin = RequestOrigin { is_barrier: true, ..RequestOrigin::default() };
+        let origin =
+            RequestOrigin { is_barrier: true, takes_references: true, ..RequestOrigin::default() };
         self.node.serve_request(request, deadline, origin).await?;
         self.node.require_serving().and_then(RunningRaft::whole_view).map_err(Failure::from_reason)
     }
@@ -114,12 +115,13 @@ impl Shared {
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
         let raft = self.node.require_serving().map_err(Failure::from_reason)?;
-        let encoder = backup::begin(raft, &store, set);
-        let chunks = stream::try_unfold((encoder, permit), |(encoder, permit)| async move {
-            tokio::task::yield_now().await;
-            let piece =
-                encoder.with(BackupEncoder::next_piece).ok_or_else(|| cancelled("a backup"))?;
-            Ok(piece.map(|piece| (piece, (encoder, permit))))
+        let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit);
+        let chunks = stream::try_unfold(state, |(encoder, reader, permit)| async move {
+            let read =
+                reader.run_with(encoder, |it| it.with(BackupEncoder::read_next_piece).transpose());
+            let (encoder, piece) = read.await.map_err(|reason| unreadable("a backup", &reason))?;
+            let piece = piece.ok_or_else(|| cancelled("a backup"))?;
+            Ok(piece.map(|piece| (piece, (encoder, reader, permit))))
         });
         Ok((store.revision(), store.paused_at(), chunks))
     }
@@ -140,6 +142,14 @@ pub fn cancelled(reader: &str) -> io::Error {
         "{reader} was cancelled, because the data that changed meanwhile no longer fits into \
          memory: read it faster, or while fewer keys are overwritten"
     );
+    log::warn!("{why}");
+    io::Error::other(why)
+}
+
+/// Logs that a reader cannot get a value, and returns the error that ends its response.
+pub fn unreadable(reader: &str, reason: &Reason) -> io::Error {
+    let cause = if reason.is_damaged_value() { "is damaged" } else { "was not read in time" };
+    let why = format!("{reader} was ended, because a value {cause}");
     log::warn!("{why}");
     io::Error::other(why)
 }

@@ -95,6 +95,15 @@ async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<Cluster
     None
 }
 
+/// The level of a cluster; `None` if no node answers.
+pub async fn fetch_level(node: &KvNode, member: &Member) -> Option<u64> {
+    let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
+    let request = ShardRequest::Report { known_epoch: Epoch(u64::MAX) }.into();
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    let answer = remote.forward(id, urls, &request, deadline, deadline, 1).await;
+    matches!(answer.result, ForwardResult::Answered(Ok(_))).then(|| answer.level.unwrap_or(0))
+}
+
 /// Asks several clusters at once; see [`fetch_report`]. A cluster without a map is an error.
 pub async fn fetch_reports<'a>(
     node: &KvNode,

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_service::quota::Meter;
+use kv_service::store::shared::SharedStore;
 use log::Level;
 
 /// At or above this usage, the log and `/health` show a warning.
@@ -18,13 +19,17 @@ pub struct Quota {
 }
 
 impl Quota {
-    pub fn new(bytes_max: u64) -> Quota {
-        Quota { meter: Meter::new(bytes_max), is_warning_logged: AtomicBool::new(false) }
+    pub fn new(bytes_max: u64, disk_bytes_max: Option<u64>) -> Quota {
+        let meter = disk_bytes_max.into_iter().fold(Meter::new(bytes_max), Meter::with_disk_quota);
+        Quota { meter, is_warning_logged: AtomicBool::new(false) }
     }
 
-    /// Sets how much memory is used now. Logs when the usage crosses `WARN_PERCENT`, up or down.
-    pub fn update(&self, used_bytes: u64) {
-        if let Some((level, line)) = self.record_usage(used_bytes) {
+    /// Measures the usage. Logs when it crosses `WARN_PERCENT`, up or down.
+    pub fn update(&self, store: &SharedStore) {
+        if let Some(disk) = self.meter.disk() {
+            disk.set_used_bytes(disk.measure(store));
+        }
+        if let Some((level, line)) = self.record_usage(self.meter.measure(store)) {
             log::log!(level, "{line}");
         }
     }
@@ -46,14 +51,17 @@ impl Quota {
     }
 
     fn warning_at(&self, used_bytes: u64) -> Option<String> {
-        let percent = used_bytes.saturating_mul(100) / self.meter.bytes_max;
-        (WARN_PERCENT <= percent).then(|| {
-            format!(
-                "the store uses {percent} % of its quota (--quota {}). At 100 %, it refuses \
-                 writes that need more memory: delete keys, or raise the quota on all nodes",
-                self.meter.bytes_max
-            )
-        })
+        let warning = |flag: &str, used_bytes: u64, bytes_max: u64| {
+            let percent = used_bytes.saturating_mul(100) / bytes_max;
+            (WARN_PERCENT <= percent).then(|| {
+                format!(
+                    "the store uses {percent} % of its quota ({flag} {bytes_max}). At 100 %, it \
+                     refuses writes that need more room: delete keys, or raise the quota on all nodes"
+                )
+            })
+        };
+        let of_disk = |disk: &Meter| warning("--disk-quota", disk.used_bytes(), disk.bytes_max);
+        warning("--quota", used_bytes, self.meter.bytes_max).or_else(|| of_disk(self.meter.disk()?))
     }
 }
 
@@ -67,7 +75,7 @@ mod tests {
     /// store has room again" although it had never warned.
     #[test]
     fn writes_between_two_updates_do_not_change_what_is_logged() {
-        let quota = Quota::new(1000);
+        let quota = Quota::new(1000, None);
         quota.meter.set_used_bytes(850);
         assert_eq!(quota.record_usage(100), None, "the real usage stayed low: nothing to log");
         quota.meter.set_used_bytes(850);

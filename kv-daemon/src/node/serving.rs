@@ -12,7 +12,10 @@ use kv_service::call::{
     Call, ForwardResult, HOPS_MAX, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
     is_cut_off,
 };
+use kv_service::reference::Records;
 use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
+use kv_service::store::files::Layout;
+use kv_service::upload::Proposal;
 use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 
@@ -41,6 +44,8 @@ pub struct RequestOrigin {
     pub map_epoch: Option<NonZeroU64>,
     /// Whether the caller reads this node's store next, so that no other member may answer.
     pub is_barrier: bool,
+    /// Whether the caller loads values itself, so that the answer may have references.
+    pub takes_references: bool,
 }
 
 impl KvNode {
@@ -76,7 +81,7 @@ impl KvNode {
         let mut input = Input::Begin;
         // Read the clock only once per step, because reading it takes longer than a typical step.
         let mut now = raft.handle.now();
-        loop {
+        let result = loop {
             let (step, leader) = {
                 let ownership = raft.store.ownership();
                 let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
@@ -89,14 +94,16 @@ impl KvNode {
                             .map_err(|it| not_applied_failure(call.request(), it))?;
                         self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
                     }
-                    self.count_if_delayed_by_move(&call);
-                    return result;
+                    break result;
+                }
+                Step::Read if call.reads_files() => {
+                    match Box::pin(read_files(raft, &call, now)).await {
+                        Some(result) => break result,
+                        None => Input::WrongCluster,
+                    }
                 }
                 Step::Read => match call.read(now, &raft.store) {
-                    Some(result) => {
-                        self.count_if_delayed_by_move(&call);
-                        return result;
-                    }
+                    Some(result) => break result,
                     None => Input::WrongCluster,
                 },
                 Step::Propose(_) if !self.has_room_for_answer(raft, call.request()) => {
@@ -107,6 +114,10 @@ impl KvNode {
                 }
                 Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
                     Input::QuotaReached
+                }
+                Step::Propose(command) if needs_chunks(&call, &command) => {
+                    let outcome = Box::pin(raft.propose_in_chunks(command, deadline)).await;
+                    Input::Proposed(outcome.map_err(|it| not_applied_failure(call.request(), it))?)
                 }
                 Step::Propose(command) => {
                     if let Request::SetMap { map_json, .. } = call.request()
@@ -169,7 +180,18 @@ impl KvNode {
             if matches!(input, Input::Proposed(_)) {
                 self.commit_durations.observe(now.since(step_started_at));
             }
-        }
+        };
+        self.count_if_delayed_by_move(&call);
+        let loading = {
+            let mut answer = result?;
+            if origin.takes_references || answer.load_cached(raft.store.values()) == 0 {
+                return Ok(answer);
+            }
+            Box::pin(raft.reader.load(answer))
+        };
+        // A write has been applied, but its client cannot be told the result.
+        let outcome = call.request().is_write().then_some(Outcome::Unknown);
+        loading.await.map_err(|reason| Failure { reason, outcome })
     }
 
     /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
@@ -333,6 +355,20 @@ impl Service for ForwardedRequests {
             node.serve_request(request, Instant::now() + time_left, origin).await
         })
     }
+}
+
+fn needs_chunks(call: &Call, command: &[u8]) -> bool {
+    matches!(call.request(), Request::Put { .. } | Request::Transaction { .. })
+        && (Proposal::is_large(command, Layout::STANDARD)
+            || call.reads_files()
+            || call.request().is_part_of_upload())
+}
+
+/// Carries out a [`Step::Read`] that may wait for the disk.
+async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Failure>> {
+    let (call, store) = (call.clone(), raft.store.clone());
+    let read = move || call.read(now, &store).transpose().map_err(|failure| failure.reason);
+    raft.reader.run(read).await.map_err(Failure::from_reason).transpose()
 }
 
 /// Waits for the end of a state that lasts for a few commits.

@@ -51,8 +51,8 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         text.gauge("kv_store_history_bytes", "Approximate memory used by the history.", bytes);
         text.gauge(
             "kv_store_used_bytes",
-            "Approximate memory used by keys and values.",
-            store.used_bytes(),
+            "How much of the quota the keys and values use.",
+            node.quota.meter.measure(&raft.store),
         );
         text.gauge(
             "kv_store_quota_bytes",

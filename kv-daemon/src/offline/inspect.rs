@@ -5,8 +5,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
+use kv_service::reference::Records;
 use kv_service::request::ListQuery;
 use kv_service::store::control::Control;
+use kv_service::store::files::FileCommand;
 use kv_service::store::level::decode_raise;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LogCommand, legacy};
@@ -68,19 +70,30 @@ pub fn show_keys(
     let node = open_stopped_node(dir, encryption_key_file)?;
     let mut store = SharedStore::new();
     node.restore(&mut store).map_err(|error| with_path(error.to_string()))?;
-    let store = store.view();
+    let (values, store) = (store.values(), store.view());
+    let mut damaged_keys = Vec::new();
     let mut query = ListQuery { limit: KEYS_PER_PAGE, ..ListQuery::default() };
     loop {
         let page = store.list(&query);
-        for (key, record) in &page.items {
+        for (key, mut record) in page.items {
+            if record.load(values).is_err() {
+                damaged_keys.push(key.escape_ascii().to_string());
+                continue;
+            }
             let encoding = ValueEncoding::Text;
-            let item = ItemJson { key: Some(key), record, with_value: true, encoding };
+            let item = ItemJson { key: Some(&key), record: &record, with_value: true, encoding };
             let line = serde_json::to_string(&item).expect("an item can always be serialized");
             writeln!(out, "{line}").map_err(|error| error.to_string())?;
         }
         query.after = page.next;
         if query.after.is_none() {
-            return Ok(());
+            break;
+        }
+    }
+    match damaged_keys.is_empty() {
+        true => Ok(()),
+        false => {
+            Err(with_path(format!("these keys have damaged values: {}", damaged_keys.join(", "))))
         }
     }
 }
@@ -100,6 +113,16 @@ fn describe_command(command: &Bytes) -> String {
     }
     if let Some(Ok(control)) = Control::decode(command) {
         return format!("{control:?}");
+    }
+    match FileCommand::decode(command) {
+        Some(Ok(FileCommand::Stage { upload, first, chunks })) => {
+            return format!("upload {upload}: {} chunks from number {first} on", chunks.len());
+        }
+        Some(Ok(FileCommand::Finish(it))) => {
+            return format!("upload {}: {}", it.upload, describe_command(&it.command));
+        }
+        Some(Ok(other)) => return format!("values in files: {other:?}"),
+        _ => {}
     }
     let text = match LogCommand::decode(command) {
         Ok(LogCommand::Transaction(command, _)) => format!("{command:?}"),

@@ -98,7 +98,7 @@ impl NodeTask {
         }
         let first_addresses = self.node.sharding.identity.addresses().collect();
         self.node.set_raising_level(founder.is_some());
-        self.node.set_raft(RunningRaft::new(cluster, handle.clone(), store, peers));
+        self.node.set_raft(RunningRaft::new(cluster, handle.clone(), store, peers, shares));
         if let Some(founder) = founder {
             tokio::spawn(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
         }

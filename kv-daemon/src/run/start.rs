@@ -16,6 +16,7 @@ use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles};
 use crate::cluster::discovery;
 use crate::cluster::transport::{PeerServer, PeerThreads, routes as peer_routes};
 use crate::config::added::AddedFlags;
+use crate::config::memory::Shares;
 use crate::config::{Config, format_host_port};
 use crate::connection::accept::{AcceptLoop, Handlers, listen};
 use crate::connection::open_files::CLIENT_CONNECTIONS_PER_REMOTE_REQUEST;
@@ -86,12 +87,13 @@ impl Server {
             name: dir.meta().name.clone(),
             address: config.advertised_address(address.port()),
         };
+        let shares = config.memory_shares().with_history(added.history_bytes);
         let value_bytes_max = config.flags.max_value_size;
         let node = Arc::new(KvNode::new(
             me,
             cluster_settings(&config, damaged_dir.is_some()),
             value_bytes_max,
-            config.memory_shares().with_history(added.history_bytes),
+            Shares { disk: added.disk_quota_bytes(&config), ..shares },
             sharding,
             tls,
             added.add_to(config.to_json()),

@@ -33,6 +33,9 @@ const ASK_PATH: &str = "/carp/ask";
 
 pub static RAFT_CLUSTER_HEADER: HeaderName = HeaderName::from_static("kv-raft-cluster");
 
+/// The level of the cluster that answers. Programs that do not send it are below level 3.
+pub static LEVEL_HEADER: HeaderName = HeaderName::from_static("kv-cluster-level");
+
 /// The result of a request to another cluster.
 #[derive(Debug)]
 pub struct RemoteAnswer {
@@ -42,6 +45,7 @@ pub struct RemoteAnswer {
     pub epoch: Option<u64>,
     /// The id of that Raft cluster, if it answered.
     pub raft_cluster: Option<u64>,
+    pub level: Option<u64>,
     pub details: ReadDetails,
 }
 
@@ -101,13 +105,14 @@ impl RemoteClusters {
         let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
         call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
         call.headers.extend(self.map_name_for(cluster).map(|it| (SHARD_MAP.clone(), it)));
-        let mut raft_cluster = None;
+        let (mut raft_cluster, mut level) = (None, None);
         for (position, url) in self.urls_in_order(cluster, urls) {
             let mut epoch = None;
             let result = match self.exchange(&url, &call, give_up_at).await {
                 Ok(reply) => {
                     (epoch, raft_cluster) =
                         (reply.numeric_header(&EPOCH), reply.numeric_header(&RAFT_CLUSTER_HEADER));
+                    level = reply.numeric_header(&LEVEL_HEADER);
                     details = ReadDetails::of(&reply);
                     decode_reply(reply)
                 }
@@ -135,9 +140,15 @@ impl RemoteClusters {
                 ForwardResult::Answered(_) => self.prefer_url(cluster, position),
                 ForwardResult::Unanswered => self.prefer_url(cluster, position + 1),
             }
-            return RemoteAnswer { result, epoch, raft_cluster, details };
+            return RemoteAnswer { result, epoch, raft_cluster, level, details };
         }
-        RemoteAnswer { result: ForwardResult::NothingSent, epoch: None, raft_cluster, details }
+        RemoteAnswer {
+            result: ForwardResult::NothingSent,
+            epoch: None,
+            raft_cluster,
+            level,
+            details,
+        }
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call

@@ -44,6 +44,8 @@ pub async fn raise_new_cluster(node: Arc<KvNode>, founder: Founder) {
     let deadline = Instant::now() + if is_first { RISE_TIMEOUT } else { LATE_FOUNDER_TIMEOUT };
     while Instant::now() < deadline && !node.is_stopping() {
         let pause = match survey(&node, raft, 0).await.next_step {
+            // The leader's upkeep is about to start value files.
+            UpgradeStep::Done if raft.store.view().can_start_files() => RETRY_INTERVAL,
             UpgradeStep::Done => break,
             UpgradeStep::TooOld(why) => {
                 log::warn!("the new cluster stays at its level until kv upgrade finish: {why}");

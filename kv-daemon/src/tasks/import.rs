@@ -16,7 +16,9 @@ use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
 use kv_service::store::Store;
 use kv_service::store::command::Reply;
+use kv_service::store::files::Layout;
 use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
+use kv_service::upload::Proposal;
 
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
 /// has become such a leader.
@@ -96,7 +98,12 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
         }
         _ => {}
     }
-    match raft.handle.propose(command, Some(Instant::now() + timeout)).await {
+    let deadline = Instant::now() + timeout;
+    let outcome = match Proposal::is_large(&command, Layout::STANDARD) {
+        true => raft.propose_in_chunks(command, deadline).await.unwrap_or(Outcome::NotApplied),
+        false => raft.handle.propose(command, Some(deadline)).await,
+    };
+    match outcome {
         Outcome::Applied { reply: Reply::WrongCluster(_), .. } => Input::Failed,
         Outcome::Applied { .. } => Input::Done,
         Outcome::Refused(refusal) => Input::of_refusal(refusal),

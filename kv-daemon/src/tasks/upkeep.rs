@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::node::KvNode;
 use kv_service::retention::Retention;
+use kv_service::store::files::Layout;
 use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
@@ -72,7 +73,7 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
             }
             (Some(index), _) => seen_checkpoint = Some((index, Instant::now())),
         }
-        node.quota.update(raft.store.used_bytes());
+        node.quota.update(&raft.store);
         retention.observe(raft.store.revision(), raft.handle.now());
         // The rest of the loop runs only on a leader that has committed an entry of its own term.
         if !status.core.is_ready_leader || status.is_restoring {
@@ -90,6 +91,12 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
         }
         let clock = || raft.handle.now();
         let mut commands = UPKEEP.due_commands(&raft.store, clock, core.term, core.applied);
+        commands.extend(UPKEEP.due_file_commands(
+            &raft.store,
+            Layout::STANDARD,
+            clock(),
+            core.term,
+        ));
         let disks = raft.handle.space_gauge().reports(clock());
         if let Some(compaction) = retention.due_command(&raft.store, &disks) {
             commands.push(compaction);

@@ -43,7 +43,7 @@ enum MapView {
 pub const GET_KEY: Operation =
     Operation::new("GET", "get_key", "Read a value; with `Accept: application/json`, its Record")
         .with(&[ONE_KEY, CONSISTENCY, KEY_READ, ROUTING])
-        .returns(&[(200, BYTES), (304, None)]);
+        .returns(&[(200, BYTES), (206, BYTES), (304, None)]);
 
 pub const PUT_KEY: Operation = Operation::new("PUT", "put_key", "Write a value")
     .with(&[ONE_KEY, KEY_WRITE, EXPIRY, IDEMPOTENCY, ROUTING])

@@ -58,6 +58,8 @@ pub const CONSISTENCY: &[Param] = &[
 pub const KEY_READ: &[Param] = &[
     query("wait", DURATION, "how long to wait for a change; requires `index`"),
     query("index", NUMBER, "wait for a change newer than this revision; requires `wait`"),
+    header("Range", TEXT, "only these bytes of the raw value, such as `bytes=0-99`"),
+    header("If-Range", TEXT, "the whole value instead, unless it has this revision, in quotes"),
     response_header("KV-Create-Revision", NUMBER, "the revision at which the key was created"),
     response_header("KV-Version", NUMBER, "the number of writes since then"),
     response_header("KV-Lease", NUMBER, "the lease of the key"),

@@ -1,6 +1,8 @@
 //! Which changes of the shard map an operator can ask for, and when they are refused. In this file,
 //! a *member* is a whole cluster in that map, not a node.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap, ShardMapError};
 
@@ -8,6 +10,7 @@ use super::{AdminError, Refusal, to_sentence};
 use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
 use crate::sharding::own_urls::Target;
+use crate::store::files::FILES_LEVEL;
 
 /// What an operator wants to change.
 #[derive(Clone, Debug)]
@@ -191,4 +194,22 @@ mod tests {
         assert_eq!(check_scheme(&mixed, false), Ok(()));
         assert_eq!(check_scheme(&member(&["https://db1:8001"]), true), Ok(()));
     }
+}
+
+/// Checks that slots can move between two clusters. With values in files, the digest of a move covers
+/// their ids, which a cluster below that level does not know. A cluster without a level did not answer.
+pub fn judge_levels(
+    pair: &[ClusterName; 2],
+    levels: &BTreeMap<&ClusterName, u64>,
+) -> Result<(), Failure> {
+    let has_files = pair.each_ref().map(|it| Some(u64::from(FILES_LEVEL) <= *levels.get(it)?));
+    let (([lower, higher], [Some(false), Some(true)])
+    | ([higher, lower], [Some(true), Some(false)])) = (pair, has_files)
+    else {
+        return Ok(());
+    };
+    Err(map_refused_failure(format!(
+        "slots cannot move between {higher}, which keeps values in files, and {lower}: upgrade the \
+         nodes of {lower}, and run kv upgrade finish there"
+    )))
 }

@@ -84,7 +84,7 @@ const MOVE_RETRY_PAUSE: Duration = Duration::from_millis(2);
 const MOVE_PAUSES_MAX: u8 = 50;
 
 /// The state of one request while a node serves it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Call {
     request: Request,
     deadline: Time,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::record::StoredRecord;
 use super::{LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
+use crate::reference::Records;
 use crate::request::{ListQuery, ListShape, Record};
 
 /// One page of the content of a folder.
@@ -17,6 +18,12 @@ pub struct FolderPage {
     pub items: Vec<(Bytes, Option<Record>)>,
     /// The last item if more pages follow. Pass it as `after` to get the next page.
     pub next: Option<Bytes>,
+}
+
+impl Records for FolderPage {
+    fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
+        self.items.iter_mut().filter_map(|(_, record)| record.as_mut()).for_each(visit);
+    }
 }
 
 impl Store {

@@ -52,7 +52,8 @@ pub struct PinGuard {
 
 /// Something that holds a view, and is dropped if the view pins too much.
 pub struct Pinned<T> {
-    holder: Arc<Mutex<Option<T>>>,
+    /// The inner lock is held while reading, and the outer one is not, so cancelling never waits.
+    holder: Arc<Mutex<Option<Arc<Mutex<T>>>>>,
     _guard: PinGuard,
 }
 
@@ -70,7 +71,7 @@ impl Pins {
     ) -> Pinned<T> {
         let subject =
             Subject::View { revision: view.revision, has_history: view.history.len() != 0 };
-        let holder = Arc::new(Mutex::new(Some(hold(view))));
+        let holder = Arc::new(Mutex::new(Some(Arc::new(Mutex::new(hold(view))))));
         let cancelled = Arc::clone(&holder);
         Pinned { holder, _guard: self.add(subject, move || *lock(&cancelled) = None) }
     }
@@ -202,9 +203,10 @@ impl Drop for PinGuard {
 }
 
 impl<T> Pinned<T> {
-    /// Calls `read`, which must be fast. `None` if the reader was cancelled.
+    /// Calls `read`. `None` if the reader was cancelled.
     pub fn with<R>(&self, read: impl FnOnce(&mut T) -> R) -> Option<R> {
-        lock(&self.holder).as_mut().map(read)
+        let held = lock(&self.holder).clone()?;
+        Some(read(&mut lock(&held)))
     }
 }
 

@@ -27,6 +27,10 @@ pub struct Shares {
     pub responses: u64,
     /// The calls, watches and small messages of etcd's API.
     pub calls: u64,
+    /// The cache of values in files, and as much again for values that were read for requests.
+    pub values: u64,
+    /// The quota for values in files, which is no memory. Without it they count towards `store`.
+    pub disk: Option<u64>,
 }
 
 impl Shares {
@@ -45,6 +49,8 @@ impl Shares {
             requests: limit / 16,
             responses: limit / 16,
             calls: (limit / 32).min(512 << 20),
+            values: limit / 32,
+            disk: None,
         }
     }
 
@@ -99,8 +105,8 @@ mod tests {
             for quota in [None, Some(1 << 20), Some(usable / 2)] {
                 let it = Shares::new(usable, quota);
                 let state = it.store + it.history + it.log + it.pinned + it.answers;
-                let total = state + it.requests + it.responses + it.calls;
-                assert!(it.limit <= usable && total <= it.limit / 32 * 29, "{it:?}");
+                let total = state + it.requests + it.responses + it.calls + 2 * it.values;
+                assert!(it.limit <= usable && total <= it.limit / 32 * 31, "{it:?}");
                 assert_eq!(it.warning(), None);
             }
         }

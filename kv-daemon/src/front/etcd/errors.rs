@@ -41,6 +41,7 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::LeaseExists { .. } => Status::LEASE_EXISTS,
         Reason::KeyNotFound => Status::KEY_NOT_FOUND,
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
+        Reason::Invalid { why } if reason.is_damaged_value() => Status::new(Code::Internal, why),
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
             "a transaction, a delete or a lease may cover at most 100,000 keys (50,000 with \

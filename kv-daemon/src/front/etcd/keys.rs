@@ -15,6 +15,7 @@ use kv_proto::{
 };
 use kv_service::request::{Answer, Condition, ReadLevel, Request};
 use kv_service::store::command::{Refusal, routing_key};
+use kv_service::store::query::SortBy;
 
 /// The maximum size of a response with several keys.
 pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
@@ -64,8 +65,18 @@ async fn query_range(
             return Ok::<_, Status>(None);
         }
         let header = task_context.response_header_at(store.revision());
-        let query_result = store.query(&query, RESPONSE_BYTES_MAX);
-        Ok(Some(query_result.map(|listed| convert::range_response(header, listed))))
+        let reader = &task_context.require_serving()?.reader;
+        let query_result = match query.sort_by {
+            SortBy::Value => reader.run(move || store.read_query(&query, RESPONSE_BYTES_MAX)).await,
+            _ => Ok({ store }.query(&query, RESPONSE_BYTES_MAX)),
+        };
+        Ok(Some(match query_result.map_err(status_from_reason)? {
+            Ok(listed) => {
+                let listed = reader.load(listed).await.map_err(status_from_reason)?;
+                Ok(convert::range_response(header, listed))
+            }
+            Err(refusal) => Err(refusal),
+        }))
     };
     match context.run_in_background(read).await? {
         Some(Ok(response)) => Ok(response),

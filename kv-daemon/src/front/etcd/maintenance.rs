@@ -10,8 +10,9 @@ use futures_util::StreamExt;
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
-use super::errors::{status_from_admin, status_from_failure};
+use super::errors::{status_from_admin, status_from_failure, status_from_reason};
 use crate::admin::backup::take_snapshot;
+use crate::node::value_reader::ValueReader;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -71,7 +72,8 @@ fn is_store_or_disk_full(context: &Context) -> Result<bool, Status> {
     let quota = &context.shared.node.quota;
     // The store counts as full when less than 1 % of the quota is left. A write that would exceed
     // the quota is refused, so the quota is rarely reached exactly.
-    Ok(quota.meter.would_be_reached_by(quota.meter.bytes_max / 100)
+    let mut meters = quota.meter.disk().into_iter().chain([&quota.meter]);
+    Ok(meters.any(|meter| meter.would_be_reached_by(meter.bytes_max / 100))
         || !context.require_serving()?.handle.status().disk_has_room)
 }
 
@@ -100,17 +102,18 @@ pub async fn hash_kv(
         oldest => oldest as i64,
     };
     let view = context.require_serving()?.store.pins().view(store, |view| view);
-    let hash = context.run_in_background(checksum(view, revision)).await?;
+    let reader = context.require_serving()?.reader.clone();
+    let hash = context.run_in_background(checksum(view, revision, reader)).await?;
     Ok(HashKvResponse { header, hash, compact_revision })
 }
 
 /// The CRC-32 of all keys and records at a revision.
-async fn checksum(view: Pinned<Store>, revision: u64) -> Result<u32, Status> {
+async fn checksum(view: Pinned<Store>, revision: u64, reader: ValueReader) -> Result<u32, Status> {
     let mut crc = crc32fast::Hasher::new();
     let mut query = ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() };
     loop {
         let page = view.get().and_then(|store| store.list_at(&query, revision).ok());
-        let page = page.ok_or(Status::COMPACTED)?;
+        let page = reader.load(page.ok_or(Status::COMPACTED)?).await.map_err(status_from_reason)?;
         for (key, Record { value, create_revision, mod_revision, version, .. }) in page.items {
             for number in [key.len() as u64, create_revision, mod_revision, version] {
                 crc.update(&number.to_le_bytes());

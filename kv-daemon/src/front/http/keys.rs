@@ -10,10 +10,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::Either;
 use serde_json::json;
-use warp::http::header::{ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
+use warp::http::header::{ETAG, HeaderName, RANGE, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
-use crate::connection::body::{Cancellation, SMALL_BODY_BYTES, with_reservation};
+use crate::connection::body::SMALL_BODY_BYTES;
 use crate::front::access::Role;
 use crate::front::http::api_v1;
 use crate::front::http::condition;
@@ -21,7 +21,7 @@ use crate::front::http::json_body::JsonBody;
 use crate::front::http::negotiation::{accepts, prefers};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
-use crate::front::http::watch;
+use crate::front::http::{download, upload, watch};
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
@@ -52,7 +52,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let Condition { if_match, if_none_match, .. } = condition::from_headers(context.headers)?;
     // Conditions are rare, and boxed to keep the future small.
     let (if_match, if_none_match) = (if_match.map(Box::new), if_none_match.map(Box::new));
-    let origin = context.origin()?;
+    let origin = RequestOrigin { takes_references: true, ..context.origin()? };
     let key = context.key()?;
     context.check_key_access(&key, Role::Read)?;
     match (wait, wait_index) {
@@ -83,21 +83,26 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let is_unchanged =
         if_none_match.is_some_and(|wanted| condition::matches(&wanted, current_mod_revision));
     let etag = condition::etag(record.mod_revision);
-    let (create_revision, version, lease) = (record.create_revision, record.version, record.lease);
+    let (create_revision, version, lease) =
+        (record.create_revision, record.plain_version(), record.lease);
     let encoding = context.encoding;
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
     } else if encoding == ValueEncoding::Base64
         || accepts(context.headers, "application/json", "application/octet-stream")
     {
+        let record = if record.is_reference() { context.load(record).await? } else { record };
         context.json_with_values(&ItemJson {
             key: Some(&key),
             record: &record,
             with_value: true,
             encoding,
         })?
-    } else if SMALL_BODY_BYTES < record.value.len() as u64 {
-        large_value_response(&context, record.value, details.is_some())?
+    } else if record.is_reference()
+        || SMALL_BODY_BYTES < record.value.len() as u64
+        || !context.can_skip_header_lookups && context.headers.contains_key(RANGE)
+    {
+        Box::pin(download::respond(&mut context, record, details.is_some())).await?
     } else {
         reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, record.value)
     };
@@ -118,28 +123,6 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         .map_or_else(|| local_details(context.node, current_key, level), |it| *it)
         .add_to(headers);
     add_consistency_headers(headers, level, revision);
-    Ok(response)
-}
-
-/// A client may take long to read a large value. A value from another cluster counts as a response.
-/// A local one takes no memory of its own until it is overwritten.
-fn large_value_response(
-    context: &RequestContext<'_>,
-    value: Bytes,
-    is_remote: bool,
-) -> Result<Response, HttpError> {
-    let cancellation = Cancellation::default();
-    let value = if is_remote {
-        let memory = context.api.shared.response_budget.reserve(value.len() as u64);
-        with_reservation(value, memory.map_err(|_| Problem::too_many_responses())?)
-    } else {
-        let signal = Arc::clone(&cancellation.0);
-        let pin =
-            context.require_serving()?.store.pins().value(&value, move || signal.notify_one());
-        with_reservation(value, pin)
-    };
-    let mut response = reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, value);
-    response.extensions_mut().insert(cancellation);
     Ok(response)
 }
 
@@ -168,6 +151,9 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         false => (context.params.take_flag("prev")?, take_expiry(&mut context)?),
     };
     let condition = take_write_condition(&mut context)?;
+    if upload::is_streamed(&context, &key, &condition) {
+        return Box::pin(put_streamed(context, key, condition, with_previous, expiry)).await;
+    }
     let origin = context.origin()?;
     // `Either` lets both encodings share one `await`, which keeps this function's future small.
     // With an `await` in each arm, the future would be larger, because `condition` must outlive
@@ -187,13 +173,38 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     } else {
         serve_in_background(&context, request, origin).await?
     };
+    put_response(&context, &key, answer)
+}
+
+async fn put_streamed(
+    mut context: RequestContext<'_>,
+    key: Bytes,
+    condition: Condition,
+    with_previous: bool,
+    expiry: Expiry,
+) -> Result<Response, HttpError> {
+    let put = |value| Request::Put { key: key.clone(), value, condition: condition.clone() };
+    if !with_previous && expiry == Expiry::Never {
+        let answer = upload::write(&mut context, put).await?;
+        return put_response(&context, &key, answer);
+    }
+    let transaction = |value| transaction_of(&put(value), &key, with_previous, expiry);
+    let answer = upload::write(&mut context, transaction).await?;
+    transaction_response(&context, &key, answer, with_previous)
+}
+
+fn put_response(
+    context: &RequestContext<'_>,
+    key: &[u8],
+    answer: Answer,
+) -> Result<Response, HttpError> {
     match answer {
         Answer::Put { revision, created, version } => {
-            let mut response = if let Some(response) = minimal_response(&context) {
+            let mut response = if let Some(response) = minimal_response(context) {
                 response
             } else {
                 let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-                let json = put_json(&key, revision, version, created, context.pretty);
+                let json = put_json(key, revision, version, created, context.pretty);
                 reply::with_content_type(status, &reply::JSON, json)
             };
             response.headers_mut().insert(ETAG, condition::etag(revision));
@@ -262,22 +273,34 @@ async fn write_by_transaction(
     with_previous: bool,
     expiry: Expiry,
 ) -> Result<Response, HttpError> {
-    let (key, origin, idempotency_key) =
-        (context.key()?, context.origin()?, context.idempotency_key()?);
-    let mut command = Command::from_request(&request).ok_or_else(internal_error)?;
-    if with_previous {
-        command.then.insert(0, Operation::Get(key.clone()));
-    }
-    if expiry != Expiry::Never {
-        command.then.push(Operation::Expire { key: key.clone(), expiry });
-    }
-    let transaction = command.into_request().with_idempotency_key(idempotency_key);
+    let (key, origin) = (context.key()?, context.origin()?);
+    let transaction = transaction_of(&request, &key, with_previous, expiry);
     let answer = match &request {
         Request::Put { value, .. } if SMALL_VALUE_BYTES_MAX < value.len() => {
             serve_in_background(&context, transaction, origin).await?
         }
         _ => context.node.serve_request(transaction, context.deadline, origin).await?,
     };
+    transaction_response(&context, &key, answer, with_previous)
+}
+
+fn transaction_of(request: &Request, key: &Bytes, with_previous: bool, expiry: Expiry) -> Request {
+    let mut command = Command::from_request(request).expect("the request is a put or a delete");
+    if with_previous {
+        command.then.insert(0, Operation::Get(key.clone()));
+    }
+    if expiry != Expiry::Never {
+        command.then.push(Operation::Expire { key: key.clone(), expiry });
+    }
+    command.into_request().with_idempotency_key(request.idempotency_key().cloned())
+}
+
+fn transaction_response(
+    context: &RequestContext<'_>,
+    key: &[u8],
+    answer: Answer,
+    with_previous: bool,
+) -> Result<Response, HttpError> {
     let Answer::Transaction(TransactionResult { succeeded, revision, operations }) = answer else {
         return Err(internal_error());
     };
@@ -300,13 +323,14 @@ async fn write_by_transaction(
     }
     // A client that asks for the previous record needs the body, so `Prefer: return=minimal` is
     // ignored.
-    let minimal = minimal_response(&context).filter(|_| !with_previous);
+    let minimal = minimal_response(context).filter(|_| !with_previous);
     let json = JsonBody::for_write(&context.api.shared.response_budget);
+    let is_put = matches!(results.as_slice().first(), Some(OperationResult::Put { .. }));
     let mut response = match (minimal, results.next()) {
         (Some(response), _) => response,
         (_, Some(OperationResult::Put { created, version })) => {
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-            let body = WrittenKey { created, key: KeyJson::new(&key), previous, revision, version };
+            let body = WrittenKey { created, key: KeyJson::new(key), previous, revision, version };
             json.respond(status, &body, context.pretty)?
         }
         (_, Some(OperationResult::Deleted { deleted })) => {
@@ -315,7 +339,7 @@ async fn write_by_transaction(
         }
         _ => return Err(internal_error()),
     };
-    if matches!(request, Request::Put { .. }) {
+    if is_put {
         response.headers_mut().insert(ETAG, condition::etag(revision));
     }
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));

@@ -18,9 +18,10 @@ use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use super::watch::MEMORY_RETRY_INTERVAL;
 use crate::connection::body::with_reservation;
-use crate::front::shared::{Shared, cancelled};
+use crate::front::shared::{Shared, cancelled, unreadable};
 use crate::node::KvNode;
 use crate::node::scatter;
+use crate::node::value_reader::ValueReader;
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, FolderPageJson};
@@ -106,8 +107,10 @@ async fn list_folder(
     level: ReadLevel,
 ) -> Result<Response, HttpError> {
     let store = context.api.shared.view(context.deadline, level).await?;
-    let (page, with_value) =
-        (store.list_folder(&query, separator), query.shape == ListShape::Items);
+    let (page, with_value) = (
+        context.load(store.list_folder(&query, separator)).await?,
+        query.shape == ListShape::Items,
+    );
     let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
     body.cluster = ownership_if_sharded(context.node).map(|it| it.cluster().clone());
     let mut response = context.json_with_values(&body)?;
@@ -131,7 +134,8 @@ async fn stream_ndjson(
     let (revision, encoding) = (store.revision(), context.encoding);
     let view = context.require_serving()?.store.pins().view(store.without_history(), |view| view);
     let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
-    let lines = Lines { shared, view, query, lines_left, encoding };
+    let reader = context.require_serving()?.reader.clone();
+    let lines = Lines { shared, reader, view, query, lines_left, encoding };
     let chunks = stream::try_unfold((lines, permit), |(mut lines, permit)| async move {
         tokio::task::yield_now().await;
         io::Result::Ok(lines.next_chunk().await?.map(|chunk| (chunk, (lines, permit))))
@@ -151,6 +155,7 @@ async fn stream_ndjson(
 /// What an NDJSON response has not sent yet.
 struct Lines {
     shared: Arc<Shared>,
+    reader: ValueReader,
     view: Pinned<Store>,
     query: ListQuery,
     lines_left: u64,
@@ -164,7 +169,15 @@ impl Lines {
             return Ok(None);
         }
         self.query.limit = self.lines_left.min(LINES_PER_CHUNK.into()) as u32;
-        let page = self.view.get().ok_or_else(|| cancelled("a list"))?.list(&self.query);
+        let mut page = self.view.get().ok_or_else(|| cancelled("a list"))?.list(&self.query);
+        // Load only the values that this chunk can take.
+        let (item_count, mut value_bytes) = (page.items.len(), 0);
+        page.items.retain(|(_, record)| {
+            let fits = value_bytes < CHUNK_BYTES;
+            value_bytes += record.value_length();
+            fits
+        });
+        let page = self.reader.load(page).await.map_err(|reason| unreadable("a list", &reason))?;
         let (with_value, encoding) = (self.query.shape == ListShape::Items, self.encoding);
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, record) in &page.items {
@@ -176,7 +189,7 @@ impl Lines {
                 break;
             }
         }
-        let is_last = page.next.is_none() && items.len() == page.items.len();
+        let is_last = page.next.is_none() && items.len() == item_count;
         self.lines_left = if is_last { 0 } else { self.lines_left - items.len() as u64 };
         let reserve = async {
             loop {

@@ -8,7 +8,7 @@ pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     let (Some(raft), shares) = (node.raft(), &node.shares) else { return };
     let store = &raft.store;
     let parts = [
-        ("store", store.used_bytes(), shares.store),
+        ("store", store.view().memory_bytes(), shares.store),
         ("history", store.history_size().1, shares.history),
         ("log", raft.handle.log_bytes(), shares.log),
         ("pinned", store.pins().bytes(), shares.pinned),

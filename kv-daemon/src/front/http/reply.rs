@@ -257,7 +257,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             StatusCode::INSUFFICIENT_STORAGE,
             "quota",
             "the store has reached its quota",
-            "Delete keys, or raise --quota on all nodes. Reads, deletes and smaller values still work.",
+            "Delete keys, or raise --quota or --disk-quota on all nodes. Reads, deletes and smaller \
+             values still work.",
         )
         .with_retry_after(5 * SECOND),
         Reason::TooLarge { bytes_max } => too_large(bytes_max),
@@ -384,6 +385,12 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             let title = "the shard map was refused; the old one stays in force";
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
+        Reason::Invalid { .. } if reason.is_damaged_value() => Problem::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "value-damaged",
+            "a value is damaged, and no member has sent a good copy",
+            "Try again when all members are up, or write the key anew. The node's log names the file.",
+        ),
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
         Reason::KeyNotFound => Problem::invalid("The transaction updates a key that does not exist."),
         Reason::DuplicateKey { key } => Problem::invalid(format!(
@@ -567,6 +574,7 @@ mod tests {
             (Reason::Forming, 503, "forming"),
             (Reason::Restoring, 503, "restoring"),
             (Reason::Invalid { why: why.clone() }, 400, "invalid"),
+            (Reason::damaged_value(), 500, "value-damaged"),
             (Reason::TooManyKeys, 400, "too-many-keys"),
             (Reason::Moved(Box::new(moved)), 421, "moved"),
             (Reason::SeveralClusters { owners: BTreeMap::new() }, 409, "keys-apart"),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use warp::http::header::{
@@ -29,6 +30,7 @@ use kv_client::json::ValueEncoding;
 use kv_service::admin::AdminError;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
+use kv_service::reference::Records;
 use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, Request};
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
@@ -121,6 +123,15 @@ impl<'a> RequestContext<'a> {
         raft.map_err(|reason| Failure::from_reason(reason).into())
     }
 
+    /// Replaces the references in a result of this node's store by their values.
+    pub fn load<T: Records + Send + 'static>(
+        &self,
+        result: T,
+    ) -> BoxFuture<'a, Result<T, HttpError>> {
+        let raft = self.require_serving();
+        Box::pin(async move { Ok(raft?.reader.load(result).await.map_err(Failure::from_reason)?) })
+    }
+
     /// Begins an administrative call that a follower forwards to the leader.
     pub fn admin(&self) -> Result<Admin<'a>, HttpError> {
         let (token, is_forwarded) = (self.headers.get(AUTHORIZATION), 0 < self.origin()?.hops);
@@ -198,7 +209,7 @@ impl<'a> RequestContext<'a> {
         Ok(RequestOrigin {
             hops: self.parse_number_header(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
             map_epoch: epoch.map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
-            is_barrier: false,
+            ..RequestOrigin::default()
         })
     }
 

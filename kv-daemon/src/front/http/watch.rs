@@ -203,7 +203,7 @@ fn first_events(
 }
 
 fn event_bytes(event: &Event) -> u64 {
-    let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
+    let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, Record::value_length);
     (event.key.len() + value_bytes(&event.record) + value_bytes(&event.previous)) as u64
 }
 
@@ -242,14 +242,18 @@ impl EventStream {
             if self.api.shared.check_token_still_valid(self.access.as_deref()).is_err() {
                 return None;
             }
-            if let Some(event) = self.unsent.pop_front() {
-                if let Some(encoded) = self.reserve_and_encode(&event) {
-                    return Some((encoded, Some(self)));
+            if let Some(mut event) = self.unsent.pop_front() {
+                let id = event.id;
+                event.previous.take_if(|_| !self.with_previous);
+                match self.load_and_encode(event).await {
+                    Ok(encoded) => return Some((encoded, Some(self))),
+                    Err(Reason::Busy) => {}
+                    // The client resumes at this event, perhaps on another node.
+                    Err(_) => return None,
                 }
                 // Hold no values while waiting for memory: read them again afterwards.
-                self.registration.rewind_to(&mut self.watch, event.id);
+                self.registration.rewind_to(&mut self.watch, id);
                 self.unsent.clear();
-                drop(event);
                 tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
             }
             let raft = self.api.shared.node.raft()?;
@@ -286,14 +290,21 @@ impl EventStream {
         }
     }
 
+    async fn load_and_encode(&mut self, event: Event) -> Result<sse::Event, Reason> {
+        // Loading and measuring are slow, so first see whether it can succeed.
+        let shared = &self.api.shared;
+        shared.response_budget.reserve(event_bytes(&event)).map_err(|_| Reason::Busy)?;
+        let event = shared.node.raft().ok_or(Reason::Restoring)?.reader.load(event).await?;
+        self.reserve_and_encode(&event).ok_or(Reason::Busy)
+    }
+
     /// Converts a change to a server-sent event. `None` if there is no memory for it now.
     fn reserve_and_encode(&mut self, event: &Event) -> Option<sse::Event> {
         let kind = if event.record.is_some() { "put" } else { "delete" };
         let data = EventJson { event, with_previous: self.with_previous, encoding: self.encoding };
         let (budget, bytes) = (&self.api.shared.response_budget, event_bytes(event));
-        // In JSON, a byte takes up to six. Measuring is slow, so first see whether it can succeed.
+        // In JSON, a byte takes up to six.
         if SMALL_BODY_BYTES < 6 * bytes {
-            budget.reserve(event.record.as_ref().map_or(0, |it| it.value.len() as u64)).ok()?;
             self.event_memory = budget.reserve(json_length(&data) as u64).ok()?;
         }
         let data = serde_json::to_string(&data).expect("all map keys in an event are strings");

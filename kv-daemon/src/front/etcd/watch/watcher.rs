@@ -207,7 +207,11 @@ impl Watcher {
             } else {
                 unsent_events.len()
             };
-            let events = unsent_events.by_ref().take(count).map(to_etcd_event).collect();
+            let events = Vec::from_iter(unsent_events.by_ref().take(count));
+            let events = call.context.require_serving()?.reader.load(events).await;
+            // After this error, clients resume the watch, perhaps on another node.
+            let events =
+                events.map_err(|_| Status::TIMED_OUT)?.into_iter().map(to_etcd_event).collect();
             let fragment = unsent_events.len() != 0;
             let response =
                 WatchResponse { header, watch_id, events, fragment, ..Default::default() };
@@ -307,7 +311,7 @@ fn memory_for_fragments(events: &[Event]) -> usize {
 }
 
 fn event_bytes(event: &Event) -> usize {
-    let value_lengths = event.record.iter().chain(&event.previous).map(|it| it.value.len());
+    let value_lengths = event.record.iter().chain(&event.previous).map(|it| it.value_length());
     EVENT_OVERHEAD_BYTES + 2 * event.key.len() + value_lengths.sum::<usize>()
 }
 

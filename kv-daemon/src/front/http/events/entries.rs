@@ -9,6 +9,7 @@ use crate::front::access::Access;
 use kv_client::json::insert_bytes;
 use kv_service::store::LogCommand;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
+use kv_service::store::files::FileCommand;
 
 /// Commands above this size are not decoded, because decoding them would delay the other clients
 /// that this thread serves.
@@ -44,6 +45,9 @@ fn visible_kind_and_key(
     bytes: &Bytes,
     access: Option<&Access>,
 ) -> Option<(&'static str, Option<Bytes>)> {
+    if let Some(Ok(FileCommand::Finish(finish))) = FileCommand::decode(bytes) {
+        return visible_kind_and_key(&finish.command, access);
+    }
     let prefix_limited_access = access.filter(|access| access.has_prefixes());
     let decoded = (bytes.len() <= DECODED_BYTES_MAX).then(|| LogCommand::decode(bytes));
     let command = match decoded {

@@ -16,14 +16,15 @@ use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use crate::sharding::read_details::ReadDetails;
-use crate::sharding::remote::{RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
+use crate::sharding::remote::{LEVEL_HEADER, RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
 use kv_client::headers::SHARD_MAP;
 use kv_client::headers::TIME_LEFT;
 use kv_service::admin::map_change::map_refused_failure;
 use kv_service::codec::{decode_request, encode_result};
-use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
+use kv_service::request::{Answer, Failure, ReadLevel, Request};
 use kv_service::sharding::ShardRequest;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
+use raft_core::state_machine::StateMachine;
 
 /// How much larger than the node's limit for one value (`value_bytes_max`) a request body may be.
 /// The extra room fits the largest transaction, plus 1 MiB for the other fields of the request.
@@ -47,6 +48,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let request = remove_checksum(body.bytes.clone());
     let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
     let request = decode_request(&request).map_err(|error| invalid_body(error.0))?;
+    if request.is_part_of_upload() {
+        return Err(invalid_body("uploads stay within a cluster".to_owned()));
+    }
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
     let mut response = if is_meant_for_this_cluster(&context, &request) {
         let serve_and_encode = async move {
@@ -65,6 +69,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     };
     if let Some(cluster) = context.node.cluster() {
         response.headers_mut().insert(&RAFT_CLUSTER_HEADER, cluster.0.into());
+    }
+    if let Some(raft) = context.node.raft() {
+        response.headers_mut().insert(&LEVEL_HEADER, raft.store.cluster_level().into());
     }
     Ok(response)
 }
@@ -107,8 +114,8 @@ async fn serve(
         // requests on the current thread.
         (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
             let store = shared.view(deadline, ReadLevel::Linearizable).await?;
-            let answer = tokio::task::spawn_blocking(move || request.read(&store)).await;
-            let answer = answer.unwrap_or(Err(Reason::ShuttingDown));
+            let raft = shared.node.require_serving().map_err(Failure::from_reason)?;
+            let answer = raft.reader.run(move || request.read(&store)).await;
             answer.map(Answer::Shard).map_err(Failure::from_reason)
         }
         (Request::Get { key, revision: None, level }, _) => {

@@ -1,0 +1,130 @@
+//! The body of a large `PUT /kv/{key}`, passed on to the leader part by part while it arrives.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use carp::SlotState;
+use kv_client::json::ValueEncoding;
+use kv_service::request::{Answer, Condition, Failure, Reason, Request};
+use kv_service::store::files::Layout;
+use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, StreamedPut};
+use raft_core::node::random_bits;
+use warp::http::header::TRANSFER_ENCODING;
+
+use super::keys::serve_in_background;
+use super::request::{HttpError, RequestContext, internal_error};
+use crate::connection::body::{Body, BodyError, declared_length, read_part};
+use crate::front::shared::Shared;
+use crate::node::uploads::CLEANUP_TIMEOUT;
+use crate::node::{KvNode, RequestOrigin};
+
+/// One part is staged while the next one arrives.
+const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Whether to stream the body. The whole value is needed for another cluster, and to tell whether it
+/// fits into a nearly full store.
+pub fn is_streamed(context: &RequestContext<'_>, key: &[u8], condition: &Condition) -> bool {
+    let (node, length) = (context.node, declared_length(context.headers));
+    let may_be_large = match length {
+        Some(length) => (PART_BYTES as u64) < length && length <= node.value_bytes_max,
+        None => {
+            context.headers.contains_key(TRANSFER_ENCODING) && condition.idempotency_key.is_none()
+        }
+    };
+    let Some(raft) = node.raft().filter(|_| may_be_large) else { return false };
+    context.encoding == ValueEncoding::Text
+        && raft.store.layout().is_some()
+        && raft.store.ownership().is_none_or(|it| it.state_of_key(key) == SlotState::Serving)
+        && node
+            .quota
+            .meter
+            .has_room_for_value(length.unwrap_or(node.value_bytes_max) as usize, &raft.store)
+}
+
+/// Carries out the write that `request_with` makes of a value. The timeout applies to each part.
+pub async fn write(
+    context: &mut RequestContext<'_>,
+    request_with: impl Fn(Bytes) -> Request,
+) -> Result<Answer, HttpError> {
+    let (request, origin) = (request_with(Bytes::new()), context.origin()?);
+    request.validate().map_err(|why| StreamedPut::failure_of_part(Reason::invalid(why)))?;
+    let (shared, length) = (Arc::clone(&context.api.shared), declared_length(context.headers));
+    let timeout = context.deadline.saturating_duration_since(Instant::now());
+    let mut parts = Parts::default();
+    let mut part = parts.next(context).await?;
+    if part.bytes.len() < PART_BYTES {
+        context.deadline = Instant::now() + timeout;
+        return Ok(serve_in_background(context, request_with(part.bytes.clone()), origin).await?);
+    }
+    let put = StreamedPut::begin(request, length, Layout::STANDARD, random_bits());
+    let mut put = put.ok_or_else(internal_error)?;
+    let mut cleanup = Cleanup(Some((Arc::clone(&shared.node), put.abandon())));
+    while !part.bytes.is_empty() {
+        // `part` keeps its share of the budget for the request that now has its bytes.
+        let request = put.stage(&std::mem::take(&mut part.bytes));
+        let staging =
+            shared.run_in_background(stage(Arc::clone(&shared.node), request, part, timeout));
+        let (staged, next) = tokio::join!(staging, parts.next(context));
+        staged?;
+        part = next?;
+    }
+    let answer = shared.node.serve_request(put.finish(), Instant::now() + timeout, origin).await?;
+    cleanup.0 = None;
+    Ok(put.answer(answer)?)
+}
+
+async fn stage(
+    node: Arc<KvNode>,
+    request: Request,
+    _part: Body,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let result = node.serve_request(request.clone(), deadline, RequestOrigin::default()).await;
+        match result.map_err(|failure| failure.reason) {
+            Ok(_) => return Ok(()),
+            Err(Reason::LeaderLost | Reason::Busy) if Instant::now() + RETRY_PAUSE < deadline => {}
+            Err(reason) => return Err(StreamedPut::failure_of_part(reason)),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+#[derive(Default)]
+struct Parts {
+    surplus: Bytes,
+    received_bytes: usize,
+}
+
+impl Parts {
+    /// The next part; an empty one at the end.
+    async fn next(&mut self, context: &mut RequestContext<'_>) -> Result<Body, HttpError> {
+        let Shared { limits, body_budget, node, .. } = &*context.api.shared;
+        let length = if self.received_bytes.is_multiple_of(PART_BYTES) { PART_BYTES } else { 0 };
+        let stream = context.body_stream.as_mut();
+        let part =
+            read_part(stream, &mut self.surplus, length, limits.body_timeout, body_budget).await?;
+        self.received_bytes += part.bytes.len();
+        if node.value_bytes_max < self.received_bytes as u64 {
+            return Err(BodyError::TooLarge { bytes_max: node.value_bytes_max }.into());
+        }
+        context.api.shared.check_token_still_valid(context.access.as_deref())?;
+        Ok(part)
+    }
+}
+
+/// Drops the parts of an upload that has failed, or whose client has gone away.
+struct Cleanup(Option<(Arc<KvNode>, Request)>);
+
+impl Drop for Cleanup {
+    fn drop(&mut self) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let Some((node, request)) = self.0.take() else { return };
+        let (deadline, origin) = (Instant::now() + CLEANUP_TIMEOUT, RequestOrigin::default());
+        runtime.spawn(async move { node.serve_request(request, deadline, origin).await });
+    }
+}

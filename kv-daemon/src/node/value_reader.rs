@@ -1,0 +1,104 @@
+//! Reads values from their files, on threads that serve no connections and within a limit of memory.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_service::reference::{Records, read_chunk};
+use kv_service::request::Reason;
+use raft_core::values::{ValueId, ValueStore};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use crate::connection::body::{SMALL_BODY_BYTES, with_reservation};
+
+/// How many threads read at a time.
+const READERS_MAX: usize = 8;
+
+/// How long a request waits for a reader, or for memory.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a request waits for a peer's copy of a damaged value.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Clones share the threads and the memory.
+#[derive(Clone)]
+pub struct ValueReader {
+    values: ValueStore,
+    readers: Arc<Semaphore>,
+    /// A permit for each KiB of the values that are loaded, and not yet encoded.
+    memory: Arc<Semaphore>,
+    kib_max: u32,
+}
+
+impl ValueReader {
+    pub fn new(values: ValueStore, bytes_max: u64) -> ValueReader {
+        let kib_max = u32::try_from(bytes_max >> 10).unwrap_or(u32::MAX);
+        let [readers, memory] = [READERS_MAX, kib_max as usize].map(Semaphore::new).map(Arc::new);
+        ValueReader { values, readers, memory, kib_max }
+    }
+
+    /// Replaces the references in a result by their values. A result above the limit of memory is
+    /// loaded alone.
+    pub async fn load<T: Records + Send + 'static>(&self, mut result: T) -> Result<T, Reason> {
+        let bytes = result.load_cached(&self.values);
+        if bytes == 0 {
+            return Ok(result);
+        }
+        let kib =
+            if bytes <= SMALL_BODY_BYTES { 0 } else { (bytes >> 10).min(self.kib_max.into()) };
+        let memory =
+            timeout(QUEUE_TIMEOUT, Arc::clone(&self.memory).acquire_many_owned(kib as u32));
+        let memory = Arc::new(memory.await.map_err(|_| Reason::Busy)?);
+        let values = self.values.clone();
+        let (mut result, ()) = self.run_with(result, move |result| result.load(&values)).await?;
+        if kib != 0 {
+            result.for_each_record(&mut |record| {
+                record.value = with_reservation(record.value.clone(), Arc::clone(&memory));
+            });
+        }
+        Ok(result)
+    }
+
+    pub async fn chunk(&self, id: ValueId) -> Result<Bytes, Reason> {
+        if let Some(chunk) = self.values.cached(id) {
+            return Ok(chunk);
+        }
+        let values = self.values.clone();
+        self.run(move || read_chunk(&values, id)).await
+    }
+
+    /// Runs work that may wait for the disk. Repeats it while a damaged value may still be repaired.
+    pub async fn run<R: Send + 'static>(
+        &self,
+        mut work: impl FnMut() -> Result<R, Reason> + Send + 'static,
+    ) -> Result<R, Reason> {
+        Ok(self.run_with((), move |()| work()).await?.1)
+    }
+
+    /// Like [`run`](ValueReader::run), for work on a `state` that the caller gets back.
+    pub async fn run_with<S: Send + 'static, R: Send + 'static>(
+        &self,
+        mut state: S,
+        mut work: impl FnMut(&mut S) -> Result<R, Reason> + Send + 'static,
+    ) -> Result<(S, R), Reason> {
+        let (mut pause, mut damaged_since) = (Duration::from_millis(10), None);
+        loop {
+            let reader = timeout(QUEUE_TIMEOUT, Arc::clone(&self.readers).acquire_owned());
+            let reader = reader.await.map_err(|_| Reason::Busy)?;
+            let task = tokio::task::spawn_blocking(move || {
+                let _reader = reader;
+                (work(&mut state), state, work)
+            });
+            let result;
+            (result, state, work) = task.await.map_err(|_| Reason::ShuttingDown)?;
+            if !result.as_ref().is_err_and(Reason::is_damaged_value)
+                || REPAIR_TIMEOUT <= damaged_since.get_or_insert_with(Instant::now).elapsed()
+            {
+                return Ok((state, result?));
+            }
+            sleep(pause).await;
+            pause = (2 * pause).min(REPAIR_TIMEOUT / 8);
+        }
+    }
+}
