@@ -172,7 +172,7 @@ groups:
           runbook: docs/operations.md#a-full-disk
 
       - alert: KvQuotaNearlyFull
-        expr: kv_store_used_bytes / kv_store_quota_bytes > 0.8
+        expr: kv_store_used_bytes / kv_store_quota_bytes > 0.8 or kv_values_bytes / kv_values_quota_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -180,6 +180,6 @@ groups:
             Keys and values take {{ $value | humanizePercentage }} of the quota of {{ $labels.instance }}. At 100 %,
             writes fail.
           action: >-
-            Delete keys, or start all nodes with a larger --quota, one after the other. The machines need about twice
-            as much memory.
+            Delete keys, or start all nodes with a larger --quota or --disk-quota, one after the other. /health says
+            which. The machines need about twice as much memory or disk.
           runbook: docs/operations.md#choose-machines-and-disks

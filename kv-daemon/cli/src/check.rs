@@ -208,13 +208,17 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
             get_json::<NodeConfig>(&session.client, server, "/config").await
         };
         let configs = join_all(members.iter().map(|(_, server)| fetch_config(server))).await;
-        let quotas: BTreeSet<u64> =
-            configs.iter().flatten().filter_map(|config| config.settings.quota).collect();
-        if 1 < quotas.len() {
-            findings.push(format!(
-                "{name}: the nodes have different quotas ({quotas:?}), so the limit depends on \
-                 which node leads: give all nodes the same --quota"
-            ));
+        let settings = configs.iter().flatten().map(|config| &config.settings);
+        for (flag, quotas) in [
+            ("--quota", BTreeSet::from_iter(settings.clone().filter_map(|it| it.quota))),
+            ("--disk-quota", settings.map(|it| it.disk_quota.unwrap_or(0)).collect()),
+        ] {
+            if 1 < quotas.len() {
+                findings.push(format!(
+                    "{name}: the nodes have different quotas ({quotas:?}), so the limit depends on \
+                     which node leads: give all nodes the same {flag}"
+                ));
+            }
         }
         let fetch_usage = async |(member, server): &(String, ServerUrl)| {
             let reply = session

@@ -235,7 +235,7 @@ pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
 /// The same errors as in [`verify`], or the snapshot cannot be decoded.
 pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError> {
     let mut store = SharedStore::new();
-    restore_into(&mut store, file, None, || Ok(())).map(|(info, _)| (info, store))
+    restore_into(&mut store, file, None, || Ok(())).map(|(verified, _)| (verified.info, store))
 }
 
 /// Like [`restore`], and also returns the number of the file's set. With a `layout`, the values go to
@@ -246,13 +246,12 @@ pub fn restore_into(
     file: impl Read,
     layout: Option<Layout>,
     mut after_piece: impl FnMut() -> Result<(), String>,
-) -> Result<(BackupInfo, Option<u64>), BackupError> {
+) -> Result<(VerifiedBackup, Option<u64>), BackupError> {
     store.begin_restore(layout);
-    let (verified, set) = read_backup(file, |step| {
+    read_backup(file, |step| {
         store.restore(step).map_err(|malformed| malformed.to_string())?;
         after_piece()
-    })?;
-    Ok((verified.info, set))
+    })
 }
 
 /// Reads only as much of a backup as it takes to know which slots its cluster served.

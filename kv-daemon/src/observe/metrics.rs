@@ -61,6 +61,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         );
         text.gauge("kv_leases", "Leases, including per-key TTLs.", store.lease_count());
         text.gauge("kv_watchers", "Open watches.", node.watches.count());
+        super::values::add_families(text, node, &store, raft.store.values());
         add_carp_families(text, node, &store);
     }
     add_process_families(text, node);

@@ -5,3 +5,4 @@ pub mod etcd_calls;
 pub mod leader_status;
 pub mod metrics;
 pub mod status;
+mod values;

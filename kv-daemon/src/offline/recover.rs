@@ -157,6 +157,7 @@ impl StoppedCluster for StoppedNodes {
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
         store.move_lease_ids(random_bits());
+        let damaged_keys = store.view().damaged_keys();
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
         write_result.map_err(|error| {
@@ -164,7 +165,18 @@ impl StoppedCluster for StoppedNodes {
             let _ = std::fs::remove_dir_all(&temp_dir);
             format!("the new directory could not be written: {error}")
         })?;
-        Ok(start_commands(node, log, &new_dir, self.key_file.as_deref()))
+        let commands = start_commands(node, log, &new_dir, self.key_file.as_deref());
+        if damaged_keys.is_empty() {
+            return Ok(commands);
+        }
+        let names = Vec::from_iter(damaged_keys.iter().map(|key| key.escape_ascii().to_string()));
+        Err(format!(
+            "{} has everything but the damaged values of these keys: {}. Recover from another \
+             directory, or write or delete them before you add nodes, after: {}",
+            new_dir.display(),
+            names.join(", "),
+            commands.first
+        ))
     }
 }
 

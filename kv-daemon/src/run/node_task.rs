@@ -79,6 +79,7 @@ impl NodeTask {
         }
         let store = SharedStore::new();
         store.pins().limit(shares.store, shares.pinned);
+        store.values().set_cache_bytes(shares.values);
         let (state_machine, transport) = (store.clone(), peers.transport());
         let start_result =
             run_blocking(move || Node::start(opened_node, state_machine, transport)).await?;

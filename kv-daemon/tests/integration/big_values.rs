@@ -10,14 +10,6 @@ use crate::support::random::Random;
 
 const VALUE_BYTES_MAX: usize = 64 << 20;
 
-fn random_bytes(len: usize) -> Vec<u8> {
-    let mut random = Random::new(64);
-    let mut value: Vec<u8> =
-        (0..len.div_ceil(8)).flat_map(|_| random.next_u64().to_le_bytes()).collect();
-    value.truncate(len);
-    value
-}
-
 #[test]
 fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     // The timeout is long, so that a busy machine causes no election.
@@ -25,7 +17,7 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     let leader = cluster.wait_leader();
     let term = cluster.health(leader).expect("the node is running").term;
     let [upload_node, download_node] = cluster.others(leader)[..] else { panic!("three nodes") };
-    let value = random_bytes(VALUE_BYTES_MAX);
+    let value = Random::new(64).bytes(VALUE_BYTES_MAX);
     let ports = cluster.ports();
     let is_transfer_done = AtomicBool::new(false);
     let small_write_count = std::thread::scope(|scope| {
@@ -89,7 +81,7 @@ fn a_value_above_the_size_limit_is_refused() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let follower = cluster.others(leader)[0];
-    let value = random_bytes(VALUE_BYTES_MAX + 1);
+    let value = Random::new(64).bytes(VALUE_BYTES_MAX + 1);
     for i in [leader, follower] {
         // With a Content-Length, the node refuses the request before it reads the body.
         let port = cluster.ports()[i];

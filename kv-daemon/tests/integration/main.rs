@@ -86,6 +86,7 @@ mod support;
 mod unreadable_map;
 mod upgrade;
 mod user_files;
+mod value_files;
 mod version;
 mod watch;
 mod web_cluster;

@@ -161,6 +161,8 @@ pub struct NodeConfig<S = NodeSettings> {
 pub struct NodeSettings {
     /// In bytes.
     pub quota: Option<u64>,
+    /// In bytes, if the flag is given.
+    pub disk_quota: Option<u64>,
 }
 
 /// The answer to `POST /cluster/snapshot`.

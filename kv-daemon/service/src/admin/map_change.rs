@@ -175,6 +175,24 @@ pub fn map_refused_failure(why: String) -> Failure {
     Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
 }
 
+/// Checks that slots can move between two clusters. With values in files, the digest of a move covers
+/// their ids, which a cluster below that level does not know. A cluster without a level did not answer.
+pub fn judge_levels(
+    pair: &[ClusterName; 2],
+    levels: &BTreeMap<&ClusterName, u64>,
+) -> Result<(), Failure> {
+    let has_files = pair.each_ref().map(|it| Some(u64::from(FILES_LEVEL) <= *levels.get(it)?));
+    let (([lower, higher], [Some(false), Some(true)])
+    | ([higher, lower], [Some(true), Some(false)])) = (pair, has_files)
+    else {
+        return Ok(());
+    };
+    Err(map_refused_failure(format!(
+        "slots cannot move between {higher}, which keeps values in files, and {lower}: upgrade the \
+         nodes of {lower}, and run kv upgrade finish there"
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -194,22 +212,4 @@ mod tests {
         assert_eq!(check_scheme(&mixed, false), Ok(()));
         assert_eq!(check_scheme(&member(&["https://db1:8001"]), true), Ok(()));
     }
-}
-
-/// Checks that slots can move between two clusters. With values in files, the digest of a move covers
-/// their ids, which a cluster below that level does not know. A cluster without a level did not answer.
-pub fn judge_levels(
-    pair: &[ClusterName; 2],
-    levels: &BTreeMap<&ClusterName, u64>,
-) -> Result<(), Failure> {
-    let has_files = pair.each_ref().map(|it| Some(u64::from(FILES_LEVEL) <= *levels.get(it)?));
-    let (([lower, higher], [Some(false), Some(true)])
-    | ([higher, lower], [Some(true), Some(false)])) = (pair, has_files)
-    else {
-        return Ok(());
-    };
-    Err(map_refused_failure(format!(
-        "slots cannot move between {higher}, which keeps values in files, and {lower}: upgrade the \
-         nodes of {lower}, and run kv upgrade finish there"
-    )))
 }

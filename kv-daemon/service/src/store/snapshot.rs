@@ -72,7 +72,7 @@ use raft_core::yielding::yield_if_due;
 use serde::Deserialize;
 use twox_hash::XxHash64;
 
-use crate::reference::{Records, read_chunk};
+use crate::reference::Records;
 use crate::request::{EventId, KEY_BYTES_MAX, Reason, VALUE_BYTES_MAX};
 use crate::store::answers::{AnswerList, SavedAnswers};
 use crate::store::control::CONTROL_LEVEL;
@@ -164,7 +164,7 @@ impl SnapshotEncoder {
             }
             let next_id = ValueId::list(&self.unread_ids).next();
             if let Some(id) = next_id.filter(|_| self.overflow.is_empty()) {
-                self.overflow = read_chunk(values, id)?;
+                self.overflow = values.read_once(id).map_err(|_| Reason::damaged_value())?;
                 self.unread_ids.advance(ValueId::BYTES);
             }
         }
@@ -326,7 +326,7 @@ fn put_inlined_record(
     let mut unread_ids = stored.value.clone();
     for id in ValueId::list(&stored.value) {
         let fits = piece.len() + id.length() <= PIECE_BYTES;
-        let Some(Ok(chunk)) = fits.then(|| read_chunk(values, id)) else { break };
+        let Some(Ok(chunk)) = fits.then(|| values.read_once(id)) else { break };
         piece.extend_from_slice(&chunk);
         unread_ids.advance(ValueId::BYTES);
     }

@@ -6,6 +6,7 @@ mod backup;
 mod call;
 mod codec;
 mod command;
+mod files;
 mod folders;
 mod history;
 mod leases;

@@ -12,6 +12,7 @@ pub fn write(shared: &Shared, text: &mut MetricsWriter) {
         ("history", store.history_size().1, shares.history),
         ("log", raft.handle.log_bytes(), shares.log),
         ("pinned", store.pins().bytes(), shares.pinned),
+        ("cache", store.values().stats().cached_bytes, shares.values),
         ("answers", store.answer_bytes(), shares.answers),
         ("requests", body_budget.used_bytes(), body_budget.bytes_max),
         ("responses", response_budget.used_bytes(), response_budget.bytes_max),

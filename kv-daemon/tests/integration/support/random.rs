@@ -6,6 +6,15 @@ use carp::spread::splitmix64;
 pub struct Random(u64);
 
 impl Random {
+    pub fn bytes(&mut self, length: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(length + 8);
+        while bytes.len() < length {
+            bytes.extend_from_slice(&self.next_u64().to_le_bytes());
+        }
+        bytes.truncate(length);
+        bytes
+    }
+
     pub fn new(seed: u64) -> Random {
         // Hash the seed, so that nearby seeds do not produce overlapping sequences.
         Random(splitmix64(seed))

@@ -168,6 +168,16 @@ impl Store {
         ids
     }
 
+    /// The keys whose values cannot be read. Reads all files.
+    pub fn damaged_keys(&self) -> Vec<Bytes> {
+        let Some(files) = &self.files else { return Vec::new() };
+        let damaged = self.map.iter().filter(|(_, stored)| {
+            stored.is_reference()
+                && ValueId::list(&stored.value).any(|id| files.values.read_once(id).is_err())
+        });
+        damaged.map(|(key, _)| key.to_bytes()).collect()
+    }
+
     pub(super) fn apply_file_command(
         &mut self,
         position: LogPosition,
