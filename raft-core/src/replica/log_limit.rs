@@ -122,13 +122,18 @@ impl<S: StateMachine> Replica<S> {
             && (message.term, Some(message.from)) == (self.raft.term(), self.raft.leader())
             && new_entries.any(|entry| matches!(entry.payload, Payload::Command(_)))
         {
-            // The message still shows that the leader is alive.
-            self.raft.common.now = self.now;
-            let _ = self.raft.accept_leader(message.from, message.id);
-            return;
+            return self.note_contact(&message);
         }
         self.raft.step(self.now, Event::Receive(message));
         self.count_growth(last, rate);
+    }
+
+    /// A message that is dropped or held back still shows that the leader is alive.
+    pub(super) fn note_contact(&mut self, message: &Message) {
+        if (message.term, Some(message.from)) == (self.raft.term(), self.raft.leader()) {
+            self.raft.common.now = self.now;
+            let _ = self.raft.accept_leader(message.from, message.id);
+        }
     }
 
     /// Appends the waiting proposals whose turn has come, and drops old entries that no longer fit.

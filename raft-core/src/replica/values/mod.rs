@@ -92,7 +92,7 @@ impl<S: StateMachine> Replica<S> {
             && let Some(values) = &mut self.values
             && values.holds_back(self.now, &message)
         {
-            return;
+            return self.note_contact(&message);
         }
         self.receive_in_turn(message);
     }
