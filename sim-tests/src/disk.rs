@@ -8,6 +8,7 @@
 //! On an encrypted disk, the processes encrypt their files before they write them. So crashes and
 //! damage affect the encrypted bytes.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,10 +17,12 @@ use raft_core::storage::disk::Disk;
 use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::format::PAGE;
+use raft_core::storage::packs::PACK_DIR;
 pub use raft_core::storage::simulated_disk::{
     BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,
 };
 use raft_core::storage::simulated_disk::{FileEncoding, SimulatedDisk};
+use raft_core::values::ValueId;
 
 use crate::plan::{DiskError, DiskLatency, WrongFileOrigin};
 use crate::rng::Rng;
@@ -41,6 +44,8 @@ struct DiskExtras {
     /// The random stream for the salts of encrypted files; `None` if the disk is not encrypted.
     salt_rng: Option<Rng>,
     replaced_file: Option<ReplacedFile>,
+    /// The values of the packs that were damaged.
+    rotted_values: BTreeSet<ValueId>,
 }
 
 /// A file that was replaced by a wrong one.
@@ -79,6 +84,7 @@ impl MachineDisk {
             duration_rng: Rng::stream(seed, "a disk's time", 0),
             salt_rng: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
             replaced_file: None,
+            rotted_values: BTreeSet::new(),
         };
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
@@ -169,6 +175,7 @@ impl MachineDisk {
     /// pending.
     pub fn wipe(&self) {
         self.disk.wipe();
+        self.extras().rotted_values.clear();
         self.extras().replaced_file = None;
     }
 
@@ -176,7 +183,49 @@ impl MachineDisk {
     /// damaged. Also returns `None` while a wrong file is on the disk, because
     /// [`MachineDisk::restore_file`] has to find that file unchanged.
     pub fn inject_rot(&self, rot: BitRot, kind: FileKind) -> Option<DamagedFile> {
+        if rot == BitRot::Misdirected {
+            // The write may have been meant for a pack.
+            self.pack_paths().iter().for_each(|path| self.note_rot_in_pack(path));
+        }
         if self.wrong_file().is_some() { None } else { self.disk.damage_random_file(rot, kind) }
+    }
+
+    /// Damages one pack, and returns whether there was one.
+    pub(crate) fn rot_pack(&self, rng: &mut Rng) -> bool {
+        let mut paths = self.pack_paths();
+        paths.retain(|path| path.ends_with(".pack"));
+        if paths.is_empty() {
+            return false;
+        }
+        let path = rng.pick(&paths);
+        self.note_rot_in_pack(path);
+        let length = self.disk.contents(path).map_or(0, |it| it.len() as u64);
+        let offset = rng.below(length.max(1));
+        match rng.below(4) {
+            _ if length == 0 => {}
+            0 => self.disk.truncate(path, offset),
+            1 => self.disk.overwrite(path, offset, &vec![0; (length - offset).min(512) as usize]),
+            _ => self.disk.flip_bit(path, 8 * offset + rng.below(8)),
+        }
+        true
+    }
+
+    /// A pack ends with the ids of its values, their number, and a checksum.
+    fn note_rot_in_pack(&self, path: &str) {
+        let pack = self.contents(path).unwrap_or_default();
+        let Some((rest, &[a, b, c, d, ..])) = pack.split_last_chunk::<8>() else { return };
+        let index_bytes = u32::from_le_bytes([a, b, c, d]) as usize * ValueId::BYTES;
+        let index = &rest[rest.len().saturating_sub(index_bytes)..];
+        self.extras().rotted_values.extend(ValueId::list(index));
+    }
+
+    pub(crate) fn may_have_rotted(&self, id: ValueId) -> bool {
+        self.extras().rotted_values.contains(&id)
+    }
+
+    /// The paths of all packs, finished or not.
+    pub(crate) fn pack_paths(&self) -> Vec<String> {
+        self.disk.paths().into_iter().filter(|path| path.starts_with(PACK_DIR)).collect()
     }
 
     /// The sorted paths of the files of this kind that can be replaced. Such a file is durable,

@@ -54,7 +54,8 @@ described_enum! {
     I7,
     /// purged <= snapshot <= applied <= committed <= last; snapshot <= durable <= last
     I8,
-    /// votes, acknowledgements and leadership take effect only after what they depend on is synced
+    /// votes, acknowledgements and leadership take effect only after what they depend on is synced;
+    /// a snapshot is marked only when its values are durable
     I9,
     /// one membership change at a time, after a commit in the leader's own term; quorums of
     /// consecutive memberships overlap
@@ -68,11 +69,13 @@ described_enum! {
     I13,
     /// a start finds all synced data; reading the disk again gives the same (checked at one start
     /// in six); a start refuses a wrong file, or a directory that is too new, and does not change
-    /// it; a restored state equals the one from which the snapshot was taken
+    /// it; a restored state equals the one from which the snapshot was taken; a value that the
+    /// state, an old view or a kept snapshot names can be read, unless it has rotted
     I14,
     /// a lease ends only if it was not renewed for its whole time, or if a client ends it
     I15,
-    /// no read returns a value that nobody wrote
+    /// no read returns a value that nobody wrote; a damaged value is not served, and is repaired
+    /// after the faults
     I16,
     /// a message of an older or an absurdly high term changes nothing but a counter; late answers
     /// to an earlier election or process are ignored; late messages of a leader do not count as
@@ -82,10 +85,12 @@ described_enum! {
     /// within the speed limit; other slots are not affected; after the faults every move ends
     I18,
     /// queues, data in flight, the log in memory and files have bounded size; a snapshot that is
-    /// due begins soon
+    /// due begins soon; at the end no upload is left, and packs hold at most about twice what is
+    /// live
     I19,
     /// no panic, and a process exits only because of a fault of the plan; no member's state machine
-    /// refuses an entry or a snapshot, or reaches a level that its disk has not prepared
+    /// refuses an entry or a snapshot, or reaches a level that its disk has not prepared; `apply`
+    /// reads no file, nor does a read that has not said so
     I20,
     /// nodes that are meant for one cluster never form two
     I21,

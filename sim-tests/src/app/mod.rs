@@ -9,6 +9,7 @@ pub mod limits;
 pub mod observed;
 pub mod simple;
 pub mod task;
+pub(crate) mod uploads;
 
 use std::fmt;
 
@@ -21,7 +22,7 @@ use raft_core::types::{Index, NodeId, Term, Time};
 use twox_hash::XxHash64;
 
 use self::task::Task;
-use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, Plan};
+use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, Plan, ValueSettings};
 
 /// Identifies a client operation. The operations of all clients are numbered 0, 1, 2 ... in the
 /// order in which they began.
@@ -119,6 +120,15 @@ pub trait App: Sized + fmt::Debug + 'static {
         _plan: &Plan,
         _quota_bytes: u64,
     ) -> Option<Box<dyn limits::Limiter<Self>>> {
+        None
+    }
+    /// Splits the large commands for `state`, in a run with values in files.
+    #[doc(hidden)]
+    fn uploader(
+        _state: &Self::State,
+        _plan: &Plan,
+        _settings: ValueSettings,
+    ) -> Option<Box<dyn uploads::Uploader<Self>>> {
         None
     }
     /// What the answer says about the outcome of the request.
@@ -226,6 +236,9 @@ pub trait Call<A: App> {
     /// forwarded the request. If `follows_redirects` is set and another cluster owns the key, the
     /// node answers with that cluster's address instead of forwarding the request.
     fn new(request: A::Request, deadline: Time, hops: u8, follows_redirects: bool) -> Self;
+    /// Tells the call a number that no other call or upload of the run has, before its first step.
+    #[doc(hidden)]
+    fn set_id(&mut self, _id: u64) {}
     /// The request.
     fn request(&self) -> &A::Request;
     /// Takes the next step. `state` is the state machine of this node.

@@ -2,7 +2,7 @@
 //! invariants) need this record, because a replica gives each command's reply only to the caller
 //! that proposed the command.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use raft_core::state_machine::{
     Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
 };
 use raft_core::types::{Index, LogPosition};
+use raft_core::values::ValueStore;
 
 use super::{App, whole_state_digest};
 
@@ -51,7 +52,9 @@ pub struct ObservedState<A: App> {
     inner: A::State,
     /// Digest of all replies since the last restore.
     replies_digest: u64,
-    events: RefCell<VecDeque<StateEvent>>,
+    /// Each event, with the digest of its reply if it has one.
+    events: RefCell<VecDeque<(StateEvent, u64)>>,
+    taken_reply_digest: Cell<u64>,
     restore_error: Option<Malformed>,
 }
 
@@ -87,7 +90,13 @@ impl<A: App> ObservedState<A> {
     /// The empty state of a program that supports the levels up to `level_max`.
     pub(crate) fn up_to_level(level_max: u32) -> ObservedState<A> {
         let (inner, events) = (A::empty_state_up_to_level(level_max), RefCell::default());
-        ObservedState { inner, replies_digest: 0, events, restore_error: None }
+        ObservedState {
+            inner,
+            replies_digest: 0,
+            events,
+            taken_reply_digest: Cell::new(0),
+            restore_error: None,
+        }
     }
 
     /// Why the state machine has refused an entry or a snapshot.
@@ -102,7 +111,18 @@ impl<A: App> ObservedState<A> {
 
     /// Removes and returns the oldest event.
     pub fn take_event(&self) -> Option<StateEvent> {
-        self.events.borrow_mut().pop_front()
+        let (event, reply_digest) = self.events.borrow_mut().pop_front()?;
+        self.taken_reply_digest.set(reply_digest);
+        Some(event)
+    }
+
+    /// The digest of the reply in the event that was taken last.
+    pub fn taken_reply_digest(&self) -> u64 {
+        self.taken_reply_digest.get()
+    }
+
+    fn value_read_count(&self) -> Option<u64> {
+        self.inner.value_store().map(|values| values.stats().reads)
     }
 }
 
@@ -116,23 +136,29 @@ impl<A: App> StateMachine for ObservedState<A> {
     type Reply = <A::State as StateMachine>::Reply;
 
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply {
+        let read_count = self.value_read_count();
         let reply = self.inner.apply(at, command);
+        assert_eq!(self.value_read_count(), read_count, "`apply` has read the disk at {at}");
+        let reply_digest = A::digest_reply(&reply);
         self.replies_digest =
-            self.replies_digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                ^ A::digest_reply(&reply);
+            self.replies_digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ reply_digest;
         let is_digest_due = at.index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES);
         let state_digest = is_digest_due.then(|| StateDigest::at_index::<A>(at.index, &self.inner));
         let (command, replies_digest) = (command.clone(), self.replies_digest);
         let applied = StateEvent::Applied { at, command, replies_digest, state_digest };
-        self.events.get_mut().push_back(applied);
+        self.events.get_mut().push_back((applied, reply_digest));
         if is_digest_due && let Err(reason) = A::validate(&self.inner) {
-            self.events.get_mut().push_back(StateEvent::Invalid { at, reason });
+            self.events.get_mut().push_back((StateEvent::Invalid { at, reason }, 0));
         }
         reply
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         self.inner.snapshot()
+    }
+
+    fn value_store(&self) -> Option<&ValueStore> {
+        self.inner.value_store()
     }
 
     fn snapshot_bytes(&self) -> Option<u64> {
@@ -149,7 +175,7 @@ impl<A: App> StateMachine for ObservedState<A> {
         if is_last_step {
             self.replies_digest = 0;
             let state_digest = StateDigest::with_whole_digest::<A>(&self.inner);
-            self.events.get_mut().push_back(StateEvent::Restored { state_digest });
+            self.events.get_mut().push_back((StateEvent::Restored { state_digest }, 0));
         }
         Ok(())
     }

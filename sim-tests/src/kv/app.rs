@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
 use kv_service::codec;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
@@ -18,20 +17,23 @@ use kv_service::store::command::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, Reply,
 };
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::ownership::WrongCluster;
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;
-use raft_core::membership::Membership;
-use raft_core::types::{Index, NodeId, Term, Time};
+use raft_core::types::{Index, Term, Time};
 use twox_hash::XxHash64;
 
+use super::call::KvCall;
 use super::history::revision_of;
 use super::limits::KvLimiter;
 use super::sharding::{self, initial_shard_map, to_cluster_name};
+use super::uploads::KvUploader;
 use super::{random_transactions, tasks};
 use crate::app::limits::Limiter;
 use crate::app::task::Task;
-use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId};
-use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan};
+use crate::app::uploads::Uploader;
+use crate::app::{AnswerKind, App, OpId};
+use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan, ValueSettings};
 
 /// The key-value service. This type has no values; it only implements [`App`].
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +80,10 @@ impl App for Kv {
             let len = value.len().max(op.size as usize);
             for kib in 0..len.div_ceil(1024) {
                 let filler = if has_zeroes && kib.is_multiple_of(2) { 0 } else { b'x' };
+                if kib % 2 == 1 {
+                    // Equal chunks would be stored only once.
+                    write!(value, "{}/{kib}", id.0).expect("a vector takes all bytes");
+                }
                 value.resize(len.min((kib + 1) * 1024), filler);
             }
             Bytes::from(value)
@@ -173,6 +179,7 @@ impl App for Kv {
             Reply::Refused(_) => 2,
             Reply::Compacted { oldest } => mix(8, *oldest),
             Reply::Malformed(_) => 3,
+            Reply::WrongCluster(WrongCluster::Frozen) => 19,
             Reply::WrongCluster(_) => 4,
             Reply::MapSet { epoch, changed } => mix(mix(5, epoch.0), u64::from(*changed)),
             Reply::MapRefused(_) => 6,
@@ -221,6 +228,14 @@ impl App for Kv {
 
     fn limiter(state: &SharedStore, plan: &Plan, quota_bytes: u64) -> Option<Box<dyn Limiter<Kv>>> {
         Some(Box::new(KvLimiter::new(state, plan, quota_bytes)))
+    }
+
+    fn uploader(
+        state: &SharedStore,
+        plan: &Plan,
+        settings: ValueSettings,
+    ) -> Option<Box<dyn Uploader<Kv>>> {
+        Some(Box::new(KvUploader::new(state, plan, settings)))
     }
 
     fn classify(answer: &KvResult) -> AnswerKind {
@@ -457,87 +472,13 @@ fn last_mod_revision(answer: &KvResult) -> Option<u64> {
     }
 }
 
-/// Adapts the daemon's request handling (`kv_service::call::Call`) to the simulation.
-pub struct KvCall(call::Call);
-
-impl Call<Kv> for KvCall {
-    fn new(request: Request, deadline: Time, hops: u8, follows_redirects: bool) -> KvCall {
-        // The client knows only the first shard map (epoch 1), so a node with a newer map can
-        // redirect it.
-        let client_epoch = follows_redirects.then_some(1);
-        let call = call::Call::new(request, deadline, hops, Limits::default());
-        KvCall(call.with_client_epoch(client_epoch).with_relay(true))
-    }
-
-    fn request(&self) -> &Request {
-        self.0.request()
-    }
-
-    fn step(
-        &mut self,
-        now: Time,
-        view: &NodeView,
-        state: &SharedStore,
-        input: CallInput<Kv>,
-    ) -> CallStep<Kv> {
-        let input = match input {
-            CallInput::Begin => call::Input::Begin,
-            CallInput::Proposed(outcome) => call::Input::Proposed(outcome),
-            CallInput::ReadBarrier(result) => call::Input::ReadBarrier(result),
-            CallInput::WrongCluster => call::Input::WrongCluster,
-            CallInput::Forwarded(answer) => call::Input::Forwarded(ForwardResult::Answered(answer)),
-            CallInput::NothingSent => call::Input::Forwarded(ForwardResult::NothingSent),
-            CallInput::ConnectionBroken => call::Input::Forwarded(ForwardResult::Unanswered),
-            CallInput::Waited => call::Input::Waited,
-            CallInput::DeadlinePassed => call::Input::DeadlinePassed,
-        };
-        let NodeView { me, leader, leader_term, last_contact, is_restoring } = *view;
-        let phase = if is_restoring { Phase::Restoring } else { Phase::Serving };
-        let ownership = state.ownership();
-        let view = LocalView {
-            me,
-            leader,
-            leader_term,
-            last_leader_contact: last_contact,
-            phase,
-            ownership: ownership.as_deref(),
-        };
-        match self.0.step(now, &view, input) {
-            Step::Propose(command) => CallStep::Propose(command),
-            Step::ReadBarrier => CallStep::ReadBarrier,
-            Step::Read => CallStep::Read,
-            Step::Forward { to, hops } => CallStep::Forward { to, hops },
-            Step::ForwardToCluster { urls, hops, .. } => CallStep::ForwardToCluster { urls, hops },
-            Step::WaitToRetry { until } => CallStep::WaitToRetry { until },
-            Step::Answer(answer) => CallStep::End(answer),
-        }
-    }
-
-    fn probe(
-        &mut self,
-        me: NodeId,
-        membership: &Membership,
-        last_failed: NodeId,
-    ) -> Option<(NodeId, Request, u8)> {
-        self.0.probe(me, membership, last_failed).map(|(to, probe)| (to, probe, call::HOPS_MAX))
-    }
-
-    fn has_waited_for_move(&self) -> bool {
-        self.0.has_waited_for_move()
-    }
-
-    fn read(&self, now: Time, state: &SharedStore) -> Option<KvResult> {
-        self.0.read(now, state)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use raft_core::state_machine::StateMachine;
-    use raft_core::types::LogPosition;
+    use raft_core::types::{LogPosition, NodeId};
 
     use super::*;
-    use crate::app::whole_state_digest;
+    use crate::app::{Call, CallInput, CallStep, NodeView, whole_state_digest};
     use crate::plan::generate;
 
     /// Saved answers outlive a client's last retry. Otherwise a late retry of a write would be

@@ -1,18 +1,21 @@
 //! Records the history (all requests, answers and applied commands) of a run of the key-value
 //! service, and runs the checkers on it when the run ends.
 
+use bytes::Bytes;
 use kv_service::request::Outcome;
-use raft_core::types::Time;
+use raft_core::types::{LogPosition, Time};
 
 use super::app::Kv;
 use super::history::{Ending, History};
 use super::moves::MoveChecker;
+use super::staging::Staging;
 use super::watches::Watches;
 use super::{Inconsistency, check_all, white_box};
 use crate::app::LogIndex;
 use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::observers::trace::{MachineEvent, OpEnd, TraceEvent};
 use crate::observers::{Observer, View};
+use crate::plan::{CLUSTERS_MAX, Machine};
 use crate::rules::{CheckResult, Rule, Violation};
 use crate::run::CheckedApp;
 
@@ -21,6 +24,8 @@ use crate::run::CheckedApp;
 pub struct HistoryRecorder {
     history: History,
     watches: Watches,
+    stagings: [Staging; CLUSTERS_MAX as usize],
+    marks: CoverageMarks,
     /// Checks the moves of keys between clusters. Created when the first command is applied. Stays
     /// `None` if the plan (the script of the run) has only one cluster.
     move_checker: Option<MoveChecker>,
@@ -71,16 +76,7 @@ impl Observer<Kv> for HistoryRecorder {
             }
             TraceEvent::OnMachine(machine, MachineEvent::Applied { at, command, .. }) => {
                 self.watches.on_store_changed(*machine, view);
-                let plan = view.plan();
-                let cluster = plan.cluster_of(*machine);
-                let log_index = LogIndex { cluster, index: at.index };
-                if self.history.record_applied(now, log_index, at.term, command)
-                    && 1 < plan.clusters
-                {
-                    let move_checker =
-                        self.move_checker.get_or_insert_with(|| MoveChecker::new(plan));
-                    move_checker.check_last_entry(&mut self.history)?;
-                }
+                self.record_entry(now, *machine, *at, command, view)?;
             }
             TraceEvent::RequestHeld { machine, request, applied_at_arrival } => {
                 if let Some((move_checker, replica)) =
@@ -115,6 +111,7 @@ impl Observer<Kv> for HistoryRecorder {
     fn marks(&self) -> CoverageMarks {
         let mut marks =
             self.move_checker.as_ref().map(|move_checker| move_checker.marks).unwrap_or_default();
+        marks.merge(self.marks);
         if self.watches.has_followed_key() {
             marks.hit(CoverageMark::WatchFollowedKey);
         }
@@ -123,6 +120,39 @@ impl Observer<Kv> for HistoryRecorder {
 }
 
 impl HistoryRecorder {
+    /// Records an entry, if this machine is the first to apply it.
+    fn record_entry(
+        &mut self,
+        now: Time,
+        machine: Machine,
+        at: LogPosition,
+        entry: &Bytes,
+        view: &dyn View<Kv>,
+    ) -> CheckResult {
+        let (plan, cluster) = (view.plan(), view.plan().cluster_of(machine));
+        let staging = &mut self.stagings[usize::from(cluster.0)];
+        if at.index <= staging.last_index {
+            return Ok(());
+        }
+        staging.last_index = at.index;
+        let log_index = LogIndex { cluster, index: at.index };
+        let reply_digest = view.replica(machine).expect("it applies").state().taken_reply_digest();
+        let command = staging.apply(entry, reply_digest, &mut self.marks).map_err(|what| {
+            Violation { rule: Rule::Linearizable, details: format!("entry {log_index} {what}") }
+        })?;
+        if let Some(command) = &command {
+            self.history.record_applied(now, log_index, at.term, command);
+        }
+        if 1 < plan.clusters {
+            let move_checker = self.move_checker.get_or_insert_with(|| MoveChecker::new(plan));
+            match command {
+                Some(_) => move_checker.check_last_entry(&mut self.history, entry)?,
+                None => move_checker.apply_unnoticed(cluster, at, entry),
+            }
+        }
+        Ok(())
+    }
+
     fn violation(&self, rule: Rule, inconsistencies: &[Inconsistency]) -> Violation {
         let texts: Vec<String> =
             inconsistencies.iter().map(|it| it.explain(&self.history)).collect();

@@ -32,9 +32,10 @@ pub(super) struct KvLimiter {
 impl KvLimiter {
     pub(super) fn new(store: &SharedStore, plan: &Plan, quota_bytes: u64) -> KvLimiter {
         let history_age = Duration::from_secs(if plan.seed.is_multiple_of(3) { 5 } else { 3600 });
+        let quota = Meter::new(quota_bytes);
         KvLimiter {
             store: store.clone(),
-            quota: Meter::new(quota_bytes),
+            quota: if plan.seed % 4 < 2 { quota.with_disk_quota(quota_bytes) } else { quota },
             retention: Retention::new(HISTORY_BYTES_MAX, history_age, 32 << 10),
             history_age,
             revisions: Vec::new(),
@@ -57,14 +58,25 @@ impl KvLimiter {
         }
     }
 
+    /// The meter that counts large values, and what it should show.
+    fn bulk_quota(&self) -> (&Meter, u64) {
+        match self.quota.disk().filter(|_| self.store.layout().is_some()) {
+            Some(disk) => (disk, self.store.view().file_bytes()),
+            None => (&self.quota, self.store.used_bytes()),
+        }
+    }
+
     fn is_over_quota(&self) -> bool {
-        self.quota.bytes_max < self.store.used_bytes() + BULK_VALUE_BYTES_MIN
+        let (quota, used_bytes) = self.bulk_quota();
+        quota.bytes_max < used_bytes + BULK_VALUE_BYTES_MIN
     }
 }
 
 impl Limiter<Kv> for KvLimiter {
     fn observe(&mut self, now: Time) {
-        self.quota.set_used_bytes(self.store.used_bytes());
+        for quota in self.quota.disk().into_iter().chain([&self.quota]) {
+            quota.set_used_bytes(quota.measure(&self.store));
+        }
         self.retention.observe(self.store.revision(), now);
         self.revisions.push((now, self.store.revision()));
     }
@@ -81,7 +93,7 @@ impl Limiter<Kv> for KvLimiter {
 
     fn refusal(&self, request: &Request) -> Option<KvResult> {
         let is_known_full =
-            self.is_over_quota() && self.quota.would_be_reached_by(BULK_VALUE_BYTES_MIN);
+            self.is_over_quota() && self.bulk_quota().0.would_be_reached_by(BULK_VALUE_BYTES_MIN);
         if !self.quota.try_reserve(request, &self.store) {
             assert!(!matches!(request, Request::Delete { .. }), "the quota refuses a delete");
             return Some(Err(Failure {
@@ -109,7 +121,7 @@ impl Limiter<Kv> for KvLimiter {
         let items =
             self.store.view().list(&ListQuery { limit: 1000, ..ListQuery::default() }).items;
         let mut large =
-            items.iter().filter(|(_, it)| BULK_VALUE_BYTES_MIN <= it.value.len() as u64);
+            items.iter().filter(|(_, it)| BULK_VALUE_BYTES_MIN <= it.value_length() as u64);
         let number = large
             .find_map(|(key, _)| str::from_utf8(key.strip_prefix(b"k")?).ok()?.parse().ok())?;
         Some(if self.deletes_all_at_once { ALL_KEYS } else { number })

@@ -27,6 +27,7 @@
 mod app;
 pub mod black_box;
 pub mod brute_force;
+mod call;
 pub mod history;
 mod history_recorder;
 mod limits;
@@ -36,7 +37,9 @@ pub mod moves;
 mod random_transactions;
 mod reference;
 mod sharding;
+mod staging;
 mod tasks;
+mod uploads;
 pub mod values;
 mod watches;
 pub mod white_box;

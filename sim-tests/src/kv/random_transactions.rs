@@ -20,8 +20,16 @@ const KEY_PREFIX: &[u8] = b"{t}r";
 /// One key is too long to be stored inline.
 const KEYS: [&str; 5] = ["{t}r0", "{t}r1", "{t}r1/with/a/rather/long/name", "{t}r2", "{t}r3"];
 
-/// So few that compares of values often hold, and sorting has ties.
-const VALUES: [&str; 4] = ["", "a", "ab", "b"];
+/// So few that compares of values often hold, and sorting has ties. The long ones go to files, and
+/// differ only in their last chunk.
+const VALUES: [&str; 6] = [
+    "",
+    "a",
+    "ab",
+    "b",
+    "a value whose first sixty-four bytes do not decide about its order",
+    "a value whose first sixty-four bytes do not decide about its rank",
+];
 
 const SHAPES: [ListShape; 4] =
     [ListShape::Items, ListShape::Items, ListShape::Keys, ListShape::Count];

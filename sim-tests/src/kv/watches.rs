@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 
 use kv_service::key_range::KeyRange;
+use kv_service::reference::Records;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
@@ -136,8 +137,13 @@ impl OpenWatch {
         }
         let store = replica.state().inner();
         loop {
+            let before = self.watch.clone();
             match self.watch.read(store) {
-                Ok(events) => {
+                Ok(mut events) => {
+                    if events.load(store.values()).is_err() {
+                        self.watch = before;
+                        return self.move_to_next_machine(view.plan());
+                    }
                     let segment = self.parts.last_mut().expect("a watch has at least one segment");
                     segment.events.extend(events);
                 }

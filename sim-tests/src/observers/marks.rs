@@ -359,6 +359,34 @@ described_enum! {
     RequestRelayed,
     /// the quota refused a piece of a move
     QuotaRefusedPiece,
+
+    // The marks below are about values in files.
+    /// values were converted that had been written before the files
+    ValuesConverted,
+    /// an upload came to its end after its chunks were dropped
+    UploadLackedChunks,
+    /// a piece of a move reached the log in chunks
+    PieceUploaded,
+    /// a transaction ordered values that are in files
+    ValuesRanked,
+    /// a value changed after the leader had ranked it
+    RankingOutdated,
+    /// a move failed, because only one of its clusters kept values in files
+    MoveBetweenLayoutsFailed,
+    /// a process crashed while it packed the values of a snapshot
+    CrashInPacking,
+    /// a process crashed while it merged or removed packs, or packed fetched values
+    CrashInTendingPacks,
+    /// a process crashed before it had fetched all values
+    CrashInFetching,
+    /// a node got another leader before it had fetched all values
+    LeaderChangedInFetching,
+    /// a damaged value was repaired
+    ValueRepaired,
+    /// a disk with packs was full
+    FullDiskWithPacks,
+    /// the packs were checked after the faults
+    ValuesSettled,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -195,6 +195,19 @@ impl<A: App> TraceEvent<'_, A> {
             _ => false,
         }
     }
+
+    /// Whether this is about a message that carries values or asks for them, which is no part of Raft.
+    #[inline(always)]
+    pub fn is_about_values(&self) -> bool {
+        match self {
+            TraceEvent::InFlight { message, .. }
+            | TraceEvent::OnMachine(
+                _,
+                MachineEvent::Sent(message) | MachineEvent::Delivered { message, .. },
+            ) => message.body.value_message().is_some(),
+            _ => false,
+        }
+    }
 }
 
 impl Exit {

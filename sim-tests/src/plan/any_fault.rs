@@ -43,6 +43,8 @@ pub enum AddedFault {
         /// Whether the program also takes what the node frees.
         keeps_filling: bool,
     },
+    /// A pack of values gets a flipped bit or some zeroes, or is cut short.
+    RotPack { target: Target },
     /// As [`Fault::Triggered`].
     Triggered {
         target: Target,
@@ -92,6 +94,14 @@ pub enum AddedMoment {
     PreparingLevel,
     /// It writes to its log.
     Writing,
+    /// It packs the values of a snapshot, and has done this many steps.
+    Packing(u8),
+    /// It removes or merges packs, or packs fetched values, and has done this many steps.
+    TendingPacks(u8),
+    /// It has fetched some values from peers, and lacks more.
+    Fetching,
+    /// It reads values for a peer.
+    SendingValues,
     /// It has started since the fault began to wait, and has run for this long.
     Restarted(#[serde(with = "duration")] Duration),
 }

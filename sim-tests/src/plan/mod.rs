@@ -27,6 +27,7 @@ mod sequences;
 mod shrink;
 mod space;
 mod text;
+mod values;
 
 use std::time::Duration;
 
@@ -44,6 +45,7 @@ pub use shrink::{ShrinkResult, ShrunkScript, shrink};
 pub(crate) use space::BULK_VALUE_BYTES_MIN;
 pub(crate) use space::{BULK_CLIENT, FillMoment, SpaceSettings};
 use text::duration;
+pub(crate) use values::ValueSettings;
 
 /// The largest number of clusters in a plan.
 pub const CLUSTERS_MAX: u8 = 4;

@@ -4,7 +4,8 @@
 use super::generate_levels::add_levels;
 use super::sequences::add_sequences;
 use super::space::add_space_limits;
-use super::{AnyFault, Fault, LevelSettings, Plan, SpaceSettings, Timed, generate};
+use super::values::add_values;
+use super::{AnyFault, Fault, LevelSettings, Plan, SpaceSettings, Timed, ValueSettings, generate};
 
 /// A [`Plan`] that can also mix old and new programs, and raise the level of its clusters. Its text
 /// is that of a plan, with more settings and more kinds of faults.
@@ -14,17 +15,19 @@ pub struct Script {
     pub(crate) plan: Plan,
     pub(crate) levels: LevelSettings,
     pub(crate) space: SpaceSettings,
+    pub(crate) values: Option<ValueSettings>,
     pub(crate) faults: Vec<Timed<AnyFault>>,
 }
 
 impl Script {
-    /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks, quotas and
-    /// sequences of faults.
+    /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks, quotas,
+    /// sequences of faults and values in files.
     pub fn generate(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
         add_levels(&mut script);
         add_space_limits(&mut script);
         add_sequences(&mut script);
+        add_values(&mut script);
         script
     }
 
@@ -59,7 +62,13 @@ impl Script {
 impl From<Plan> for Script {
     fn from(mut plan: Plan) -> Script {
         let faults = std::mem::take(&mut plan.faults).into_iter().map(Timed::from).collect();
-        Script { plan, levels: LevelSettings::default(), space: SpaceSettings::default(), faults }
+        Script {
+            plan,
+            levels: LevelSettings::default(),
+            space: SpaceSettings::default(),
+            values: None,
+            faults,
+        }
     }
 }
 
@@ -77,7 +86,11 @@ mod tests {
     fn generated_scripts_mix_the_kinds_of_upgrades() {
         let levels = Vec::from_iter((0..400).map(|seed| Script::generate(seed).levels));
         assert!((160..240).contains(&levels.iter().filter(|it| it.rises_at_once).count()));
-        assert!((120..200).contains(&levels.iter().filter(|it| it.finishes_at_end).count()));
+        assert!(
+            (120..200).contains(
+                &levels.iter().filter(|it| it.finishes_at_end && !it.rises_at_once).count()
+            )
+        );
     }
 
     #[test]

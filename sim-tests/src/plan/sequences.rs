@@ -75,12 +75,12 @@ fn add_interrupted_changes(script: &mut Script, rng: &mut Rng, mut at: Duration)
     }
 }
 
-fn draw_machine(plan: &Plan, rng: &mut Rng) -> Target {
+pub(super) fn draw_machine(plan: &Plan, rng: &mut Rng) -> Target {
     let members = plan.clusters().flat_map(|it| plan.initial_members_of(it));
     Target::Machine(*rng.pick(&Vec::from_iter(members)))
 }
 
-fn add(script: &mut Script, at: Duration, fault: impl Into<AnyFault>) {
+pub(super) fn add(script: &mut Script, at: Duration, fault: impl Into<AnyFault>) {
     if at < script.plan.fault_phase {
         script.faults.push(Timed { at, what: fault.into() });
     }

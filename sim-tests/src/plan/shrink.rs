@@ -209,7 +209,7 @@ where
 
     /// Replaces settings by their defaults, and tries a smaller cluster that starts already formed.
     fn reset_settings(&mut self, best: &mut SmallestFailure) {
-        let changes: [fn(&mut Script); 13] = [
+        let changes: [fn(&mut Script); 14] = [
             |script| script.plan.clusters = 1,
             |script| script.plan.moves = MoveSettings::default(),
             |script| script.plan.settings = Settings::default(),
@@ -217,6 +217,7 @@ where
             |script| script.plan.drift_ppm.clear(),
             |script| script.plan.disk = DiskLatency::default(),
             |script| script.plan.encrypted = false,
+            |script| script.values = None,
             |script| script.levels = LevelSettings::default(),
             |script| script.plan.start = Start::Formed,
             |script| script.plan.learners = 0,

@@ -23,6 +23,7 @@ use serde_json::{Map, Value};
 
 use super::{
     AnyFault, CLUSTERS_MAX, ClientOp, Fault, LevelSettings, MACHINES_MAX, Plan, Script, Timed,
+    ValueSettings,
 };
 
 impl Display for Plan {
@@ -41,10 +42,13 @@ impl Display for Script {
     }
 }
 
-fn settings_to_json(Script { plan, levels, space, .. }: &Script) -> serde_json::Result<Value> {
+fn settings_to_json(
+    Script { plan, levels, space, values, .. }: &Script,
+) -> serde_json::Result<Value> {
     let mut settings = serde_json::to_value(plan)?;
     settings["levels"] = serde_json::to_value(levels)?;
     settings["space"] = serde_json::to_value(space)?;
+    settings["values"] = serde_json::to_value(values)?;
     Ok(settings)
 }
 
@@ -73,6 +77,7 @@ impl FromStr for Plan {
         let script: Script = text.parse()?;
         if script.levels != LevelSettings::default()
             || script.space.is_limited()
+            || script.values.is_some()
             || script.faults.iter().any(|it| it.what.basic().is_none())
         {
             return Err(
@@ -112,6 +117,13 @@ impl FromStr for Script {
             settings.remove("levels").map(deserialize_value).transpose()?.unwrap_or_default();
         let space =
             settings.remove("space").map(deserialize_value).transpose()?.unwrap_or_default();
+        let values: Option<ValueSettings> =
+            settings.remove("values").map(deserialize_value).transpose()?;
+        if values.is_some_and(|it| {
+            !(1..=it.chunk_bytes).contains(&it.threshold_bytes) || 1 << 20 < it.chunk_bytes
+        }) {
+            return Err("a plan needs 1 <= threshold_bytes <= chunk_bytes <= 1 MiB".to_owned());
+        }
         let plan: Plan = deserialize_value(Value::Object(settings))?;
         let is_cluster_size_valid = (1..=7).contains(&plan.voters) && plan.learners <= 2;
         let machine_count = u32::from(plan.clusters)
@@ -129,7 +141,7 @@ impl FromStr for Script {
         if !(4..=8).contains(&plan.moves.slot_bits) || plan.moves.slots_per_move == 0 {
             return Err("a plan needs 4 to 8 slot bits and at least one slot per move".to_owned());
         }
-        Ok(Script { plan: Plan { ops, ..plan }, levels, space, faults })
+        Ok(Script { plan: Plan { ops, ..plan }, levels, space, values, faults })
     }
 }
 

@@ -31,6 +31,8 @@ use raft_core::storage::{
     StorageStats,
 };
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
+use raft_core::value_job::ValueJob;
+use raft_core::values::{ValueStats, ValueStore};
 use raft_core::write::{SnapshotMeta, Write};
 use twox_hash::XxHash64;
 
@@ -43,6 +45,7 @@ use super::survey::{LevelQuestion, Survey, SurveyResult};
 use super::task::LateProposal;
 use crate::app::limits::Limiter;
 use crate::app::observed::ObservedState;
+use crate::app::uploads::{Upload, Uploader};
 use crate::app::{App, NodeView};
 use crate::disk::MachineDisk;
 use crate::observers::trace::DeliveryId;
@@ -203,6 +206,13 @@ pub(super) struct RunningNode<A: App> {
     /// Only in runs with small disks or a quota.
     pub(super) limiter: Option<Box<dyn Limiter<A>>>,
     pub(super) was_disk_full: bool,
+    /// Only in runs with values in files.
+    pub(super) uploader: Option<Box<dyn Uploader<A>>>,
+    pub(super) uploads: BTreeMap<CallId, Box<dyn Upload<A>>>,
+    pub(super) value_reader: ValueThread,
+    pub(super) value_writer: ValueThread,
+    /// An old state, as a slow reader would hold it.
+    pub(super) held_view: Option<Box<dyn SnapshotSource>>,
     pub(super) file_remover: FileRemover,
     pub(super) snapshot_store: SnapshotStore,
     pub(super) snapshot_job: Option<SnapshotJob>,
@@ -258,11 +268,21 @@ pub(super) struct LogThread {
     pub(super) wake_at: Option<Time>,
 }
 
+/// A thread that serves and accepts values, or one that changes packs.
+#[derive(Default)]
+pub(super) struct ValueThread {
+    pub(super) jobs: VecDeque<ValueJob>,
+    /// How many steps of the first job are done.
+    pub(super) step_count: u32,
+}
+
 pub(super) struct SnapshotJob {
     pub(super) position: LogPosition,
     pub(super) membership: Membership,
     pub(super) source: Box<dyn SnapshotSource>,
     pub(super) writer: Option<SnapshotWriter>,
+    /// How many steps of packing values are done; `None` if none is left.
+    pub(super) packing_steps: Option<u32>,
     /// Hashes the pieces (the byte strings that `source` produces) in the same way as
     /// [`whole_state_digest`](crate::app::whole_state_digest) does.
     pub(super) hasher: XxHash64,
@@ -373,6 +393,16 @@ impl<A: App> RunningNode<A> {
         }
     }
 
+    pub(super) fn value_stats(&self) -> ValueStats {
+        self.replica.state().value_store().map(ValueStore::stats).unwrap_or_default()
+    }
+
+    /// Whether the node has fetched some values, and lacks more.
+    pub(super) fn is_fetching(&self) -> bool {
+        let stats = self.value_stats();
+        stats.fetched_bytes != 0 && stats.wanted_bytes != 0
+    }
+
     pub(super) fn storage_stats(&self) -> StorageStats {
         self.log_writer.storage().stats()
     }
@@ -409,21 +439,28 @@ impl SnapshotJob {
             membership,
             source,
             writer: None,
+            packing_steps: None,
             hasher,
             has_written_all_pieces: false,
         }
     }
 
-    /// Does one step: opens the file, writes a piece, or finishes the file and returns its
-    /// metadata.
+    /// Does one step: opens the file, packs values, writes a piece, or finishes the file and returns
+    /// its metadata.
     pub(super) fn step(
         &mut self,
         snapshots: &SnapshotStore,
     ) -> Result<Option<SnapshotMeta>, StorageError> {
         let Some(writer) = &mut self.writer else {
-            self.writer = Some(snapshots.new_writer(self.position, &self.membership)?);
-            return Ok(None);
+            let writer = self.writer.insert(snapshots.new_writer(self.position, &self.membership)?);
+            let ids = self.source.value_ids();
+            self.packing_steps = (!ids.is_empty()).then_some(0);
+            return writer.name_values(ids).map(|()| None);
         };
+        if let Some(count) = self.packing_steps {
+            self.packing_steps = writer.pack_next_values()?.then_some(count + 1);
+            return Ok(None);
+        }
         if self.has_written_all_pieces {
             let writer = self.writer.take().expect("the writer was checked above");
             return writer.finish().map(Some);

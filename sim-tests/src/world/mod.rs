@@ -34,6 +34,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::node::form;
+use raft_core::state_machine::StateMachine;
 use raft_core::storage::meta::DataDir;
 use raft_core::types::{ClusterId, NodeId, Time};
 
@@ -47,7 +48,7 @@ use crate::observers::summary::{Counts, RunSummary};
 use crate::observers::trace::{DeliveryId, MachineEvent, TraceEvent};
 use crate::plan::{
     AnyFault, BULK_CLIENT, Cluster, LevelSettings, Machine, MachineSet, PerMachine, Plan, Script,
-    SpaceSettings, Start, Timed,
+    SpaceSettings, Start, Timed, ValueSettings,
 };
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
@@ -68,6 +69,7 @@ pub struct World<A: App> {
     plan: Plan,
     levels: LevelSettings,
     space: SpaceSettings,
+    values: Option<ValueSettings>,
     /// All faults of the script. `plan.faults` lacks the added ones.
     faults: Vec<Timed<AnyFault>>,
     /// Whether tracing is on: replicas describe each of their decisions, and `observers` also see
@@ -147,6 +149,8 @@ enum Phase {
     Recovery(Vec<RecoveryCheck>),
     /// All clusters have recovered. All moves of slots between them have to end by the given time.
     FinishingMoves(Time),
+    /// At last, values have to be repaired and collected by the given time.
+    SettlingValues(Time),
     Done,
 }
 
@@ -164,6 +168,7 @@ impl<A: App> World<A> {
         let (levels, faults) = (script.levels.clone(), script.faults.clone());
         let has_limiter = A::limiter(&A::empty_state(), &script.plan, u64::MAX).is_some();
         let space = if has_limiter { script.space.clone() } else { SpaceSettings::default() };
+        let values = script.values.filter(|_| A::empty_state().value_store().is_some());
         let plan = script.into_plan();
         let rng_stream = |name, number| Rng::stream(plan.seed, name, number);
         let machine_count = plan.machine_count();
@@ -196,6 +201,7 @@ impl<A: App> World<A> {
             faults,
             levels,
             space,
+            values,
             waiting_triggers: Vec::new(),
             machines_with_new_commands: MachineSet::default(),
             agreed_to_form_at: BTreeMap::new(),
@@ -382,6 +388,9 @@ impl<A: App> World<A> {
             ProcessEvent::StopNode => self.stop_node(machine),
             ProcessEvent::Resume => self.emit_on_machine(machine, MachineEvent::Resumed),
             ProcessEvent::ReplaceDisk => self.replace_disk(machine, Duration::ZERO),
+            ProcessEvent::ValuesRead | ProcessEvent::PacksChanged => {
+                self.run_value_step(machine, event)
+            }
             ProcessEvent::LevelPrepared => self.finish_preparing_level(machine),
         }
     }
@@ -438,8 +447,10 @@ impl<A: App> World<A> {
                 self.violation.get_or_insert(violation);
             }
         };
-        record_violation(self.invariants.observe(self.now, &event, &view));
-        record_violation(self.mark_detector.observe(self.now, &event, &view));
+        if !event.is_about_values() {
+            record_violation(self.invariants.observe(self.now, &event, &view));
+            record_violation(self.mark_detector.observe(self.now, &event, &view));
+        }
         if self.is_traced || !event.is_replication_detail() {
             for observer in &mut self.observers {
                 record_violation(observer.observe(self.now, &event, &view));

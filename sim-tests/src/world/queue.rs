@@ -95,6 +95,10 @@ pub(super) enum ProcessEvent {
     ReplaceDisk = 25,
     /// The process has recorded a level in META.
     LevelPrepared = 29,
+    /// A step of the thread that serves and accepts values has ended.
+    ValuesRead = 31,
+    /// A step of the thread that changes packs has ended.
+    PacksChanged = 32,
 }
 
 impl Event {

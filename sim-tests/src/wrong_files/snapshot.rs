@@ -91,7 +91,11 @@ fn make_body_inconsistent(bytes: &mut [u8], header_length: usize, rng: &mut Rng)
 }
 
 /// Flips a bit in the first piece and recomputes the piece's checksum.
-fn corrupt_first_piece(body: &mut [u8]) {
+fn corrupt_first_piece(mut body: &mut [u8]) {
+    // The records of the manifest come first, and have the top bit of their length set.
+    while let Some(length) = u32_at(body, 0).checked_sub(1 << 31) {
+        body = &mut body[PIECE_HEADER_BYTES + length as usize..];
+    }
     let piece_end = PIECE_HEADER_BYTES + u32_at(body, 0) as usize;
     body[piece_end - 1] ^= 1;
     let crc = crc_of(&[&body[..4], &body[PIECE_HEADER_BYTES..piece_end]]);

@@ -14,6 +14,7 @@ use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
 
+use super::contents::loaded;
 use crate::observers::marks::{AddedMark, CoverageMarks};
 use crate::plan::Plan;
 use crate::rules::{CheckResult, Rule, Violation, ensure};
@@ -59,10 +60,14 @@ impl BackupChecker {
             return Ok(());
         }
         self.views.push(stores[self.views.len()].view());
-        if self.views.len() < stores.len() { Ok(()) } else { std::mem::take(self).check(marks) }
+        if self.views.len() < stores.len() {
+            Ok(())
+        } else {
+            std::mem::take(self).check(stores, marks)
+        }
     }
 
-    fn check(self, marks: &mut CoverageMarks) -> CheckResult {
+    fn check(self, stores: &[&SharedStore], marks: &mut CoverageMarks) -> CheckResult {
         let in_views = self.views.iter().map(|view| view.paused_at().map(|index| index.0));
         if self.confirmed.iter().zip(in_views).any(|(it, view)| check_pause(*it, view).is_err()) {
             marks.hit_added(AddedMark::BackupResumedEarly);
@@ -85,11 +90,14 @@ impl BackupChecker {
             "a set of backups does not hold every slot once".to_owned()
         })?;
         let query = ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() };
-        let contents = |it: &Store| (it.list(&query), it.lease_count(), it.ownership().cloned());
+        let contents = |it: &Store, store: &SharedStore| {
+            (loaded(it.list(&query), store), it.lease_count(), it.ownership().cloned())
+        };
         for (cluster, (file, expected)) in files.iter().zip(&self.moment).enumerate() {
-            let restored = restore(&file[..]).map_err(unreadable)?.1.view();
-            let is_right =
-                contents(&restored) == contents(expected) && restored.paused_at().is_none();
+            let restored = restore(&file[..]).map_err(unreadable)?.1;
+            let is_right = contents(&restored.view(), &restored)
+                == contents(expected, stores[cluster])
+                && restored.paused_at().is_none();
             ensure(is_right, Rule::I18, || {
                 format!("the backup of cluster {cluster} is from another moment than its set")
             })?;
@@ -101,5 +109,6 @@ impl BackupChecker {
 fn encode(view: &Store) -> Vec<u8> {
     let info = BackupInfo::new(view, String::new(), 0, LogPosition::default());
     let mut encoder = BackupEncoder::new(view, info);
-    Vec::from_iter(std::iter::from_fn(|| encoder.next_piece())).concat()
+    Vec::from_iter(std::iter::from_fn(|| encoder.read_next_piece().expect("no value is damaged")))
+        .concat()
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kv_service::call::{Call, Limits};
+use kv_service::reference::Records;
 use kv_service::request::{
     Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, ListQuery, Record, Request,
 };
@@ -31,6 +32,7 @@ impl Contents {
         lease_ids: impl Iterator<Item = u64>,
     ) -> Contents {
         let listing = store.list(&ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() });
+        let listing = loaded(listing, store);
         let with_lease = |(key, record): (Bytes, Record)| {
             let lease = store.lease_of(&key);
             (key, (record, lease))
@@ -59,6 +61,12 @@ impl Contents {
             format!("the leases {at_source:?} were frozen, but {at_destination:?} have arrived")
         })
     }
+}
+
+/// A result of one of the checker's stores, with values in the place of references.
+pub(super) fn loaded<T: Records>(mut result: T, store: &SharedStore) -> T {
+    result.load(store.values()).expect("a store without a disk has all its values");
+    result
 }
 
 /// Whether a store keeps this reply, so that a retry of the same write gets the same reply.

@@ -26,7 +26,7 @@ mod events;
 mod ownership_tracker;
 mod speed;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,15 +35,16 @@ use carp::{Ownership, ShardMap, Slot};
 use kv_service::request::{Expiry, LeaseAction, Request};
 use kv_service::store::command::{Operation, Reply};
 use kv_service::store::control::Control;
+use kv_service::store::files::FileCommand;
 use kv_service::store::level::decode_raise;
-use kv_service::store::moves::MoveCommand;
+use kv_service::store::moves::{ImportError, MoveCommand};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
 use self::backups::BackupChecker;
-use self::contents::{Contents, was_carried_out};
+use self::contents::{Contents, loaded, was_carried_out};
 pub use self::events::{ImportedPiece, MoveEvent};
 use self::ownership_tracker::OwnershipTracker;
 use self::speed::SpeedChecker;
@@ -63,6 +64,8 @@ pub(super) struct MoveChecker {
     clusters: Vec<ClusterState>,
     /// The moves whose slots the source has frozen, and perhaps already released (given up).
     frozen_moves: BTreeMap<MoveId, FrozenSlots>,
+    /// The moves of which only one side keeps values in files.
+    mixed_moves: BTreeSet<MoveId>,
     /// The writes with an idempotency key that were carried out, by that key.
     retryable_writes: BTreeMap<Bytes, RetryableWrite>,
     /// A store keeps the answers to `retryable_writes` for at least this long, even if its clock
@@ -120,18 +123,25 @@ impl MoveChecker {
             initial_map,
             clusters: plan.clusters().map(|_| ClusterState::default()).collect(),
             frozen_moves: BTreeMap::new(),
+            mixed_moves: BTreeSet::new(),
             retryable_writes: BTreeMap::new(),
             answer_retention_min: answer_retention(plan) * 9 / 10,
             marks: CoverageMarks::default(),
         }
     }
 
+    /// Applies an entry that the history leaves out.
+    pub fn apply_unnoticed(&mut self, cluster: Cluster, at: LogPosition, logged: &Bytes) {
+        self.clusters[usize::from(cluster.0)].store.apply(at, logged);
+    }
+
     /// Checks the entry that was just added to the history, and records its effects in the history.
-    pub fn check_last_entry(&mut self, history: &mut History) -> CheckResult {
+    /// `logged` is its command as the log has it.
+    pub fn check_last_entry(&mut self, history: &mut History, logged: &Bytes) -> CheckResult {
         let at = history.log().last().expect("an entry was just added").log_index;
         let cluster = usize::from(at.cluster.0);
         let pause_before = self.clusters[cluster].store.paused_at();
-        self.apply_last_entry(history)?;
+        self.apply_last_entry(history, logged)?;
         let has_paused = self.clusters[cluster].store.paused_at() == Some(at.index);
         if has_paused || pause_before.is_some() {
             self.clusters[cluster].last_paused_entry = Some(at.index);
@@ -140,7 +150,7 @@ impl MoveChecker {
         self.backups.step(&stores, has_paused.then_some(cluster), &mut self.marks)
     }
 
-    fn apply_last_entry(&mut self, history: &mut History) -> CheckResult {
+    fn apply_last_entry(&mut self, history: &mut History, logged: &Bytes) -> CheckResult {
         let entry = history.log().last().expect("an entry was just added").clone();
         let (cluster, now) = (entry.log_index.cluster, entry.first_applied_at.time);
         let position = LogPosition::new(entry.log_index.index, entry.term);
@@ -150,14 +160,14 @@ impl MoveChecker {
             || Control::decode(&entry.command).is_some()
             || store.paused_at().is_some()
         {
-            store.apply(position, &entry.command);
+            store.apply(position, logged);
             return Ok(());
         }
         // `white_box.rs` reports a command that cannot be decoded.
         let Ok(command) = LogCommand::decode(&entry.command) else { return Ok(()) };
         if !matches!(command, LogCommand::SetMap(_) | LogCommand::Move(_)) {
             let lease_count_before = store.view().lease_count();
-            let reply = store.apply(position, &entry.command);
+            let reply = store.apply(position, logged);
             let has_added_lease = lease_count_before < store.view().lease_count();
             let keys = routing_keys(&command);
             let Some(first_key) = keys.iter().flatten().next() else { return Ok(()) };
@@ -183,9 +193,10 @@ impl MoveChecker {
             return self.check_write(cluster, &command, &keys, &reply);
         }
         let before = store.view();
-        store.apply(position, &entry.command);
+        store.apply(position, logged);
         let after = store.view();
-        let events = events::events_caused_by(&before, &command, &after);
+        let mut events = events::events_caused_by(&before, &command, &after);
+        events.iter_mut().for_each(|event| self.excuse_mixed_layouts(event));
         if events.is_empty()
             && matches!(&command, LogCommand::Move(it) if matches!(**it, MoveCommand::ImportPiece(..)))
         {
@@ -198,6 +209,24 @@ impl MoveChecker {
         }
         history.record_moves(events);
         self.check_slots(cluster, &after)
+    }
+
+    /// A cluster with values in files and one without have different digests, so a copy between them
+    /// may count as corrupt.
+    fn excuse_mixed_layouts(&mut self, event: &mut MoveEvent) {
+        let layout_of = |it| self.clusters[usize::from(cluster_of(it).0)].store.layout();
+        match event {
+            MoveEvent::ExportBegun(id, _) if layout_of(&id.from) != layout_of(&id.to) => {
+                self.mixed_moves.insert(id.clone());
+            }
+            MoveEvent::Discarded(id, error @ Some(ImportError::Corrupt))
+                if self.mixed_moves.contains(id) =>
+            {
+                self.marks.hit_added(AddedMark::MoveBetweenLayoutsFailed);
+                *error = None;
+            }
+            _ => {}
+        }
     }
 
     /// Records a coverage mark if `store`, which a node has just restored from a snapshot, is in
@@ -221,7 +250,11 @@ impl MoveChecker {
     ) -> CheckResult {
         let (keys, uses_lease) = match request {
             Request::Transaction { command, .. } => {
-                let command = LogCommand::decode(command).expect("the request was validated");
+                let command = match FileCommand::decode(command) {
+                    Some(Ok(FileCommand::Finish(finish))) => finish.command,
+                    _ => command.clone(),
+                };
+                let command = LogCommand::decode(&command).expect("the request was validated");
                 (routing_keys(&command), uses_lease(&command))
             }
             Request::Lease { action: LeaseAction::Revoke { .. }, .. } => (Vec::new(), true),
@@ -381,8 +414,15 @@ impl MoveChecker {
         for RetryableWrite { command, .. } in
             self.retryable_writes.values().filter(must_have_kept_answer)
         {
+            let retry = |view: &mut Store, cluster| match view.apply(command) {
+                Reply::Transaction(result) => Reply::Transaction(loaded(
+                    result,
+                    &self.clusters[usize::from(cluster_of(cluster).0)].store,
+                )),
+                reply => reply,
+            };
             let (at_source, at_destination) =
-                (source.store.apply(command), destination_store.apply(command));
+                (retry(&mut source.store, &id.from), retry(&mut destination_store, &id.to));
             ensure(was_carried_out(&at_source) && at_source == at_destination, Rule::I18, || {
                 let command = LogCommand::decode(command);
                 format!(

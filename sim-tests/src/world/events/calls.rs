@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::Input;
-use raft_core::types::{Index, NodeId, ProposalId, ReadId, Time};
+use raft_core::types::{Index, NodeId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
 use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
@@ -40,7 +40,8 @@ impl<A: App> World<A> {
         // node forwards the request.
         let follows_redirects = 1 < self.plan.clusters
             && matches!(caller, Caller::Client(client, _) if client % 2 == 1);
-        let call = A::Call::new(request, deadline, hops, follows_redirects);
+        let mut call = A::Call::new(request, deadline, hops, follows_redirects);
+        call.set_id(id.0);
         let stage = CallStage::WaitingForReplica;
         let log_index = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
         let applied_at_arrival = self.applied_index(machine);
@@ -106,15 +107,8 @@ impl<A: App> World<A> {
                     return self.end_call(id, refusal);
                 }
                 active.stage = CallStage::WaitingForReplica;
-                let proposal_id = ProposalId(running.next_request_id());
-                running.proposals.insert(proposal_id, id);
                 let deadline = active.deadline;
-                running.inbox.requests.push_back(Input::Propose {
-                    id: proposal_id,
-                    command,
-                    deadline,
-                });
-                self.wake_raft_thread(machine);
+                self.propose(machine, id, command, deadline);
             }
             CallStep::ReadBarrier => {
                 active.stage = CallStage::WaitingForReplica;

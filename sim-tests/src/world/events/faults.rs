@@ -148,6 +148,7 @@ impl<A: App> World<A> {
                     AddedFault::Program { program, down, .. } => {
                         self.install_program(machine, program, down)
                     }
+                    AddedFault::RotPack { .. } => self.rot_pack(machine),
                     AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
                     AddedFault::DuringChange { .. } => {
                         self.network.end_fault(fault_index);

@@ -8,7 +8,7 @@
 //!    member has to catch up, and removed nodes must not disrupt the cluster.
 //!
 //! If there are several clusters, `sharding.rs` then checks that all moves of keys between them
-//! finish.
+//! finish. `value_checks.rs` comes last.
 
 use std::time::Duration;
 
@@ -167,9 +167,11 @@ impl<A: App> World<A> {
 
     /// How long sending the largest snapshot may take if nothing is lost: a round trip and a sync
     /// for each chunk, plus the transmission time on the slowest link.
-    fn snapshot_send_time(&self) -> Duration {
+    pub(super) fn snapshot_send_time(&self) -> Duration {
         let running = self.hosts.iter().filter_map(|host| host.running());
-        let largest_bytes = running.map(|it| it.replica.raft().log().snapshot().body_bytes).max();
+        let largest_bytes = running
+            .map(|it| it.replica.raft().log().snapshot().body_bytes + it.value_stats().live_bytes)
+            .max();
         let largest_bytes = largest_bytes.unwrap_or(0);
         let chunk_bytes = self.plan.machines().map(|it| self.plan.settings_of(it).chunk_bytes);
         let chunk_count = largest_bytes / chunk_bytes.min().unwrap_or(1).max(1) + 1;
@@ -377,6 +379,8 @@ impl<A: App> World<A> {
         if recoveries.is_empty() {
             if 1 < self.plan.clusters && self.plan.recoverable {
                 self.begin_finishing_moves();
+            } else if self.plan.recoverable {
+                self.begin_settling_values();
             }
             return;
         }

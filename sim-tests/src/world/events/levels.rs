@@ -85,7 +85,7 @@ impl<A: App> World<A> {
             Phase::Recovery(checks) => {
                 levels.finishes_at_end && checks.iter().any(|it| it.must_rejoin(machine))
             }
-            Phase::FinishingMoves(_) | Phase::Done => false,
+            Phase::FinishingMoves(_) | Phase::SettlingValues(_) | Phase::Done => false,
         };
         if is_due
             && self.leadership(machine).is_some()

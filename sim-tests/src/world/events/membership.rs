@@ -170,7 +170,7 @@ impl<A: App> World<A> {
         let should_replace = match &self.phase {
             Phase::Faults => self.hosts[machine].rng.coin(),
             Phase::Recovery(recoveries) => recoveries.iter().any(|it| it.must_rejoin(machine)),
-            Phase::FinishingMoves(_) | Phase::Done => false,
+            Phase::FinishingMoves(_) | Phase::SettlingValues(_) | Phase::Done => false,
         };
         if self.plan.recoverable && should_replace {
             let delay = self.hosts[machine]

@@ -5,6 +5,8 @@
 //! start -> forming -> raft <-> storage -> stop     the life of a process
 //! packets                                          everything sent between machines
 //! clients, calls                                   requests, at the client and in a node
+//! proposals                                        commands that take one entry or several
+//! values, value_checks                             the threads for values in files, and their rules
 //! cluster                                          the requests of `raft_core::cluster`
 //! membership                                       changes of the membership, new disks
 //! levels                                           old and new programs, upgrades
@@ -28,6 +30,7 @@ mod forming;
 mod levels;
 mod membership;
 mod packets;
+mod proposals;
 mod raft;
 mod sharding;
 mod space;
@@ -37,6 +40,8 @@ mod storage;
 mod tasks;
 mod triggers;
 mod upkeep;
+mod value_checks;
+mod values;
 
 pub(super) use checks_between_faults::{CalmPeriod, LeaderlessPeriod};
 pub(super) use final_checks::RecoveryCheck;

@@ -144,7 +144,7 @@ impl<A: App> World<A> {
             .faults
             .has_foreign_peer
             .then(|| foreign_peer::foreign_frame(running.cluster, &message, &mut host.rng));
-        let invalid = if host.faults.has_byzantine_peer {
+        let invalid = if host.faults.has_byzantine_peer && message.body.value_message().is_none() {
             byzantine_peer::invalid_message(&message, running.replica.raft(), &mut host.rng)
         } else {
             None
@@ -234,8 +234,11 @@ impl<A: App> World<A> {
                 MachineEvent::Delivered { copy: copy_id, from, message: &message },
             );
             let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
+            let is_raft = message.body.value_message().is_none();
             running.replica.step(local_now, Input::Receive(message));
-            self.emit_on_machine(machine, MachineEvent::MessageProcessed);
+            if is_raft {
+                self.emit_on_machine(machine, MachineEvent::MessageProcessed);
+            }
         };
         // A stopping node leaves new requests in the inbox; `stop_replica` refuses them later.
         while running.stop_deadline.is_none()
@@ -279,6 +282,7 @@ impl<A: App> World<A> {
         {
             self.begin_snapshot_jobs(machine, work);
         }
+        self.begin_value_jobs(machine);
         if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
         }
@@ -344,10 +348,7 @@ impl<A: App> World<A> {
 
     fn answer_proposals(&mut self, machine: Machine, work: &mut AppWork<A>) {
         for (id, outcome) in work.proposal_outcomes.drain(..) {
-            let running = self.hosts[machine].running_mut();
-            if let Some(call) = running.and_then(|running| running.proposals.remove(&id)) {
-                self.step_call(call, CallInput::Proposed(outcome), None);
-            }
+            self.on_entry_outcome(machine, id, outcome);
         }
     }
 
@@ -395,6 +396,9 @@ impl<A: App> World<A> {
             return;
         }
         running.leader = leader;
+        if leader.is_some() && running.is_fetching() {
+            self.marks.hit_added(AddedMark::LeaderChangedInFetching);
+        }
         let waiting = std::mem::take(&mut running.waiting_for_leader);
         let (to_resume, still_waiting): (Vec<_>, Vec<_>) =
             waiting.into_iter().partition(|it| it.1 != leader);

@@ -86,7 +86,7 @@ impl<A: App> World<A> {
         match states.and_then(|states| A::check_moves_ended(&states)) {
             Ok(()) => {
                 self.marks.hit(CoverageMark::MovesEnded);
-                self.phase = Phase::Done;
+                self.begin_settling_values();
             }
             Err(reason) if deadline <= self.now => {
                 self.record_violation(Rule::I18, format!("long after the faults, {reason}"));

@@ -88,6 +88,7 @@ impl<A: App> World<A> {
         let was_full = std::mem::replace(&mut running.was_disk_full, report.is_full());
         let situations = [
             (was_full && !report.is_full() && is_filled, AddedMark::LeftFilledDisk),
+            (report.is_full() && running.value_stats().packs != 0, AddedMark::FullDiskWithPacks),
             (report.needs_snapshot, AddedMark::FollowerLackedRoom),
             (SpacePriority::FreesLittle < report.priority_min, AddedMark::SmallDeletesRefused),
         ];

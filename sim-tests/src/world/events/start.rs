@@ -11,6 +11,7 @@ use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::replica::Replica;
+use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, META_FILE};
 use raft_core::storage::{FileRemover, Founding, Storage};
@@ -26,6 +27,7 @@ use crate::plan::{Machine, PeerListError};
 use crate::world::World;
 use crate::world::host::{
     FormingProcess, Inbox, LogThread, Process, ProposedCluster, RunningNode, StartFlags,
+    ValueThread,
 };
 use crate::world::node_config::{
     ALIAS_PREFIX, identity, node_id_for, raft_config, storage_options,
@@ -124,13 +126,23 @@ impl<A: App> World<A> {
         let config = raft_config(&settings, id, seed);
         let pending_requests_max = settings.waiting_max as usize;
         let levels = dir.level_mark().report();
-        let mut replica = Replica::new(
-            config,
-            recovered,
-            ObservedState::up_to_level(levels.level_max()),
-            pending_requests_max,
-            local_time,
-        );
+        let state = ObservedState::<A>::up_to_level(levels.level_max());
+        let found_values = state.value_store().map(|store| {
+            if let Some(settings) = self.values {
+                store.set_pack_bytes(settings.pack_bytes);
+                store.set_cache_bytes(settings.cache_bytes);
+            }
+            snapshot_store.open_values(store)
+        });
+        let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
+        let mut replica = Replica::new(config, recovered, state, pending_requests_max, local_time);
+        match found_values {
+            Some(Ok(found)) => replica.keep_values(found),
+            Some(Err(error)) => {
+                return self.exit_process(machine, Exit::from_storage_error(&error));
+            }
+            None => {}
+        }
         replica.set_prepared_level(levels.prepared());
         if let Some(bytes_max) = self.plan.log_bytes_max() {
             replica.limit_log(bytes_max);
@@ -164,6 +176,11 @@ impl<A: App> World<A> {
             reserve_job: None,
             limiter,
             was_disk_full: false,
+            uploader,
+            uploads: BTreeMap::new(),
+            value_reader: ValueThread::default(),
+            value_writer: ValueThread::default(),
+            held_view: None,
             file_remover: FileRemover::default(),
             snapshot_file_reader: SnapshotFileReader::new(snapshot_store.clone()),
             snapshot_store,

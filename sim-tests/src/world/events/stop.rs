@@ -11,6 +11,7 @@ use raft_core::replica::Input;
 use raft_core::storage::Storage;
 use raft_core::types::AdminRequestId;
 use raft_core::types::{NodeId, ProposalId, ReadId, Time};
+use raft_core::values::ValueStore;
 
 use crate::app::App;
 use crate::disk::Crash;
@@ -239,7 +240,11 @@ impl<A: App> World<A> {
                     && dir.meta().cluster.is_some()
                 {
                     let options = storage_options(settings, seed);
-                    let _ = Storage::open(Arc::clone(dir.disk()), dir.meta(), options);
+                    if let Ok((storage, _)) =
+                        Storage::open(Arc::clone(dir.disk()), dir.meta(), options)
+                    {
+                        let _ = storage.snapshots().open_values(&ValueStore::default());
+                    }
                 }
             }
             Process::Forming(process) => {
@@ -265,7 +270,14 @@ impl<A: App> World<A> {
                     let _ = running.file_remover.run(job);
                 }
                 if let Some(job) = &mut running.snapshot_job {
+                    if job.packing_steps.is_some() {
+                        self.marks.hit_added(AddedMark::CrashInPacking);
+                    }
                     let _ = job.step(&running.snapshot_store);
+                }
+                if let Some(job) = running.value_writer.jobs.front_mut() {
+                    job.step(&running.snapshot_store);
+                    self.marks.hit_added(AddedMark::CrashInTendingPacks);
                 }
                 if !runs_log_first {
                     run_log_thread();
@@ -273,6 +285,12 @@ impl<A: App> World<A> {
             }
         }
         let was_cut_short = host.disk.has_stopped();
+        // Writers remove their unfinished files when they are dropped, but a crash leaves them.
+        host.disk.stop_after_ops(Some(0));
+        if let Some(running) = host.running_mut() {
+            running.value_writer.jobs.clear();
+            running.snapshot_job.iter_mut().for_each(|job| job.writer = None);
+        }
         host.disk.stop_after_ops(None);
         if was_cut_short {
             self.marks.hit(CoverageMark::CrashInStorageCall);
@@ -290,6 +308,9 @@ impl<A: App> World<A> {
                 let raft = running.replica.raft();
                 if running.replica.is_restoring() {
                     self.marks.hit(CoverageMark::CrashInRestore);
+                }
+                if running.is_fetching() {
+                    self.marks.hit_added(AddedMark::CrashInFetching);
                 }
                 if running.snapshot_job.is_some() {
                     self.marks.hit(CoverageMark::CrashInSnapshot);

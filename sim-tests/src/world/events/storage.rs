@@ -133,6 +133,9 @@ impl<A: App> World<A> {
                 self.marks.hit(CoverageMark::GroupCommit);
             }
             self.emit_on_machine(machine, MachineEvent::Persisted(&writes));
+            if self.values.is_some() {
+                self.check_marked_snapshots(machine, &writes);
+            }
             // Reuse the allocation of `writes` for the queue.
             let log_thread =
                 &mut self.hosts[machine].running_mut().expect("the node still runs").log_thread;
@@ -202,7 +205,8 @@ impl<A: App> World<A> {
         let position = job.position;
         match job.step(&running.snapshot_store) {
             Ok(None) => {
-                let needs_sync = job.has_written_all_pieces;
+                let needs_sync =
+                    job.has_written_all_pieces || job.packing_steps.is_some_and(|it| it % 2 == 1);
                 running.snapshot_job = Some(job);
                 self.schedule_snapshot_step(machine, needs_sync);
             }

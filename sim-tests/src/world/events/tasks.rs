@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
-use raft_core::replica::Input;
-use raft_core::types::ProposalId;
 
 use crate::app::task::{TaskInput, TaskStep};
 use crate::app::{AnswerKind, App, CallInput};
@@ -80,7 +78,7 @@ impl<A: App> World<A> {
         let now = machine.map_or(self.now, |machine| self.local_time(machine));
         let step = active_task.task.step(now, input);
         self.emit(TraceEvent::TaskStep { machine, step: &step });
-        let timeout = self.plan.settings.election_timeout_min * 4 + self.plan.disk.sync_max * 6;
+        let timeout = self.task_timeout();
         match step {
             TaskStep::Propose(command) => {
                 let machine = machine.expect("only the task of a leader proposes");
@@ -94,15 +92,7 @@ impl<A: App> World<A> {
                 if self.hold_back(machine, &command, LATE_PROPOSALS_PPM) {
                     return self.record_task_result(id, CallInput::DeadlinePassed);
                 }
-                let running = self.hosts[machine].running_mut().expect("a leader runs");
-                let (proposal, deadline) = (ProposalId(running.next_request_id()), now + timeout);
-                running.proposals.insert(proposal, id);
-                running.inbox.requests.push_back(Input::Propose {
-                    id: proposal,
-                    command,
-                    deadline,
-                });
-                self.wake_raft_thread(machine);
+                self.propose(machine, id, command, now + timeout);
             }
             TaskStep::SendRequest(cluster, request) => {
                 let to = self.machine_to_ask(cluster, active_task.responsive_machines);
@@ -119,6 +109,15 @@ impl<A: App> World<A> {
             }
             TaskStep::End => {}
         }
+    }
+
+    pub(super) fn task_timeout(&self) -> Duration {
+        self.plan.settings.election_timeout_min * 4 + self.plan.disk.sync_max * 6
+    }
+
+    /// Restarts the timeout of a step, and returns the step's new id.
+    pub(super) fn prolong_task_step(&mut self, id: CallId) -> CallId {
+        self.tasks.remove(&id).map_or(id, |task| self.schedule_task_step(task, self.task_timeout()))
     }
 
     /// Records the result of a step, if a task still waits for it.

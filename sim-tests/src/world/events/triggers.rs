@@ -104,6 +104,19 @@ impl<A: App> World<A> {
                     host.running().and_then(|it| it.log_thread.writes_in_progress.as_ref());
                 writes.is_some_and(|it| !it.is_empty())
             }
+            AddedMoment::Packing(steps) => {
+                let job = host.running().and_then(|it| it.snapshot_job.as_ref());
+                job.is_some_and(|it| it.packing_steps == Some(steps.into()))
+            }
+            AddedMoment::TendingPacks(steps) => host.running().is_some_and(|it| {
+                !it.value_writer.jobs.is_empty() && it.value_writer.step_count == u32::from(steps)
+            }),
+            AddedMoment::Fetching => host
+                .running()
+                .is_some_and(|it| !it.value_reader.jobs.is_empty() && it.is_fetching()),
+            AddedMoment::SendingValues => {
+                host.running().is_some_and(|it| !it.value_reader.jobs.is_empty())
+            }
             AddedMoment::Restarted(uptime) => host.running().is_some_and(|it| {
                 Time(0) + self.faults[fault_index].at < it.started_at
                     && it.started_at + uptime <= self.now

@@ -47,6 +47,8 @@ impl<A: App> World<A> {
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
             let mut commands =
                 A::due_maintenance_commands(state, &self.plan, local_now, term, applied);
+            commands
+                .extend(running.uploader.iter().flat_map(|it| it.due_commands(local_now, term)));
             if let Some(limiter) = &running.limiter {
                 let disks = running.log_writer.space_gauge().reports(local_now);
                 limiter.adapt_maintenance(&mut commands, &disks);
@@ -76,6 +78,9 @@ impl<A: App> World<A> {
             }
             // Make the machine's Raft thread process its inbox.
             self.wake_raft_thread(machine);
+        }
+        if self.values.is_some() {
+            self.check_values();
         }
         self.schedule(UPKEEP_INTERVAL, Event::Upkeep);
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_core::consensus::event::RoleName;
 use raft_core::consensus::{Raft, invariants};
 use raft_core::node::InboxLimits;
+use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, Time};
 use raft_core::write::{SnapshotWrite, Write};
 
@@ -171,7 +172,11 @@ impl<A: App> ClusterRules<A> {
         check_bound("waiting inputs", view.waiting_input_count(machine) as u64, inputs_max as u64)?;
         let (files, bytes) = view.disk(machine).file_count_and_bytes();
         let usage = view.replica(machine).and_then(|it| it.disk_usage());
-        check_bound("files", files as u64, FILES_MAX as u64)?;
+        // Packs are checked after the faults. Encryption adds a header, and some bytes to each page.
+        let values = view.replica(machine).and_then(|it| it.state().value_store());
+        let values = values.map(|it| it.stats()).unwrap_or_default();
+        let bytes = bytes.saturating_sub(values.file_bytes * 9 / 8 + values.packs * (8 << 10));
+        check_bound("files", files as u64, FILES_MAX as u64 + values.packs)?;
         let DiskRecord { retained_data, issued_log, .. } =
             &*self.disks.entry(self.node_ids[machine]).or_default();
         // The size limits do not apply to a damaged disk. If its newest snapshot is unreadable, the

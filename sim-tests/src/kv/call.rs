@@ -1,0 +1,207 @@
+//! Runs the daemon's request handling. Some puts are streamed, and every answer gets its values
+//! before it leaves the node.
+
+use bytes::Bytes;
+use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
+use kv_service::reference::Records;
+use kv_service::request::{Failure, Outcome, Reason, Request};
+use kv_service::store::command::Command;
+use kv_service::store::shared::SharedStore;
+use kv_service::upload::StreamedPut;
+use raft_core::membership::Membership;
+use raft_core::types::{NodeId, Time};
+
+use super::app::{Kv, KvResult};
+use crate::app::{Call, CallInput, CallStep, NodeView};
+use crate::rng::Rng;
+
+/// Adapts the daemon's request handling (`kv_service::call::Call`) to the simulation.
+pub struct KvCall {
+    /// For a streamed put, the call of its current request.
+    call: call::Call,
+    id: u64,
+    is_from_client: bool,
+    stream: Option<Box<Stream>>,
+}
+
+struct Stream {
+    put: StreamedPut,
+    /// The part of the value that was not sent yet.
+    rest: Bytes,
+    part_bytes: usize,
+    stage: StreamStage,
+}
+
+/// The request of a stream that is under way.
+enum StreamStage {
+    Part,
+    Finish,
+    Abandon(Failure),
+}
+
+impl Call<Kv> for KvCall {
+    fn new(request: Request, deadline: Time, hops: u8, follows_redirects: bool) -> KvCall {
+        // The client knows only the first shard map (epoch 1), so a node with a newer map can
+        // redirect it.
+        let client_epoch = follows_redirects.then_some(1);
+        let call = call::Call::new(request, deadline, hops, Limits::default());
+        let call = call.with_client_epoch(client_epoch).with_relay(true);
+        KvCall { call, id: 0, is_from_client: hops == 0, stream: None }
+    }
+
+    fn set_id(&mut self, id: u64) {
+        self.id = id;
+    }
+
+    fn request(&self) -> &Request {
+        self.call.request()
+    }
+
+    fn step(
+        &mut self,
+        now: Time,
+        view: &NodeView,
+        state: &SharedStore,
+        input: CallInput<Kv>,
+    ) -> CallStep<Kv> {
+        if matches!(input, CallInput::Begin) && self.is_from_client && self.stream.is_none() {
+            self.begin_stream(state);
+        }
+        let input = match input {
+            CallInput::Begin => call::Input::Begin,
+            CallInput::Proposed(outcome) => call::Input::Proposed(outcome),
+            CallInput::ReadBarrier(result) => call::Input::ReadBarrier(result),
+            CallInput::WrongCluster => call::Input::WrongCluster,
+            CallInput::Forwarded(answer) => call::Input::Forwarded(ForwardResult::Answered(answer)),
+            CallInput::NothingSent => call::Input::Forwarded(ForwardResult::NothingSent),
+            CallInput::ConnectionBroken => call::Input::Forwarded(ForwardResult::Unanswered),
+            CallInput::Waited => call::Input::Waited,
+            CallInput::DeadlinePassed => call::Input::DeadlinePassed,
+        };
+        let NodeView { me, leader, leader_term, last_contact, is_restoring } = *view;
+        let phase = if is_restoring { Phase::Restoring } else { Phase::Serving };
+        let ownership = state.ownership();
+        let local_view = LocalView {
+            me,
+            leader,
+            leader_term,
+            last_leader_contact: last_contact,
+            phase,
+            ownership: ownership.as_deref(),
+        };
+        match self.call.step(now, &local_view, input) {
+            Step::Propose(command) => CallStep::Propose(command),
+            Step::ReadBarrier => CallStep::ReadBarrier,
+            Step::Read => CallStep::Read,
+            Step::Forward { to, hops } => CallStep::Forward { to, hops },
+            Step::ForwardToCluster { urls, hops, .. } => CallStep::ForwardToCluster { urls, hops },
+            Step::WaitToRetry { until } => CallStep::WaitToRetry { until },
+            Step::Answer(result) => match self.end_request(result) {
+                Some(result) => CallStep::End(self.load(result, state)),
+                None => self.step(now, view, state, CallInput::Begin),
+            },
+        }
+    }
+
+    fn probe(
+        &mut self,
+        me: NodeId,
+        membership: &Membership,
+        last_failed: NodeId,
+    ) -> Option<(NodeId, Request, u8)> {
+        self.call.probe(me, membership, last_failed).map(|(to, probe)| (to, probe, call::HOPS_MAX))
+    }
+
+    fn has_waited_for_move(&self) -> bool {
+        self.call.has_waited_for_move()
+    }
+
+    fn read(&self, now: Time, state: &SharedStore) -> Option<KvResult> {
+        let read_count = state.values().stats().reads;
+        let result = self.call.read(now, state)?;
+        assert!(
+            self.reads_files() || state.values().stats().reads == read_count,
+            "a thread that serves connections has read the disk"
+        );
+        Some(self.load(result, state))
+    }
+}
+
+impl KvCall {
+    pub(super) fn reads_files(&self) -> bool {
+        self.call.reads_files()
+    }
+
+    /// Streams every second put of several chunks. Each attempt decides anew.
+    fn begin_stream(&mut self, store: &SharedStore) -> Option<()> {
+        let (layout, mut rng) = (store.layout()?, Rng::new(self.id));
+        let mut request = self.request().clone();
+        let rest = match &mut request {
+            Request::Put { key, value, .. } if store.get(key).is_ok() => std::mem::take(value),
+            Request::Transaction { command, .. } if store.ownership().is_none() => {
+                let mut transaction = Command::decode(command).ok()?;
+                let value = std::mem::take(transaction.values_mut().pop()?);
+                *command = transaction.encode();
+                value
+            }
+            _ => return None,
+        };
+        if rest.len() <= layout.chunk_bytes || rng.coin() {
+            return None;
+        }
+        let put = StreamedPut::begin(request, Some(rest.len() as u64), layout, self.id)?;
+        let part_bytes = layout.chunk_bytes * rng.range(1..4) as usize;
+        let mut stream = Stream { put, rest, part_bytes, stage: StreamStage::Part };
+        self.begin_request(stream.next_request());
+        self.stream = Some(Box::new(stream));
+        Some(())
+    }
+
+    fn begin_request(&mut self, request: Request) {
+        self.call =
+            call::Call::new(request, self.call.deadline(), 0, Limits::default()).with_relay(true);
+    }
+
+    /// Takes the result of the current request. Returns `None` if another one has begun.
+    fn end_request(&mut self, result: KvResult) -> Option<KvResult> {
+        let Some(stream) = &mut self.stream else { return Some(result) };
+        let request = match (&stream.stage, result) {
+            (StreamStage::Part, Ok(_)) => stream.next_request(),
+            (StreamStage::Part, Err(it)) if it.reason == Reason::LeaderLost => {
+                self.call.request().clone()
+            }
+            (StreamStage::Part, Err(it)) => stream.abandon(StreamedPut::failure_of_part(it.reason)),
+            (StreamStage::Finish, Ok(answer)) => return Some(stream.put.answer(answer)),
+            (StreamStage::Finish, Err(failure)) => stream.abandon(failure),
+            (StreamStage::Abandon(failure), _) => return Some(Err(failure.clone())),
+        };
+        self.begin_request(request);
+        None
+    }
+
+    fn load(&self, result: KvResult, store: &SharedStore) -> KvResult {
+        let mut answer = result.inspect_err(|failure| {
+            assert_ne!(failure.reason, Reason::IdempotencyKeyReused, "a retry is not recognized");
+        })?;
+        if answer.load_cached(store.values()) != 0 {
+            let outcome = self.request().is_write().then_some(Outcome::Unknown);
+            answer.load(store.values()).map_err(|reason| Failure { reason, outcome })?;
+        }
+        Ok(answer)
+    }
+}
+
+impl Stream {
+    fn next_request(&mut self) -> Request {
+        if self.rest.is_empty() {
+            self.stage = StreamStage::Finish;
+            return self.put.finish();
+        }
+        self.put.stage(&self.rest.split_to(self.part_bytes.min(self.rest.len())))
+    }
+
+    fn abandon(&mut self, failure: Failure) -> Request {
+        self.stage = StreamStage::Abandon(failure);
+        self.put.abandon()
+    }
+}

@@ -1,0 +1,65 @@
+//! Values in files (`raft_core::values`), and how they are added to half of the generated plans.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::sequences::{add, draw_machine};
+use super::*;
+use crate::rng::Rng;
+
+/// The sizes with which all clusters keep values in files, once their level allows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ValueSettings {
+    /// Smaller values stay in memory.
+    pub threshold_bytes: usize,
+    /// Larger values are cut into chunks.
+    pub chunk_bytes: usize,
+    /// The size at which a pack is closed.
+    pub pack_bytes: u64,
+    /// The memory for values that were read.
+    pub cache_bytes: u64,
+}
+
+pub(super) fn add_values(script: &mut Script) {
+    let (plan, levels) = (&script.plan, &mut script.levels);
+    let mut rng = Rng::stream(plan.seed, "values", 0);
+    if !(levels.rises_at_once || levels.finishes_at_end) || rng.below(9) < 4 {
+        return;
+    }
+    // Values cannot move between a cluster with files and one without.
+    levels.finishes_at_end = true;
+    // Each chunk may take a round trip, so the largest value has only a few.
+    let has_large_values = plan.ops.iter().any(|op| 1000 < op.what.size);
+    let chunk_bytes = rng.range(if has_large_values { 2048..4000 } else { 16..48 });
+    script.values = Some(ValueSettings {
+        threshold_bytes: rng.range(1..chunk_bytes.min(64)) as usize,
+        chunk_bytes: chunk_bytes as usize,
+        pack_bytes: rng.log_uniform(512 + 4 * chunk_bytes, 64 << 10),
+        cache_bytes: if rng.coin() { 0 } else { rng.log_uniform(256, 16 << 10) },
+    });
+    for _ in 0..rng.below(8) {
+        let at = rng.uniform_duration(Duration::ZERO, script.plan.fault_phase);
+        add_fault(script, &mut rng, at);
+    }
+    script.faults.sort_by_key(|fault| fault.at);
+}
+
+fn add_fault(script: &mut Script, rng: &mut Rng, at: Duration) {
+    let (target, steps) = (draw_machine(&script.plan, rng), rng.range(1..4) as u8);
+    let (target, moment) = match rng.below(6) {
+        0 => (target, AddedMoment::Packing(steps)),
+        1 => (target, AddedMoment::TendingPacks(steps - 1)),
+        2 => (target, AddedMoment::Fetching),
+        3 => (Target::Leader, AddedMoment::SendingValues),
+        _ => return add(script, at, AddedFault::RotPack { target }),
+    };
+    let effect = TriggeredFault::Crash {
+        down: rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(3)),
+        after_disk_ops: rng.below(6) as u8,
+        loss: if rng.coin() { CrashLoss::Nothing } else { CrashLoss::RandomSectors },
+    };
+    let lasts = Duration::from_secs(20);
+    add(script, at, AddedFault::Triggered { target, moment, lasts, effect });
+}
