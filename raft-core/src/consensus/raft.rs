@@ -374,6 +374,11 @@ impl Raft {
         self.dispatch(message);
     }
 
+    /// Whether a message of this term is neither outdated nor absurd.
+    pub(crate) fn accepts_term(&self, term: Term) -> bool {
+        term.0.checked_sub(self.term().0).is_some_and(|jump| jump <= TERM_JUMP_MAX)
+    }
+
     fn dispatch(&mut self, message: Message) {
         if message.body.is_from_leader()
             && let Err(why) = self.accept_leader(message.from, message.id)

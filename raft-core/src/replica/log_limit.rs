@@ -130,7 +130,10 @@ impl<S: StateMachine> Replica<S> {
 
     /// A message that is dropped or held back still shows that the leader is alive.
     pub(super) fn note_contact(&mut self, message: &Message) {
-        if (message.term, Some(message.from)) == (self.raft.term(), self.raft.leader()) {
+        if message.term == self.raft.term()
+            && message.to == self.raft.common.config.id
+            && message.from != message.to
+        {
             self.raft.common.now = self.now;
             let _ = self.raft.accept_leader(message.from, message.id);
         }

@@ -87,7 +87,7 @@ impl<S: StateMachine> Replica<S> {
             return;
         }
         if let Body::InstallSnapshot { meta, .. } = &message.body
-            && self.raft.term() <= message.term
+            && self.raft.accepts_term(message.term)
             && !self.holds(meta.position)
             && let Some(values) = &mut self.values
             && values.holds_back(self.now, &message)
