@@ -148,6 +148,7 @@ pub struct Importer {
 /// The kind of the previous step. The importer needs it to interpret that step's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastStep {
+    Begin,
     ImportPiece,
     Release,
     Activate,
@@ -196,6 +197,10 @@ impl Importer {
                 ask_source(ownership, import, |id| ShardRequest::Export(id, ExportStep::Release))
             }
             Input::Done => self.next_copy_step(now, ownership, store, import),
+            // The maps differ. The cursor does not tell that if a late piece has been applied meanwhile.
+            Input::Answered(ShardAnswer::Export(None)) if last_step_kind == LastStep::Begin => {
+                Step::Wait(IDLE_PAUSE)
+            }
             Input::Answered(ShardAnswer::Export(state)) => {
                 self.handle_export_state(ownership, store, import, state)
             }
@@ -278,6 +283,7 @@ impl Importer {
             }
         }
         if progress.next == Cursor::default() {
+            self.last_step = Some((import.id.clone(), LastStep::Begin));
             let begin = ExportStep::Begin { slots: import.slots.clone(), epoch: map.epoch() };
             return ask_source(ownership, import, |id| ShardRequest::Export(id, begin));
         }
