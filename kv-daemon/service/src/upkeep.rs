@@ -173,11 +173,16 @@ impl Upkeep {
         timers.staged_since = view.uploads().into_iter().map(first_seen).collect();
         let stalled =
             timers.staged_since.iter().filter(|it| self.answers_kept_for / 2 <= now.since(*it.1));
+        // Exports to a cluster with files fail and begin again, so there may never be a gap between
+        // them. The importer pauses after a failure.
+        let exports = view.exports_before_files();
         let commands = stalled
             .map(|((upload, _), _)| FileCommand::Abandon(*upload))
-            .chain(view.can_start_files().then_some(FileCommand::Start(layout)))
+            .chain(exports.is_some().then_some(FileCommand::Start(layout)))
             .chain(view.is_converting().then_some(FileCommand::Convert));
-        commands.map(|command| command.encode()).collect()
+        let cancels =
+            exports.into_iter().flatten().map(|id| MoveCommand::CancelExport(id).encode());
+        cancels.chain(commands.map(|command| command.encode())).collect()
     }
 }
 

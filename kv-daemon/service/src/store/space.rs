@@ -51,6 +51,8 @@ impl Store {
                 return SpacePriority::FreesSpace;
             }
             Some(Ok(FileCommand::Finish(finish))) => return self.space_priority(&finish.command),
+            // Without files, a full cluster could not move its slots to one that has them.
+            Some(Ok(FileCommand::Start(_))) => return SpacePriority::Essential,
             Some(_) => return SpacePriority::Ordinary,
             None => {}
         }

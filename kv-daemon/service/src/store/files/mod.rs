@@ -14,6 +14,7 @@ mod staging;
 use std::fmt;
 
 use bytes::Bytes;
+use carp::moves::MoveId;
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 
@@ -143,9 +144,15 @@ impl Store {
 
     /// Whether [`FileCommand::Start`] would take effect.
     pub fn can_start_files(&self) -> bool {
-        let is_moving = (self.ownership())
-            .is_some_and(|it| it.import().is_some() || it.open_exports().next().is_some());
-        FILES_LEVEL <= self.level && self.files.is_none() && !is_moving
+        self.exports_before_files().is_some_and(|exports| exports.is_empty())
+    }
+
+    /// The open exports, if nothing else keeps [`FileCommand::Start`] from taking effect.
+    pub(crate) fn exports_before_files(&self) -> Option<Vec<MoveId>> {
+        let is_importing = self.ownership().is_some_and(|it| it.import().is_some());
+        let exports = self.ownership().into_iter().flat_map(|it| it.open_exports());
+        (FILES_LEVEL <= self.level && self.files.is_none() && !is_importing)
+            .then(|| exports.map(|(id, _)| id).collect())
     }
 
     /// The chunks that a snapshot names.
