@@ -46,6 +46,7 @@ struct DiskExtras {
     replaced_file: Option<ReplacedFile>,
     /// The values of the packs that were damaged.
     rotted_values: BTreeSet<ValueId>,
+    had_read_error: bool,
 }
 
 /// A file that was replaced by a wrong one.
@@ -85,6 +86,7 @@ impl MachineDisk {
             salt_rng: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
             replaced_file: None,
             rotted_values: BTreeSet::new(),
+            had_read_error: false,
         };
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
@@ -133,6 +135,7 @@ impl MachineDisk {
     /// and the third fails. A crash does not cancel the pending error.
     pub fn inject_error(&self, error_kind: DiskError, success_count: u32) {
         let nth = u64::from(success_count) + 1;
+        self.extras().had_read_error |= error_kind == DiskError::Read;
         match error_kind {
             DiskError::Read => self.disk.fail_nth(OpKind::Read, nth),
             DiskError::Write => self.disk.fail_nth(OpKind::Write, nth),
@@ -217,6 +220,12 @@ impl MachineDisk {
         let index_bytes = u32::from_le_bytes([a, b, c, d]) as usize * ValueId::BYTES;
         let index = &rest[rest.len().saturating_sub(index_bytes)..];
         self.extras().rotted_values.extend(ValueId::list(index));
+    }
+
+    /// Whether no fault can have made the read of a value fail.
+    pub(crate) fn has_reliable_packs(&self) -> bool {
+        let extras = self.extras();
+        extras.rotted_values.is_empty() && !extras.had_read_error
     }
 
     pub(crate) fn may_have_rotted(&self, id: ValueId) -> bool {

@@ -98,7 +98,7 @@ pub enum AddedMoment {
     Packing(u8),
     /// It removes or merges packs, or packs fetched values, and has done this many steps.
     TendingPacks(u8),
-    /// It has fetched some values from peers, and lacks more.
+    /// It takes values from a peer.
     Fetching,
     /// It reads values for a peer.
     SendingValues,

@@ -39,27 +39,54 @@ pub(super) fn add_values(script: &mut Script) {
         pack_bytes: rng.log_uniform(512 + 4 * chunk_bytes, 64 << 10),
         cache_bytes: if rng.coin() { 0 } else { rng.log_uniform(256, 16 << 10) },
     });
+    // A second takes longer to simulate with values. Small disks need the whole time to fill.
+    if !script.space.is_limited() {
+        let end = script.plan.fault_phase * 7 / 10;
+        script.plan.fault_phase = end;
+        script.plan.ops.retain(|op| op.at < end);
+        script.faults.retain(|fault| fault.at < end);
+    }
     for _ in 0..rng.below(8) {
         let at = rng.uniform_duration(Duration::ZERO, script.plan.fault_phase);
         add_fault(script, &mut rng, at);
+    }
+    if rng.coin() {
+        // Earlier damage mostly ends when its key is written again.
+        let target = draw_machine(&script.plan, &mut rng);
+        let at = script.plan.fault_phase - Duration::from_millis(1);
+        (0..3).for_each(|_| add(script, at, AddedFault::RotPack { target }));
     }
     script.faults.sort_by_key(|fault| fault.at);
 }
 
 fn add_fault(script: &mut Script, rng: &mut Rng, at: Duration) {
     let (target, steps) = (draw_machine(&script.plan, rng), rng.range(1..4) as u8);
-    let (target, moment) = match rng.below(6) {
+    let (victim, moment) = match rng.below(7) {
         0 => (target, AddedMoment::Packing(steps)),
         1 => (target, AddedMoment::TendingPacks(steps - 1)),
         2 => (target, AddedMoment::Fetching),
         3 => (Target::Leader, AddedMoment::SendingValues),
+        4 => {
+            // The next start may have to fall back to the older snapshot.
+            add(script, at, Fault::Rot { target, rot: BitRot::Flip, file: FileKind::Snapshot });
+            (target, AddedMoment::Writing)
+        }
         _ => return add(script, at, AddedFault::RotPack { target }),
     };
+    if matches!(moment, AddedMoment::Fetching | AddedMoment::SendingValues) {
+        // A node falls behind the leader's log.
+        script.plan.settings.retained_bytes_min = 0;
+        let down = rng.uniform_duration(Duration::from_secs(1), Duration::from_secs(8));
+        let fault =
+            if rng.coin() { Fault::Wipe { target, down } } else { Fault::Stop { target, down } };
+        add(script, at, fault);
+        add(script, at + down, Fault::Snapshot { target: Target::Leader });
+    }
     let effect = TriggeredFault::Crash {
         down: rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(3)),
         after_disk_ops: rng.below(6) as u8,
         loss: if rng.coin() { CrashLoss::Nothing } else { CrashLoss::RandomSectors },
     };
     let lasts = Duration::from_secs(20);
-    add(script, at, AddedFault::Triggered { target, moment, lasts, effect });
+    add(script, at, AddedFault::Triggered { target: victim, moment, lasts, effect });
 }

@@ -397,10 +397,9 @@ impl<A: App> RunningNode<A> {
         self.replica.state().value_store().map(ValueStore::stats).unwrap_or_default()
     }
 
-    /// Whether the node has fetched some values, and lacks more.
+    /// Whether the node lacks values, for a snapshot or after damage.
     pub(super) fn is_fetching(&self) -> bool {
-        let stats = self.value_stats();
-        stats.fetched_bytes != 0 && stats.wanted_bytes != 0
+        self.value_stats().wanted_bytes != 0
     }
 
     pub(super) fn storage_stats(&self) -> StorageStats {

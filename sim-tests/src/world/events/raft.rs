@@ -446,6 +446,8 @@ impl<A: App> World<A> {
                 StateEvent::Restored { state_digest } => {
                     let meta = running.replica.raft().log().snapshot().clone();
                     self.marks.hit(CoverageMark::StateRestored);
+                    self.violation =
+                        self.violation.take().or(self.check_nothing_missing(machine).err());
                     self.emit_on_machine(
                         machine,
                         MachineEvent::Restored { meta: &meta, state_digest },

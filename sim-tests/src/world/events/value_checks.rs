@@ -36,7 +36,7 @@ impl<A: App> World<A> {
                 let machine = Machine(self.rng.below(self.plan.machine_count().into()) as u8);
                 self.check_views(machine).and(self.check_kept_snapshots(machine, Rule::I14))
             }
-            Phase::Faults => Ok(()),
+            Phase::Faults => self.plan.machines().try_for_each(|it| self.check_nothing_missing(it)),
             Phase::SettlingValues(deadline) if self.rng.below(5) == 0 => {
                 match self.plan.machines().try_for_each(|it| self.check_settled(it)) {
                     Ok(()) => {
@@ -73,6 +73,15 @@ impl<A: App> World<A> {
         let time =
             Duration::from_secs(180) + self.plan.disk.sync_max * 500 + self.snapshot_send_time();
         self.phase = self.values.map_or(Phase::Done, |_| Phase::SettlingValues(self.now + time));
+    }
+
+    /// Notices references that the state does not list, and so no other check reads.
+    pub(super) fn check_nothing_missing(&self, machine: Machine) -> CheckResult {
+        let host = &self.hosts[machine];
+        let count = host.running().map_or(0, |it| it.value_stats().damaged);
+        ensure(count == 0 || !host.disk.has_reliable_packs(), Rule::I14, || {
+            format!("{machine} lacks {count} values to which it has references")
+        })
     }
 
     /// The values of the state can be read, and so can those of the state at the last check.
@@ -143,6 +152,9 @@ impl<A: App> World<A> {
         })?;
 
         let live_bytes: u64 = ids.iter().map(|id| id.length() as u64 + OVERHEAD_BYTES).sum();
+        ensure(store.stats().live_bytes <= live_bytes, Rule::I19, || {
+            format!("{machine} keeps values alive that its state does not name")
+        })?;
         let packs = host.disk.pack_paths().into_iter().filter_map(|it| host.disk.contents(&it));
         let bytes: u64 = packs.map(|it| (it.len() as u64).saturating_sub(OVERHEAD_BYTES)).sum();
         // A few dead values are not worth a snapshot.
