@@ -26,9 +26,11 @@ use kv_service::request::{
 };
 use kv_service::sharding::ShardRequest;
 use kv_service::store::command::{Command, Reply};
+use kv_service::store::files::FileCommand;
 use kv_service::store::moves::{Cursor, ExportStep, MoveCommand};
 use kv_service::store::ownership::SetMap;
 use kv_service::store::{LeaseCommand, LogCommand};
+use kv_service::upload::Proposal;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::codec::encode_frame;
 use raft_core::membership::{Member as Node, Membership};
@@ -43,11 +45,13 @@ use raft_core::storage::{Storage, StorageOptions};
 use raft_core::types::{
     ClusterId, Entry, HardState, Index, LogPosition, NodeId, Payload, Term, WriteId,
 };
+use raft_core::values::ValueMessage;
 use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 
 use targets::files::{OWNER, restore, snapshot_bytes};
 use targets::messages::sample_store;
 use targets::moves::{SAMPLE_MOVE, SampleMove};
+use targets::values::{LAYOUT, PACK_PATH, sample_stores};
 
 /// The name of a fuzz target, the name of a file in its corpus, and the contents of that file.
 type Seed = (&'static str, &'static str, Vec<u8>);
@@ -58,9 +62,16 @@ type Seed = (&'static str, &'static str, Vec<u8>);
 #[test]
 fn seeds_are_current_and_no_input_causes_a_panic() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpora");
-    let seeds: Vec<Seed> =
-        [message_seeds(), command_seeds(), move_seeds(), file_seeds(), text_seeds(), etcd_seeds()]
-            .concat();
+    let seeds: Vec<Seed> = [
+        message_seeds(),
+        command_seeds(),
+        move_seeds(),
+        file_seeds(),
+        value_seeds(),
+        text_seeds(),
+        etcd_seeds(),
+    ]
+    .concat();
     for (target, name, expected) in &seeds {
         let path = corpora.join(target).join(name);
         if env::var_os("UPDATE").is_some() {
@@ -150,6 +161,7 @@ fn message_seeds() -> Vec<Seed> {
         ("frames", "append", append[8..].to_vec()),
         ("frames", "heartbeat", heartbeat[8..].to_vec()),
         ("frames", "snapshot-chunk", chunk[8..].to_vec()),
+        ("frames", "values", frame(ValueMessage::Answer(vec![key]).encode())[8..].to_vec()),
         ("frames", "pre-vote-reply", reply[8..].to_vec()),
         // A forwarded request begins with a header of 37 bytes, in which any values are valid.
         ("forwarding", "put", [&[1; 37][..], &encode_request(&put).to_bytes()].concat()),
@@ -281,6 +293,46 @@ fn file_seeds() -> Vec<Seed> {
         ("snapshot-file", "two-pieces", snapshot_file),
         ("store", "with-history", store_snapshot),
         ("backup", "three-keys", backup),
+    ]
+}
+
+fn value_seeds() -> Vec<Seed> {
+    let (disk, [before_files, store]) = (SimulatedDisk::default(), sample_stores());
+    let ids = store.view().value_ids();
+    let snapshots = SnapshotStore::open(disk.start_process(), OWNER).unwrap();
+    snapshots.open_values(store.values()).unwrap();
+    let mut writer = snapshots.new_writer(at(5, 2), &membership()).unwrap();
+    writer.name_values(ids.clone()).unwrap();
+    writer.write_piece(b"one").unwrap();
+    writer.finish().unwrap();
+
+    let stage = FileCommand::Stage { upload: 1, first: 1, chunks: vec!["more".into()] };
+    let finish = |json: &str| {
+        let command = kv_client::json::transaction::parse(json.as_bytes()).unwrap().encode();
+        let mut proposal = Proposal::new(&command, &store.view(), 1).unwrap();
+        while proposal.is_staging() {
+            proposal.next_entry(1);
+        }
+        proposal.next_entry(1).to_vec()
+    };
+    let message = |it: ValueMessage| it.encode().value_message().unwrap().to_vec();
+    vec![
+        ("file-commands", "start", FileCommand::Start(LAYOUT).encode().into()),
+        ("file-commands", "convert", FileCommand::Convert.encode().into()),
+        ("file-commands", "stage", stage.encode().into()),
+        ("file-commands", "abandon", FileCommand::Abandon(1).encode().into()),
+        ("file-commands", "finish", finish(r#"{"success":[{"put":{"key":"a","value":"four1"}}]}"#)),
+        (
+            "file-commands",
+            "ranked",
+            finish(&TRANSACTION.replace("!=", "<").replace(r#""lease":7"#, r#""ttl":"5s""#)),
+        ),
+        ("store", "before-files", snapshot_bytes(&before_files).into()),
+        ("store", "with-references", snapshot_bytes(&store).into()),
+        ("pack", "some-chunks", disk.contents(PACK_PATH).unwrap()),
+        ("manifest", "before-a-piece", disk.contents("snap/5-2.snap").unwrap()[PAGE..].to_vec()),
+        ("value-messages", "request", message(ValueMessage::Request(ids))),
+        ("value-messages", "answer", message(ValueMessage::Answer(vec!["a".into(), "bc".into()]))),
     ]
 }
 

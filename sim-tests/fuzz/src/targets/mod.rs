@@ -10,6 +10,7 @@ pub mod files;
 pub mod messages;
 pub mod moves;
 pub mod texts;
+pub mod values;
 
 use std::alloc::System;
 
@@ -19,7 +20,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The sample inputs of a target are in the folder `corpora/NAME`.
-pub const TARGETS: [(&str, Target); 21] = [
+pub const TARGETS: [(&str, Target); 25] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),
     ("requests", messages::requests),
@@ -31,6 +32,10 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("snapshot-file", files::snapshot_file),
     ("store", files::store),
     ("backup", files::backup),
+    ("file-commands", values::file_commands),
+    ("pack", values::pack),
+    ("manifest", values::manifest),
+    ("value-messages", values::value_messages),
     ("transaction", texts::transaction),
     ("shard-map", texts::shard_map),
     ("ownership", texts::ownership),
