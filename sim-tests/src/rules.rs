@@ -107,7 +107,7 @@ described_enum! {
     Linearizable,
     /// once the faults are over, a quorum serves again and all requests end, then every change of
     /// the membership ends and all members catch up; between faults, a cluster recovers within a
-    /// bounded time
+    /// bounded time, and a quorum elects a leader even while the voters change
     Liveness,
     /// only one process at a time opens a data directory
     Lock,

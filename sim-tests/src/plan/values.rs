@@ -57,6 +57,19 @@ pub(super) fn add_values(script: &mut Script) {
         (0..3).for_each(|_| add(script, at, AddedFault::RotPack { target }));
     }
     script.faults.sort_by_key(|fault| fault.at);
+    add_concurrent_transactions(&mut script.plan, &mut rng);
+}
+
+/// Lets values change between a leader's look at them and the entry that depends on it.
+fn add_concurrent_transactions(plan: &mut Plan, rng: &mut Rng) {
+    for _ in 0..4 {
+        let Timed { at, what } = *rng.pick(&plan.ops);
+        for client in 0..8 {
+            let (kind, size) = (OpKind::Transaction, rng.range(32..64) as u32);
+            plan.ops.push(Timed { at, what: ClientOp { client, kind, size, ..what } });
+        }
+    }
+    plan.ops.sort_by_key(|op| op.at);
 }
 
 fn add_fault(script: &mut Script, rng: &mut Rng, at: Duration) {
