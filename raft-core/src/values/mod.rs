@@ -249,6 +249,28 @@ impl ValueStore {
         }
     }
 
+    /// Checks the copy that a pack has of a value that was added again. If it is intact, drops the one
+    /// in memory, and returns true.
+    pub(crate) fn keep_packed_copy(&self, id: ValueId) -> bool {
+        let place_in = |table: &Table| table.entries.get(&id)?.place;
+        let table = self.table();
+        let Some((place, reader)) = place_in(&table).zip(table.reader.clone()) else {
+            return false;
+        };
+        drop(table);
+        let is_intact = reader.read(id, place).is_ok();
+        let mut is_kept = false;
+        self.for_each([id], |table, id| match place_in(table) == Some(place) {
+            true if is_intact => {
+                table.set_place(id, place);
+                is_kept = true;
+            }
+            true => table.update(id, |entry| entry.is_damaged = true),
+            false => {}
+        });
+        is_kept
+    }
+
     /// Takes a value from a peer, if its hash is that of a wanted one.
     pub(crate) fn accept_fetched(&self, value: &Bytes) {
         let id = ValueId::of(value);

@@ -30,6 +30,8 @@ pub struct Table {
     /// The unpacked values that do not wait for the next snapshot.
     pub due: BTreeSet<ValueId>,
     pub due_bytes: u64,
+    /// The unpacked values that a pack has too. They need room only if that copy is damaged.
+    pub duplicate_bytes: u64,
     /// Values to drop once the table is unlocked.
     pub freed: Vec<Bytes>,
 
@@ -93,7 +95,7 @@ impl Entry {
         self.holders != 0 || self.pins != 0
     }
 
-    fn is_durable(&self) -> bool {
+    pub fn is_durable(&self) -> bool {
         self.place.is_some() && !self.is_damaged
     }
 
@@ -116,13 +118,12 @@ impl Table {
         ValueStats { packs: self.packs.len() as u64, ..self.counts }
     }
 
-    /// Adds a holder. Keeps the bytes unless there is a good copy.
+    /// Adds a holder. Keeps the bytes even if a pack has them, since that copy may have rotted.
     pub fn add(&mut self, id: ValueId, value: &Bytes) {
         self.supply(id, value);
         let mut is_new = false;
         self.update(id, |entry| {
-            is_new = !entry.is_live();
-            entry.is_unpacked |= is_new;
+            is_new = !std::mem::replace(&mut entry.is_unpacked, true);
             entry.holders += 1;
         });
         if is_new {
@@ -210,6 +211,7 @@ impl Table {
         apply(&mut self.counts.unpacked_bytes, bytes_if(entry.is_unpacked));
         apply(&mut self.counts.wanted_bytes, bytes_if(entry.is_wanted()));
         apply(&mut self.counts.damaged, u64::from(is_held && entry.is_wanted()));
+        apply(&mut self.duplicate_bytes, bytes_if(entry.is_unpacked && entry.is_durable()));
         apply(&mut self.due_bytes, bytes_if(entry.is_due));
         if let Some(place) = entry.place {
             let pack = self.pack_mut(place.pack);

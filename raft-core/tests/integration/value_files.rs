@@ -542,6 +542,17 @@ fn a_read_error_that_passes_loses_nothing_on_a_single_node() {
 }
 
 #[test]
+fn a_value_that_is_written_again_does_not_rely_on_its_unread_copy() {
+    let mut cluster = Cluster::new(1);
+    cluster.pack(0..2);
+    damage(&cluster.disks[0], 0);
+    cluster.pack(0..2);
+    cluster.start(0);
+    cluster.run(1000);
+    cluster.map(0).assert_has(0..2);
+}
+
+#[test]
 fn the_pack_of_another_node_is_refused() {
     let mut cluster = Cluster::new(3);
     cluster.pack(0..4);

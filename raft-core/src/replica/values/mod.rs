@@ -149,7 +149,8 @@ impl Values {
         if self.poll_at == Time::NEVER {
             return (0, 0);
         }
-        (self.store.table().counts.unpacked_bytes, self.collector.demanded_bytes)
+        let table = self.store.table();
+        (table.counts.unpacked_bytes - table.duplicate_bytes, self.collector.demanded_bytes)
     }
 
     fn receive(&mut self, now: Time, message: Message, contents: ValueMessage) {

@@ -103,7 +103,7 @@ impl Values {
             let ids = incoming.manifest.feed(*offset, data);
             incoming.pin.add(ValueId::list(&ids));
             self.store.for_each(ValueId::list(&ids), |table, id| {
-                table.update(id, |entry| entry.is_due = entry.is_unpacked);
+                table.update(id, |entry| entry.is_due = entry.is_unpacked && !entry.is_durable());
             });
             if incoming.manifest.has_ended() {
                 earlier.clear();

@@ -44,6 +44,10 @@ impl Packer {
         packs.store.for_each(ids, |table, id| {
             unpacked.extend(table.unpacked.contains_key(&id).then_some(id));
         });
+        unpacked.retain(|id| {
+            yield_if_due();
+            !packs.store.keep_packed_copy(*id)
+        });
         Packer::new(packs, &packs.store, unpacked)
     }
 
