@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::header::CONTENT_LENGTH;
+use kv_service::upkeep::ANSWERS_KEPT_FOR;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -39,6 +40,8 @@ pub(super) struct Upload<'a> {
     sent_bytes: u64,
     /// Of all attempts.
     sent_bytes_max: u64,
+    /// When an attempt first sent everything, and so may have been applied.
+    completed_at: Option<Instant>,
     read_error: Option<io::Error>,
 }
 
@@ -80,6 +83,7 @@ impl Client {
             on_progress: &mut on_progress,
             sent_bytes: 0,
             sent_bytes_max: 0,
+            completed_at: None,
             read_error: None,
         };
         let target = Target { key: Some(key), ..Target::default() };
@@ -106,6 +110,10 @@ impl Upload<'_> {
         let feed = async {
             let _ = timeout(CONTINUE_TIMEOUT.min(pause_max), may_continue.notified()).await;
             loop {
+                // A retry must arrive while the servers still know its idempotency key.
+                if self.completed_at.is_some_and(|at| ANSWERS_KEPT_FOR / 2 < at.elapsed()) {
+                    return None;
+                }
                 let in_flight_bytes = self.sent_bytes.min(IN_FLIGHT_BYTES_MAX);
                 let drain_time = Duration::from_secs(in_flight_bytes / BYTES_PER_SECOND_MIN);
                 let mut next = pin!(self.send_chunk(&chunks));
@@ -157,6 +165,9 @@ impl Upload<'_> {
             return std::future::pending().await;
         }
         self.sent_bytes += length;
+        if self.sent_bytes == self.size {
+            self.completed_at.get_or_insert_with(Instant::now);
+        }
         (self.on_progress)(self.sent_bytes);
         Ok(())
     }
