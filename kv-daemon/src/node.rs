@@ -287,7 +287,7 @@ impl RunningRaft {
         shares: Shares,
     ) -> RunningRaft {
         RunningRaft {
-            reader: ValueReader::new(store.values().clone(), shares.values),
+            reader: ValueReader::new(store.values().clone(), shares),
             uploads: Uploads::new(),
             cluster,
             handle,

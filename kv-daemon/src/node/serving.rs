@@ -116,7 +116,9 @@ impl KvNode {
                     Input::QuotaReached
                 }
                 Step::Propose(command) if needs_chunks(&call, &command) => {
-                    let outcome = Box::pin(raft.propose_in_chunks(command, deadline)).await;
+                    let outcome =
+                        Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
+                            .await;
                     Input::Proposed(outcome.map_err(|it| not_applied_failure(call.request(), it))?)
                 }
                 Step::Propose(command) => {
@@ -189,9 +191,12 @@ impl KvNode {
             }
             Box::pin(raft.reader.load(answer))
         };
-        // A write has been applied, but its client cannot be told the result.
-        let outcome = call.request().is_write().then_some(Outcome::Unknown);
-        loading.await.map_err(|reason| Failure { reason, outcome })
+        loading.await.map_err(|reason| match reason {
+            reason if !call.request().is_write() => Failure::from_reason(reason),
+            // The write has been applied, so its client must not hear "busy, try again".
+            Reason::Busy => Failure { reason: Reason::Deadline, outcome: Some(Outcome::Unknown) },
+            reason => Failure { reason, outcome: Some(Outcome::Unknown) },
+        })
     }
 
     /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
@@ -368,7 +373,7 @@ fn needs_chunks(call: &Call, command: &[u8]) -> bool {
 async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Failure>> {
     let (call, store) = (call.clone(), raft.store.clone());
     let read = move || call.read(now, &store).transpose().map_err(|failure| failure.reason);
-    raft.reader.run(read).await.map_err(Failure::from_reason).transpose()
+    raft.reader.for_sorting().run(read).await.map_err(Failure::from_reason).transpose()
 }
 
 /// Waits for the end of a state that lasts for a few commits.

@@ -42,12 +42,14 @@ impl RunningRaft {
     pub async fn propose_in_chunks(
         &self,
         command: Bytes,
+        orders_values: bool,
         deadline: Instant,
     ) -> Result<Outcome<Reply>, Reason> {
         let store = self.store.clone();
+        let prepare = move || Proposal::new(&command, &store.view(), random_bits());
         let proposal =
-            self.reader.run(move || Proposal::new(&command, &store.view(), random_bits()));
-        let OpenProposal(proposal, _) = &mut OpenProposal(proposal.await?, self);
+            if orders_values { self.reader.for_sorting().run(prepare).await } else { prepare() };
+        let OpenProposal(proposal, _) = &mut OpenProposal(proposal?, self);
         loop {
             let outcome = match proposal.is_staging() {
                 true => self.stage_in_turn(proposal, deadline).await,

@@ -10,10 +10,14 @@ use raft_core::values::{ValueId, ValueStore};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use crate::config::memory::{Shares, has_headroom};
 use crate::connection::body::{SMALL_BODY_BYTES, with_reservation};
 
 /// How many threads read at a time.
 const READERS_MAX: usize = 8;
+
+/// Sorting by value can read all files, so it has threads of its own.
+const SORTERS_MAX: usize = 2;
 
 /// How long a request waits for a reader, or for memory.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,17 +33,25 @@ pub struct ValueReader {
     /// A permit for each KiB of the values that are loaded, and not yet encoded.
     memory: Arc<Semaphore>,
     kib_max: u32,
+    shares: Shares,
+    sorters: Arc<Semaphore>,
 }
 
 impl ValueReader {
-    pub fn new(values: ValueStore, bytes_max: u64) -> ValueReader {
-        let kib_max = u32::try_from(bytes_max >> 10).unwrap_or(u32::MAX);
-        let [readers, memory] = [READERS_MAX, kib_max as usize].map(Semaphore::new).map(Arc::new);
-        ValueReader { values, readers, memory, kib_max }
+    pub fn new(values: ValueStore, shares: Shares) -> ValueReader {
+        let kib_max = u32::try_from(shares.values >> 10).unwrap_or(u32::MAX);
+        let [readers, sorters, memory] =
+            [READERS_MAX, SORTERS_MAX, kib_max as usize].map(Semaphore::new).map(Arc::new);
+        ValueReader { values, readers, memory, kib_max, shares, sorters }
+    }
+
+    /// The reader for work that orders values.
+    pub fn for_sorting(&self) -> ValueReader {
+        ValueReader { readers: Arc::clone(&self.sorters), ..self.clone() }
     }
 
     /// Replaces the references in a result by their values. A result above the limit of memory is
-    /// loaded alone.
+    /// loaded alone, if the process has room for it and for its encoding.
     pub async fn load<T: Records + Send + 'static>(&self, mut result: T) -> Result<T, Reason> {
         let bytes = result.load_cached(&self.values);
         if bytes == 0 {
@@ -50,8 +62,12 @@ impl ValueReader {
         let memory =
             timeout(QUEUE_TIMEOUT, Arc::clone(&self.memory).acquire_many_owned(kib as u32));
         let memory = Arc::new(memory.await.map_err(|_| Reason::Busy)?);
+        if self.shares.values < bytes && !has_headroom(&self.shares, 2 * bytes) {
+            return Err(Reason::Busy);
+        }
         let values = self.values.clone();
-        let (mut result, ()) = self.run_with(result, move |result| result.load(&values)).await?;
+        let loading = self.run_with((result, memory), move |(result, _)| result.load(&values));
+        let ((mut result, memory), ()) = loading.await?;
         if kib != 0 {
             result.for_each_record(&mut |record| {
                 record.value = with_reservation(record.value.clone(), Arc::clone(&memory));

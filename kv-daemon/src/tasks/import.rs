@@ -100,7 +100,9 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     }
     let deadline = Instant::now() + timeout;
     let outcome = match Proposal::is_large(&command, Layout::STANDARD) {
-        true => raft.propose_in_chunks(command, deadline).await.unwrap_or(Outcome::NotApplied),
+        true => {
+            raft.propose_in_chunks(command, false, deadline).await.unwrap_or(Outcome::NotApplied)
+        }
         false => raft.handle.propose(command, Some(deadline)).await,
     };
     match outcome {

@@ -92,7 +92,7 @@ fn every_way_to_read_returns_the_value() {
 
     let port = cluster.ports()[0];
     let range = json!({ "key": base64("a"), "range_end": base64("c"), "sort_target": "VALUE", "sort_order": "ASCEND" });
-    let sorted = &post_json(port, "/v3/kv/range", range)["kvs"];
+    let sorted = &post_json(port, "kv/range", range)["kvs"];
     assert_eq!(sorted[0]["value"], base64(&other));
     assert_eq!(sorted[1]["value"], base64(&text));
     let client = GrpcClient::connect(port);
@@ -209,6 +209,13 @@ fn without_a_good_copy_only_that_key_fails() {
     let response = cluster.call(0, &Request::get("/kv/bad"));
     assert_eq!((response.status, &*response.problem_kind()), (500, "value-damaged"));
     assert_eq!(cluster.get(0, "/kv/good"), good);
+    assert_eq!(
+        cluster.call(0, &Request::put("/kv/bad?cas=0", &value(3, STREAMED_BYTES))).status,
+        412
+    );
+    let client = GrpcClient::connect(cluster.ports()[0]);
+    let mut watch = client.watch(json!({ "key": base64("bad"), "start_revision": 2 }));
+    assert!(client.next_response(&mut watch).cancel_reason.contains("damaged"));
     assert!(cluster.call(0, &Request::get("/health")).text().contains("damaged"));
     let port = cluster.ports()[0];
     assert!(Connection::to_port(port).call(&Request::get("/backup")).is_err());

@@ -51,6 +51,7 @@ use raft_core::types::{Index, NodeId, Term, Time};
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
+use crate::reference::Records;
 use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
     Request, TransactionResult, VALUE_BYTES_MAX,
@@ -652,7 +653,13 @@ impl Call {
         self.attempt(now, view)
     }
 
-    fn on_applied(&mut self, reply: Reply) -> Step {
+    fn on_applied(&mut self, mut reply: Reply) -> Step {
+        // The client of a streamed put learns only the revision at which its condition has failed.
+        if let Reply::Transaction(result @ TransactionResult { succeeded: false, .. }) = &mut reply
+            && self.request.is_part_of_upload()
+        {
+            result.for_each_record(&mut |record| drop(record.take_reference()));
+        }
         match answer_of(&self.request, reply) {
             Ok(answer) => self.finish(Ok(answer)),
             Err(reason) => self.fail(reason, Outcome::NotApplied),

@@ -169,7 +169,7 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
         (
             "an impossible version",
             with_byte(first_record + 23, 0xff),
-            "written 18374686479671623681 times",
+            "an impossible version or reference",
         ),
         ("invalid ownership", with_byte(33, 2), "invalid ownership: "),
         ("a huge ownership", with_byte(36, 4), "ownership too large: 67108864 bytes"),

@@ -30,7 +30,7 @@ pub struct StreamedPut {
 impl StreamedPut {
     /// `request` is a valid put, or a transaction with one put, whose value is empty. `upload` must be
     /// random. `None` if the write cannot be streamed: with an idempotency key, the value's `length`
-    /// must be known.
+    /// must be known. If a compare fails, the answer lacks the values that are in files.
     pub fn begin(
         request: Request,
         length: Option<u64>,

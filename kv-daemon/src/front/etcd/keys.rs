@@ -67,7 +67,9 @@ async fn query_range(
         let header = task_context.response_header_at(store.revision());
         let reader = &task_context.require_serving()?.reader;
         let query_result = match query.sort_by {
-            SortBy::Value => reader.run(move || store.read_query(&query, RESPONSE_BYTES_MAX)).await,
+            SortBy::Value => {
+                reader.for_sorting().run(move || store.read_query(&query, RESPONSE_BYTES_MAX)).await
+            }
             _ => Ok({ store }.query(&query, RESPONSE_BYTES_MAX)),
         };
         Ok(Some(match query_result.map_err(status_from_reason)? {

@@ -209,9 +209,18 @@ impl Watcher {
             };
             let events = Vec::from_iter(unsent_events.by_ref().take(count));
             let events = call.context.require_serving()?.reader.load(events).await;
-            // After this error, clients resume the watch, perhaps on another node.
-            let events =
-                events.map_err(|_| Status::TIMED_OUT)?.into_iter().map(to_etcd_event).collect();
+            let events = match events {
+                Ok(events) => events.into_iter().map(to_etcd_event).collect(),
+                Err(reason) if reason.is_damaged_value() => {
+                    let cancel_reason = status_from_reason(reason).message.into_owned();
+                    return Ok(SendProgress::Ended(WatchResponse {
+                        cancel_reason,
+                        ..Default::default()
+                    }));
+                }
+                // After this error, clients resume their watches.
+                Err(_) => return Err(Status::TIMED_OUT),
+            };
             let fragment = unsent_events.len() != 0;
             let response =
                 WatchResponse { header, watch_id, events, fragment, ..Default::default() };
