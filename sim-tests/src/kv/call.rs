@@ -139,7 +139,8 @@ impl KvCall {
         let rest = match &mut request {
             Request::Put { key, value, .. } if store.get(key).is_ok() => std::mem::take(value),
             Request::Transaction { command, .. } if store.ownership().is_none() => {
-                let mut transaction = Command::decode(command).ok()?;
+                let mut transaction =
+                    Command::decode(command).ok().filter(|it| it.otherwise.is_empty())?;
                 let value = std::mem::take(transaction.values_mut().pop()?);
                 *command = transaction.encode();
                 value
