@@ -218,7 +218,11 @@ where
             |script| script.plan.disk = DiskLatency::default(),
             |script| script.plan.encrypted = false,
             |script| script.values = None,
-            |script| script.levels = LevelSettings::default(),
+            |script| {
+                // Otherwise a move of values could wait for an upgrade for ever.
+                let finishes_at_end = script.levels.finishes_at_end && script.values.is_some();
+                script.levels = LevelSettings { finishes_at_end, ..LevelSettings::default() };
+            },
             |script| script.plan.start = Start::Formed,
             |script| script.plan.learners = 0,
             |script| script.plan.spares = 0,
