@@ -133,7 +133,11 @@ impl fmt::Display for CancelReason {
         match self {
             CancelReason::NotPlanned => write!(f, "its shard map does not plan this move"),
             CancelReason::FrozenTooLong => {
-                write!(f, "the destination took too long to finish while writes were blocked")
+                write!(
+                    f,
+                    "the destination took too long to finish while writes were blocked, or the \
+                     source was upgraded"
+                )
             }
             CancelReason::TooManyChanges => {
                 write!(f, "too many keys have changed while the slots were copied")

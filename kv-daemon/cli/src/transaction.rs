@@ -56,7 +56,7 @@ pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
     let key = escaped(&key);
     Err(match operations.first() {
         Some(OperationResult::Got(Some(record))) => {
-            let value = escaped(&record.value);
+            let value = excerpt(&record.value);
             CliError::new(CONDITION_FAILED, format!("the value of `{key}` is now `{value}`"))
         }
         _ => CliError::new(CONDITION_FAILED, format!("the key `{key}` does not exist")),
@@ -73,7 +73,7 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
             Some(record) => {
                 let text = String::from_utf8_lossy(&record.value);
                 let old_number = text.trim().parse::<i64>().map_err(|_| {
-                    let (key, value) = (escaped(key), escaped(&record.value));
+                    let (key, value) = (escaped(key), excerpt(&record.value));
                     CliError::other(format!("the value of `{key}` is not a whole number: {value}"))
                 })?;
                 (old_number, Precondition::AtRevision(record.mod_revision))
@@ -95,5 +95,13 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
             Err(Error::ConditionFailed { .. }) => {}
             Err(error) => return Err(error.into()),
         }
+    }
+}
+
+/// As much of a value as an error message needs.
+fn excerpt(value: &[u8]) -> String {
+    match value.split_at_checked(200) {
+        Some((start, [_, ..])) => format!("{}... ({} bytes)", escaped(start), value.len()),
+        _ => escaped(value),
     }
 }

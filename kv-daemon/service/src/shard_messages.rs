@@ -152,7 +152,8 @@ impl fmt::Display for ImportError {
             ImportError::NoRoom => {
                 write!(
                     f,
-                    "the destination has no room; raise its --quota, enlarge its disks, or lower its weight"
+                    "the destination has no room; raise its --quota or --disk-quota, enlarge its \
+                     disks, or lower its weight"
                 )
             }
             ImportError::TooLarge => {

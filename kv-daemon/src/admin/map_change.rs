@@ -182,7 +182,7 @@ async fn check_levels(node: &KvNode, current: &ShardMap, next: &ShardMap) -> Res
         |name| async move { Some((name, clusters::fetch_level(node, next.member(name)?).await?)) };
     let levels = join_all(Vec::from_iter(names.into_iter().map(fetch))).await;
     let levels = BTreeMap::from_iter(levels.into_iter().flatten());
-    new_pairs.iter().try_for_each(|pair| judge_levels(pair, &levels))
+    new_pairs.iter().try_for_each(|pair| judge_levels(pair, &levels)).map_err(map_refused_failure)
 }
 
 fn own_member<'a>(node: &KvNode, map: &'a ShardMap) -> Result<&'a Member, Failure> {

@@ -115,6 +115,14 @@ impl Shared {
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
         let raft = self.node.require_serving().map_err(Failure::from_reason)?;
+        // Damage that is known gets its own error, instead of a connection that breaks off.
+        if raft.store.values().stats().damaged != 0 {
+            let view = store.clone();
+            let check = move || {
+                view.damaged_keys().is_empty().then_some(()).ok_or_else(Reason::damaged_value)
+            };
+            raft.reader.for_sorting().run(check).await.map_err(Failure::from_reason)?;
+        }
         let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit);
         let chunks = stream::try_unfold(state, |(encoder, reader, permit)| async move {
             let read =

@@ -157,7 +157,19 @@ impl StoppedCluster for StoppedNodes {
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
         store.move_lease_ids(random_bits());
-        let damaged_keys = store.view().damaged_keys();
+        let mut damaged_keys = store.view().damaged_keys();
+        for (other, _) in &self.nodes {
+            let mut copy = SharedStore::new();
+            if !damaged_keys.is_empty() && other.restore(&mut copy).is_ok() {
+                let lacking = store
+                    .view()
+                    .value_ids()
+                    .into_iter()
+                    .filter(|id| store.values().read_once(*id).is_err());
+                store.values().add(lacking.filter_map(|id| copy.values().read_once(id).ok()));
+                damaged_keys = store.view().damaged_keys();
+            }
+        }
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
         write_result.map_err(|error| {
@@ -171,8 +183,8 @@ impl StoppedCluster for StoppedNodes {
         }
         let names = Vec::from_iter(damaged_keys.iter().map(|key| key.escape_ascii().to_string()));
         Err(format!(
-            "{} has everything but the damaged values of these keys: {}. Recover from another \
-             directory, or write or delete them before you add nodes, after: {}",
+            "{} has everything but the damaged values of these keys: {}. Name more \
+             directories, or write or delete them before you add nodes, after: {}",
             new_dir.display(),
             names.join(", "),
             commands.first

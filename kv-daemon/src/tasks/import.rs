@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use carp::Member;
+use carp::moves::MoveId;
+use carp::{Member, ShardMap};
 use raft_core::proposals::Outcome;
 
 use crate::node::clusters;
 use crate::node::{KvNode, RunningRaft};
+use kv_service::admin::map_change::judge_levels;
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
@@ -79,8 +81,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     match MoveCommand::decode(&command) {
         Ok(MoveCommand::BeginImport(id, _)) => {
             if let Some(ownership) = raft.store.ownership()
-                && let Some(own_member) = ownership.shard_map().member(&id.to)
-                && let Err(why) = clusters::check_own_urls(node, own_member).await
+                && let Err(why) = check_import(node, raft, ownership.shard_map(), &id).await
             {
                 log::warn!("this cluster cannot import slots: {why}");
                 tokio::time::sleep(URL_CHECK_PAUSE).await;
@@ -113,6 +114,27 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     }
 }
 
+async fn check_import(
+    node: &KvNode,
+    raft: &RunningRaft,
+    map: &ShardMap,
+    id: &MoveId,
+) -> Result<(), String> {
+    // Small values move between any levels, so the levels matter only after a copy has failed.
+    let has_failed =
+        matches!(raft.store.view().import_totals().last_failure, Some((_, ImportError::Corrupt)));
+    if let Some(source) = map.member(&id.from).filter(|_| has_failed)
+        && let Some(level) = clusters::fetch_level(node, source).await
+    {
+        let levels = [(&id.from, level), (&id.to, raft.store.view().level().into())];
+        judge_levels(&[id.from.clone(), id.to.clone()], &levels.into())?;
+    }
+    match map.member(&id.to) {
+        Some(own_member) => clusters::check_own_urls(node, own_member).await,
+        None => Ok(()),
+    }
+}
+
 async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
     let mut timeout = STEP_TIMEOUT;
     match &request {
@@ -130,6 +152,14 @@ async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> In
     }
     match clusters::send_request(node, source, request.into(), Instant::now() + timeout).await {
         Ok(Answer::Shard(answer)) => Input::Answered(answer),
+        Err(failure) if failure.reason.is_damaged_value() => {
+            log::warn!(
+                "slots cannot move from cluster {}, because a value is damaged there: write or \
+                 delete its key, which kv debug keys names",
+                source.id
+            );
+            Input::Failed
+        }
         other => {
             log::debug!("no answer about a move from cluster {}: {other:?}", source.id);
             Input::Failed

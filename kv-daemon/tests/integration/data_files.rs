@@ -62,7 +62,8 @@ fn the_files_of_kv_dev_are_for_the_owner_only() {
 
 #[test]
 fn a_hard_link_outlives_its_snapshot() {
-    let mut cluster = Cluster::start(1, &[]);
+    // At this level the value is in the snapshot.
+    let mut cluster = Cluster::start(1, &["--max-level=2"]);
     write_and_take_snapshot(&cluster, "/kv/large", &vec![7; 3 << 20]);
     let snapshot = paths_in(&cluster.node_setup_mut(0).data_dir.join("snap")).max().unwrap();
     let link = cluster.sandbox.root().join("link");

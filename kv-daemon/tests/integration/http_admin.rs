@@ -147,7 +147,8 @@ fn exactly_the_documented_metrics_are_served() {
         "kv_raft_learners 0",
         "kv_raft_is_joint 0",
         "kv_raft_is_removed 0",
-        "kv_raft_proposals_total{result=\"applied\"} 1",
+        // The put, and the start of value files.
+        "kv_raft_proposals_total{result=\"applied\"} 2",
         "kv_store_keys 1",
         "kv_store_revision 2",
         "kv_http_requests_total{route=\"/kv/{key}\",method=\"PUT\",code=\"201\"} 1",

@@ -146,7 +146,7 @@ fn headers_are_read_as_rfc_9110_says() {
         ("GET", "/kv/a", "If-Modified-Since: Sat, 29 Oct 2094 19:43:31 GMT", 200),
         ("GET", "/ui", "If-Modified-Since: Sat, 29 Oct 2094 19:43:31 GMT", 200),
         ("GET", "/kv/a", "If-Range: \"1\"", 200),
-        ("GET", "/kv/a", "Range: bytes=5-", 200),
+        ("GET", "/kv/a", "Range: bytes=5-", 416),
         ("GET", "/kv/a", "If-Unknown: 1", 200),
         ("GET", "/kv", "If-None-Match: \"2\"", 200),
         ("GET", "/kv/a", "If-None-Match: , \"é\",, \"2\",", 304),

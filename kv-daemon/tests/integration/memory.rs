@@ -3,6 +3,7 @@
 
 use std::thread;
 
+use crate::support::cluster::Cluster;
 use crate::support::http::{Connection, Request};
 use crate::support::one_node::OneNode;
 use crate::support::{TIMEOUT, wait_until};
@@ -24,8 +25,8 @@ fn put(node: &OneNode, key: &str, value: &[u8]) {
     assert!(response.status < 300, "{response:?}");
 }
 
-fn begin_get(node: &OneNode, target: &str, accept: &str) -> Connection {
-    let mut client = node.connect();
+fn begin_get(port: u16, target: &str, accept: &str) -> Connection {
+    let mut client = Connection::to_port(port);
     let request = format!("GET {target} HTTP/1.1\r\nhost: test\r\naccept: {accept}\r\n\r\n");
     client.send(request.as_bytes()).unwrap();
     client
@@ -35,7 +36,7 @@ fn begin_get(node: &OneNode, target: &str, accept: &str) -> Connection {
 fn unread_lists_stay_within_the_share_for_responses() {
     let node = start("--quota 16MiB");
     put(&node, "a", &vec![b'x'; 12 * MIB]);
-    let mut unread = [(); 2].map(|()| begin_get(&node, "/kv", "*/*"));
+    let mut unread = [(); 2].map(|()| begin_get(node.port(), "/kv", "*/*"));
     unread.iter_mut().for_each(|client| assert!(client.read_head().unwrap().0.contains("200")));
     assert_eq!(node.get("/kv").status, 429);
     let read = br#"{"success":[{"get":{"key":"a"}}]}"#;
@@ -69,27 +70,38 @@ fn a_stalled_upload_holds_up_no_other() {
 }
 
 #[test]
-fn stalled_readers_of_overwritten_values_are_cancelled() {
-    let node = start("--quota 21MiB");
-    let value = vec![b'x'; 20 * MIB];
-    put(&node, "a", &value);
-    put(&node, "b", b"");
-    let readers = [("/backup", "*/*"), ("/kv/a", "*/*"), ("/kv", "application/x-ndjson")];
-    let readers = readers.map(|(target, accept)| {
-        let mut client = begin_get(&node, target, accept);
-        let (_, headers) = client.read_head().unwrap();
-        (target, client, headers)
-    });
-    put(&node, "a", &value);
-    // The history always keeps its last change.
-    put(&node, "b", b"");
-    wait_until("all three are cancelled", || {
-        node.get("/metrics").metric("kv_memory_cancelled_readers_total") == 3
-    });
-    for (target, mut client, headers) in readers {
-        assert!(client.read_body(&headers).is_err(), "{target} must not look complete");
+fn stalled_readers_of_overwritten_values_are_cancelled_unless_those_are_in_files() {
+    for (level, cancelled_count) in [("--max-level=2", 3), ("--max-level=3", 0)] {
+        let mut cluster = Cluster::start(1, &["--quota=21MiB", level]);
+        cluster.daemon(0).wait_ready();
+        let metric = |name| cluster.call(0, &Request::get("/metrics")).metric(name);
+        let write = |byte| {
+            cluster.put(0, "/kv/a?timeout=1m", &vec![byte; 20 * MIB]);
+            // The history always keeps its last change.
+            cluster.put(0, "/kv/b", b"");
+        };
+        write(b'x');
+        let readers = [("/kv", "application/x-ndjson"), ("/backup", "*/*"), ("/kv/a", "*/*")];
+        let readers = readers.map(|(target, accept)| {
+            let mut client = begin_get(cluster.ports()[0], target, accept);
+            let (_, headers) = client.read_head().unwrap();
+            (target, client, headers)
+        });
+        write(b'y');
+        wait_until("the old value has left the history", || {
+            metric("kv_store_history_bytes") < MIB as u64
+                && metric("kv_memory_cancelled_readers_total") == cancelled_count
+        });
+        for (target, mut client, headers) in readers {
+            let is_whole = client.read_body(&headers).map(|body| 20 * MIB <= body.len());
+            assert_eq!(
+                is_whole.ok(),
+                (cancelled_count == 0).then_some(true),
+                "{target} with {level}"
+            );
+        }
+        wait_until("nothing is pinned", || metric("kv_memory_used_bytes{part=\"pinned\"}") == 0);
     }
-    assert_eq!(used_bytes(&node, "pinned"), 0);
 }
 
 #[test]

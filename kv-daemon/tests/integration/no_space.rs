@@ -17,7 +17,10 @@ use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::wait_until;
 
-const VALUE: &[u8] = &[b'x'; 64 << 10];
+/// Equal values would be stored once.
+fn value(number: u64) -> Vec<u8> {
+    number.to_le_bytes().repeat(8 << 10)
+}
 
 /// A file system that outlives restarts of its node. It exists as long as `holder` runs.
 struct SmallDisk {
@@ -66,6 +69,7 @@ fn start_on_disks(sizes: &[u32]) -> Option<(Vec<SmallDisk>, Cluster)> {
             return None;
         };
         std::os::unix::fs::symlink(&disk.root, &cluster.node_setup_mut(i).data_dir).unwrap();
+        cluster.node_setup_mut(i).flags.push("--disk-quota=1GiB".to_owned());
         disks.push(disk);
     }
     let key_file = cluster.sandbox.path("key");
@@ -90,7 +94,8 @@ fn insist(cluster: &Cluster, request: &Request<'_>) {
 fn add_keys_until_refused(cluster: &Cluster, i: usize) {
     let mut key_count = 0;
     wait_until("writes are refused", || {
-        let response = cluster.call(0, &Request::put(&format!("/kv/big/{key_count}"), VALUE));
+        let response =
+            cluster.call(0, &Request::put(&format!("/kv/big/{key_count}"), &value(key_count)));
         key_count += 1;
         assert!(response.status != 507 || response.json()["outcome"] == "not_applied");
         let [needed, capacity] =
@@ -122,7 +127,7 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
     assert_eq!(post_json(port, "kv/deleterange", json!({ "key": "YQ==" }))["deleted"], "1");
     assert_eq!(cluster.call(0, &Request::new("DELETE", "/kv?prefix=big/")).status, 200);
     for number in 0..20 {
-        insist(&cluster, &Request::put(&format!("/kv/new/{number}"), VALUE));
+        insist(&cluster, &Request::put(&format!("/kv/new/{number}"), &value(number)));
     }
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
 }
@@ -137,7 +142,7 @@ fn writes_resume_when_another_program_frees_space() {
     disks[0].fill();
     add_keys_until_refused(&cluster, 0);
     fs::remove_file(disks[0].root.join("filler")).unwrap();
-    insist(&cluster, &Request::put("/kv/large", &VALUE.repeat(64)));
+    insist(&cluster, &Request::put("/kv/large", &Vec::from_iter((0..64).flat_map(value))));
 }
 
 /// The smallest disk falls behind, and the second one ends the writes, whoever leads.
@@ -149,7 +154,7 @@ fn the_disks_of_all_members_limit_history_and_data() {
         kv(&["-p", &port, "leader", "transfer", &name]);
         cluster.wait_leader() == 0
     });
-    (0..60).for_each(|_| insist(&cluster, &Request::put("/kv/same", VALUE)));
+    (0..60).for_each(|number| insist(&cluster, &Request::put("/kv/same", &value(number))));
     wait_until("the history shrinks", || metric(&cluster, 0, "kv_store_history_bytes") < 2 << 20);
 
     add_keys_until_refused(&cluster, 1);

@@ -217,8 +217,9 @@ fn without_a_good_copy_only_that_key_fails() {
     let mut watch = client.watch(json!({ "key": base64("bad"), "start_revision": 2 }));
     assert!(client.next_response(&mut watch).cancel_reason.contains("damaged"));
     assert!(cluster.call(0, &Request::get("/health")).text().contains("damaged"));
-    let port = cluster.ports()[0];
-    assert!(Connection::to_port(port).call(&Request::get("/backup")).is_err());
+    for target in ["/backup", "/watch?key=bad&from=2"] {
+        assert_eq!(cluster.call(0, &Request::get(target)).problem_kind(), "value-damaged");
+    }
     cluster.put(0, "/kv/bad", &bad);
     assert_eq!(cluster.get(0, "/kv/bad"), bad);
 }
@@ -247,17 +248,19 @@ fn more_data_than_the_quota_is_kept_restored_recovered_and_sent_to_a_new_member(
     check(&cluster, 2);
     assert_eq!(metric(&cluster, 2, "kv_values_fetched_bytes_total"), 3_000_000);
 
-    cluster.kill(1);
-    cluster.kill(2);
-    snapshot_and_kill(&mut cluster, 0);
+    // Each directory has the good copy of what the other one lacks.
+    cluster.kill_all();
+    let old_dirs = [1, 2].map(|i| {
+        damage(&mut cluster, i, &value(i as u64, 32));
+        cluster.node_setup_mut(i).data_dir.display().to_string()
+    });
     let new_dir = file.with_extension("new");
-    let old_dir = std::mem::replace(&mut cluster.node_setup_mut(0).data_dir, new_dir.clone());
     let output =
-        kv(&["recover", "--yes", old_dir.to_str().unwrap(), "--to", new_dir.to_str().unwrap()]);
+        kv(&["recover", "--yes", &old_dirs[0], &old_dirs[1], "--to", new_dir.to_str().unwrap()]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    std::fs::remove_dir_all(old_dir).unwrap();
-    restart(&mut cluster, 0);
-    check(&cluster, 0);
+    old_dirs.iter().for_each(|dir| std::fs::remove_dir_all(dir).unwrap());
+    let keys = kv(&["debug", "keys", new_dir.to_str().unwrap()]);
+    assert_eq!((keys.code, keys.text().lines().count()), (Some(0), 5), "{}", keys.stderr);
 }
 
 #[test]

@@ -180,17 +180,17 @@ pub fn map_refused_failure(why: String) -> Failure {
 pub fn judge_levels(
     pair: &[ClusterName; 2],
     levels: &BTreeMap<&ClusterName, u64>,
-) -> Result<(), Failure> {
+) -> Result<(), String> {
     let has_files = pair.each_ref().map(|it| Some(u64::from(FILES_LEVEL) <= *levels.get(it)?));
     let (([lower, higher], [Some(false), Some(true)])
     | ([higher, lower], [Some(true), Some(false)])) = (pair, has_files)
     else {
         return Ok(());
     };
-    Err(map_refused_failure(format!(
+    Err(format!(
         "slots cannot move between {higher}, which keeps values in files, and {lower}: upgrade the \
          nodes of {lower}, and run kv upgrade finish there"
-    )))
+    ))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures_util::future::Either;
+use futures_util::future::{Either, FutureExt};
 use serde_json::json;
 use warp::http::header::{ETAG, HeaderName, RANGE, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
@@ -29,7 +29,7 @@ use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::params::BadParam;
 use kv_service::request::{
-    Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Request, TTL_MS_RANGE,
+    Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Record, Request, TTL_MS_RANGE,
     TransactionResult,
 };
 use kv_service::store::command::{Command, Operation};
@@ -85,24 +85,21 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let etag = condition::etag(record.mod_revision);
     let (create_revision, version, lease) =
         (record.create_revision, record.plain_version(), record.lease);
-    let encoding = context.encoding;
+    let wants_json = context.encoding == ValueEncoding::Base64
+        || accepts(context.headers, "application/json", "application/octet-stream");
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
-    } else if encoding == ValueEncoding::Base64
-        || accepts(context.headers, "application/json", "application/octet-stream")
-    {
-        let record = if record.is_reference() { context.load(record).await? } else { record };
-        context.json_with_values(&ItemJson {
-            key: Some(&key),
-            record: &record,
-            with_value: true,
-            encoding,
-        })?
-    } else if record.is_reference()
+    } else if wants_json
+        || record.is_reference()
         || SMALL_BODY_BYTES < record.value.len() as u64
         || !context.can_skip_header_lookups && context.headers.contains_key(RANGE)
     {
-        Box::pin(download::respond(&mut context, record, details.is_some())).await?
+        // One `await` for both keeps the future small.
+        match wants_json {
+            true => json_response(&mut context, &key, record).boxed(),
+            false => download::respond(&mut context, record, details.is_some()).boxed(),
+        }
+        .await?
     } else {
         reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, record.value)
     };
@@ -124,6 +121,20 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         .add_to(headers);
     add_consistency_headers(headers, level, revision);
     Ok(response)
+}
+
+async fn json_response(
+    context: &mut RequestContext<'_>,
+    key: &Bytes,
+    record: Record,
+) -> Result<Response, HttpError> {
+    let record = &if record.is_reference() { context.load(record).await? } else { record };
+    context.json_with_values(&ItemJson {
+        key: Some(key),
+        record,
+        with_value: true,
+        encoding: context.encoding,
+    })
 }
 
 /// Runs `KvNode::serve_request` on a thread that serves no connections. This is for slow requests:

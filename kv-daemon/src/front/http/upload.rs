@@ -105,6 +105,8 @@ impl Parts {
     async fn next(&mut self, context: &mut RequestContext<'_>) -> Result<Body, HttpError> {
         let Shared { limits, body_budget, node, .. } = &*context.api.shared;
         let length = if self.received_bytes.is_multiple_of(PART_BYTES) { PART_BYTES } else { 0 };
+        // One byte beyond the limit is enough to refuse the value.
+        let length = length.min(node.value_bytes_max as usize + 1 - self.received_bytes);
         let stream = context.body_stream.as_mut();
         let part =
             read_part(stream, &mut self.surplus, length, limits.body_timeout, body_budget).await?;

@@ -97,6 +97,11 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         // anyway: its `moved` event carries the position.
         Err(Interruption::Moved) => VecDeque::new(),
     };
+    // A watch that a damaged value has ended resumes at that event, and now learns why.
+    if let Some(first) = unsent.front().filter(|_| raft.store.values().stats().damaged != 0) {
+        let previous = first.previous.clone().filter(|_| with_previous);
+        context.load(Event { previous, ..first.clone() }).await?;
+    }
     let events = EventStream {
         api: Arc::clone(context.api),
         access: context.access.clone(),
