@@ -78,14 +78,16 @@ impl KvNode {
         let mut call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.map_epoch.map(NonZeroU64::get))
             .with_relay(!origin.is_barrier);
-        let mut input = Input::Begin;
+        let (mut input, takes_references) = (Input::Begin, origin.takes_references);
         // Read the clock only once per step, because reading it takes longer than a typical step.
         let mut now = raft.handle.now();
         let result = loop {
-            let (step, leader) = {
+            let (step, leader, is_chunked) = {
                 let ownership = raft.store.ownership();
                 let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
-                (call.step(now, &view, input), view.leader)
+                let step = call.step(now, &view, input);
+                let is_chunked = matches!(&step, Step::Propose(it) if needs_chunks(&call, it));
+                (step, view.leader, is_chunked)
             };
             input = match step {
                 Step::Answer(result) => {
@@ -115,7 +117,7 @@ impl KvNode {
                 Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
                     Input::QuotaReached
                 }
-                Step::Propose(command) if needs_chunks(&call, &command) => {
+                Step::Propose(command) if is_chunked => {
                     let outcome =
                         Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
                             .await;
@@ -186,7 +188,7 @@ impl KvNode {
         self.count_if_delayed_by_move(&call);
         let loading = {
             let mut answer = result?;
-            if origin.takes_references || answer.load_cached(raft.store.values()) == 0 {
+            if takes_references || answer.load_cached(raft.store.values()) == 0 {
                 return Ok(answer);
             }
             Box::pin(raft.reader.load(answer))

@@ -101,9 +101,9 @@ pub struct Call {
     stage: Stage,
     /// This node's term as leader when the read barrier began; `None` if this node did not lead.
     barrier_term: Option<Term>,
-    /// The time at which the call gives up waiting for a leader, a move or another cluster. `None`
+    /// The time at which the call gives up waiting for a leader, a move or another cluster. Never,
     /// until the first wait.
-    wait_deadline: Option<Time>,
+    wait_deadline: Time,
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
     may_use_relay: bool,
@@ -140,7 +140,7 @@ impl Call {
             target_cluster: None,
             stage: Stage::New,
             barrier_term: None,
-            wait_deadline: None,
+            wait_deadline: Time::NEVER,
             wait_reason: Reason::NoLeader,
             may_use_relay: false,
             orders_values: false,
@@ -490,7 +490,7 @@ impl Call {
             proposals::Outcome::NotApplied => {
                 // The command got into a leader's log, so any earlier wait for a leader has
                 // succeeded. The next wait gets the full time limit again.
-                self.wait_deadline = None;
+                self.wait_deadline = Time::NEVER;
                 self.attempt(now, view)
             }
             proposals::Outcome::Unknown(cause) => {
@@ -636,8 +636,8 @@ impl Call {
     /// Waits for `pause` and then retries. If [`LEADER_WAIT_MAX`] has passed since the call first
     /// waited, the call fails with `reason` instead.
     fn wait(&mut self, now: Time, pause: Duration, reason: Reason) -> Step {
-        let wait_deadline = self.deadline.min(now + LEADER_WAIT_MAX);
-        let wait_deadline = *self.wait_deadline.get_or_insert(wait_deadline);
+        let wait_deadline = self.deadline.min(now + LEADER_WAIT_MAX).min(self.wait_deadline);
+        self.wait_deadline = wait_deadline;
         if wait_deadline <= now {
             return self.fail(reason, Outcome::NotApplied);
         }

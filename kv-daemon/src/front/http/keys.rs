@@ -162,7 +162,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         false => (context.params.take_flag("prev")?, take_expiry(&mut context)?),
     };
     let condition = take_write_condition(&mut context)?;
-    if upload::is_streamed(&context, &key, &condition) {
+    if upload::is_streamed(&context, &key) {
         return Box::pin(put_streamed(context, key, condition, with_previous, expiry)).await;
     }
     let origin = context.origin()?;

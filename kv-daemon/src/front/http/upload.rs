@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use carp::SlotState;
+use kv_client::headers::IDEMPOTENCY_KEY;
 use kv_client::json::ValueEncoding;
-use kv_service::request::{Answer, Condition, Failure, Reason, Request};
+use kv_service::request::{Answer, Failure, Reason, Request};
 use kv_service::store::files::Layout;
 use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, StreamedPut};
 use raft_core::node::random_bits;
@@ -26,12 +27,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether to stream the body. The whole value is needed for another cluster, and to tell whether it
 /// fits into a nearly full store.
-pub fn is_streamed(context: &RequestContext<'_>, key: &[u8], condition: &Condition) -> bool {
+pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {
     let (node, length) = (context.node, declared_length(context.headers));
     let may_be_large = match length {
         Some(length) => (PART_BYTES as u64) < length && length <= node.value_bytes_max,
         None => {
-            context.headers.contains_key(TRANSFER_ENCODING) && condition.idempotency_key.is_none()
+            context.headers.contains_key(TRANSFER_ENCODING)
+                && !context.headers.contains_key(&IDEMPOTENCY_KEY)
         }
     };
     let Some(raft) = node.raft().filter(|_| may_be_large) else { return false };
