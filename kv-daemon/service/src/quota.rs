@@ -1,4 +1,4 @@
-//! How much memory the store takes, and which writes need more memory.
+//! How much memory and disk the store takes, and which writes need more.
 //!
 //! The store itself does not check the quota: nodes with different quotas would end up with
 //! different data. Instead, the leader refuses writes before it proposes them. The leader never

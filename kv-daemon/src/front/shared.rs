@@ -38,7 +38,7 @@ pub struct Shared {
     /// Limits the memory of all large uploads together.
     pub body_budget: MemoryBudget,
     /// Limits the memory of all large JSON responses and large messages of etcd's API together.
-    /// Values sent as plain bytes do not count, because they share their memory with the store.
+    /// Values sent as plain bytes count only if they come from a file or from another node.
     pub response_budget: MemoryBudget,
     /// Limits the memory of all calls, watches and small messages of etcd's API together.
     pub call_budget: MemoryBudget,

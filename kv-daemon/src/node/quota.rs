@@ -1,5 +1,4 @@
-//! Warns when the store nears its quota (the memory limit for keys and values). The rule of the quota
-//! is in `kv_service::quota`.
+//! Warns when the store nears one of its quotas. Their rules are in `kv_service::quota`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
