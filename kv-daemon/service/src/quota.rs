@@ -92,6 +92,10 @@ impl Meter {
             return false;
         }
         let mut bytes = written_bytes_max(request);
+        // A correction forgets the writes that are under way, which matters if they are large.
+        if self.bytes_max / 1024 < bytes {
+            self.used_bytes.fetch_max(self.measure(store), Ordering::Relaxed);
+        }
         let exceeds_quota = self.would_be_reached_by(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
             self.set_used_bytes(self.measure(store));

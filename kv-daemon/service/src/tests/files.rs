@@ -173,7 +173,12 @@ fn values_in_files_count_against_the_disk_quota_only_if_there_is_one() {
     {
         let mut store = store_with(Some(Layout::STANDARD));
         let mut write = |request| {
-            meter.try_reserve(&request, &store).then(|| apply_request(&mut store, &request))
+            let fits = meter.try_reserve(&request, &store);
+            // The estimates are corrected while the write is under way.
+            for meter in meter.disk().into_iter().chain([&meter]) {
+                meter.set_used_bytes(meter.measure(&store));
+            }
+            fits.then(|| apply_request(&mut store, &request))
         };
         assert_eq!((0..20).filter_map(|key| write(put(&key.to_string(), &value))).count(), count);
         for request in [put("0", &value), put("small", "v"), delete("1"), put("new", &value)] {
