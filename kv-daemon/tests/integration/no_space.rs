@@ -113,19 +113,26 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
     cluster.put(0, "/kv/color", b"blue");
     cluster.put(0, "/kv/a", b"");
     insist(&cluster, &Request::post("/leases", br#"{"ttl":"1h","id":7}"#));
-    add_keys_until_refused(&cluster, 0);
+    // A disk can also be full just until the snapshot that is being written is done.
+    wait_until("the disk stays full", || {
+        add_keys_until_refused(&cluster, 0);
+        kv(&["-p", &port.to_string(), "doctor"]).text().contains("of its disk")
+            && 1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}")
+    });
     cluster.kill(0);
     disks[0].fill();
     cluster.start_node(0);
     cluster.daemon(0).wait_alive();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
-    add_keys_until_refused(&cluster, 0);
-    let findings = kv(&["-p", &port.to_string(), "doctor"]);
-    assert!(findings.text().contains("of its disk"), "{findings:?}");
+    let put = |number| cluster.call(0, &Request::put(&format!("/kv/big/{number}"), &value(number)));
+    assert!((1000..2000).any(|number| put(number).status == 507));
 
-    assert_eq!(cluster.call(0, &Request::new("DELETE", "/leases/7")).status, 200);
-    assert_eq!(post_json(port, "kv/deleterange", json!({ "key": "YQ==" }))["deleted"], "1");
-    assert_eq!(cluster.call(0, &Request::new("DELETE", "/kv?prefix=big/")).status, 200);
+    // A delete is refused while a snapshot needs the last room.
+    insist(&cluster, &Request::new("DELETE", "/leases/7"));
+    wait_until("a key is deleted", || {
+        post_json(port, "kv/deleterange", json!({ "key": "YQ==" }))["deleted"] == "1"
+    });
+    insist(&cluster, &Request::new("DELETE", "/kv?prefix=big/"));
     for number in 0..20 {
         insist(&cluster, &Request::put(&format!("/kv/new/{number}"), &value(number)));
     }

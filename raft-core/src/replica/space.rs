@@ -272,7 +272,10 @@ impl<S: StateMachine> Replica<S> {
         let Some(usage) = &space.usage else { return is_due };
         if !is_due {
             // Under load, a snapshot is possible only in the passes in which the disk has caught up.
-            space.waiting_since.take_if(|since| *since + 2 * ROOM_WAIT_MAX <= now);
+            // If none is due even then, the claim would hold up deletes for nothing.
+            let log = self.raft.log();
+            let has_caught_up = || log.last().index <= self.applied.min(log.durable());
+            space.waiting_since.take_if(|it| *it + 2 * ROOM_WAIT_MAX <= now || has_caught_up());
             return false;
         }
         let Demand { state_bytes, incoming_snapshot_bytes, .. } = space.demand;

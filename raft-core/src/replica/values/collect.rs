@@ -18,6 +18,9 @@ const SNAPSHOT_WAIT: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// A disk that has not reported its size after this long has no way to.
+const MEASUREMENT_WAIT: Duration = Duration::from_secs(2);
+
 /// From this many on, small packs are merged even if they are all live.
 const SMALL_PACKS_MAX: usize = 16;
 
@@ -32,6 +35,8 @@ pub(super) struct Collector {
     /// The size of the pack that is being written, or waits for room.
     pub demanded_bytes: u64,
     retry_at: Time,
+    /// Since when the collector works without knowing the size of the disk.
+    unmeasured_since: Option<Time>,
     /// How many jobs in a row have failed.
     failure_count: usize,
     /// The snapshot for which the fallback was last to be dropped, and when to try that again.
@@ -101,11 +106,14 @@ impl Values {
             || !table.pins.removable_snapshots().is_empty();
         let is_pack_due =
             pack_bytes <= table.due_bytes || 0 < table.due_bytes && !is_expecting_values;
+        // Until a small disk is measured, all its packs seem small, and their merge would fill it.
+        let may_merge = usage.is_some()
+            || *collector.unmeasured_since.get_or_insert(now) + MEASUREMENT_WAIT <= now;
         let mut candidates = [
             has_garbage.then_some((Upkeep::Collect(empty), 0)),
             is_pack_due.then_some((Upkeep::PackDue, table.due_bytes.min(pack_bytes))),
             drops_fallback.then_some((Upkeep::DropFallback(newest), 0)),
-            next_merge(&table, is_short),
+            next_merge(&table, is_short).filter(|_| may_merge),
         ];
         // A job that keeps failing must not hold up the others.
         candidates.rotate_left(collector.failure_count % 4);
