@@ -11,7 +11,7 @@ use kv_service::request::{Answer, Failure, Reason, Request};
 use kv_service::store::files::Layout;
 use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, StreamedPut};
 use raft_core::node::random_bits;
-use warp::http::header::TRANSFER_ENCODING;
+use warp::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 
 use super::keys::serve_in_background;
 use super::request::{HttpError, RequestContext, internal_error};
@@ -28,6 +28,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Whether to stream the body. The whole value is needed for another cluster, and to tell whether it
 /// fits into a nearly full store.
 pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {
+    // Most values are small, which the number of digits shows without parsing.
+    if context
+        .headers
+        .get(CONTENT_LENGTH)
+        .is_some_and(|it| it.len() <= PART_BYTES.ilog10() as usize)
+    {
+        return false;
+    }
     let (node, length) = (context.node, declared_length(context.headers));
     let may_be_large = match length {
         Some(length) => (PART_BYTES as u64) < length && length <= node.value_bytes_max,

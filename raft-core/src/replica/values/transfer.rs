@@ -75,7 +75,7 @@ impl Values {
     /// What a snapshot that is being sent takes beyond its file, and whether a follower fetches that.
     pub(in crate::replica) fn outgoing(&self, now: Time) -> (u64, bool) {
         let Transfers { outgoing, value_bytes, .. } = &self.transfers;
-        (*value_bytes, outgoing.values().any(|it| now < it.fetches_until))
+        (*value_bytes, !outgoing.is_empty() && outgoing.values().any(|it| now < it.fetches_until))
     }
 
     /// Looks at a chunk of the leader's snapshot. Returns whether it has to wait for values.
