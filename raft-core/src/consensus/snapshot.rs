@@ -214,7 +214,8 @@ impl Raft {
     }
 
     /// The followers that get a snapshot, each with its position and the offset of the current chunk.
-    pub(crate) fn snapshot_transfers(&self) -> impl Iterator<Item = (NodeId, (LogPosition, u64))> {
+    #[doc(hidden)]
+    pub fn snapshot_transfers(&self) -> impl Iterator<Item = (NodeId, (LogPosition, u64))> {
         let leader = if let Role::Leader(leader) = &self.role { Some(leader) } else { None };
         leader.into_iter().flat_map(|it| it.progress.iter()).filter_map(|(id, progress)| {
             let ProgressState::Snapshot(transfer) = &progress.state else { return None };

@@ -88,7 +88,8 @@ impl LogWriter {
             storage.drop_fallback();
             usage.files = storage.file_sizes();
         }
-        if usage.is_demand_free() {
+        // A snapshot may only have seemed damaged, after a read error that has passed.
+        if usage.is_demand_free() && !(usage.is_full && usage.files.is_snapshot_damaged) {
             space.clean_up_at = now + REMOVAL_TIME;
         } else if space.clean_up_at <= now {
             // A removal may have failed, or a leader may have left a transfer unfinished.

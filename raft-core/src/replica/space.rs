@@ -245,8 +245,11 @@ impl<S: StateMachine> Replica<S> {
         let usage = self.space.usage.as_ref()?;
         let mut is_wanted_by_follower = false;
         for (id, report) in self.space.members.iter().filter(|(_, it)| it.needs_snapshot) {
-            is_wanted_by_follower |= !self.raft.skip_log_for(*id, report.snapshot_bytes_max)
-                && usage.demand.state_bytes <= report.snapshot_bytes_max;
+            let live_bytes = self.values.as_ref().map_or(0, |it| it.live_bytes());
+            let bytes_max =
+                report.snapshot_bytes_beside(live_bytes.saturating_sub(self.space.unpacked_bytes));
+            is_wanted_by_follower |=
+                !self.raft.skip_log_for(*id, bytes_max) && usage.demand.state_bytes <= bytes_max;
         }
         let (log, files) = (self.raft.log(), &usage.files);
         let is_reading_current = files.snapshot_index == self.raft.newest_snapshot().index

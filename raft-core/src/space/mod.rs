@@ -48,7 +48,7 @@ pub(crate) struct Readings {
 pub struct DiskReport {
     /// The member's own files and the free space together.
     pub capacity_bytes: u64,
-    /// The largest snapshot that the member can store, and then go on with.
+    /// The largest snapshot that the member can store, and then go on with, if it names no values.
     pub snapshot_bytes_max: u64,
     /// The member has no room for commands of a lower priority.
     pub priority_min: SpacePriority,

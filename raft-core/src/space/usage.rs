@@ -85,6 +85,19 @@ pub(crate) struct Demand {
     pub is_refusing_leader: bool,
 }
 
+impl DiskReport {
+    /// `snapshot_bytes_max` for a state with this much in packs. The member's present packs do not
+    /// count, because the snapshot frees those that it does not name.
+    pub(crate) fn snapshot_bytes_beside(&self, value_bytes: u64) -> u64 {
+        if value_bytes == 0 {
+            return self.snapshot_bytes_max;
+        }
+        let unit_bytes = (self.capacity_bytes / 32).clamp(UNIT_BYTES_MIN, USUAL_UNIT_BYTES);
+        let taken_bytes = (FULL_MARGIN_UNITS + 1) * unit_bytes + value_bytes;
+        self.snapshot_bytes_max.min(self.capacity_bytes.saturating_sub(taken_bytes) / 2)
+    }
+}
+
 impl DiskUsage {
     /// The node's own files and the free space together.
     pub fn capacity_bytes(&self) -> u64 {
@@ -124,8 +137,7 @@ impl DiskUsage {
         use SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
         let admits = |priority: &SpacePriority| self.admits_proposal(*priority, 0);
         let margin_bytes = (FULL_MARGIN_UNITS + 1) * self.unit_bytes();
-        let lasting_bytes =
-            self.capacity_bytes.saturating_sub(margin_bytes + self.files.value_bytes) / 2;
+        let lasting_bytes = self.capacity_bytes.saturating_sub(margin_bytes) / 2;
         let priority_min = [Ordinary, FreesLittle, FreesSpace].into_iter().find(admits);
         DiskReport {
             capacity_bytes: self.capacity_bytes,

@@ -144,6 +144,10 @@ impl Values {
         send.append(&mut self.send);
     }
 
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.store.table().counts.live_bytes
+    }
+
     /// The room that the next snapshot needs for packs, and the room that upkeep needs now.
     pub(super) fn demand(&self) -> (u64, u64) {
         if self.poll_at == Time::NEVER {

@@ -106,7 +106,11 @@ pub fn check_needed_entries_kept(
         let needs_entries_after = match (peer.replication_state, transfers.get(&peer.id)) {
             // A follower without room for the log is switched to the new snapshot at once.
             ("snapshot", _) if has_sized_disk => continue,
-            ("snapshot", Some(transfer)) => transfer.position.index,
+            // The leader may have turned to a newer snapshot, and sent no chunk of it yet.
+            ("snapshot", Some(transfer)) => {
+                let current = raft.snapshot_transfers().find(|(id, _)| *id == peer.id);
+                current.map_or(transfer.position, |(_, (position, _))| position).index
+            }
             _ => peer.matched,
         };
         let has_removed_needed_entries = is_reachable

@@ -21,6 +21,9 @@ use crate::world::{Phase, World};
 /// How often each leader checks whether any maintenance is due.
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The server waits for each proposal. Here nobody does, so after the faults a leader with this many
+/// uncommitted entries adds no more: it might repeat its commands faster than it commits them.
+const BACKLOG_ENTRIES: u64 = 32;
 const LATE_PROPOSALS_PPM: u32 = 300_000;
 const PROPOSAL_DELAY_MAX: Duration = Duration::from_secs(8);
 
@@ -41,7 +44,11 @@ impl<A: App> World<A> {
             }
             let Some(running) = host.running_mut() else { continue };
             let Some(term) = running.replica.raft().term_if_ready_leader() else { continue };
-            if running.stop_deadline.is_some() {
+            let log = running.replica.raft().log();
+            let has_backlog = log.committed().0 + BACKLOG_ENTRIES < log.last().index.0;
+            if running.stop_deadline.is_some()
+                || has_backlog && !matches!(self.phase, Phase::Faults)
+            {
                 continue;
             }
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
