@@ -46,6 +46,8 @@ pub mod deploy {}
 pub mod secure {}
 #[doc = include_str!("etcd.md")]
 pub mod etcd {}
+#[doc = include_str!("move-from-etcd.md")]
+pub mod move_from_etcd {}
 #[doc = include_str!("embedding.md")]
 pub mod embedding {}
 #[doc = include_str!("simulation.md")]

@@ -5,6 +5,7 @@
 pub(crate) mod added;
 mod addresses;
 pub(crate) mod data_dir_opener;
+pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod memory;
 #[doc(hidden)]
@@ -122,8 +123,8 @@ pub struct Flags {
     #[arg(long, env = "KV_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// With a new data directory: begin with the content of this backup, as a cluster of one node
-    /// that others can join. Ignored on later starts
+    /// With a new data directory: begin with the content of this backup or snapshot of etcd, as a
+    /// cluster of one node that others can join. Ignored on later starts
     #[arg(long, env = "KV_RESTORE", value_name = "FILE", conflicts_with_all = ["peers", "join"])]
     pub restore: Option<PathBuf>,
 
@@ -429,6 +430,11 @@ impl Config {
             self.advertised_address(self.flags.port),
             self.data_dir.display()
         )
+    }
+
+    /// Whether a node has been started on the data directory before.
+    pub(crate) fn has_data_dir(&self) -> bool {
+        self.data_dir.join(raft_core::storage::meta::META_FILE).exists()
     }
 }
 

@@ -7,16 +7,18 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::error::{ContextKind, ErrorKind};
+use kv_cli::from_etcd;
 use kv_service::text::without_secrets;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::added::{self, AddedFlags};
 use crate::config::file as config_file;
-use crate::config::{Config, Flags};
+use crate::config::{Config, Flags, etcd};
 use crate::connection::open_files;
 use crate::offline::inspect;
 use crate::offline::recover;
-use crate::run::{Exit, check_files, run_with};
+use crate::run::{Exit, check_files, check_restore, run_with};
 use crate::telemetry::log_lines;
 
 /// mimalloc replaces glibc's allocator, which is slow with this server's mix of lifetimes: the
@@ -47,6 +49,12 @@ pub fn serve(
         Err(error) => {
             let message = without_secrets(&error.to_string());
             let cause = message.split("\n\n").next().unwrap_or_default();
+            if error.kind() == ErrorKind::UnknownArgument
+                && let Some(flag) = error.get(ContextKind::InvalidArg).map(ToString::to_string)
+                && from_etcd::is_flag(flag.trim_start_matches('-'))
+            {
+                let _ = writeln!(std::io::stderr(), "{flag} is a flag of etcd: {}", etcd::ADVICE);
+            }
             let origins = expanded.origins_in(cause);
             if origins.is_empty() || !error.use_stderr() {
                 kv_cli::hints::report_and_exit(&error);
@@ -55,7 +63,7 @@ pub fn serve(
             return 2;
         }
     };
-    let exit_code = match run_server(flags, &expanded.warnings, parent_ended) {
+    let exit_code = match run_server(flags, &expanded, parent_ended) {
         Ok(()) => 0,
         Err(mut exit) => {
             if exit.code == 2 {
@@ -87,12 +95,12 @@ pub fn run_cli(default_port: u16) -> ExitCode {
 
 fn run_server(
     (flags, added, matches): (Flags, AddedFlags, clap::ArgMatches),
-    warnings: &[String],
+    expanded: &config_file::Expanded,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
     log_lines::start(flags.log_format)
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
-    for warning in warnings {
+    for warning in &expanded.warnings {
         log::warn!("{warning}");
     }
     let is_check_only = flags.check;
@@ -100,14 +108,20 @@ fn run_server(
     if added.metrics_port.is_some_and(|port| port != 0 && port == config.flags.port) {
         return Err(Exit::usage("--metrics-port must differ from --port".to_owned()));
     }
+    let variables = [from_etcd::variables(), expanded.etcd_variables.clone()].concat();
+    for warning in etcd::check(&config, &variables).map_err(Exit::usage)? {
+        log::warn!("{warning}");
+    }
     if config.flags.print_config {
         let settings = config_file::printed::complete(added.add_to(config.to_json()), &matches);
         let _ = writeln!(std::io::stdout(), "{settings:#}");
         return Ok(());
     }
+    let mut lines = check_restore(&config, &added)?;
     if is_check_only {
         check_files(&config)?;
-        let _ = writeln!(std::io::stdout(), "{}", config.describe());
+        lines.push(config.describe());
+        let _ = writeln!(std::io::stdout(), "{}", lines.join("\n"));
         return Ok(());
     }
     let connections_max = config.http.connections_max.min(config.memory_shares().connections_max());

@@ -29,6 +29,7 @@ use kv_service::store::command::{Command, Reply};
 use kv_service::store::files::FileCommand;
 use kv_service::store::moves::{Cursor, ExportStep, MoveCommand};
 use kv_service::store::ownership::SetMap;
+use kv_service::store::reservations::ReservationCommand;
 use kv_service::store::{LeaseCommand, LogCommand};
 use kv_service::upload::Proposal;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
@@ -453,5 +454,16 @@ fn etcd_seeds() -> Vec<Seed> {
         // This seed omits the 5-byte header of the gRPC frame.
         ("etcd-grpc", "transaction", frame[5..].to_vec()),
         ("etcd-grpc", "frame", frame),
+        (
+            "reservations",
+            "reserve",
+            ReservationCommand::Reserve(7, "a:1".into(), true).encode().into(),
+        ),
+        // Written by etcd 3.4.
+        (
+            "etcd-snapshot",
+            "leases-and-users",
+            include_bytes!("../fuzz/corpora/etcd-snapshot/leases-and-users").into(),
+        ),
     ]
 }

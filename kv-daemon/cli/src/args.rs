@@ -217,6 +217,15 @@ pub enum Command {
         /// The directory
         dir: PathBuf,
     },
+    /// Print the settings of a member of etcd as ours, for --env-file, and what has no counterpart
+    FromEtcd {
+        /// Its YAML file, env file, unit of systemd, pod or command line; - for standard input. They
+        /// override ETCD_ variables, and a later file overrides an earlier one
+        files: Vec<PathBuf>,
+        /// Its flags
+        #[arg(last = true)]
+        flags: Vec<String>,
+    },
     /// Check the health of each node
     Health,
     /// Check that the node on this machine has started, without certificates, tokens or other nodes

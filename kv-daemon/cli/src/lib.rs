@@ -5,7 +5,8 @@
 //!
 //! - keys: `data` with `transfer`, `transaction`, `watch`, `lease`, `lock`; many keys at once:
 //!   `export`, `import/`, `mirror/`, `backup`;
-//! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
+//! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`,
+//!   `from_etcd/`;
 //! - measurements: `bench/`, `distribution/`;
 //! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
 //!   similar tools, and `hints` explains the commands that cannot be translated.
@@ -28,6 +29,8 @@ mod dev;
 mod distribution;
 mod exit;
 mod export;
+#[doc(hidden)]
+pub mod from_etcd;
 #[doc(hidden)]
 pub mod hints;
 mod import;
@@ -182,6 +185,7 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
         Command::Probe { metrics_port, host } => {
             probe::probe(&host, metrics_port, args.global.timeout)
         }
+        Command::FromEtcd { files, flags } => from_etcd::run(&files, flags),
         Command::Man { dir } => manual::write_man_pages(&dir),
         Command::Debug(command) => {
             let mut out = output::stdout();
@@ -262,6 +266,7 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             Command::Doctor => check::doctor(&session).await,
             Command::Shell
             | Command::Completions { .. }
+            | Command::FromEtcd { .. }
             | Command::Man { .. }
             | Command::Probe { .. }
             | Command::Debug(_) => unreachable!("`run` handles these commands"),

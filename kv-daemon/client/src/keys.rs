@@ -104,7 +104,10 @@ impl Client {
     /// The key could not be read.
     pub async fn get(&self, key: &[u8], level: ReadLevel) -> Result<Option<Record>, Error> {
         if self.uses_grpc() {
-            return grpc::keys::get(self, key, level).await;
+            match grpc::keys::get(self, key, level).await {
+                Err(Error::TooLarge(_)) => {}
+                result => return result,
+            }
         }
         parse_record(self.request(Some(key), RequestKind::Read, get_request(key, level)).await?)
     }
@@ -136,7 +139,10 @@ impl Client {
     /// have been deleted even after an error.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<DeleteResult, Error> {
         if self.uses_grpc() {
-            return grpc::keys::delete_prefix(self, prefix).await;
+            match grpc::keys::delete_prefix(self, prefix).await {
+                Err(error) if grpc::keys::spans_clusters(&error) => {}
+                result => return result,
+            }
         }
         let mut deleted_count = 0;
         loop {

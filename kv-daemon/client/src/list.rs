@@ -82,8 +82,9 @@ impl Listing {
     pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
         if self.client.uses_grpc() {
             match self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await {
-                // etcd's API refuses a page of many large values. Over HTTP, the page ends earlier.
-                Err(Error::NotApplied(_)) => {}
+                // A page of many large values ends earlier over HTTP.
+                Err(Error::NotApplied(_) | Error::TooLarge(_)) => {}
+                Err(error) if grpc::keys::spans_clusters(&error) => {}
                 result => return result,
             }
         }

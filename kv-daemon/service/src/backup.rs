@@ -313,6 +313,9 @@ impl<R: Read> BlockReader<R> {
         if magic != MAGIC[..] {
             let reason = match set::MANIFEST_START.as_bytes().starts_with(&magic) {
                 true => "this is the manifest of a set: give each cluster the file that it names",
+                false if magic == [0; 8] => {
+                    "this is not a kv backup; kv-daemon --check --restore FILE checks a snapshot of etcd"
+                }
                 false => "this is not a kv backup",
             };
             return Err(BackupError { offset: 0, reason: reason.to_owned() });

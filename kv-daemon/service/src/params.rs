@@ -65,6 +65,13 @@ impl<'a> Params<'a> {
                 })
             };
             let (name, value) = (decode(name)?, decode(value)?);
+            // Probes that were written for etcd repeat this one, instead of using commas.
+            if *name == *b"exclude"
+                && let Some((_, list)) = remaining.iter_mut().find(|(it, _)| *it == name)
+            {
+                list.to_mut().extend([b",", &*value].concat());
+                continue;
+            }
             if remaining.iter().any(|(existing_name, _)| *existing_name == name) {
                 return Err(BadParam(format!(
                     "`{}` is given twice",

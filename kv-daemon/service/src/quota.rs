@@ -39,6 +39,8 @@ pub struct Meter {
     /// The quota.
     pub bytes_max: u64,
     used_bytes: AtomicU64,
+    /// The size of the last refused write, until there is room for it.
+    refused_bytes: AtomicU64,
     measure: Measure,
     disk: Option<Box<Meter>>,
 }
@@ -46,7 +48,8 @@ pub struct Meter {
 impl Meter {
     /// A meter for an empty store.
     pub fn new(bytes_max: u64) -> Meter {
-        Meter { bytes_max, used_bytes: AtomicU64::new(0), measure: Measure::All, disk: None }
+        let (used_bytes, refused_bytes) = Default::default();
+        Meter { bytes_max, used_bytes, refused_bytes, measure: Measure::All, disk: None }
     }
 
     /// Counts values in files against a quota of their own.
@@ -78,6 +81,23 @@ impl Meter {
     /// Replaces the estimate with the real usage.
     pub fn set_used_bytes(&self, bytes: u64) {
         self.used_bytes.store(bytes, Ordering::Relaxed);
+        let fits = |refused| (bytes.saturating_add(refused) < self.bytes_max).then_some(0);
+        let _ = self.refused_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
+    }
+
+    /// Whether a quota has no room for the last write that it refused, or less than 1 % left.
+    #[doc(hidden)]
+    pub fn is_full(&self, store: &SharedStore) -> bool {
+        let needed_bytes = self.refused_bytes.load(Ordering::Relaxed).max(self.bytes_max / 100);
+        self.bytes_max <= self.measure(store) + needed_bytes
+            || self.disk().is_some_and(|disk| disk.is_full(store))
+    }
+
+    /// Forgets the last refused write.
+    #[doc(hidden)]
+    pub fn forget_refusal(&self) {
+        self.refused_bytes.store(0, Ordering::Relaxed);
+        self.disk().into_iter().for_each(Meter::forget_refusal);
     }
 
     /// Whether a write of this size would bring the estimate up to the quota or above it.
@@ -103,7 +123,9 @@ impl Meter {
             bytes = bytes.min(added_bytes.unwrap_or(bytes));
             self.would_be_reached_by(bytes) && added_bytes.is_some()
         };
-        if !exceeds_quota && bytes != 0 {
+        if exceeds_quota {
+            self.refused_bytes.store(bytes, Ordering::Relaxed);
+        } else if bytes != 0 {
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         !exceeds_quota

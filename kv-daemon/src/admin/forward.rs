@@ -28,6 +28,19 @@ impl Admin<'_> {
         target: &str,
         body: Bytes,
     ) -> Result<Option<NodeAnswer>, AdminError> {
+        match self.relay(method, target, body).await? {
+            Some(it) if !it.status.is_success() => Err(AdminError::AtLeader(problem_in(it))),
+            answer => Ok(answer),
+        }
+    }
+
+    /// Like `forward`, and returns the leader's answer whatever its status.
+    pub async fn relay(
+        self,
+        method: Method,
+        target: &str,
+        body: Bytes,
+    ) -> Result<Option<NodeAnswer>, AdminError> {
         let give_up_at = self.deadline.min(Instant::now() + LEADER_WAIT_MAX);
         loop {
             let status = self.raft.handle.status();
@@ -37,8 +50,7 @@ impl Admin<'_> {
             let leader = status.leader().and_then(|id| status.core.membership.member(id));
             if let Some(address) = leader.filter(|_| !self.is_forwarded).map(|it| &it.address) {
                 match self.send(address, method.clone(), target, body.clone()).await {
-                    Ok(answer) if answer.status.is_success() => return Ok(Some(answer)),
-                    Ok(answer) => return Err(AdminError::AtLeader(problem_in(answer))),
+                    Ok(answer) => return Ok(Some(answer)),
                     Err(SendError::NothingSent(_)) => {}
                     Err(SendError::NoAnswer(why)) => {
                         log::warn!(

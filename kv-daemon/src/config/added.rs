@@ -30,6 +30,9 @@ pub(crate) struct AddedFlags {
     /// With --restore: drop the shard map, and serve this file's keys without the other clusters
     #[arg(long, env = "KV_RESTORE_ALONE", requires = "restore", conflicts_with = "restore_urls")]
     pub restore_alone: bool,
+    /// With --restore and a snapshot of etcd: go on without what cannot come along
+    #[arg(long, env = "KV_RESTORE_PARTIAL", requires = "restore")]
+    pub restore_partial: bool,
     /// The most memory for the history, from which watches resume and old revisions are read. The
     /// same on all nodes [default: an eighth of the quota]
     #[arg(long, env = "KV_HISTORY_BYTES", value_parser = parse_size)]
@@ -72,6 +75,7 @@ impl AddedFlags {
         let urls = self.restore_urls.iter().map(|(cluster, url)| format!("{cluster}={url}"));
         settings["restore_urls"] = urls.collect();
         settings["restore_alone"] = json!(self.restore_alone);
+        settings["restore_partial"] = json!(self.restore_partial);
         let quota_bytes = settings["quota"].as_u64();
         settings["history_bytes"] = json!(quota_bytes.map(|it| self.history_bytes_max(it)));
         settings["history_age_ms"] = json!(self.history_age().as_millis() as u64);

@@ -10,6 +10,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Arg;
+use kv_cli::from_etcd::flag_of_variable;
 use kv_service::text::parse_bool;
 
 use self::formats::Setting;
@@ -25,6 +26,8 @@ pub struct Expanded {
     pub arguments: Vec<OsString>,
     /// One for each line that has no effect, or perhaps not the intended one.
     pub warnings: Vec<String>,
+    /// The names and values of the variables that are meant for etcd.
+    pub etcd_variables: Vec<(String, String)>,
     /// Each flag that comes from a file, with that file and line.
     origins: Vec<(String, String)>,
 }
@@ -84,6 +87,10 @@ impl Expanded {
         let (command, mut required) = (added::command(), Vec::new());
         // In reverse, because the later of two settings wins.
         for (origin, Setting { name, value, .. }) in settings.into_iter().rev() {
+            if flag_of_variable(&name).is_some() {
+                self.etcd_variables.insert(0, (name, value.unwrap_or_default()));
+                continue;
+            }
             let protection = printed::PROTECTIONS.iter().find(|it| it.0 == name);
             let flag = find_flag(&command, protection.map_or(&name, |it| it.1));
             let flag = flag.ok_or_else(|| {

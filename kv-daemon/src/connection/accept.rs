@@ -18,9 +18,8 @@ use futures_util::future::Either::{Left, Right};
 use futures_util::future::select;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
@@ -31,30 +30,20 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use warp::filters::BoxedFilter;
-use warp::http::{self, HeaderMap, Request, StatusCode};
-use warp::reply::Response;
-use warp::{Filter, Rejection};
+use warp::http::{Request, StatusCode};
 
 use crate::config::HttpLimits;
 use crate::config::memory;
 use crate::connection::body::{Cancellation, ReservedMemory, with_reservation};
-use crate::connection::browsers::{is_event_source, is_from_another_site, reconnect_response};
-use crate::connection::http2::{self, StreamHandlerFactory};
+use crate::connection::browsers::{is_event_source, reconnect_response};
+use crate::connection::routing::{
+    AllowedRequests, ETCD_PATH_PREFIX, Handlers, PEER_PATH_PREFIX, ResponseFilter,
+    TOO_MANY_CONNECTIONS_BODY, is_fast, refusal_of,
+};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
-use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES_ERROR};
+use crate::connection::tls::{Caller, ConnectionSecurity};
 use crate::connection::workers::{Workers, spawn_on};
-
-const TOO_MANY_CONNECTIONS_BODY: &str = "{\"type\":\"urn:kv:connections\",\
-\"title\":\"too many connections\",\
-\"status\":503,\"detail\":\"Close idle connections or try again in a second.\",\
-\"outcome\":\"not_applied\",\"retry_after_ms\":1000}\n";
-
-const CROSS_SITE_DENIED_BODY: &str = "{\"type\":\"urn:kv:denied\",\
-\"title\":\"cross-site requests from a web page are not allowed\",\
-\"status\":403,\"detail\":\"Send it from a program, without Origin and Sec-Fetch-Site. \
-If the page is your own, let your proxy pass on the Host header.\",\
-\"outcome\":\"not_applied\"}\n";
+use crate::connection::{http2, http2_requests};
 
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
 /// used up the connection limit.
@@ -71,43 +60,6 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// timeout on filling the buffers of many clients.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
-const PEER_PATH_PREFIX: &str = "/raft/";
-/// These paths are served on reserved connections too. Otherwise a node with too many clients would
-/// fail its liveness check, and its supervisor would restart it.
-const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health/live"];
-
-/// The path prefixes of fast, frequent requests: those about a single key, and those that other
-/// clusters forward. See [`is_fast`].
-const FAST_PATH_PREFIXES: [&str; 2] = ["/kv/", "/carp/ask"];
-
-/// The paths of etcd's API as JSON: `/v3/`, `/v3beta/` and `/v3alpha/`.
-const ETCD_PATH_PREFIX: &str = "/v3";
-
-/// A warp filter that answers requests.
-pub trait ResponseFilter:
-    Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static
-{
-}
-
-impl<F> ResponseFilter for F where
-    F: Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static
-{
-}
-
-/// The request handlers. The path of a request selects one warp filter, so the request is never
-/// tried against several filters.
-#[derive(Clone)]
-pub struct Handlers<F> {
-    /// For requests from other nodes, whose paths begin with [`PEER_PATH_PREFIX`].
-    pub peers: BoxedFilter<(Response,)>,
-    /// For etcd's JSON API, whose paths begin with [`ETCD_PATH_PREFIX`].
-    pub etcd_json: BoxedFilter<(Response,)>,
-    /// For all other paths.
-    pub clients: F,
-    /// For connections that use HTTP/2.
-    pub grpc: StreamHandlerFactory,
-}
-
 /// Marks a response that streams until the client disconnects. The handler adds this marker to the
 /// extensions of the response.
 #[derive(Clone, Copy, Debug)]
@@ -261,7 +213,11 @@ async fn accept_connections(
             }
         };
         let has_request = Arc::new(AtomicBool::new(false));
-        let admission = Admission { allowed_requests, has_request: Arc::clone(&has_request) };
+        let admission = Admission {
+            allowed_requests,
+            has_request: Arc::clone(&has_request),
+            client_permits: Arc::clone(&client_permits),
+        };
         // The socket must be registered with the runtime of the worker thread, not with this one.
         let Ok(stream) = stream.into_std() else { continue };
         let (handlers, stop_receiver) = (handlers.clone(), stop_receiver_for_connections.clone());
@@ -272,7 +228,8 @@ async fn accept_connections(
                 let _ = stream.set_nodelay(true).and_then(|()| enable_keep_alive(&stream));
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-                let handshake = security.accept(stream, remote_address);
+                let prefers_http2 = allowed_requests == AllowedRequests::All;
+                let handshake = security.accept(stream, remote_address, prefers_http2);
                 match tokio::time::timeout(limits.header_timeout, handshake).await {
                     Ok(Ok((stream, caller))) => {
                         serve(
@@ -302,17 +259,11 @@ async fn accept_connections(
     while connections.join_next().await.is_some() {}
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AllowedRequests {
-    All,
-    /// Only requests from other nodes of the cluster, and liveness checks.
-    PeersAndLiveness,
-}
-
 /// Which requests a connection may send, and whether it has sent one.
 struct Admission {
     allowed_requests: AllowedRequests,
     has_request: Arc<AtomicBool>,
+    client_permits: Arc<Semaphore>,
 }
 
 /// Refuses a client that exceeds the connection limit. The server must not wait for this client,
@@ -363,8 +314,14 @@ async fn serve(
             .await;
         }
         Ok(true) if admission.allowed_requests == AllowedRequests::All => {
-            let serve_future =
-                http2::serve(stream, &timer, limits, (handlers.grpc)(caller), stop_receiver);
+            // Such a client sends a valid one, which tells its own pages from those of other sites.
+            if caller.offers_http1 {
+                stream.keep_authority();
+            }
+            let permits = Arc::clone(&admission.client_permits);
+            let handler =
+                http2_requests::handler(handlers, caller, permits, limits, background_runtime);
+            let serve_future = http2::serve(stream, &timer, limits, handler, stop_receiver);
             if let Err(error) = Box::pin(serve_future).await {
                 log::debug!("connection from {}: {error}", caller.address);
             }
@@ -393,17 +350,7 @@ async fn serve_http1(
         let guard = ResponseGuard(Arc::clone(&timer));
         let has_body = !request.body().is_end_stream();
         let path = request.uri().path();
-        let refusal = if is_from_another_site(&request) {
-            Some((StatusCode::FORBIDDEN, CROSS_SITE_DENIED_BODY.into()))
-        } else if path.starts_with(PEER_PATH_PREFIX) {
-            (!caller.may_use_node_routes)
-                .then(|| (StatusCode::FORBIDDEN, only_for_nodes_body().into()))
-        } else {
-            let is_allowed =
-                allowed_requests == AllowedRequests::All || LIVENESS_PATHS.contains(&path);
-            (!is_allowed)
-                .then(|| (StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_CONNECTIONS_BODY.into()))
-        };
+        let refusal = refusal_of(&request, caller, allowed_requests);
         let is_fast = is_fast(path, request.headers());
         let is_event_source = is_event_source(&request);
         let peer_or_etcd_service = if path.starts_with(PEER_PATH_PREFIX) {
@@ -419,23 +366,21 @@ async fn serve_http1(
         }
         let response_future_or_refusal = match (refusal, peer_or_etcd_service) {
             (None, None) => Ok(client_service.call(request).left_future()),
-            (None, Some(other_service)) => Ok(other_service.call(request).right_future()),
+            (None, Some(other_service)) => {
+                request.extensions_mut().insert(Arc::clone(&timer));
+                Ok(other_service.call(request).right_future())
+            }
             (Some(refusal), _) => Err(refusal),
         };
         let (timer, background_runtime) = (&timer, &background_runtime);
         async move {
             let response_future = match response_future_or_refusal {
                 Ok(future) => future,
-                Err((status, problem_body)) => {
+                Err(refusal) => {
                     if has_body {
                         timer.mark_body_possibly_unread();
                     }
-                    if is_event_source && let Some(response) = reconnect_response(status) {
-                        return Ok(
-                            response.map(|it| ResponseBody::new(Either::Right(it), None, guard))
-                        );
-                    }
-                    return Ok(refusal_response(status, problem_body, guard));
+                    return Ok(refusal.map(|body| ResponseBody::new(body, None, guard)));
                 }
             };
             let mut response = if runs_on_connection_thread {
@@ -461,8 +406,7 @@ async fn serve_http1(
                 cancellation.send_replace(signal);
             }
             let reserved_memory = response.extensions_mut().remove::<ReservedMemory>();
-            let response =
-                response.map(|body| ResponseBody::new(Either::Left(body), reserved_memory, guard));
+            let response = response.map(|body| ResponseBody::new(body, reserved_memory, guard));
             if response.extensions().get::<EndlessResponse>().is_some() {
                 timer.begin_endless_response();
             }
@@ -526,20 +470,6 @@ async fn serve_http1(
     }
 }
 
-/// Whether a request without a body is fast enough to be served on its connection's thread. Lists,
-/// reads that return JSON, and rarely used endpoints may be slow. They run on another runtime, so
-/// that they do not delay other clients and the answers of other nodes.
-///
-/// Requests with a body always start on the connection's thread, fast or not. If a body breaks off,
-/// the handler must return its error response before the connection closes. A handler on another
-/// thread could be too late, and the client would get no response.
-fn is_fast(path: &str, headers: &HeaderMap) -> bool {
-    let mentions_json =
-        |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part.eq_ignore_ascii_case(b"json"));
-    let wants_json = || headers.get_all(ACCEPT).iter().any(mentions_json);
-    FAST_PATH_PREFIXES.iter().any(|it| path.starts_with(it)) && !wants_json()
-}
-
 /// Tells the timer when hyper has taken the whole response, or has dropped it.
 struct ResponseGuard(Arc<PhaseTimer>);
 
@@ -549,42 +479,16 @@ impl Drop for ResponseGuard {
     }
 }
 
-fn only_for_nodes_body() -> String {
-    let (title, detail) = ONLY_FOR_NODES_ERROR;
-    format!(
-        "{{\"type\":\"urn:kv:only-for-nodes\",\"title\":\"{title}\",\"status\":403,\"detail\":\"{detail}\",\
-         \"outcome\":\"not_applied\"}}\n"
-    )
-}
-
-/// The response to a request that this connection may not send.
-fn refusal_response<B>(
-    status: StatusCode,
-    problem_body: Bytes,
-    guard: ResponseGuard,
-) -> http::Response<ResponseBody<B>> {
-    let mut response =
-        http::Response::new(ResponseBody::new(Either::Right(Full::new(problem_body)), None, guard));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-    if status == StatusCode::SERVICE_UNAVAILABLE {
-        headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
-    }
-    headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    response
-}
-
 /// A response body. It keeps its memory reservation and its guard alive until the body is sent.
 struct ResponseBody<B> {
-    body: Either<B, Full<Bytes>>,
+    body: B,
     reserved_memory: Option<ReservedMemory>,
     _guard: ResponseGuard,
 }
 
 impl<B> ResponseBody<B> {
     fn new(
-        body: Either<B, Full<Bytes>>,
+        body: B,
         reserved_memory: Option<ReservedMemory>,
         guard: ResponseGuard,
     ) -> ResponseBody<B> {
@@ -597,7 +501,7 @@ where
     B: Body<Data = Bytes, Error: std::error::Error + Send + Sync + 'static> + Unpin,
 {
     type Data = Bytes;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
+    type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
@@ -615,26 +519,5 @@ where
     /// hyper calls this before it sends the first chunk, to set the `content-length` header.
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression: long lists used to block the thread that also reads the answers of followers, so
-    /// the leader lost its leadership.
-    #[test]
-    fn only_single_keys_are_served_on_the_thread_of_the_connection() {
-        let (no_headers, mut json_headers) = (HeaderMap::new(), HeaderMap::new());
-        json_headers.insert(ACCEPT, HeaderValue::from_static("text/html, application/json"));
-        for (should_be_fast, path, headers) in [
-            (true, "/kv/color", &no_headers),
-            (false, "/kv/color", &json_headers),
-            (false, "/kv", &no_headers),
-            (false, "/metrics", &no_headers),
-        ] {
-            assert_eq!(is_fast(path, headers), should_be_fast, "{path}");
-        }
     }
 }

@@ -23,7 +23,9 @@ pub fn is_from_another_site<B>(request: &Request<B>) -> bool {
     let is_origin = |host: &str| !host.is_empty() && host.eq_ignore_ascii_case(origin_host);
     // Another site would need a preflight to set an `X-` header. But Android's web views add an
     // `X-Requested-With` of their own, so the value matters.
-    let is_own_page = header("host").is_some_and(is_origin)
+    let is_own_page = header("host")
+        .or(request.uri().authority().map(|it| it.as_str()))
+        .is_some_and(is_origin)
         || header("x-forwarded-host").and_then(|it| it.split(',').next()).is_some_and(is_origin)
         || matches!(header("x-requested-with"), Some("fetch" | "XMLHttpRequest"));
     !is_own_page

@@ -1,26 +1,26 @@
-//! Serves a connection that uses HTTP/2. Each stream is one gRPC call, and the connection's task
-//! polls all of them. warp is not used here, because its responses cannot end with trailers, which
-//! gRPC needs.
+//! Serves a connection that uses HTTP/2. Each stream is one call, and the connection's task polls
+//! all of them. gRPC does not go through warp, whose responses cannot end with trailers.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use h2::server::{Builder, Connection, SendResponse};
-use h2::{Reason, RecvStream};
+use h2::{Reason, RecvStream, SendStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use warp::http::Request;
+use warp::http::header::CONTENT_TYPE;
 
 use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, timeout_ticker};
 use super::tls::Caller;
 use crate::config::HttpLimits;
-use kv_client::grpc::Unvectored;
+use kv_client::grpc::{GRPC_CONTENT_TYPE, Unvectored};
 
 /// How many streams a client may have open. The client's gRPC library queues further calls.
 const STREAMS_MAX: u32 = 1024;
@@ -34,8 +34,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
 /// The memory limit for small frames that have arrived but have not been read yet. Each renewal of
 /// a lease is such a frame, and this limit lets a client renew 16,000 leases at once.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
-/// The maximum size of the headers of a call. This is the default of most gRPC servers.
-const HEADERS_BYTES_MAX: u32 = 8 << 10;
 /// How many unsent bytes are buffered per stream before the sending task has to wait.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of responses that are collected before they are written to the socket.
@@ -67,7 +65,7 @@ pub async fn serve(
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
-        .max_header_list_size(HEADERS_BYTES_MAX)
+        .max_header_list_size(u32::try_from(limits.header_bytes_max).unwrap_or(u32::MAX))
         .max_send_buffer_size(UNSENT_BYTES_MAX)
         .handshake(Unvectored(stream));
     let connection = timeout(limits.header_timeout, handshake).await??;
@@ -76,6 +74,7 @@ pub async fn serve(
         handler,
         running_calls: FuturesUnordered::new(),
         has_call_ended: false,
+        uploads: Arc::default(),
     };
     let (mut timeout_check, mut last_call_at) = (timeout_ticker(limits), Instant::now());
     loop {
@@ -102,6 +101,37 @@ pub async fn serve(
     }
 }
 
+pub fn is_grpc(request: &Request<RecvStream>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    content_type.is_some_and(|it| it.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
+}
+
+pub enum SendError {
+    Reset,
+    TooSlow,
+}
+
+/// Sends `unsent` in chunks, as fast as the client's flow-control window allows.
+pub async fn send_data(
+    body: &mut SendStream<Bytes>,
+    mut unsent: Bytes,
+    pause_timeout: Duration,
+) -> Result<(), SendError> {
+    while !unsent.is_empty() {
+        body.reserve_capacity(unsent.len());
+        while body.capacity() == 0 {
+            let capacity = timeout(pause_timeout, poll_fn(|cx| body.poll_capacity(cx))).await;
+            capacity
+                .map_err(|_| SendError::TooSlow)?
+                .and_then(Result::ok)
+                .ok_or(SendError::Reset)?;
+        }
+        let chunk = unsent.split_to(body.capacity().min(unsent.len()));
+        body.send_data(chunk, false).map_err(|_| SendError::Reset)?;
+    }
+    Ok(())
+}
+
 /// A connection, and the calls that are in progress on it.
 struct ConnectionCalls {
     connection: Connection<Unvectored<TimedStream>, Bytes>,
@@ -109,6 +139,8 @@ struct ConnectionCalls {
     running_calls: FuturesUnordered<BoxFuture<'static, ()>>,
     /// Whether a call has ended since the last check for an idle connection.
     has_call_ended: bool,
+    /// Each request with a body holds a clone, unless it is gRPC.
+    uploads: Arc<()>,
 }
 
 impl ConnectionCalls {
@@ -120,10 +152,18 @@ impl ConnectionCalls {
                 let Some((request, mut responder)) = accepted.transpose()? else {
                     return Poll::Ready(Ok(()));
                 };
-                if self.running_calls.len() < CALLS_MAX {
+                if CALLS_MAX <= self.running_calls.len() {
+                    responder.send_reset(Reason::REFUSED_STREAM);
+                } else if is_grpc(&request) || request.body().is_end_stream() {
                     self.running_calls.push((self.handler)(request, responder));
                 } else {
-                    responder.send_reset(Reason::REFUSED_STREAM);
+                    // An upload that waits for memory leaves its window full, and must not stop others.
+                    let window_bytes =
+                        STREAM_WINDOW_BYTES * Arc::strong_count(&self.uploads) as u32;
+                    self.connection.set_target_window_size(CONNECTION_WINDOW_BYTES + window_bytes);
+                    let (call, upload) =
+                        ((self.handler)(request, responder), Arc::clone(&self.uploads));
+                    self.running_calls.push(call.map(move |()| drop(upload)).boxed());
                 }
             }
             for _ in 0..RESPONSES_PER_WRITE {

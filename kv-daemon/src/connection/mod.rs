@@ -1,11 +1,13 @@
 //! The incoming connections from clients and other nodes. These modules do not depend on which HTTP
-//! endpoints exist, except that `accept` checks a few path prefixes.
+//! endpoints exist, except that `routing` checks a few path prefixes.
 //!
 //! ```text
 //! accept         accepts connections, limits their number, and closes them
 //! tls            performs the TLS handshake, and tells clients and other nodes apart
 //! node_authority decides which certificates are those of nodes
-//! http2          serves a connection that uses HTTP/2, for gRPC
+//! http2          serves a connection that uses HTTP/2
+//! http2_requests serves those of its streams that are not gRPC
+//! routing        refuses a request, or chooses its handler and its thread
 //! browsers       refuses writes from other sites, and keeps event streams going
 //! allowance      limits the memory and the work of all calls of one connection
 //! open_files     limits client connections, so that file descriptors remain for the node's files
@@ -21,8 +23,10 @@ pub mod batched_wake;
 pub mod body;
 pub mod browsers;
 pub mod http2;
+mod http2_requests;
 mod node_authority;
 pub mod open_files;
+pub mod routing;
 pub mod timeouts;
 pub mod tls;
 pub mod workers;

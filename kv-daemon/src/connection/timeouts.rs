@@ -36,7 +36,7 @@ const HTTP2_PREFIX: &[u8] = b"PRI";
 /// How long, and for how many bytes, a closing connection discards data. A response such as 413 can
 /// be sent before the whole request has arrived. Closing the socket while there is unread data
 /// would reset the connection, and the client could lose that response.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 
 /// The value of a timestamp that is not set.
@@ -204,6 +204,11 @@ impl TimedStream {
             (first_bytes == HTTP2_PREFIX).then(AuthorityHeaderRewriter::default);
         self.first_bytes = first_bytes;
         Ok(self.authority_rewriter.is_some())
+    }
+
+    /// Leaves `:authority` as it is.
+    pub fn keep_authority(&mut self) {
+        self.authority_rewriter = None;
     }
 
     /// Returns the socket, for a connection that was upgraded and does not use HTTP any more.

@@ -72,6 +72,8 @@ pub struct Caller {
     pub may_use_node_routes: bool,
     /// Whether this server requires a token from clients.
     pub needs_token: bool,
+    /// Whether it has named HTTP/1.1 in a TLS handshake.
+    pub offers_http1: bool,
 }
 
 impl ConnectionSecurity {
@@ -130,10 +132,16 @@ impl ConnectionSecurity {
         &self,
         stream: TcpStream,
         address: SocketAddr,
+        prefers_http2: bool,
     ) -> io::Result<(Stream, Caller)> {
         let (may_use_node_routes, needs_token) = (self.trusts_all_peers, self.needs_tokens);
-        let mut caller =
-            Caller { address, has_node_certificate: false, may_use_node_routes, needs_token };
+        let mut caller = Caller {
+            address,
+            has_node_certificate: false,
+            may_use_node_routes,
+            needs_token,
+            offers_http1: false,
+        };
         if self.tls_for_clients.is_none() && self.tls_for_nodes.is_none() {
             return Ok((Stream::Plain(stream), caller));
         }
@@ -151,10 +159,10 @@ impl ConnectionSecurity {
             };
         }
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let is_node = handshake
-            .client_hello()
-            .alpn()
-            .is_some_and(|mut names| names.any(|it| it == PEER_ALPN));
+        let offers =
+            |name| handshake.client_hello().alpn().into_iter().flatten().any(|it| it == name);
+        let is_node = offers(PEER_ALPN);
+        caller.offers_http1 = offers(ALPN_HTTP);
         let (config, side, flag) = match is_node {
             true => (&self.tls_for_nodes, Side::NODE, "--peer-cert"),
             false => (&self.tls_for_clients, Side::SERVER, "--tls-cert"),
@@ -165,7 +173,11 @@ impl ConnectionSecurity {
             close_after(handshake.io, &bad_request(&why)).await;
             return Err(self.log_refusal(address, is_node, why));
         };
-        let stream = match handshake.into_stream(config.get()).into_fallible().await {
+        let mut config = config.get();
+        if !prefers_http2 {
+            Arc::make_mut(&mut config).alpn_protocols.reverse();
+        }
+        let stream = match handshake.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) if error.kind() == io::ErrorKind::InvalidData => {
                 let error = self.log_refusal(address, is_node, side.explain(&error));
@@ -264,9 +276,8 @@ fn server_config(
         config.map_err(|error| format!("{}: {error}", own_certificate.certificate.display()))?;
     config.alpn_protocols = vec![protocol.to_vec()];
     if protocol == ALPN_HTTP {
-        // gRPC clients offer only `h2`. Clients that offer both get HTTP/1.1, which is listed
-        // first.
-        config.alpn_protocols.push(b"h2".to_vec());
+        // Some gRPC clients offer both.
+        config.alpn_protocols.insert(0, b"h2".to_vec());
     }
     Ok(config)
 }

@@ -67,6 +67,16 @@ impl KvNode {
         out_of_memory.or(damage).or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
     }
 
+    /// Whether a quota, the memory or the disk of a member has no room for writes.
+    pub fn is_full(&self) -> bool {
+        self.raft().is_some_and(|RunningRaft { store, handle, .. }| {
+            self.quota.meter.is_full(store)
+                || self.is_out_of_memory.load(Ordering::Relaxed)
+                || !handle.status().disk_has_room
+                || handle.space_gauge().reports(handle.now()).iter().any(|it| it.is_full())
+        })
+    }
+
     pub(super) fn has_room_for_answer(&self, raft: &RunningRaft, request: &Request) -> bool {
         request.idempotency_key().is_none_or(|key| {
             raft.store.answer_bytes() <= self.shares.answers || raft.store.has_answer(key)

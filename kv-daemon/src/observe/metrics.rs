@@ -8,6 +8,7 @@ use carp::SlotState;
 use raft_core::consensus::event::{PeerStatus, Status};
 use raft_core::node::{NodeStatus, SYNC_BUCKETS_MICROS};
 use raft_core::types::{NodeId, Time};
+use rustix::process::{Resource, getrlimit};
 
 use crate::cluster::transport::PeerStats;
 use crate::node::{KvNode, RunningRaft, name_of};
@@ -63,6 +64,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         text.gauge("kv_watchers", "Open watches.", node.watches.count());
         super::values::add_families(text, node, &store, raft.store.values());
         add_carp_families(text, node, &store);
+        super::etcd_families::add_families(text, node, raft);
     }
     add_process_families(text, node);
 }
@@ -307,6 +309,8 @@ fn add_process_families(text: &mut MetricsWriter, node: &KvNode) {
     }
     if let Ok(open_fds) = std::fs::read_dir("/proc/self/fd") {
         text.gauge("process_open_fds", "Number of open files and sockets.", open_fds.count());
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        text.gauge("process_max_fds", "The limit on open files and sockets.", limit);
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod disk;
 pub mod etcd_calls;
+mod etcd_families;
 pub mod leader_status;
 pub mod metrics;
 pub mod status;

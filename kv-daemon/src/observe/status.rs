@@ -27,8 +27,9 @@ pub struct Check {
     pub problem: Option<String>,
 }
 
-pub fn health(node: &KvNode) -> Health {
-    let problem = checks(node).into_iter().find_map(|check| check.problem);
+pub fn health(node: &KvNode, skipped_checks: &[&str]) -> Health {
+    let mut checks = checks(node).into_iter().filter(|it| !skipped_checks.contains(&it.name));
+    let problem = checks.find_map(|check| check.problem).or_else(|| fatal_failure(node));
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
@@ -332,7 +333,7 @@ mod tests {
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
             let answer =
                 node.serve_request(get, node.started_at, RequestOrigin::default()).now_or_never();
-            let health = health(&node);
+            let health = health(&node, &[]);
             (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
         };
         assert_eq!(refusal_and_health(), (Reason::Forming, "forming".into(), None));

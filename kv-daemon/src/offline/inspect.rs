@@ -10,6 +10,7 @@ use kv_service::request::ListQuery;
 use kv_service::store::control::Control;
 use kv_service::store::files::FileCommand;
 use kv_service::store::level::decode_raise;
+use kv_service::store::reservations::ReservationCommand;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LogCommand, legacy};
 use raft_core::node::{RecoverError, StoppedNode};
@@ -113,6 +114,9 @@ fn describe_command(command: &Bytes) -> String {
     }
     if let Some(Ok(control)) = Control::decode(command) {
         return format!("{control:?}");
+    }
+    if let Some(Ok(command)) = ReservationCommand::decode(command) {
+        return format!("a place for a member: {command:?}");
     }
     match FileCommand::decode(command) {
         Some(Ok(FileCommand::Stage { upload, first, chunks })) => {

@@ -42,9 +42,11 @@ impl NodeTask {
         match (&decision, self.config.flags.restore.clone()) {
             (BootstrapDecision::Form(_), Some(backup)) => {
                 let (node, added) = (Arc::clone(&self.node), self.added.clone());
-                let options = self.storage_options();
-                return run_blocking(move || restore(dir, &node, &backup, &added, &options))
-                    .await?;
+                let (config, options) = (self.config.clone(), self.storage_options());
+                return run_blocking(move || {
+                    restore(dir, &node, &backup, (&config, &added), &options)
+                })
+                .await?;
             }
             (_, Some(_)) => {
                 log::warn!("--restore is ignored, because this node belongs to a cluster")

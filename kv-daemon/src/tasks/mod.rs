@@ -7,4 +7,5 @@ pub mod joining;
 pub mod map_sync;
 pub mod membership;
 pub mod own_urls;
+mod reservations;
 pub mod upkeep;

@@ -12,6 +12,7 @@ use kv_service::store::files::Layout;
 use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
+use tokio::task::JoinHandle;
 
 /// How often this node checks whether maintenance is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,6 +47,7 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
     let (mut leader_term, mut commit_index_at_takeover) = (Term(0), Index(0));
     let mut more_may_be_due = false;
     let mut busy_until = Instant::now();
+    let mut reservations_round = None::<JoinHandle<()>>;
     loop {
         if !more_may_be_due {
             let is_busy = Instant::now() < busy_until;
@@ -88,6 +90,9 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
         // propose no maintenance before those entries are applied.
         if core.applied < commit_index_at_takeover {
             continue;
+        }
+        if reservations_round.as_ref().is_none_or(JoinHandle::is_finished) {
+            reservations_round = super::reservations::next_round(&node).map(tokio::spawn);
         }
         let clock = || raft.handle.now();
         let mut commands = UPKEEP.due_commands(&raft.store, clock, core.term, core.applied);

@@ -25,6 +25,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::support::TIMEOUT;
+use crate::support::etcd::has_etcd_and_etcdctl;
 use crate::support::sandbox::Sandbox;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -67,6 +68,7 @@ fn the_docs_are_correct() {
         pages.retain(|page| page.ends_with(&selected_page));
     }
     assert!(!pages.is_empty(), "there is no such page");
+    pages.retain(|page| !page.ends_with("move-from-etcd.md") || has_etcd_and_etcdctl());
     pages.iter().for_each(|page| run_page(page));
 }
 

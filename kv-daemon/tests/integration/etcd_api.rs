@@ -155,6 +155,10 @@ fn single_keys_reach_their_cluster_and_ranges_need_a_tag() {
         let answer = post_json(port, path, json!({ "key": "AA==", "range_end": "AA==" }));
         assert!(answer["error"].as_str().unwrap().contains("span the clusters"), "{answer}");
     }
+    let over_grpc =
+        |line: &str| kv(&Vec::from_iter(format!("-p {port} --protocol grpc {line}").split(' ')));
+    assert_eq!(over_grpc("list --all --keys").text().lines().count(), 16);
+    assert_eq!(over_grpc("delete { --prefix --format json").json()["deleted"], 16);
 }
 
 #[test]

@@ -167,7 +167,7 @@ fn the_root_page_shows_how_to_start() {
     let version: Value = node.get("/version").json();
     let expected = json!({
         "name": "kv-daemon", "version": env!("CARGO_PKG_VERSION"), "build": "unknown",
-        "etcdserver": "3.5.13", "etcdcluster": "3.5.0",
+        "etcdserver": "3.5.24", "etcdcluster": "3.5.0",
     });
     assert_eq!(version, expected);
     for path in ["/", "/version", "/metrics", "/health"] {

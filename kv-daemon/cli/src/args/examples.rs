@@ -17,6 +17,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("shell", "kv -p 8001 shell"),
     ("completions", "source <(kv completions bash)"),
     ("man", "kv man /usr/local/share/man/man1"),
+    ("from-etcd", "kv from-etcd /etc/default/etcd\n    kv from-etcd -- --name a --data-dir a.etcd"),
     ("probe", "kv probe --metrics-port 9001"),
     ("health", "kv health --format json"),
     ("cluster-status", "kv -p 8001 cluster-status"),

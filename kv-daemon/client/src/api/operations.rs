@@ -113,10 +113,12 @@ pub const STREAM_EVENTS: Operation =
 
 pub const GET_HEALTH: Operation =
     Operation::new("GET", "get_health", "Show the health of the node")
+        .with(&[HEALTH])
         .returns(&[(200, json::<Health>()), (503, json::<Health>())]);
 
 pub const CHECK_LIVE: Operation =
     Operation::new("GET", "check_live", "Check that the process works")
+        .with(&[LIVENESS])
         .returns(&[(200, PLAIN), (503, PLAIN)]);
 
 pub const CHECK_READY: Operation =

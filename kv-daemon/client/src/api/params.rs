@@ -114,6 +114,16 @@ pub const LEASES: &[Param] =
 
 pub const LEASE_ID: &[Param] = &[path("id", NUMBER, "the id of the lease")];
 
+pub const HEALTH: &[Param] = &[
+    query("serializable", FLAG, "ask for no leader"),
+    query("exclude", TEXT, "with `NOSPACE`, a full disk is healthy"),
+];
+
+pub const LIVENESS: &[Param] = &[
+    query("verbose", FLAG, "list the check"),
+    query("exclude", TEXT, "for probes that were written for etcd; has no effect"),
+];
+
 pub const READINESS: &[Param] = &[
     query("verbose", FLAG, "list all checks"),
     query("exclude", TEXT, "the checks to skip, separated by commas"),

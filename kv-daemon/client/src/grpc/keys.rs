@@ -30,6 +30,8 @@ use kv_service::request::{Expiry, ReadLevel, Record};
 
 /// After all servers have failed, the client pauses for this long before it tries them again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// A larger response is given up for HTTP, where a page of large values ends earlier.
+const READ_BYTES_MAX: usize = 64 << 20;
 
 pub async fn put(
     client: &Client,
@@ -227,6 +229,7 @@ impl CallAttempt<'_> {
         let mut stream = opened
             .unwrap_or_else(|| Err(no_connection_text(self.server)))
             .map_err(Error::Unavailable)?;
+        stream.response_bytes_max = READ_BYTES_MAX;
         let result = self.wait(stream.exchange(request), request_kind == RequestKind::Read).await;
         let result = result.ok_or_else(|| error_of(Status::TIMED_OUT, request_kind))?;
         let found = attempt.on_answer(&stream.response_headers);
@@ -331,4 +334,9 @@ fn revision_of(header: Option<ResponseHeader>) -> u64 {
 
 fn unexpected_response() -> Error {
     Error::InvalidAnswer("the responses do not match the transaction's operations".to_owned())
+}
+
+/// Whether a range was refused because its keys are in several clusters, which only HTTP can cover.
+pub fn spans_clusters(error: &Error) -> bool {
+    matches!(error, Error::InvalidRequest(it) if it.title.starts_with("the keys span the clusters"))
 }

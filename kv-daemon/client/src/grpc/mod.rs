@@ -53,6 +53,7 @@ pub struct StreamingCall {
     responses: Option<RecvStream>,
     /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
+    response_bytes_max: usize,
 }
 
 impl Client {
@@ -104,12 +105,13 @@ impl Channel {
         self.open(method).await?.exchange(request).await
     }
 
-    /// Begins a call.
+    /// Begins a call. `method` begins with its package, unless that is `etcdserverpb`.
     ///
     /// # Errors
     /// Fails if the connection is closed. In that case nothing was sent.
     pub async fn open(&self, method: &str) -> Result<StreamingCall, Status> {
-        let request = Request::post(format!("{}/etcdserverpb.{method}", self.server)).body(());
+        let package = if method.contains('.') { "" } else { "etcdserverpb." };
+        let request = Request::post(format!("{}/{package}{method}", self.server)).body(());
         let mut request = request.map_err(Status::invalid)?;
         request.headers_mut().clone_from(&self.metadata);
         let mut sender = self.sender.clone().ready().await.map_err(connection_error)?;
@@ -121,6 +123,7 @@ impl Channel {
             response_headers: HeaderMap::new(),
             responses: None,
             buffer: BytesMut::new(),
+            response_bytes_max: RESPONSE_BYTES_MAX,
         })
     }
 }
@@ -158,7 +161,7 @@ impl StreamingCall {
             }
         };
         loop {
-            if let Some(message) = take_frame(&mut self.buffer, RESPONSE_BYTES_MAX)? {
+            if let Some(message) = take_frame(&mut self.buffer, self.response_bytes_max)? {
                 let response = Encoding::Grpc.decode(message);
                 return response.map(Some).map_err(|why| Status::new(Code::Internal, why.message));
             }

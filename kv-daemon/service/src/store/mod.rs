@@ -32,6 +32,8 @@ pub mod control;
 pub mod files;
 pub mod folders;
 mod history;
+#[doc(hidden)]
+pub mod imported;
 pub(crate) mod leases;
 #[doc(hidden)]
 pub mod legacy;
@@ -44,6 +46,8 @@ pub mod ownership;
 pub mod pins;
 pub mod query;
 pub(crate) mod record;
+#[doc(hidden)]
+pub mod reservations;
 mod restored;
 pub mod shared;
 pub(crate) mod snapshot;
@@ -111,6 +115,7 @@ pub struct Store {
     pub(crate) level: u32,
     /// See [`Store::paused_at`].
     pub(crate) paused_at: Option<Index>,
+    pub(crate) reservations: Arc<reservations::Reservations>,
 }
 
 impl Default for Store {
@@ -129,6 +134,7 @@ impl Default for Store {
             old_map: None,
             level: 0,
             paused_at: None,
+            reservations: Arc::default(),
         }
     }
 }
@@ -219,6 +225,7 @@ impl LogCommand {
                         | level::RAISE_TAG
                         | control::CONTROL_TAG
                         | files::FILES_TAG
+                        | reservations::RESERVATIONS_TAG
             )
         })
     }
@@ -424,7 +431,12 @@ impl Store {
         // be higher than this store's. The new revision must be above those too.
         let revision = self.revision.max(self.moves.source_revision_max) + amount + 1;
         let history = History::starting_at(revision);
-        Store { map: map.finish(), revision, history, paused_at: None, ..self.clone() }
+        Store { map: map.finish(), revision, history, ..self.for_new_cluster() }
+    }
+
+    /// The same store without what concerns only its present cluster.
+    pub(crate) fn for_new_cluster(&self) -> Store {
+        Store { paused_at: None, reservations: Arc::default(), ..self.without_history() }
     }
 
     /// The current revision; see the rules at the top of this file. The revision also jumps

@@ -24,6 +24,7 @@ use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
 use crate::store::pins::{Pinned, Pins};
+use crate::store::reservations::{RESERVATIONS_LEVEL, ReservationCommand};
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store, legacy};
 use crate::upkeep::LeaderTimers;
@@ -316,6 +317,13 @@ impl SharedStore {
             level::check_supported(CONTROL_LEVEL, self.level_max)?;
             let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
             let took_effect = store.apply_control(position.index, control?);
+            drop(store);
+            return Ok(self.empty_reply(took_effect));
+        }
+        if let Some(command) = ReservationCommand::decode(command) {
+            level::check_supported(RESERVATIONS_LEVEL, self.level_max)?;
+            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
+            let took_effect = store.apply_reservation(command?);
             drop(store);
             return Ok(self.empty_reply(took_effect));
         }

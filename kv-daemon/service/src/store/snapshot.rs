@@ -18,6 +18,7 @@
 //! | 4 | the level; only in version 6 |
 //! | 8 | the index of the pause that is in force, or 0; only from level 2 on |
 //! | 4, n | length and bincode of the layout, the conversion and the staged chunks (`Files`), or 0; only from level 3 on |
+//! | 4, n | length and bincode of the reservations for members; only from level 4 on |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -73,6 +74,7 @@ use crate::store::files::FILES_LEVEL;
 use crate::store::leases::StoredLeases;
 use crate::store::moves::Moves;
 use crate::store::record::{Key, StoredRecord};
+use crate::store::reservations::RESERVATIONS_LEVEL;
 use crate::store::{Store, codec};
 
 const VERSION_WITHOUT_LEVEL: u8 = 5;
@@ -137,7 +139,7 @@ impl SnapshotEncoder {
 
     /// Encodes a view as if it had neither history nor files.
     pub fn for_backup(view: &Store) -> SnapshotEncoder {
-        let mut view = Store { paused_at: None, ..view.without_history() };
+        let mut view = view.for_new_cluster();
         let inlined = view.files.take().map(|files| files.values);
         SnapshotEncoder { inlined, ..SnapshotEncoder::new(view) }
     }
@@ -319,7 +321,10 @@ fn put_inlined_record(
     unread_ids
 }
 
-fn put_version(out: &mut Vec<u8>, &Store { level, paused_at, ref files, .. }: &Store) {
+fn put_version(
+    out: &mut Vec<u8>,
+    &Store { level, paused_at, ref files, ref reservations, .. }: &Store,
+) {
     if level == 0 {
         return out.put_u8(VERSION_WITHOUT_LEVEL);
     }
@@ -329,11 +334,18 @@ fn put_version(out: &mut Vec<u8>, &Store { level, paused_at, ref files, .. }: &S
         out.put_u64_le(paused_at.map_or(0, |index| index.0));
     }
     if FILES_LEVEL <= level {
-        let mut encoded = Vec::new();
-        files.iter().for_each(|files| files.encode(&mut encoded));
-        out.put_u32_le(encoded.len() as u32);
-        out.put_slice(&encoded);
+        put_with_length(out, |out| files.iter().for_each(|files| files.encode(out)));
     }
+    if RESERVATIONS_LEVEL <= level {
+        put_with_length(out, |out| codec::encode(reservations, out));
+    }
+}
+
+fn put_with_length(out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
+    let mut encoded = Vec::new();
+    encode(&mut encoded);
+    out.put_u32_le(encoded.len() as u32);
+    out.put_slice(&encoded);
 }
 
 fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, extras_length: usize) {
@@ -414,6 +426,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         files: _,
         level: _,
         paused_at: _,
+        reservations: _,
     } = store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
     let sizes = (store.history_size(), store.answer_count_and_bytes());

@@ -9,6 +9,7 @@ use super::command::{Command, KeyOrRange, Operation};
 use super::control::Control;
 use super::files::{FileCommand, Filed, Files};
 use super::moves::MoveCommand;
+use super::reservations::ReservationCommand;
 use super::snapshot::{CHANGE_HEAD_BYTES, RECORD_HEAD_BYTES};
 use super::{LeaseCommand, LogCommand, Store};
 use crate::retention::is_revision_step;
@@ -46,6 +47,10 @@ impl Store {
     }
 
     pub(super) fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        // A member with a larger disk may be the way out.
+        if ReservationCommand::decode(command).is_some() {
+            return SpacePriority::FreesLittle;
+        }
         match FileCommand::decode(command) {
             Some(Ok(FileCommand::Abandon(upload))) if self.uploads().contains_key(&upload) => {
                 return SpacePriority::FreesSpace;

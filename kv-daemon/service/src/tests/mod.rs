@@ -19,6 +19,7 @@ mod pins;
 mod query;
 mod quota;
 mod recorded_logs;
+mod reservations;
 mod retention;
 mod retries;
 mod snapshot;

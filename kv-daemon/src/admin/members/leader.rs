@@ -14,7 +14,10 @@ use crate::node::name_of;
 use crate::telemetry::log_lines::node_names;
 
 pub async fn add(admin: Admin<'_>, request: AddMemberRequest) -> Result<NodeId, AdminError> {
-    let AddMemberRequest { address, id: expected, voter: wants_to_vote } = request;
+    let AddMemberRequest { address, id: expected, voter } = request;
+    let membership = &admin.raft.handle.status().core.membership;
+    let wants_to_vote =
+        voter && !admin.raft.store.reservations().holds_back_vote(membership, &address);
     let request = ChangeRequest::Add { address, expected, wants_to_vote };
     commit(admin, request).await?.ok_or_else(AdminError::bug)
 }

@@ -2,6 +2,7 @@
 //! follower forwards them, and the leader makes the change and waits for its effect.
 
 mod leader;
+pub mod reservations;
 pub mod status;
 
 use std::time::{Duration, Instant};

@@ -28,10 +28,12 @@ pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub trait Transport: Send {
     /// The next request; `None` after the last one. Nothing is lost if the future is dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>>;
-    /// Sends a response. Waits if the client has not read the earlier responses yet.
+    /// Sends a response, or a part of one. Waits if the client has not read the earlier responses yet.
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>>;
     /// Waits until the client has canceled the call.
     fn canceled(&mut self) -> BoxFuture<'_, ()>;
+    /// Gives up a response of which a part is sent, so that the client tries again.
+    fn break_off(&mut self) {}
 }
 
 /// A call in progress, as its handler sees it.
@@ -57,7 +59,7 @@ impl<'a> Call<'a> {
 
     /// Serves a method that has one request and one response.
     pub fn serve_unary<Q, R, F>(
-        self,
+        mut self,
         handler: fn(Arc<Context>, Q) -> F,
     ) -> BoxFuture<'a, Result<(), Status>>
     where
@@ -65,24 +67,35 @@ impl<'a> Call<'a> {
         R: Message,
         F: Future<Output = Result<R, Status>> + Send + 'static,
     {
-        let Call { context, transport } = self;
         Box::pin(async move {
-            let request = transport.receive().await?;
-            let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
-            context.check_token_and_availability()?;
-            let _inflight = context.shared.etcd_call_metrics.track_inflight();
-            let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
-            let request = context
-                .run_in_background_if(is_long, async move { encoding.decode(request) })
-                .await?;
-            let response = handler(Arc::clone(&context), request).await?;
-            let bytes = memory_bytes_of(encoding, &response);
-            let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
-                true => None,
-                false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_response)?),
-            };
-            transport.send(encode(&context, response, reservation).await).await
+            let (request, _inflight) = self.only_request().await?;
+            let response = handler(Arc::clone(&self.context), request).await?;
+            self.respond(response).await
         })
+    }
+
+    /// The request of a call that has only one. The call is in progress until the second result is
+    /// dropped.
+    pub async fn only_request<Q: Message>(&mut self) -> Result<(Q, Arc<()>), Status> {
+        let (request, context) = (self.transport.receive().await?, &self.context);
+        let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
+        context.check_token_and_availability()?;
+        let inflight = context.shared.etcd_call_metrics.track_inflight();
+        let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
+        let request =
+            context.run_in_background_if(is_long, async move { encoding.decode(request) });
+        Ok((request.await?, inflight))
+    }
+
+    /// Sends the response of a call that has only one.
+    pub async fn respond(&mut self, response: impl Message) -> Result<(), Status> {
+        let context = &self.context;
+        let bytes = memory_bytes_of(context.encoding, &response);
+        let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
+            true => None,
+            false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_response)?),
+        };
+        self.transport.send(encode(context, response, reservation).await).await
     }
 
     /// The next request of a stream. Nothing is lost if the future is dropped.
@@ -146,7 +159,7 @@ async fn encode(
 
 /// The error for a response that does not fit in memory. The code is `Unavailable`, after which
 /// etcd clients retry a read but not a write, so no write is applied twice.
-fn no_memory_for_response() -> Status {
+pub fn no_memory_for_response() -> Status {
     let why = "the request was executed, but too many large responses are still unread; request \
         less data at a time";
     Status::new(Code::Unavailable, why)

@@ -7,13 +7,17 @@ use std::time::{Duration, Instant};
 use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::errors::{several_clusters_error, status_from_failure, status_from_reason};
+use super::errors::{
+    several_clusters_error, status_from_admin, status_from_failure, status_from_reason,
+};
 use super::methods::Method;
+use crate::admin::Admin;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::access::{Access, Role, write_audit_log};
 use crate::front::shared::Shared;
 use crate::node::{RequestOrigin, RunningRaft};
+use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
@@ -41,7 +45,7 @@ pub struct Connection {
     /// Separate limits for requests that are being received, so that half-sent requests cannot use
     /// up the memory for the responses to other clients.
     upload_allowance: Arc<ConnectionAllowance>,
-    /// Separate limits for `Authenticate`, the only method that needs no token.
+    /// Separate limits for the methods that need no token.
     login_allowance: Arc<ConnectionAllowance>,
 }
 
@@ -57,8 +61,8 @@ impl Connection {
     }
 
     /// An empty memory reservation, which the call enlarges as the bytes of its request arrive.
-    /// The reservation counts against `upload_allowance`, except for `Authenticate` (the only
-    /// method without a `required_role`), which uses `login_allowance`.
+    /// The reservation counts against `upload_allowance`, except for a method without a
+    /// `required_role`, which uses `login_allowance`.
     pub fn new_request_reservation(&self, method: &Method) -> Reservation {
         match method.required_role {
             Some(_) => self.upload_allowance.empty_reservation(),
@@ -73,12 +77,14 @@ pub struct Context {
     pub encoding: Encoding,
     pub allowance: Arc<ConnectionAllowance>,
     /// The token, as the client has sent it.
-    pub authorization: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
     /// The client's permissions; `None` if the client is not restricted.
     access: Option<Arc<Access>>,
     caller: Caller,
     /// Whether the client wants the call to end if this node has no leader.
     needs_leader: bool,
+    /// Whether a follower has passed the call on.
+    is_forwarded: bool,
 }
 
 impl Context {
@@ -107,8 +113,16 @@ impl Context {
             access: None,
             caller,
             needs_leader,
+            is_forwarded: encoding == Encoding::Json && headers.contains_key(&FORWARDED),
         };
         context.authorize().inspect_err(|status| context.record_end(status.code))?;
+        if headers.contains_key(&IDEMPOTENCY_KEY) && method.may_write() {
+            context.record_end(Code::InvalidArgument);
+            return Err(Status::invalid(
+                "etcd's API does not support Idempotency-Key: use /kv, /txn or /leases, or a \
+                 transaction that compares revisions",
+            ));
+        }
         Ok(Arc::new(context))
     }
 
@@ -119,11 +133,15 @@ impl Context {
         Ok(self.access.insert(access).check_role(role)?)
     }
 
+    pub fn check_role(&self, role: Role) -> Result<(), Status> {
+        Ok(self.access.as_ref().map_or(Ok(()), |access| access.check_role(role))?)
+    }
+
     /// Records the end of the call in the metrics. If the method needs the admin role, also writes
     /// a line to the audit log.
     pub fn record_end(&self, code: Code) {
-        let Method { name, required_role, .. } = self.method;
-        self.shared.etcd_call_metrics.record_finished(name, code);
+        let Method { name, required_role, is_stream, .. } = self.method;
+        self.shared.etcd_call_metrics.record_finished(name, *is_stream, code);
         if *required_role == Some(Role::Admin) {
             write_audit_log(self.caller, self.access.as_deref(), format_args!("{name}: {code:?}"));
         }
@@ -145,7 +163,8 @@ impl Context {
     /// Whether this node has had no leader for `NO_LEADER_TIMEOUT`, which is longer than an
     /// election takes.
     fn is_leaderless_too_long(&self) -> bool {
-        let Some(raft) = self.shared.node.raft() else { return true };
+        // A client would give up its watches for good, although the node is only starting.
+        let Some(raft) = self.shared.node.raft() else { return !self.method.is_stream };
         let (status, now) = (raft.handle.status(), raft.handle.now());
         status.leader().is_none()
             && NO_LEADER_TIMEOUT
@@ -156,6 +175,12 @@ impl Context {
     /// serving.
     pub fn require_serving(&self) -> Result<&RunningRaft, Status> {
         self.shared.node.require_serving().map_err(status_from_reason)
+    }
+
+    /// Begins an administrative call.
+    pub fn admin(&self, deadline: Instant) -> Result<Admin<'_>, Status> {
+        let admin = Admin::new(&self.shared.node, deadline).map_err(status_from_admin)?;
+        Ok(Admin { token: self.authorization.as_ref(), is_forwarded: self.is_forwarded, ..admin })
     }
 
     /// Serves a request, if the client is allowed to send it.

@@ -73,6 +73,9 @@ pub fn status_from_admin(error: AdminError) -> Status {
         AdminError::Refused(Refusal::SnapshotInProgress, _) => {
             Status::new(Code::Unavailable, "a snapshot is in progress; wait for it to finish")
         }
+        AdminError::Refused(Refusal::InUse, _) => {
+            Status::new(Code::FailedPrecondition, "etcdserver: Peer URLs already exists")
+        }
         AdminError::Refused(refusal, detail) => match refusal.describe().0 {
             Class::NotFound => Status::MEMBER_NOT_FOUND,
             Class::Unavailable(Outcome::Unknown) => Status::TIMED_OUT,

@@ -1,4 +1,4 @@
-//! Serves etcd's API as JSON over HTTP/1.1 (etcd's "gRPC gateway"). One HTTP request is one
+//! Serves etcd's API as JSON over HTTP (etcd's "gRPC gateway"). One HTTP request is one
 //! gRPC call, and its body contains all request messages of that call. A streaming method sends
 //! each response message as one HTTP chunk.
 
@@ -25,6 +25,7 @@ use super::methods::Method;
 use crate::connection::accept::EndlessResponse;
 use crate::connection::body::{self, Body, BodyStream, into_bytes};
 use crate::connection::browsers::unbuffered;
+use crate::connection::timeouts::PhaseTimer;
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
 use kv_proto::encoding::{Encoding, take_json_message};
@@ -34,14 +35,16 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
     warp::any()
         .map(move || Arc::clone(&shared))
         .and(warp::ext::get::<Caller>())
+        .and(warp::ext::optional::<Arc<PhaseTimer>>())
         .and(warp::method())
         .and(warp::path::full())
         .and(warp::header::headers_cloned())
         .and(warp::body::stream())
-        .then(|shared, caller, http_method, path: FullPath, headers, body| async move {
+        .then(|shared, caller, timer, http_method, path: FullPath, headers, body| async move {
             let body = pin!(TryStreamExt::map_ok(body, into_bytes));
             let result =
-                serve_call(shared, caller, (http_method, path.as_str()), &headers, body).await;
+                serve_call(shared, (caller, timer), (http_method, path.as_str()), &headers, body)
+                    .await;
             let mut response = result.unwrap_or_else(error_response);
             response
                 .headers_mut()
@@ -53,7 +56,7 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
 
 async fn serve_call(
     shared: Arc<Shared>,
-    caller: Caller,
+    (caller, timer): (Caller, Option<Arc<PhaseTimer>>),
     (http_method, path): (http::Method, &str),
     headers: &HeaderMap,
     body: Pin<&mut BodyStream<'_>>,
@@ -74,8 +77,10 @@ async fn serve_call(
     let mut transport =
         JsonTransport { body, is_stream: method.is_stream, responses: response_sender };
     if !method.is_stream {
-        Call { context, transport: &mut transport }.serve().await?;
-        return Ok(Response::new(responses.try_recv().expect("the handler responded").into()));
+        // From here on, the connection ends the call if its client is gone.
+        timer.filter(|_| method.is_waiting()).inspect(|it| it.begin_endless_response());
+        let call = async move { Call { context, transport: &mut transport }.serve().await };
+        return unary_response(call.boxed(), responses).await;
     }
     if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
         return Err(Status::invalid("the body contains no request"));
@@ -91,6 +96,23 @@ async fn serve_call(
         response.extensions_mut().insert(EndlessResponse);
     }
     Ok(unbuffered(response))
+}
+
+/// A response in several parts is streamed. If its call fails after the first, the body breaks off.
+async fn unary_response(
+    mut call: BoxFuture<'static, Result<(), Status>>,
+    mut parts: mpsc::Receiver<Bytes>,
+) -> Result<Response, Status> {
+    let first = tokio::select! {
+        biased;
+        result = &mut call => {
+            return result.map(|()| Response::new(parts.try_recv().expect("the handler responded").into()));
+        }
+        Some(first) = parts.recv() => first,
+    };
+    let parts = stream::iter([first]).chain(stream::poll_fn(move |cx| parts.poll_recv(cx)));
+    let end = tokio::spawn(call).map(|it| it.unwrap_or(Err(canceled())).map(|()| Bytes::new()));
+    Ok(warp::reply::stream(parts.map(Ok).chain(stream::once(end))).into_response())
 }
 
 struct JsonTransport {

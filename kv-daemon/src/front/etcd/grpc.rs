@@ -9,11 +9,11 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use h2::server::SendResponse;
-use h2::{RecvStream, SendStream};
+use h2::{Reason, RecvStream, SendStream};
 use tokio::runtime::Handle;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout_at;
 use warp::http::header::CONTENT_TYPE;
-use warp::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use warp::http::{HeaderMap, HeaderValue, Request, Response};
 
 use super::call::{Call, Transport};
 use super::context::{Connection, Context};
@@ -21,7 +21,7 @@ use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyError, time_allowed};
-use crate::connection::http2::StreamHandlerFactory;
+use crate::connection::http2::{SendError, StreamHandlerFactory, send_data};
 use crate::connection::workers::spawn_on;
 use crate::front::cluster_id::{self, Refusal};
 use crate::front::shared::Shared;
@@ -56,21 +56,9 @@ async fn serve_call(
     connection: Arc<Connection>,
     method: Result<&'static Method, Status>,
     request: Request<RecvStream>,
-    mut responder: SendResponse<Bytes>,
+    responder: SendResponse<Bytes>,
 ) {
     let (head, request_body) = request.into_parts();
-    if !head
-        .headers
-        .get(CONTENT_TYPE)
-        .is_some_and(|it| it.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
-    {
-        let mut response = response_head();
-        *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        let status = Status::invalid("this server supports HTTP/2 only for gRPC: use HTTP/1.1");
-        insert_status(response.headers_mut(), Err(status));
-        let _ = responder.send_response(response, true);
-        return;
-    }
     let (node, expected) = (&connection.shared.node, cluster_id::expected(&head.headers));
     let cluster_check = cluster_id::check(node, expected);
     let expected_cluster = expected.map(|id| Box::new((Arc::clone(node), id.clone())));
@@ -184,6 +172,11 @@ impl Transport for GrpcStream<'_> {
         self.response_sender.send(response, self.context.shared.limits.write_timeout).boxed()
     }
 
+    /// Behind half a message, a client would take any status for an internal error.
+    fn break_off(&mut self) {
+        self.response_sender.responder.send_reset(Reason::REFUSED_STREAM);
+    }
+
     fn canceled(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Ok(body) = self.response_sender.open_body() {
@@ -220,24 +213,11 @@ impl ResponseSender {
         Ok(self.body.insert(body))
     }
 
-    /// Sends `unsent` in chunks, as fast as the client's flow-control window allows.
-    async fn send(&mut self, mut unsent: Bytes, pause_timeout: Duration) -> Result<(), Status> {
-        let body = self.open_body()?;
-        while !unsent.is_empty() {
-            body.reserve_capacity(unsent.len());
-            while body.capacity() == 0 {
-                match timeout(pause_timeout, poll_fn(|cx| body.poll_capacity(cx))).await {
-                    Ok(Some(Ok(_))) => {}
-                    Ok(_) => return Err(canceled()),
-                    Err(_) => {
-                        return Err(Status::new(Code::Unavailable, "the client reads too slowly"));
-                    }
-                }
-            }
-            let chunk = unsent.split_to(body.capacity().min(unsent.len()));
-            body.send_data(chunk, false).map_err(|_| canceled())?;
-        }
-        Ok(())
+    async fn send(&mut self, bytes: Bytes, pause_timeout: Duration) -> Result<(), Status> {
+        send_data(self.open_body()?, bytes, pause_timeout).await.map_err(|error| match error {
+            SendError::Reset => canceled(),
+            SendError::TooSlow => Status::new(Code::Unavailable, "the client reads too slowly"),
+        })
     }
 
     /// Sends the call's final status. Errors are ignored, because they only mean that the client

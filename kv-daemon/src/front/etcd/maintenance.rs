@@ -3,7 +3,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 
@@ -11,7 +11,9 @@ use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
 use super::errors::{status_from_admin, status_from_failure, status_from_reason};
+use super::relay::ask_leader;
 use crate::admin::backup::take_snapshot;
+use crate::front::access::Role;
 use crate::node::value_reader::ValueReader;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
@@ -29,13 +31,16 @@ use kv_service::store::pins::Pinned;
 /// background thread. The 100 bytes are for the response's header.
 const BLOB_BYTES_MAX: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 
+/// Without an answer of the leader in this time, a follower lists its own alarm.
+const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
     let (raft, me) = (context.require_serving()?, context.shared.node.me.node_id);
     let (status, store) = (raft.handle.status(), context.local_view()?);
     let (_, history_bytes) = store.history_size();
     let no_leader_error = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
     let no_space_error =
-        is_store_or_disk_full(&context)?.then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
+        context.shared.node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
     Ok(StatusResponse {
         header: context.response_header(),
         version: ETCD_VERSION.to_owned(),
@@ -51,30 +56,36 @@ pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusRes
     })
 }
 
-/// Lists the active alarms. The only alarm is a full store or disk. The node raises and clears this
-/// alarm automatically, so a client can do neither.
+/// Lists or clears the only alarm, a full store or disk. It is the leader that refuses writes, so a
+/// follower asks it.
 pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-    let member_id = context.shared.node.me.node_id.0;
-    let alarms = match (request.action(), is_store_or_disk_full(&context)?) {
-        (AlarmAction::Activate, _) => {
-            return Err(Status::new(Code::Unimplemented, "only the node itself raises alarms"));
-        }
-        (AlarmAction::Deactivate, true) => return Err(Status::NO_SPACE),
-        (AlarmAction::Get, true) if request.alarm() != AlarmType::Corrupt => {
-            vec![AlarmMember { member_id, alarm: AlarmType::Nospace.into() }]
-        }
+    let (node, action, alarm) = (&context.shared.node, request.action(), request.alarm());
+    context.require_serving()?;
+    if action == AlarmAction::Activate {
+        return Err(Status::new(Code::Unimplemented, "only the node itself raises alarms"));
+    }
+    let request = AlarmRequest { action: action.into(), alarm: alarm.into(), ..request };
+    let mut alarms = match ask_leader(&context, &request, Instant::now() + ALARM_TIMEOUT).await {
+        Ok(Some(AlarmResponse { alarms, .. })) => alarms,
+        Err(status) if action == AlarmAction::Deactivate => return Err(status),
         _ => Vec::new(),
     };
+    if alarm != AlarmType::Corrupt && node.is_full() {
+        if alarms.is_empty() {
+            alarms.push(AlarmMember {
+                member_id: node.me.node_id.0,
+                alarm: AlarmType::Nospace.into(),
+            });
+        }
+        if action == AlarmAction::Deactivate {
+            context.check_role(Role::Admin)?;
+            node.quota.meter.forget_refusal();
+            if node.is_full() {
+                return Err(Status::NO_SPACE);
+            }
+        }
+    }
     Ok(AlarmResponse { header: context.response_header(), alarms })
-}
-
-fn is_store_or_disk_full(context: &Context) -> Result<bool, Status> {
-    let quota = &context.shared.node.quota;
-    // The store counts as full when less than 1 % of the quota is left. A write that would exceed
-    // the quota is refused, so the quota is rarely reached exactly.
-    let mut meters = quota.meter.disk().into_iter().chain([&quota.meter]);
-    Ok(meters.any(|meter| meter.would_be_reached_by(meter.bytes_max / 100))
-        || !context.require_serving()?.handle.status().disk_has_room)
 }
 
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {

@@ -7,22 +7,28 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raft_core::bootstrap::hex_id;
+use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::status_from_admin;
+use super::relay::ask_leader;
+use crate::admin::members::reservations;
 use crate::admin::{Admin, members};
 use kv_client::ServerUrl;
 use kv_client::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
-use kv_proto::status::Status;
+use kv_proto::encoding::Message;
+use kv_proto::status::{Code, Status};
 use kv_proto::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-    MemberUpdateRequest, MemberUpdateResponse, MoveLeaderRequest, MoveLeaderResponse,
+    HeaderResponse, Member, MemberAddRequest, MemberAddResponse, MemberListRequest,
+    MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
+    MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, MoveLeaderRequest,
+    MoveLeaderResponse,
 };
-use kv_service::admin::AdminError;
 use kv_service::admin::members::node_id_hex;
+use kv_service::admin::{AdminError, Refusal};
 use kv_service::request::ReadLevel;
+use kv_service::store::reservations::RESERVATIONS_LEVEL;
 
 pub async fn list(
     context: Arc<Context>,
@@ -39,13 +45,24 @@ pub async fn add(
     context: Arc<Context>,
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Status> {
-    let body = AddMemberRequest {
-        address: address_from_urls(&request.peer_ur_ls)?,
-        id: None,
-        voter: !request.is_learner,
-    };
-    let added = change(&context, |admin| members::add(admin, body, false)).await?;
-    let id = added.member.and_then(|member| hex_id::parse(&member.node_id));
+    let (address, is_learner) = (address_from_urls(&request.peer_ur_ls)?, request.is_learner);
+    let can_reserve = RESERVATIONS_LEVEL <= context.require_serving()?.store.cluster_level();
+    if can_reserve && let Some(response) = change_at_leader(&context, &request).await? {
+        return Ok(MemberAddResponse { header: context.response_header(), ..response });
+    }
+    let id = change(&context, async |admin| {
+        let body = AddMemberRequest { address: address.clone(), id: None, voter: !is_learner };
+        match members::add(admin, body, false).await {
+            Err(AdminError::Refused(Refusal::NoAnswer, _)) if can_reserve => {
+                reservations::reserve(admin, address, is_learner).await.map(Some)
+            }
+            Err(AdminError::Refused(Refusal::NoAnswer, why)) => {
+                Err(Refusal::NoAnswer.because(format!("{why} Or run kv upgrade finish.")))
+            }
+            added => Ok(added?.member.and_then(|member| hex_id::parse(&member.node_id))),
+        }
+    });
+    let id = id.await?;
     let members = current_members(&context);
     let member = members.iter().find(|it| Some(it.id) == id).ok_or(Status::TIMED_OUT)?;
     Ok(MemberAddResponse {
@@ -59,10 +76,13 @@ pub async fn remove(
     context: Arc<Context>,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
-    let id = node_id_hex(NodeId(request.id));
-    // Reporting success too early could make the operator stop a member that is still needed.
-    if !change(&context, |admin| members::remove(admin, &id, true)).await?.is_complete {
-        return Err(Status::TIMED_OUT);
+    if let Some(id) = started_member(&context, request.id).await? {
+        // Reporting success too early could make the operator stop a member that is still needed.
+        if !change(&context, |admin| members::remove(admin, &id, true)).await?.is_complete {
+            return Err(Status::TIMED_OUT);
+        }
+    } else if change_at_leader::<HeaderResponse>(&context, &request).await?.is_none() {
+        change(&context, |admin| reservations::cancel(admin, request.id)).await?;
     }
     Ok(MemberRemoveResponse {
         header: context.response_header(),
@@ -74,10 +94,13 @@ pub async fn update(
     context: Arc<Context>,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
-    let id = node_id_hex(NodeId(request.id));
-    let body =
-        UpdateMemberRequest { address: Some(address_from_urls(&request.peer_ur_ls)?), voter: None };
-    change(&context, |admin| members::update(admin, &id, body, false)).await?;
+    let address = address_from_urls(&request.peer_ur_ls)?;
+    if let Some(id) = started_member(&context, request.id).await? {
+        let body = UpdateMemberRequest { address: Some(address), voter: None };
+        change(&context, |admin| members::update(admin, &id, body, false)).await?;
+    } else if change_at_leader::<HeaderResponse>(&context, &request).await?.is_none() {
+        change(&context, |admin| reservations::change_address(admin, request.id, address)).await?;
+    }
     Ok(MemberUpdateResponse {
         header: context.response_header(),
         members: current_members(&context),
@@ -88,7 +111,10 @@ pub async fn promote(
     context: Arc<Context>,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Status> {
-    let id = node_id_hex(NodeId(request.id));
+    let id = started_member(&context, request.id).await?.ok_or(Status::new(
+        Code::FailedPrecondition,
+        "etcdserver: can only promote a learner member which is in sync with leader",
+    ))?;
     let body = UpdateMemberRequest { address: None, voter: Some(true) };
     change(&context, |admin| members::update(admin, &id, body, true)).await?;
     Ok(MemberPromoteResponse {
@@ -101,14 +127,29 @@ pub async fn move_leader(
     context: Arc<Context>,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
-    let body = TransferLeaderRequest { id: Some(node_id_hex(NodeId(request.target_id))) };
+    let id = started_member(&context, request.target_id).await?;
+    let id =
+        id.ok_or(Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee"))?;
+    let body = TransferLeaderRequest { id: Some(id) };
     change(&context, |admin| members::transfer_leadership(admin, body)).await?;
     Ok(MoveLeaderResponse { header: context.response_header() })
 }
 
+/// The node id that `id` stands for, in hexadecimal; `None` for a reservation that is pending.
+async fn started_member(context: &Context, id: u64) -> Result<Option<String>, Status> {
+    let raft = context.require_serving()?;
+    if !raft.handle.status().core.membership.contains(NodeId(id)) {
+        context.view(ReadLevel::Linearizable).await?;
+    }
+    let (reservations, status) = (raft.store.reservations(), raft.handle.status());
+    let id = reservations.get(id).map_or(Some(NodeId(id)), |it| it.member(&status.core.membership));
+    Ok(id.map(node_id_hex))
+}
+
 fn current_members(context: &Context) -> Vec<Member> {
     let node = &context.shared.node;
-    let Some(status) = node.raft().map(|it| it.handle.status()) else { return Vec::new() };
+    let Some(raft) = node.raft() else { return Vec::new() };
+    let (reservations, status) = (raft.store.reservations(), raft.handle.status());
     let membership = &status.core.membership;
     let members = membership.members().map(|(id, member)| Member {
         id: id.0,
@@ -117,7 +158,13 @@ fn current_members(context: &Context) -> Vec<Member> {
         client_ur_ls: vec![node.tls.url(&member.address)],
         is_learner: !membership.is_voter(id),
     });
-    members.collect()
+    let unstarted = reservations.pending(membership).map(|(id, reservation)| Member {
+        id,
+        peer_ur_ls: vec![node.tls.url(&reservation.address)],
+        is_learner: reservation.is_learner,
+        ..Member::default()
+    });
+    members.chain(unstarted).collect()
 }
 
 /// Converts a member's URLs to `host:port`. There must be exactly one URL, because a node has only
@@ -134,11 +181,21 @@ async fn change<'a, T, F: Future<Output = Result<T, AdminError>>>(
 ) -> Result<T, Status> {
     // Limit the number of concurrent changes, because each one may open a connection to a node.
     let _permit = context.allowance.slow_call_permits.acquire().await;
-    let admin = Admin::new(&context.shared.node, Instant::now() + REQUEST_TIMEOUT);
-    let admin =
-        Admin { token: context.authorization.as_ref(), ..admin.map_err(status_from_admin)? };
+    let admin = context.admin(Instant::now() + REQUEST_TIMEOUT)?;
     let result = call(admin).await.map_err(status_from_admin)?;
     // The read fails if this node is the removed member.
     let _ = context.view(ReadLevel::Linearizable).await;
     Ok(result)
+}
+
+/// Lets the leader make a change, and waits until this node has applied it. `None` if this node leads.
+async fn change_at_leader<R: Message>(
+    context: &Context,
+    request: &impl Message,
+) -> Result<Option<R>, Status> {
+    let response = ask_leader(context, request, Instant::now() + REQUEST_TIMEOUT).await?;
+    if response.is_some() {
+        let _ = context.view(ReadLevel::Linearizable).await;
+    }
+    Ok(response)
 }

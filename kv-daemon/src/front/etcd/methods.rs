@@ -8,13 +8,13 @@ use futures_util::future::BoxFuture;
 
 use super::call::Call;
 use super::context::Context;
-use super::{keys, leases, maintenance, members, transaction, watch};
+use super::{health, keys, leases, locks, maintenance, members, range, transaction, watch};
 use crate::front::access::Role::{self, Admin, Read, Write};
 use kv_client::token::Credentials;
 use kv_proto::status::{Code, Status};
 use kv_proto::{AuthenticateRequest, AuthenticateResponse};
 
-/// The maximum size of a `KV` request, which may carry values. It is the highest limit that etcd
+/// The maximum size of a request that may carry values. It is the highest limit that etcd
 /// recommends; etcd's default is 1.5 MiB.
 const KV_REQUEST_BYTES_MAX: usize = 10 << 20;
 const OTHER_REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -22,11 +22,11 @@ const OTHER_REQUEST_BYTES_MAX: usize = 64 << 10;
 type Handler = for<'a> fn(Call<'a>) -> BoxFuture<'a, Result<(), Status>>;
 
 pub struct Method {
-    /// `Service/Method`, as named in `etcd.proto`.
+    /// `Service/Method`, as named in `etcd.proto`; with its package, unless that is `etcdserverpb`.
     pub name: &'static str,
     /// The URL path in the JSON gateway (the same API as JSON over HTTP/1.1), without
-    /// the prefix `/v3/`.
-    json_path: &'static str,
+    /// the prefix `/v3/`; empty if there is none.
+    pub json_path: &'static str,
     /// The role that the token must have; `None` if no token is needed. Access to individual keys
     /// is checked by the handler.
     pub required_role: Option<Role>,
@@ -37,7 +37,7 @@ pub struct Method {
 
 /// The table is searched linearly, so the most frequent methods come first.
 static METHODS: &[Method] = &[
-    unary("KV/Range", "kv/range", Some(Read), |it| it.serve_unary(keys::range)),
+    unary("KV/Range", "kv/range", Some(Read), |it| range::range(it).boxed()),
     unary("KV/Put", "kv/put", Some(Write), |it| it.serve_unary(keys::put)),
     unary("KV/Txn", "kv/txn", Some(Read), |it| it.serve_unary(transaction::txn)),
     unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| it.serve_unary(keys::delete_range)),
@@ -89,6 +89,25 @@ static METHODS: &[Method] = &[
         it.serve_unary(maintenance::defragment)
     }),
     unary("Auth/Authenticate", "auth/authenticate", None, |it| it.serve_unary(authenticate)),
+    unary("v3lockpb.Lock/Lock", "lock/lock", Some(Write), |it| locks::lock(it).boxed()),
+    unary("v3lockpb.Lock/Unlock", "lock/unlock", Some(Write), |it| it.serve_unary(locks::unlock)),
+    unary("v3electionpb.Election/Campaign", "election/campaign", Some(Write), |it| {
+        locks::campaign(it).boxed()
+    }),
+    unary("v3electionpb.Election/Proclaim", "election/proclaim", Some(Write), |it| {
+        it.serve_unary(locks::proclaim)
+    }),
+    unary("v3electionpb.Election/Leader", "election/leader", Some(Read), |it| {
+        it.serve_unary(locks::leader)
+    }),
+    stream("v3electionpb.Election/Observe", "election/observe", Some(Read), |it| {
+        locks::observe(it).boxed()
+    }),
+    unary("v3electionpb.Election/Resign", "election/resign", Some(Write), |it| {
+        it.serve_unary(locks::resign)
+    }),
+    unary("grpc.health.v1.Health/Check", "", None, |it| it.serve_unary(health::check)),
+    stream("grpc.health.v1.Health/Watch", "", None, |it| health::watch(it).boxed()),
 ];
 
 const fn unary(
@@ -111,7 +130,9 @@ const fn stream(
 
 impl Method {
     pub fn from_grpc_path(path: &str) -> Result<&'static Method, Status> {
-        let name = path.strip_prefix("/etcdserverpb.");
+        let name = path
+            .strip_prefix("/etcdserverpb.")
+            .or_else(|| path.strip_prefix('/').filter(|it| it.contains('.')));
         METHODS
             .iter()
             .find(|it| Some(it.name) == name)
@@ -125,18 +146,32 @@ impl Method {
         let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
         METHODS
             .iter()
-            .find(|it| it.json_path == path)
+            .find(|it| it.json_path == path && !path.is_empty())
             .ok_or_else(|| unknown_method_error(Code::NotFound))
     }
 
     pub fn request_bytes_max(&self) -> usize {
-        if self.name.starts_with("KV/") { KV_REQUEST_BYTES_MAX } else { OTHER_REQUEST_BYTES_MAX }
+        if self.name.starts_with("KV/")
+            || matches!(self.json_path, "election/campaign" | "election/proclaim")
+        {
+            KV_REQUEST_BYTES_MAX
+        } else {
+            OTHER_REQUEST_BYTES_MAX
+        }
     }
 
-    /// Whether the method keeps sending responses after the client's last request. Only a watch
-    /// does.
+    /// Whether the method keeps sending responses after the client's last request.
     pub fn is_endless(&self) -> bool {
-        self.json_path == "watch"
+        matches!(self.json_path, "watch" | "election/observe")
+    }
+
+    /// Whether the only response waits for other clients.
+    pub fn is_waiting(&self) -> bool {
+        matches!(self.json_path, "lock/lock" | "election/campaign")
+    }
+
+    pub fn may_write(&self) -> bool {
+        matches!(self.required_role, Some(Write | Admin)) || self.json_path == "kv/txn"
     }
 }
 
@@ -177,7 +212,10 @@ mod tests {
         }
         assert_eq!(
             proto_methods,
-            METHODS.iter().map(|it| (it.name.to_owned(), it.is_stream)).collect()
+            METHODS
+                .iter()
+                .map(|it| (it.name.rsplit('.').next().unwrap().to_owned(), it.is_stream))
+                .collect()
         );
     }
 }

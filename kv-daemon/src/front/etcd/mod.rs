@@ -6,7 +6,8 @@
 //! methods          finds the handler of the call
 //! call             receives the requests of the call and sends the responses
 //! context          checks the client's token, and lets a handler use the node and reserve memory
-//! keys, transaction, watch, leases, members, maintenance    the handlers
+//! range, keys, transaction, watch, leases, locks, members, maintenance, health    the handlers
+//! relay            passes a call on to the leader
 //! convert          converts keys, ranges and records
 //! errors           gives each failure the status code and message that etcd uses for it
 //! ```
@@ -17,10 +18,14 @@ mod convert;
 mod errors;
 pub mod gateway;
 pub mod grpc;
+mod health;
 mod keys;
 mod leases;
+mod locks;
 mod maintenance;
 mod members;
 mod methods;
+mod range;
+mod relay;
 mod transaction;
 mod watch;

@@ -13,9 +13,22 @@ use kv_client::json::status::{Leader, Version};
 use kv_service::admin::members::node_id_hex;
 use kv_service::request::{Failure, Reason};
 
+/// etcd's checks, each with those of ours that it stands for.
+const ETCD_CHECKS: [(&str, &[&str]); 4] = [
+    ("linearizable_read", &["leader", "applied"]),
+    ("serializable_read", &[]),
+    ("data_corruption", &[]),
+    ("non_learner", &[]),
+];
+
+/// `GET /health`. As in etcd, `?serializable=true` asks for no quorum, and `?exclude=` names alarms.
 pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let is_local = context.params.take_flag("serializable")?;
+    let alarms = context.params.take_text("exclude")?.unwrap_or_default();
     context.refuse_unknown_params_and_conditions()?;
-    let health = status::health(context.node);
+    let mut skipped_checks = if is_local { vec!["leader", "applied"] } else { Vec::new() };
+    skipped_checks.extend(alarms.split(',').any(|it| it == "NOSPACE").then_some("storage"));
+    let health = status::health(context.node, &skipped_checks);
     let status = if health.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok(reply::json(status, &health, context.pretty))
 }
@@ -23,8 +36,11 @@ pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 /// `GET /livez`: the liveness probe. It does not depend on a quorum, because a network partition
 /// would then make an orchestrator restart every node.
 pub async fn livez(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let verbose = context.params.take_flag("verbose")?;
+    context.params.take("exclude");
     context.refuse_unknown_params_and_conditions()?;
     Ok(match status::fatal_failure(context.node) {
+        None if verbose => reply::text(StatusCode::OK, "[+]serializable_read ok\nok\n"),
         None => reply::text(StatusCode::OK, "ok\n"),
         Some(why) => reply::text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     })
@@ -41,8 +57,10 @@ pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     context.refuse_unknown_params_and_conditions()?;
 
     let mut checks = status::checks(context.node);
+    let ours =
+        |name| ETCD_CHECKS.iter().find(|it| it.0 == name).map_or(vec![name], |it| it.1.to_vec());
     let mut skipped_checks: Vec<&str> =
-        excluded_names.split(',').filter(|name| !name.is_empty()).collect();
+        excluded_names.split(',').filter(|name| !name.is_empty()).flat_map(ours).collect();
     if let Some(name) = skipped_checks.iter().find(|name| checks.iter().all(|c| c.name != **name)) {
         return Err(bad_param(format!("`exclude`: there is no check `{name}`")));
     }

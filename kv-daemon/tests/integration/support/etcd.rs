@@ -47,6 +47,29 @@ pub fn is_installed(program: &str, arguments: &[&str]) -> bool {
     has_succeeded
 }
 
+pub fn has_etcd_and_etcdctl() -> bool {
+    is_installed("etcd", &["--version"]) && is_installed("etcdctl", &["version"])
+}
+
+/// Runs `etcdctl`, which must succeed, and returns what it has printed.
+pub fn etcdctl(port: u16, arguments: &str) -> String {
+    let arguments = format!(
+        "--endpoints=127.0.0.1:{port} --command-timeout=100s --dial-timeout=100s {arguments}"
+    );
+    let output = Command::new("etcdctl").args(arguments.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Runs a scenario on etcd if it is installed, and then on our node at `port`.
+pub fn beside_etcd(port: u16, etcd_flags: &[&str], scenario: impl Fn(u16)) {
+    if let Some(etcd) = Etcd::start_with(etcd_flags) {
+        scenario(etcd.port);
+    }
+    eprintln!("now on raft-kv");
+    scenario(port);
+}
+
 /// A blocking gRPC connection. It does IO only while one of its methods is running.
 pub struct GrpcClient {
     runtime: Runtime,
@@ -114,7 +137,11 @@ pub struct Etcd {
 impl Etcd {
     /// Starts etcd and waits until it is ready. Returns `None` if etcd is not installed.
     pub fn start() -> Option<Etcd> {
-        if !is_installed("etcd", &["--version"]) {
+        Etcd::start_with(&[])
+    }
+
+    pub fn start_with(flags: &[&str]) -> Option<Etcd> {
+        if !has_etcd_and_etcdctl() {
             return None;
         }
         let sandbox = Sandbox::new();
@@ -130,6 +157,7 @@ impl Etcd {
                 &format!("--initial-cluster=node1={peer_url}"),
                 "--unsafe-no-fsync",
             ])
+            .args(flags)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();

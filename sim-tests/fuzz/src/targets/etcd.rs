@@ -3,11 +3,16 @@
 //! Each target returns whether its input contained a valid request.
 
 use std::fmt::Debug;
+use std::io::Cursor;
 
 use bytes::{Bytes, BytesMut};
 use kv_proto::authority::AuthorityHeaderRewriter;
 use kv_proto::encoding::{Encoding, Message, take_frame, take_json_message};
-use kv_proto::{AuthenticateRequest, MemberAddRequest, TxnRequest, WatchRequest};
+use kv_proto::snapshot::Snapshot;
+use kv_proto::{
+    AuthenticateRequest, CampaignRequest, MemberAddRequest, ProclaimRequest, TxnRequest,
+    WatchRequest,
+};
 
 /// Treats the input first as the raw bytes of an HTTP/2 connection. Then decodes it as a gRPC
 /// frame or, if it is not a frame, as a bare message.
@@ -29,10 +34,24 @@ pub fn json(input: &[u8]) -> bool {
     has_valid_request
 }
 
+/// The input is a file of `etcdctl snapshot save`, whatever its hash.
+pub fn snapshot(input: &[u8]) -> bool {
+    let Ok((mut file, contents)) = Snapshot::open_without_hash(Cursor::new(input)) else {
+        return false;
+    };
+    for (key, place) in contents.keys {
+        let pair = file.read(place).unwrap();
+        assert!(pair.key == key && pair.mod_revision as u64 <= contents.revision);
+    }
+    Snapshot::open(Cursor::new(input)).is_ok()
+}
+
 /// Tries to decode the bytes as each request type. Returns whether any attempt succeeded.
 fn decodes_as_any_request(encoding: Encoding, bytes: &Bytes) -> bool {
     decodes_as::<TxnRequest>(encoding, bytes)
         | decodes_as::<WatchRequest>(encoding, bytes)
+        | decodes_as::<CampaignRequest>(encoding, bytes)
+        | decodes_as::<ProclaimRequest>(encoding, bytes)
         | decodes_as::<MemberAddRequest>(encoding, bytes)
         | decodes_as::<AuthenticateRequest>(encoding, bytes)
 }

@@ -10,6 +10,8 @@ use kv_service::codec::{decode_request, decode_result, encode_request, encode_re
 use kv_service::frame::{read_answer, read_request, take_frame};
 use kv_service::request::{Answer, Expiry, Request};
 use kv_service::store::command::{Command, Operation};
+use kv_service::store::level::encode_raise;
+use kv_service::store::reservations::{RESERVATIONS_LEVEL, ReservationCommand};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
@@ -120,6 +122,16 @@ pub fn commands(input: &[u8]) -> bool {
         (store.apply(&bytes), store)
     };
     assert_eq!(apply_to_sample_store(), apply_to_sample_store());
+    true
+}
+
+pub fn reservations(input: &[u8]) -> bool {
+    let Some(Ok(command)) = ReservationCommand::decode(input) else { return false };
+    let mut store = sample_store();
+    apply(&mut store, encode_raise(RESERVATIONS_LEVEL));
+    apply(&mut store, command.encode());
+    check_snapshot(&store);
+    assert_eq!(ReservationCommand::decode(&command.encode()), Some(Ok(command)));
     true
 }
 

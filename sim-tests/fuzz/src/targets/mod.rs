@@ -20,7 +20,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The sample inputs of a target are in the folder `corpora/NAME`.
-pub const TARGETS: [(&str, Target); 25] = [
+pub const TARGETS: [(&str, Target); 27] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),
     ("requests", messages::requests),
@@ -46,6 +46,8 @@ pub const TARGETS: [(&str, Target); 25] = [
     ("bodies", texts::bodies),
     ("etcd-grpc", etcd::grpc),
     ("etcd-json", etcd::json),
+    ("etcd-snapshot", etcd::snapshot),
+    ("reservations", messages::reservations),
 ];
 
 /// The limit on the sum of all allocations that a target makes for one input.

@@ -29,6 +29,7 @@ use crate::store::leases::Leases;
 use crate::store::ordered_map::Builder;
 use crate::store::other_versions::advice_for_unknown_format;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
+use crate::store::reservations::RESERVATIONS_LEVEL;
 use crate::store::{Store, codec, legacy, level};
 
 /// How many bytes the decoder reads before it lets other threads run. Reading them takes about
@@ -74,6 +75,8 @@ enum Field {
     Pause,
     FilesLength,
     Files,
+    ReservationsLength,
+    Reservations,
     Header,
     Ownership,
     Extras,
@@ -183,7 +186,16 @@ impl SnapshotDecoder {
         use Field::{Files, FilesLength, Header, Invalid, Level, Ownership, Pause, Version};
         let is_unread = matches!(
             self.next_field,
-            Version | Level | Pause | FilesLength | Files | Header | Ownership | Invalid
+            Version
+                | Level
+                | Pause
+                | FilesLength
+                | Files
+                | Field::ReservationsLength
+                | Field::Reservations
+                | Header
+                | Ownership
+                | Invalid
         );
         (!is_unread).then_some(&self.store)
     }
@@ -205,6 +217,8 @@ impl SnapshotDecoder {
             | Field::Pause
             | Field::FilesLength
             | Field::Files
+            | Field::ReservationsLength
+            | Field::Reservations
             | Field::Header
             | Field::Ownership
             | Field::Extras
@@ -264,6 +278,17 @@ impl SnapshotDecoder {
                         malformed(format_args!("invalid layout or uploads: {why}"))
                     })?),
                 };
+                match RESERVATIONS_LEVEL <= self.store.level {
+                    true => self.expect_field(Field::ReservationsLength, 4),
+                    false => self.expect_field(Field::Header, HEADER_BYTES),
+                }
+            }
+            Field::ReservationsLength => {
+                self.expect_field(Field::Reservations, (&*field).get_u32_le() as usize);
+            }
+            Field::Reservations => {
+                self.store.reservations = codec::decode(&field)
+                    .map_err(|why| malformed(format_args!("invalid reservations: {why}")))?;
                 self.expect_field(Field::Header, HEADER_BYTES);
             }
             Field::Header => {

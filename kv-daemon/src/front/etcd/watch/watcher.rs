@@ -18,7 +18,6 @@ use crate::front::etcd::call::{Call, MEMORY_RETRY_INTERVAL};
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
 use crate::front::etcd::errors::{canceled, status_from_reason};
-use crate::front::etcd::keys::RESPONSE_BYTES_MAX;
 use crate::node::watches::WatchRegistration;
 use kv_proto::event::EventType;
 use kv_proto::status::{Code, Status};
@@ -30,6 +29,8 @@ use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::{Interruption, Watch};
 
+/// The maximum size of a response with several events.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// The size limit for a response or fragment. A single revision or event may exceed it. Most
 /// clients refuse messages of more than 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -82,6 +83,9 @@ impl Watcher {
         request: WatchCreateRequest,
         store_revision: u64,
     ) -> Result<(Watcher, BoxStream<'static, i64>), Status> {
+        if request.start_revision < 0 {
+            return Err(Status { code: Code::Unknown, ..Status::COMPACTED });
+        }
         // Copy the keys, so that the watch does not keep the request's buffer alive. An empty key
         // means the lowest key.
         let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
@@ -112,7 +116,7 @@ impl Watcher {
             stream::abortable(stream::iter([id]).chain(changes));
         let start_revision = match request.start_revision {
             0 => store_revision + 1,
-            start => start.max(0) as u64,
+            start => start as u64,
         };
         let watcher = Watcher {
             id,

@@ -1,0 +1,78 @@
+//! `kv from-etcd`: reads the settings of one member of etcd, and prints ours as an env file.
+
+mod read;
+#[cfg(test)]
+mod tests;
+mod translate;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use kv_service::text;
+
+use crate::exit::CliError;
+use crate::output;
+
+/// The values of etcd's flags, by their names without the leading dashes.
+type Settings = BTreeMap<String, String>;
+
+/// Begins a name in [`Settings`] that says where etcd finds more of them.
+const INCLUDES: &str = "includes ";
+
+/// The flags of etcd 3.4 to 3.6. One that ends in `-` stands for all that begin so. Other variables
+/// with the prefix `ETCD_` belong to clients, or come from a service of Kubernetes.
+const FLAGS: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction- auto-tls backend- \
+    bcrypt-cost cert-file cipher-suites client-cert- client-crl-file client-key-file compaction- config-file \
+    corrupt-check-time cors data-dir debug discovery discovery- election-timeout enable- experimental- \
+    feature-gates force-new-cluster grpc-keepalive- heartbeat-interval host-whitelist initial- key-file \
+    listen- log- logger max- metrics name peer- pre-vote proxy proxy- quota-backend-bytes raft- \
+    self-signed-cert-validity snapshot-catchup-entries snapshot-count socket- strict-reconfig-check \
+    tls-max-version tls-min-version trusted-ca-file unsafe-no-fsync v2-deprecation wal-dir warning- \
+    watch-progress-notify-interval";
+
+/// Whether etcd has a flag with this name.
+pub fn is_flag(name: &str) -> bool {
+    FLAGS.split(' ').any(|it| it == name || it.ends_with('-') && name.starts_with(it))
+}
+
+/// The flag of etcd that a variable sets.
+pub fn flag_of_variable(name: &str) -> Option<String> {
+    read::flag_name(name).filter(|it| is_flag(it))
+}
+
+/// The variables of this process that set flags of etcd.
+pub fn variables() -> Vec<(String, String)> {
+    let all =
+        std::env::vars_os().map(|it| [it.0, it.1].map(|it| it.to_string_lossy().into_owned()));
+    all.filter(|[name, _]| flag_of_variable(name).is_some()).map(Into::into).collect()
+}
+
+pub(crate) fn run(files: &[PathBuf], flags: Vec<String>) -> Result<(), CliError> {
+    let mut settings = read::variables(variables());
+    for file in files {
+        settings.extend(read_file(file)?);
+    }
+    settings.extend(read::words(flags).map_err(CliError::usage)?);
+    // With this file, etcd ignores all its other settings.
+    if let Some(file) = settings.get("config-file").filter(|it| !it.is_empty()) {
+        settings = read_file(Path::new(file))?;
+    }
+    if settings.is_empty() {
+        return Err(CliError::usage(
+            "give etcd's settings: a file, ETCD_ variables, or flags after --",
+        ));
+    }
+    let mut out = output::stdout();
+    out.write_all(translate::to_env_file(settings).map_err(CliError::usage)?.as_bytes())?;
+    Ok(out.flush()?)
+}
+
+fn read_file(path: &Path) -> Result<Settings, CliError> {
+    let is_stdin = path == Path::new("-");
+    let text =
+        if is_stdin { text::read(io::stdin()) } else { File::open(path).and_then(text::read) };
+    let settings = read::file(&text.map_err(|why| CliError::file(path, why))?);
+    settings.map_err(|why| CliError::usage(format!("{}: {why}", path.display())))
+}

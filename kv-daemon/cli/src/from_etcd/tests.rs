@@ -1,0 +1,66 @@
+use super::{flag_of_variable, read, translate};
+
+fn translated(text: &str) -> Result<String, String> {
+    translate::to_env_file(read::file(text)?)
+}
+
+#[test]
+fn every_form_gives_the_same_settings() {
+    let expected =
+        "KV_ID=b\nKV_DATA_DIR='/my dir-kv'\nKV_PEER_CERT=p.pem\nKV_HOST=127.0.0.1\nKV_PORT=2379\n";
+    for text in [
+        "etcd --name b -data-dir '/my dir' \\\n  --enable-v2 --peer-cert-file=p.pem",
+        "--name=b\n--data-dir='/my dir'\n--enable-v2=true\n--peer-cert-file=p.pem",
+        "ETCD_NAME=b etcd --data-dir '/my dir' --enable-v2 --peer-cert-file p.pem",
+        "# it's\nETCD_NAME=b\nexport ETCD_DATA_DIR=\"/my dir\"\nARGS='--enable-v2 --peer-cert-file p.pem'",
+        "[Unit]\nDescription=it's\nEnvironment=ETCD_NAME=b \"ETCD_DATA_DIR=/my dir\"\n\
+         ExecStart=/bin/etcd --enable-v2 \\\n --peer-cert-file p.pem",
+        "name: b\nwal-dir:\ndata-dir: /my dir/\nenable-v2: true\npeer-transport-security:\n  cert-file: p.pem",
+        "kind: Pod\nspec:\n containers:\n - env: [{name: ETCD_NAME, value: b}]\n   command:\n   - etcd\n   \
+         - --data-dir=/my dir\n   args: [--enable-v2, --peer-cert-file, p.pem]",
+    ] {
+        let output = translated(text).unwrap();
+        assert!(output.starts_with(expected), "{text}\n{output}");
+        assert!(output.ends_with("save.\n# No counterpart: enable-v2.\n"), "{text}\n{output}");
+    }
+}
+
+#[test]
+fn all_members_but_one_join() {
+    let cluster = "--initial-cluster b=http://b:1,a=http://a:1,c=http://c:1";
+    let join = |flags: &str| {
+        let output = translated(&format!("{cluster} {flags}")).unwrap();
+        output.lines().find_map(|it| it.strip_prefix("KV_JOIN=")).unwrap_or_default().to_owned()
+    };
+    let members = ["--name a", "--name b", "--name a --initial-cluster-state existing"];
+    assert_eq!(members.map(join), ["", "a:1,c:1", "b:1,c:1"]);
+}
+
+#[test]
+fn what_needs_attention_is_named() {
+    for (text, expected) in [
+        ("--client-cert-auth", "KV_TLS_CLIENT_CA=\n"),
+        ("--listen-client-urls https://[::1]:1", "KV_TLS_CERT=\n"),
+        ("--trusted-ca-file ca --peer-trusted-ca-file ca", "a CA of their own"),
+        ("--listen-client-urls http://10.0.0.1:1,http://localhost:1", "all interfaces"),
+        ("--auto-compaction-retention 1h30m0s", "KV_HISTORY_AGE=5400s"),
+        ("--auto-compaction-retention 9 --auto-compaction-mode revision", "see --history-age"),
+        ("--discovery-srv example.test", "--initial-cluster"),
+        ("kind: Pod\nspec: {containers: [{envFrom: [a]}]}", "also reads the variables"),
+        ("--name $HOSTNAME", "placeholder"),
+        ("--election-timeout 1s", "whole number"),
+        ("name: &a x\ndata-dir: *a", "line 2"),
+        ("KV_PORT=1", "no settings of etcd"),
+    ] {
+        let (Ok(output) | Err(output)) = translated(text);
+        assert!(output.contains(expected), "{text}: {output}");
+    }
+}
+
+#[test]
+fn variables_of_clients_and_of_kubernetes_are_not_settings() {
+    for name in ["ETCD_SERVICE_HOST", "ETCD_PORT_2379_TCP", "ETCD_ENDPOINTS", "ETCDCTL_API"] {
+        assert_eq!(flag_of_variable(name), None);
+    }
+    assert_eq!(flag_of_variable("ETCD_PEER_CERT_FILE").unwrap(), "peer-cert-file");
+}

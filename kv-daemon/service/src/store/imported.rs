@@ -1,0 +1,95 @@
+//! Builds a store from the data of another system, with that system's revisions and lease ids. This
+//! happens before the new cluster has a log.
+
+use raft_core::buffer;
+
+use super::Store;
+use super::files::{FILES_LEVEL, Files, Layout};
+use super::history::{Change, History};
+use super::leases::Lease;
+use super::ordered_map::Builder;
+use super::record::{Key, StoredRecord};
+use super::shared::SharedStore;
+use crate::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE, VALUE_BYTES_MAX};
+
+/// Takes the leases first, then the keys in order, and then the changes of the last revision.
+pub struct StoreBuilder {
+    target: SharedStore,
+    store: Store,
+    map: Builder<Key, StoredRecord>,
+}
+
+/// Whether a store can hold this key.
+pub fn is_valid_key(key: &[u8]) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len())
+}
+
+impl StoreBuilder {
+    /// The history begins at `revision` if its changes are known. Otherwise the store begins one
+    /// later, so that a watch from `revision` hears "compacted" instead of missing them.
+    pub fn new(
+        target: &SharedStore,
+        level: u32,
+        revision: u64,
+        knows_changes: bool,
+    ) -> StoreBuilder {
+        let revision = revision + u64::from(!knows_changes);
+        let files =
+            (FILES_LEVEL <= level).then(|| Files::new(target.values().clone(), Layout::STANDARD));
+        let history = History::starting_at(revision);
+        let store = Store { level, revision, files, history, ..Store::default() };
+        StoreBuilder { target: target.clone(), store, map: Builder::new() }
+    }
+
+    /// Adds a lease with a new id that is not 0, and the nearest time to live that is allowed.
+    pub fn add_lease(&mut self, id: u64, ttl_ms: u64) {
+        let ttl_ms = ttl_ms.clamp(*TTL_MS_RANGE.start(), *TTL_MS_RANGE.end());
+        self.store.leases.grant(Lease { id, ttl_ms, routing_key: None, key_count: 0 });
+    }
+
+    /// Adds a [valid](is_valid_key) key. If its lease is missing, it gets none.
+    pub fn add_key(&mut self, key: &[u8], record: Record) -> Result<(), String> {
+        let mut stored = self.stored(record)?;
+        match self.store.leases.number_of(stored.lease) {
+            Some(number) => self.store.leases.attach(key, number),
+            None => stored.lease = 0,
+        }
+        self.store.count_in(key, &stored);
+        self.map.push(Key::new(key), stored);
+        Ok(())
+    }
+
+    /// Adds a change of the last revision to the history.
+    pub fn add_change(
+        &mut self,
+        key: &[u8],
+        before: Option<Record>,
+        after: Option<Record>,
+    ) -> Result<(), String> {
+        let [before, after] = [before, after].map(|it| it.map(|it| self.stored(it)).transpose());
+        let change = Change { key: Key::new(key), before: before?, after: after? };
+        self.store.history.push(self.store.revision, change);
+        Ok(())
+    }
+
+    /// Puts the store into its target.
+    pub fn finish(mut self) {
+        self.target.replace(Store { map: self.map.finish(), ..self.store });
+    }
+
+    fn stored(&self, record: Record) -> Result<StoredRecord, String> {
+        let Record { value, create_revision, mod_revision, version: marked_version, lease } =
+            record;
+        let value = buffer::from_slice(&value);
+        let mut stored =
+            StoredRecord { value, create_revision, mod_revision, marked_version, lease };
+        if stored.is_reference()
+            || !stored.is_valid_at(self.store.revision)
+            || VALUE_BYTES_MAX < stored.value.len() as u64
+        {
+            return Err(format!("the record of revision {mod_revision} is impossible"));
+        }
+        self.store.files.iter().for_each(|files| files.convert(&mut stored));
+        Ok(stored)
+    }
+}

@@ -1,0 +1,50 @@
+//! gRPC's own health service. As in etcd, it says whether the node runs, and needs no quorum.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::call::Call;
+use super::context::Context;
+use super::errors::canceled;
+use crate::observe::status::fatal_failure;
+use kv_proto::health_check_response::ServingStatus;
+use kv_proto::status::{Code, Status};
+use kv_proto::{HealthCheckRequest, HealthCheckResponse};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub async fn check(
+    context: Arc<Context>,
+    request: HealthCheckRequest,
+) -> Result<HealthCheckResponse, Status> {
+    match status_of(&context, &request) {
+        ServingStatus::ServiceUnknown => Err(Status::new(Code::NotFound, "unknown service")),
+        status => Ok(HealthCheckResponse { status: status.into() }),
+    }
+}
+
+pub async fn watch(mut call: Call<'_>) -> Result<(), Status> {
+    let ((request, _), mut last_sent) = (call.only_request().await?, None);
+    loop {
+        let status = status_of(&call.context, &request);
+        if last_sent.replace(status) != Some(status) {
+            call.send(HealthCheckResponse { status: status.into() }).await?;
+        }
+        call.context.check_token_and_availability()?;
+        if timeout(CHECK_INTERVAL, call.transport.canceled()).await.is_ok() {
+            return Err(canceled());
+        }
+    }
+}
+
+fn status_of(context: &Context, request: &HealthCheckRequest) -> ServingStatus {
+    if !request.service.is_empty() {
+        ServingStatus::ServiceUnknown
+    } else if context.require_serving().is_ok() && fatal_failure(&context.shared.node).is_none() {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    }
+}

@@ -1,0 +1,198 @@
+//! Reads keys. The response to a large range is encoded while it is sent: it takes memory for its
+//! keys, and for one part of its values.
+
+use std::sync::Arc;
+use std::vec;
+
+use bytes::Bytes;
+
+use super::call::{Call, no_memory_for_response};
+use super::context::Context;
+use super::convert;
+use super::errors::{status_from_reason, unexpected_answer};
+use super::keys::execute_as_transaction;
+use crate::connection::allowance::Reservation;
+use crate::connection::body::with_reservation;
+use crate::front::shared::cancelled;
+use kv_proto::encoding::Encoding;
+use kv_proto::range_parts::{RangeEncoder, pair_length};
+use kv_proto::request_op::Request as Op;
+use kv_proto::response_op::Response;
+use kv_proto::status::{Code, Status};
+use kv_proto::{RangeRequest, RangeResponse};
+use kv_service::request::{Answer, ListResult, ReadLevel, Record, Request};
+use kv_service::store::Store;
+use kv_service::store::command::routing_key;
+use kv_service::store::pins::Pinned;
+use kv_service::store::query::{Query, SortBy};
+
+/// A part ends with the item that brings it to this size.
+const PART_BYTES: usize = 256 << 10;
+
+type Item = (Bytes, Record);
+
+enum Found {
+    Small(RangeResponse),
+    Large(Box<Parts>),
+    /// Another node has to answer.
+    Elsewhere,
+}
+
+struct Parts {
+    encoder: RangeEncoder,
+    start: Vec<u8>,
+    /// They keep their values alive, as a view does.
+    items: Pinned<vec::IntoIter<Item>>,
+    memory: Reservation,
+}
+
+pub async fn range(mut call: Call<'_>) -> Result<(), Status> {
+    let (request, _inflight) = call.only_request::<RangeRequest>().await?;
+    if !convert::is_plain_get(&request) {
+        return Box::pin(serve_query(call, request)).await;
+    }
+    let response = get(&call.context, request.key.clone(), level_of(&request)).await?;
+    call.respond(response).await
+}
+
+pub async fn get(context: &Context, key: Bytes, level: ReadLevel) -> Result<RangeResponse, Status> {
+    let get = Request::Get { key: convert::checked_key(&key)?, revision: None, level };
+    let Answer::Got { record, revision } = context.serve_request(get).await? else {
+        return Err(unexpected_answer());
+    };
+    Ok(convert::get_response(context.response_header_at(revision), key, record))
+}
+
+fn level_of(request: &RangeRequest) -> ReadLevel {
+    if request.serializable {
+        ReadLevel::Stale { max_stale: None }
+    } else {
+        ReadLevel::Linearizable
+    }
+}
+
+async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), Status> {
+    let context = Arc::clone(&call.context);
+    let (query, level) = (convert::query(&request)?, level_of(&request));
+    let found = if level == ReadLevel::Linearizable && context.shared.node.is_cut_off() {
+        Found::Elsewhere
+    } else {
+        // This view is dropped, since it would keep old values alive while `find` waits for its turn.
+        context.view(level).await?;
+        context.run_in_background(find(Arc::clone(&context), query)).await?
+    };
+    match found {
+        Found::Small(response) => call.respond(response).await,
+        Found::Large(parts) => parts.send(&mut call).await.inspect_err(|status| {
+            if matches!(status.code, Code::Unavailable | Code::ResourceExhausted) {
+                call.transport.break_off();
+            }
+        }),
+        Found::Elsewhere => call.respond(query_as_transaction(context, request).await?).await,
+    }
+}
+
+/// Runs a query on a view of the store, so the size limits of a transaction do not apply.
+async fn find(context: Arc<Context>, query: Query) -> Result<Found, Status> {
+    let store = context.local_view()?;
+    // The token, the leader and the shard map may have changed while this task waited.
+    context.check_token_and_availability()?;
+    context.check_range_access(&query.range)?;
+    let is_served_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
+    if routing_key(&query.range).is_some_and(is_served_elsewhere) {
+        return Ok(Found::Elsewhere);
+    }
+    let reader = &context.require_serving()?.reader;
+    let listed = if query.sort_by == SortBy::Value {
+        let (sorter, store) = (reader.for_sorting(), store.clone());
+        sorter
+            .run(move || store.read_query(&query, usize::MAX))
+            .await
+            .map_err(status_from_reason)?
+    } else {
+        store.query(&query, usize::MAX)
+    };
+    let listed = listed.map_err(|refusal| status_from_reason(refusal.into()))?;
+    if first_part_len(&listed.items) < listed.items.len() {
+        return Ok(Found::Large(Box::new(Parts::new(&context, store, listed)?)));
+    }
+    drop(store);
+    let listed = reader.load(listed).await.map_err(status_from_reason)?;
+    Ok(Found::Small(convert::range_response(context.response_header_at(listed.revision), listed)))
+}
+
+/// Transactions are forwarded to a node that can answer.
+pub async fn query_as_transaction(
+    context: Arc<Context>,
+    request: RangeRequest,
+) -> Result<RangeResponse, Status> {
+    match execute_as_transaction(context, Op::RequestRange(request)).await? {
+        (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
+        _ => Err(unexpected_answer()),
+    }
+}
+
+impl Parts {
+    fn new(context: &Context, store: Store, mut listed: ListResult) -> Result<Parts, Status> {
+        let mut items = std::mem::take(&mut listed.items);
+        items.shrink_to_fit();
+        let outline = convert::range_response(context.response_header_at(listed.revision), listed);
+        let encoder = RangeEncoder::new(context.encoding, outline);
+        let start = encoder.start(items.iter().map(encoded_length).sum()).ok_or_else(|| {
+            let why = "the range is larger than 2 GiB; set a lower limit to read it in pages";
+            Status::new(Code::ResourceExhausted, why)
+        })?;
+        let list_bytes: usize = items.iter().map(|it| size_of::<Item>() + it.0.len()).sum();
+        let part_bytes = PART_BYTES + items.iter().map(memory_bytes).max().unwrap_or(0);
+        // One part is sent while the next is encoded. JSON is longer, and has a queue in between.
+        let copies = if context.encoding == Encoding::Grpc { 2 } else { 4 };
+        let memory = context.allowance.reserve(list_bytes + copies * part_bytes);
+        let memory = memory.ok_or_else(no_memory_for_response)?;
+        let items = context.require_serving()?.store.pins().view(store, |_| items.into_iter());
+        Ok(Parts { encoder, start, items, memory })
+    }
+
+    async fn send(self, Call { context, transport }: &mut Call<'_>) -> Result<(), Status> {
+        let Parts { mut encoder, start, items, memory } = self;
+        let memory = Arc::new(memory);
+        transport.send(start.into()).await?;
+        loop {
+            let part = items.with(|items| {
+                let count = first_part_len(items.as_slice());
+                Vec::from_iter(items.take(count))
+            });
+            let lost = || Status::new(Code::Unavailable, cancelled("a range").to_string());
+            let part = ListResult { items: part.ok_or_else(lost)?, ..ListResult::default() };
+            if part.items.is_empty() {
+                return transport.send(encoder.end().into()).await;
+            }
+            let reader = context.require_serving()?.reader.clone();
+            let encoding = context.shared.run_in_background(async move {
+                let items = reader.load(part).await?.items;
+                Ok((encoder.pairs(items.into_iter().map(convert::key_value).collect()), encoder))
+            });
+            let bytes;
+            (bytes, encoder) = encoding.await.map_err(status_from_reason)?;
+            transport.send(with_reservation(bytes.into(), Arc::clone(&memory))).await?;
+        }
+    }
+}
+
+/// How many of these items go into one part.
+fn first_part_len(items: &[Item]) -> usize {
+    let mut bytes = 0;
+    let last = items.iter().position(|item| {
+        bytes += memory_bytes(item);
+        PART_BYTES <= bytes
+    });
+    last.map_or(items.len(), |last| last + 1)
+}
+
+fn memory_bytes((key, record): &Item) -> usize {
+    size_of::<Item>() + key.len() + record.value_length()
+}
+
+fn encoded_length((key, record): &Item) -> usize {
+    let without_value = Record { value: Bytes::new(), version: record.plain_version(), ..*record };
+    pair_length(&convert::key_value((key.clone(), without_value)), record.value_length())
+}

@@ -1,0 +1,140 @@
+//! `--restore` with a file of `etcdctl snapshot save`. Revisions, versions and lease ids stay as they
+//! are, because the clients of etcd go on with them.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+
+use bytes::Bytes;
+use kv_proto::snapshot::{Contents, Place, Snapshot, is_snapshot};
+use kv_service::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
+use kv_service::store::imported::{StoreBuilder, is_valid_key};
+use kv_service::store::shared::SharedStore;
+
+use crate::config::Config;
+use crate::config::added::AddedFlags;
+
+/// How many keys or users a message names.
+const NAMES_MAX: usize = 20;
+const NAME_BYTES_MAX: usize = 60;
+
+pub struct EtcdSnapshot {
+    file: Snapshot<File>,
+    contents: Contents,
+    /// What does not come along as it is.
+    pub remarks: Vec<String>,
+}
+
+impl EtcdSnapshot {
+    /// Checks the whole file, and that nothing is lost without consent. `None` for another kind of file.
+    pub fn open(path: &Path, config: &Config, flags: &AddedFlags) -> Result<Option<Self>, String> {
+        // A pipe can be read only once.
+        let file = path.is_file().then(|| File::open(path).ok()).flatten();
+        let Some(file) = file.filter(|it| is_snapshot(it)) else { return Ok(None) };
+        if !flags.restore_urls.is_empty() {
+            return Err("a snapshot of etcd has no shard map: leave out --restore-urls".to_owned());
+        }
+        let (file, contents) = Snapshot::open(file).map_err(|it| it.to_string())?;
+        let long_keys = contents.keys.keys().filter(|key| !is_valid_key(key));
+        let long_keys =
+            list(&format!("keys of more than {KEY_BYTES_MAX} bytes are left out"), long_keys);
+        let login = (contents.is_auth_enabled && config.security.token_file.is_none()).then(|| {
+            "etcd asked its clients to log in, but this node has no --auth-file".to_owned()
+        });
+        let needs_consent = long_keys.is_some() || login.is_some();
+        let remarks = Vec::from_iter(
+            long_keys
+                .into_iter()
+                .chain(login)
+                .chain(remarks_on(&contents))
+                .chain(quota_remark(&contents, config, flags)),
+        );
+        if needs_consent && !flags.restore_partial {
+            let remarks = remarks.join("; ");
+            return Err(format!(
+                "{remarks}. Nothing was restored: to accept this, add --restore-partial"
+            ));
+        }
+        Ok(Some(EtcdSnapshot { file, contents, remarks }))
+    }
+
+    pub fn summary(&self) -> String {
+        let Contents { keys, leases, revision, .. } = &self.contents;
+        let key_count = keys.keys().filter(|key| is_valid_key(key)).count();
+        format!("{key_count} keys and {} leases of etcd, at revision {revision}", leases.len())
+    }
+
+    /// `after_key` can write the values to files.
+    pub fn load_into(
+        self,
+        store: &SharedStore,
+        level: u32,
+        mut after_key: impl FnMut() -> Result<(), String>,
+    ) -> Result<(), String> {
+        let (Contents { revision, keys, last_changes, leases, .. }, mut file) =
+            (self.contents, self.file);
+        let mut read = |place: Place| -> Result<Record, String> {
+            let pair = file.read(place).map_err(|it| it.to_string())?;
+            let [create_revision, mod_revision, version, lease] =
+                [pair.create_revision, pair.mod_revision, pair.version, pair.lease]
+                    .map(|it| it as u64);
+            Ok(Record { value: pair.value, create_revision, mod_revision, version, lease })
+        };
+        let mut builder = StoreBuilder::new(store, level, revision, last_changes.is_some());
+        leases.iter().for_each(|it| builder.add_lease(it.id as u64, milliseconds(it.ttl)));
+        for (key, place) in keys.into_iter().filter(|it| is_valid_key(&it.0)) {
+            builder.add_key(&key, read(place)?)?;
+            after_key()?;
+        }
+        for (key, before, after) in
+            last_changes.into_iter().flatten().filter(|it| is_valid_key(&it.0))
+        {
+            let [before, after] = [before, after].map(|it| it.map(&mut read).transpose());
+            builder.add_change(&key, before?, after?)?;
+            after_key()?;
+        }
+        builder.finish();
+        Ok(())
+    }
+}
+
+fn remarks_on(
+    Contents { keys, leases, users, roles, .. }: &Contents,
+) -> impl Iterator<Item = String> {
+    let known_leases = BTreeSet::from_iter(leases.iter().map(|it| it.id).chain([0]));
+    let orphans = keys.iter().filter(|(_, it)| !known_leases.contains(&it.lease)).map(|it| it.0);
+    let long_leases = leases.iter().filter(|it| *TTL_MS_RANGE.end() < milliseconds(it.ttl));
+    let long_leases = Vec::from_iter(long_leases.map(|it| Bytes::from(format!("{:x}", it.id))));
+    let remarks = [
+        list("users need tokens instead, from kv token new", users.iter()),
+        list("roles are left out", roles.iter()),
+        list("keys whose lease is missing never expire", orphans),
+        list("leases are shortened to 10 years", long_leases.iter()),
+    ];
+    remarks.into_iter().flatten()
+}
+
+fn quota_remark(contents: &Contents, config: &Config, flags: &AddedFlags) -> Option<String> {
+    let bytes: u64 = contents.keys.values().map(|place| place.length).sum();
+    let bytes_max = flags.disk_quota.or(config.flags.quota)?;
+    (bytes_max < bytes).then(|| {
+        format!(
+            "the data takes over {} MiB: raise the quota, or writes may be refused",
+            bytes >> 20
+        )
+    })
+}
+
+fn milliseconds(seconds: i64) -> u64 {
+    (seconds.max(0) as u64).saturating_mul(1000)
+}
+
+fn list<'a>(what: &str, mut names: impl Iterator<Item = &'a Bytes>) -> Option<String> {
+    let show = |name: &Bytes| match name.get(..NAME_BYTES_MAX) {
+        Some(start) => format!("{}...", start.escape_ascii()),
+        None => name.escape_ascii().to_string(),
+    };
+    let mut shown = Vec::from_iter(names.by_ref().take(NAMES_MAX).map(show));
+    shown.extend(Some(names.count()).filter(|it| *it != 0).map(|it| format!("and {it} more")));
+    (!shown.is_empty()).then(|| format!("{what}: {}", shown.join(", ")))
+}
