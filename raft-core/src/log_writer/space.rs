@@ -97,9 +97,7 @@ impl LogWriter {
             if usage.files.fallback_bytes == 0 {
                 storage.drop_fallback();
             }
-            if usage.demand.incoming_snapshot_bytes == 0 {
-                storage.snapshots().discard_received();
-            }
+            storage.snapshots().discard_received(usage.demand.incoming_index);
         } else if !usage.is_full {
             space.measure_at = space.measure_at.min(now + WAITING_MEASURE_INTERVAL);
         }

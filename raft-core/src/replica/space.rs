@@ -108,6 +108,7 @@ impl<S: StateMachine> Replica<S> {
         if space.incoming.take_if(is_over).is_some() {
             space.demand.incoming_snapshot_bytes = 0;
         }
+        space.demand.incoming_index = space.incoming.map(|it| it.index);
         if !self.is_writing_snapshot && space.waiting_since.is_none() {
             space.demand.own_snapshot_bytes = 0;
         }

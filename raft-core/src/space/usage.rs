@@ -79,7 +79,9 @@ pub(crate) struct Demand {
     pub own_snapshot_bytes: u64,
     /// The same for a snapshot from the leader.
     pub incoming_snapshot_bytes: u64,
-    /// The same for a pack of merged or fetched values.
+    /// Its index. While it waits for its values, the disk may still hold a part of an earlier one.
+    pub incoming_index: Option<Index>,
+    /// The size of a pack of merged or fetched values that is being written, or waits for room.
     pub pack_bytes: u64,
     /// Whether there was no room for the last entry or snapshot from the leader.
     pub is_refusing_leader: bool,
@@ -196,8 +198,10 @@ impl DiskUsage {
     }
 
     /// Whether there is room for more values from peers, beside the snapshot that names them.
-    pub(crate) fn admits_fetched_values(&self) -> bool {
-        self.demand.incoming_snapshot_bytes + self.unit_bytes() < self.snapshot_room_bytes()
+    /// `missing_bytes` are those that it names, and that are in no pack yet.
+    pub(crate) fn admits_fetched_values(&self, missing_bytes: u64) -> bool {
+        let bytes = self.unit_bytes().min(missing_bytes + 4 * PAGE_BYTES);
+        self.demand.incoming_snapshot_bytes + bytes < self.snapshot_room_bytes()
     }
 
     // Snapshots.

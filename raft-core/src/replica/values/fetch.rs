@@ -71,10 +71,11 @@ impl Values {
         if table.wanted.is_empty() {
             return self.fetcher.restart();
         }
+        let missing_bytes = table.counts.wanted_bytes + table.due_bytes;
         // Fetched values wait in memory until they are packed.
         let has_room = table.due_bytes < 2 * table.pack_bytes()
             && (self.transfers.incoming_membership().is_none()
-                || usage.is_none_or(DiskUsage::admits_fetched_values));
+                || usage.is_none_or(|it| it.admits_fetched_values(missing_bytes)));
         let fetched_bytes = table.counts.fetched_bytes;
         drop(table);
 

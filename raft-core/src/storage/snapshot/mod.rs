@@ -32,7 +32,7 @@ pub use self::write::{SealedSnapshot, SnapshotWriter};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::packs::Packs;
-use crate::types::LogPosition;
+use crate::types::{Index, LogPosition};
 use crate::write::SnapshotMeta;
 
 /// The folder of the snapshots.
@@ -134,9 +134,9 @@ impl SnapshotStore {
         }
     }
 
-    /// Removes the part of a snapshot that has been received.
-    pub(crate) fn discard_received(&self) {
-        *self.lock_receiver() = None;
+    /// Removes the part of a snapshot that has been received, unless the rest is `expected`.
+    pub(crate) fn discard_received(&self, expected: Option<Index>) {
+        self.lock_receiver().take_if(|it| Some(it.meta().position.index) != expected);
     }
 
     /// The positions of all snapshot files, in order. The files are not checked for damage.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_core::consensus::event::RoleName;
 use raft_core::replica::Input;
 use raft_core::storage::error::StorageError;
+use raft_core::storage::meta::META_FILE;
 use raft_core::types::{NodeId, Time};
 
 use crate::app::App;
@@ -187,7 +188,11 @@ impl<A: App> World<A> {
             // Nothing to revert: `ProcessEvent::Resume` ends the pause.
             Fault::Pause { .. } => {}
             Fault::Wipe { down, .. } => self.wipe(machine, down),
-            Fault::Swap { one, other, .. } => return self.swap_disks(one, other),
+            Fault::Swap { one, other, .. } => {
+                // On a disk that was just wiped, the other machine would repeat its own node id.
+                let has_meta = |it| self.hosts[it].disk.contents(META_FILE).is_some();
+                return has_meta(one) && has_meta(other) && self.swap_disks(one, other);
+            }
             Fault::SecondProcess { .. } => self.start_second_process(machine),
             Fault::DiskError { error, after, .. } => host.disk.inject_error(error, after),
             Fault::Rot { rot, file, .. } => self.inject_rot(machine, rot, file),

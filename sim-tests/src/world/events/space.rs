@@ -106,7 +106,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// No delete can be committed if it needs a node that has no room for what is committed already.
+    /// No delete can be committed if it needs a node that has no room for the entries before it.
     /// That happens when another node has lost its disk or was removed, and takes larger disks. So
     /// does a damaged snapshot, for which the node has to keep the fallback.
     fn enlarge_disk_without_way_out(&mut self, machine: Machine) {
@@ -120,9 +120,16 @@ impl<A: App> World<A> {
                 && replica.is_none_or(|it| committed <= it.raft().log().last().index.0)
         };
         let Some(report) = usage.map(|it| it.report()) else { return };
+        let memberships = &self.memberships[usize::from(cluster.0)];
+        let is_other = |node| node != self.hosts[machine].id;
+        let stands_in_for_lost_voter = || {
+            memberships.have_quorum(is_other)
+                && !memberships.have_quorum(|node| is_other(node) && !self.is_data_lost(node))
+        };
+        let is_exhausted = report.needs_snapshot && report.priority_min == SpacePriority::Essential;
         if report.is_full() && self.hosts[machine].is_disk_damaged
-            || report.needs_snapshot
-                && !self.memberships[usize::from(cluster.0)].have_quorum(has_committed)
+            || is_exhausted && stands_in_for_lost_voter()
+            || report.needs_snapshot && !memberships.have_quorum(has_committed)
         {
             self.add_free_space(machine, RESERVE_BYTES);
         }
