@@ -155,8 +155,11 @@ impl<A: App> World<A> {
         let voting_time = self.plan.disk.sync_max * 2 * ELECTION_TIMEOUTS_MAX;
         let elect_within =
             timeout_max * ELECTION_TIMEOUTS_MAX + restart_time + forming_time + voting_time;
-        // Old requests may still wait for their timeout, and a follower may need a whole snapshot.
-        let settle_within = elect_within + Duration::from_secs(60) + self.snapshot_send_time();
+        // Old requests may still wait for their timeout, and a follower may need a snapshot and the log.
+        let settle_within = elect_within
+            + Duration::from_secs(60)
+            + self.snapshot_send_time()
+            + self.log_send_time(cluster);
         TimeLimits {
             elect_within,
             serve_within: settle_within,
@@ -277,9 +280,8 @@ impl<A: App> World<A> {
             }
         }
         let limits = self.time_limits(cluster);
-        let extra_time = SECOND_CHECK_EXTRA_TIME + self.log_send_time(cluster);
         let [serve_within, settle_within] =
-            [limits.serve_within, limits.settle_within].map(|it| it + extra_time);
+            [limits.serve_within, limits.settle_within].map(|it| it + SECOND_CHECK_EXTRA_TIME);
         let liveness = Liveness::begin(
             self.stalls_end_at(),
             TimeLimits { serve_within, settle_within, ..limits },
