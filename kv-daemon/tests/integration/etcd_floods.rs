@@ -108,7 +108,12 @@ fn floods_stay_within_the_memory_limit_of_their_connection() {
     ] {
         let memory_before = metric("process_resident_memory_bytes");
         let connection = connect_and_send(port, &frames);
-        if name == "unread events" {
+        if name == "unread values" {
+            let refused = r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"}"#;
+            wait_until("the limit is reached", || {
+                cluster.call(0, &Request::get("/metrics")).text().contains(refused)
+            });
+        } else if name == "unread events" {
             wait_until("the watches have begun", || 0 < metric("kv_watchers"));
         }
         let mut peak_memory = memory_before;
@@ -121,7 +126,6 @@ fn floods_stay_within_the_memory_limit_of_their_connection() {
         assert!(peak_memory - memory_before < growth_mib_max << 20, "{name}");
         drop(connection);
     }
-    assert!(0 < metric(r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"}"#));
     wait_until("the watches have ended", || metric("kv_watchers") == 0);
 }
 

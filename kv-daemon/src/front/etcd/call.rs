@@ -89,13 +89,7 @@ impl<'a> Call<'a> {
 
     /// Sends the response of a call that has only one.
     pub async fn respond(&mut self, response: impl Message) -> Result<(), Status> {
-        let context = &self.context;
-        let bytes = memory_bytes_of(context.encoding, &response);
-        let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
-            true => None,
-            false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_response)?),
-        };
-        self.transport.send(encode(context, response, reservation).await).await
+        self.transport.send(encode_only_response(&self.context, response).await?).await
     }
 
     /// The next request of a stream. Nothing is lost if the future is dropped.
@@ -131,6 +125,19 @@ impl<'a> Call<'a> {
         let bytes = encode(&self.context, response, reservation).await;
         self.transport.send(bytes).await
     }
+}
+
+/// Reserves memory for the response of a unary call, and encodes it.
+pub async fn encode_only_response(
+    context: &Context,
+    response: impl Message,
+) -> Result<Bytes, Status> {
+    let bytes = memory_bytes_of(context.encoding, &response);
+    let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
+        true => None,
+        false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_response)?),
+    };
+    Ok(encode(context, response, reservation).await)
 }
 
 /// About how much memory a message takes until it is sent. JSON counts as twice the protobuf size.

@@ -184,15 +184,20 @@ impl Context {
     }
 
     /// Serves a request, if the client is allowed to send it.
-    pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
+    pub fn serve_request(&self, request: Request) -> impl Future<Output = Result<Answer, Status>> {
+        self.serve_from(RequestOrigin::default(), request)
+    }
+
+    pub async fn serve_from(
+        &self,
+        origin: RequestOrigin,
+        request: Request,
+    ) -> Result<Answer, Status> {
         if let Some(access) = &self.access {
             access.check_request(&request)?;
         }
-        let answer = self.shared.node.serve_request(
-            request,
-            Instant::now() + REQUEST_TIMEOUT,
-            RequestOrigin::default(),
-        );
+        let answer =
+            self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
         answer.await.map_err(status_from_failure)
     }
 

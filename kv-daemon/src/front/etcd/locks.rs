@@ -195,8 +195,8 @@ async fn wait_for_turn(
 }
 
 async fn is_known_to_exist(context: &Context, pair: &KeyValue) -> bool {
-    let found = range::get(context, pair.key.clone(), Linearizable).await;
-    found.is_ok_and(|it| it.kvs.iter().any(|it| it.create_revision == pair.create_revision))
+    let found = range::get(context, &pair.key, Linearizable).await;
+    matches!(found, Ok((Some(it), _)) if it.create_revision as i64 == pair.create_revision)
 }
 
 /// Deletes the key, unless another call with the same lease may rely on it: one that has written it

@@ -6,7 +6,7 @@ use std::vec;
 
 use bytes::Bytes;
 
-use super::call::{Call, no_memory_for_response};
+use super::call::{Call, SHORT_MESSAGE_BYTES_MAX, encode_only_response, no_memory_for_response};
 use super::context::Context;
 use super::convert;
 use super::errors::{status_from_reason, unexpected_answer};
@@ -14,6 +14,7 @@ use super::keys::execute_as_transaction;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
 use crate::front::shared::cancelled;
+use crate::node::RequestOrigin;
 use kv_proto::encoding::Encoding;
 use kv_proto::range_parts::{RangeEncoder, pair_length};
 use kv_proto::request_op::Request as Op;
@@ -51,16 +52,35 @@ pub async fn range(mut call: Call<'_>) -> Result<(), Status> {
     if !convert::is_plain_get(&request) {
         return Box::pin(serve_query(call, request)).await;
     }
-    let response = get(&call.context, request.key.clone(), level_of(&request)).await?;
-    call.respond(response).await
+    let context = &*call.context;
+    let (mut record, revision) = get(context, &request.key, level_of(&request)).await?;
+    let mut permit = None;
+    if let Some(reference) = record.take_if(|it| it.is_reference()) {
+        // Until its response has a reservation, a loaded value counts against no limit of the connection.
+        if SHORT_MESSAGE_BYTES_MAX < reference.value_length() {
+            permit = Some(context.allowance.slow_call_permits.acquire().await);
+        }
+        let loading = Box::pin(context.require_serving()?.reader.load(reference));
+        record = Some(loading.await.map_err(status_from_reason)?);
+    }
+    let response = convert::get_response(context.response_header_at(revision), request.key, record);
+    let response = encode_only_response(context, response).await?;
+    drop(permit);
+    call.transport.send(response).await
 }
 
-pub async fn get(context: &Context, key: Bytes, level: ReadLevel) -> Result<RangeResponse, Status> {
-    let get = Request::Get { key: convert::checked_key(&key)?, revision: None, level };
-    let Answer::Got { record, revision } = context.serve_request(get).await? else {
-        return Err(unexpected_answer());
-    };
-    Ok(convert::get_response(context.response_header_at(revision), key, record))
+/// The record of a key, which may be a reference, and the store's revision.
+pub async fn get(
+    context: &Context,
+    key: &Bytes,
+    level: ReadLevel,
+) -> Result<(Option<Record>, u64), Status> {
+    let get = Request::Get { key: convert::checked_key(key)?, revision: None, level };
+    let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
+    match context.serve_from(origin, get).await? {
+        Answer::Got { record, revision } => Ok((record, revision)),
+        _ => Err(unexpected_answer()),
+    }
 }
 
 fn level_of(request: &RangeRequest) -> ReadLevel {
