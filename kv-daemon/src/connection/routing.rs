@@ -123,8 +123,8 @@ pub fn is_fast(path: &str, headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    /// Regression: long lists used to block the thread that also reads the answers of followers, so
-    /// the leader lost its leadership.
+    /// That thread also reads the answers of followers, so a long list on it could cost the leader
+    /// its leadership.
     #[test]
     fn only_single_keys_are_served_on_the_thread_of_the_connection() {
         let (no_headers, mut json_headers) = (HeaderMap::new(), HeaderMap::new());

@@ -1,5 +1,5 @@
-//! `--restore`: creates a single-node cluster in a new data directory, and fills it from a backup.
-//! An invalid backup changes nothing.
+//! `--restore`: creates a single-node cluster in a new data directory, and fills it from a backup
+//! or a snapshot of etcd. An invalid file changes nothing.
 
 mod etcd;
 

@@ -1,7 +1,8 @@
 //! Periodic maintenance. The leader proposes maintenance commands, such as ending expired leases
 //! and compacting history; `upkeep` and `retention` of `kv_service` decide which are due. Every node
 //! measures how full the store is, drops abandoned checkpoints (copies of the store kept for
-//! `kv check consistency`), and ends its watches when the shard map gains or loses a cluster.
+//! `kv check consistency`), and ends its watches when the shard map gains or loses a cluster. The
+//! leader also starts the rounds of `reservations` from here.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

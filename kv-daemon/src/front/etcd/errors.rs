@@ -58,7 +58,7 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::Moving | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
         }
-        // These cannot happen: etcd requests contain no idempotency keys, and never
+        // These cannot happen: etcd requests pass on no idempotency keys, and never
         // set the shard map.
         Reason::IdempotencyKeyReused
         | Reason::TooManyIdempotencyKeys
