@@ -36,6 +36,8 @@ pub mod copy {}
 pub mod operations {}
 #[doc = include_str!("backups.md")]
 pub mod backups {}
+#[doc = include_str!("damage.md")]
+pub mod damage {}
 #[doc = include_str!("upgrades.md")]
 pub mod upgrades {}
 #[doc = include_str!("web.md")]
@@ -59,6 +61,8 @@ pub mod performance {}
 
 #[doc = include_str!("decisions/README.md")]
 pub mod decisions {
+    #[doc = include_str!("decisions/acknowledgements-beside-the-log.md")]
+    pub mod acknowledgements_beside_the_log {}
     #[doc = include_str!("decisions/adaptive-batching.md")]
     pub mod adaptive_batching {}
     #[doc = include_str!("decisions/allocator.md")]

@@ -188,3 +188,18 @@ tests:
           - {labels: '{alertname="KvSnapshotsFail"}', value: 1}
           - {labels: '{alertname="KvLogGrows"}', value: 1}
           - {labels: '{alertname="KvQuotaNearlyFull"}', value: 1}
+
+  - name: one node was repaired at its start, one cannot be, and replicas differ
+    interval: 1m
+    input_series:
+      - {series: 'kv_damage_found_total{job="kv", instance="a"}', values: 1x90}
+      - {series: 'kv_damage_unhealed{job="kv", instance="b"}', values: 1x30 0x60}
+      - {series: 'kv_comparison_differences_total{job="kv", instance="a"}', values: 0x9 1x80}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="KvDamageFound"}', value: 1}
+          - {labels: '{alertname="KvDamageNotHealed"}', value: 1}
+          - {labels: '{alertname="KvReplicasDiffer"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 80m}

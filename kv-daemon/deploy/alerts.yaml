@@ -134,6 +134,34 @@ groups:
           action: Find out what else uses the disk. If that is nothing, replace it before it fails.
           runbook: docs/operations.md#a-slow-or-failing-disk
 
+      # A node that was repaired or replaced at its start begins with 1.
+      - alert: KvDamageFound
+        expr: |
+          increase(kv_damage_found_total[1h]) > 0 or increase(kv_values_repaired_total[1h]) > 0
+            or (kv_damage_found_total > 0 unless kv_damage_found_total offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} has found damage in its files, or was started on an old copy.
+          action: /health and the log say what it was, and what was done. If it happens again, replace the disk.
+          runbook: docs/damage.md#what-you-see
+
+      - alert: KvDamageNotHealed
+        expr: kv_damage_unhealed > 0 or kv_values_damaged > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The node {{ $labels.instance }} cannot heal its damaged files.
+          action: /health says what is missing. Start the members that are down, and look for a full disk.
+          runbook: docs/damage.md#what-you-see
+
+      - alert: KvReplicasDiffer
+        expr: max by (job) (increase(kv_comparison_differences_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The replicas of the cluster {{ $labels.job }} had different keys. Clients may have read wrong values.
+          action: /health names the node and the keys. Test the memory of its machine, and keep its old directory.
+          runbook: docs/damage.md#what-you-see
+
       - alert: KvDiskNearlyFull
         expr: kv_disk_needed_bytes / kv_disk_capacity_bytes > 0.8
         for: 5m

@@ -2,6 +2,7 @@
 
 pub mod clusters;
 mod events;
+mod integrity;
 pub mod legacy;
 pub mod quota;
 mod readiness;
@@ -69,6 +70,7 @@ pub struct KvNode {
     /// requests.
     cluster: OnceLock<ClusterId>,
     raft: OnceLock<RunningRaft>,
+    integrity: Mutex<integrity::Integrity>,
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
     is_fenced: AtomicBool,
@@ -160,6 +162,7 @@ impl KvNode {
             settings,
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
+            integrity: Mutex::default(),
             is_fenced: AtomicBool::new(false),
             join_orders: OnceLock::new(),
             is_raising_level: AtomicBool::new(false),

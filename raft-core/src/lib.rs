@@ -110,6 +110,8 @@ pub mod codec;
 mod compat;
 pub mod config;
 pub mod consensus;
+#[doc(hidden)]
+pub mod integrity;
 mod legacy;
 pub mod level;
 #[doc(hidden)]
@@ -119,6 +121,8 @@ pub mod message;
 pub mod node;
 pub mod prelude;
 pub mod proposals;
+#[doc(hidden)]
+pub mod repair;
 pub mod replica;
 #[doc(hidden)]
 pub mod space;

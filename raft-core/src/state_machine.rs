@@ -110,6 +110,13 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Whether the members tell each other what they have acknowledged, so that an old copy of a disk
+    /// is noticed even after a change of leader. Version 0.1.0 of this crate does not understand those
+    /// messages, so by default they begin with [level](crate::level) 1, which it cannot reach.
+    fn shares_acknowledgements(&self) -> bool {
+        0 < self.cluster_level()
+    }
+
     /// About how large a snapshot would be now; rather more than less. The node keeps that much room
     /// on its disk, and takes a snapshot when the state has shrunk. Called often, so it must be fast.
     /// With `None`, the node assumes the size of the last snapshot.

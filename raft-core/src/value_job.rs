@@ -72,7 +72,7 @@ impl ValueJob {
                 Report::Accepted
             }
             Task::Reread(ids) => {
-                ids.iter().for_each(|id| drop(store.read_once(*id)));
+                ids.iter().for_each(|id| store.reread(*id));
                 Report::Accepted
             }
             Task::Upkeep(upkeep) => match upkeep.step(snapshots, packs) {

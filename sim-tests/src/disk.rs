@@ -47,6 +47,7 @@ struct DiskExtras {
     /// The values of the packs that were damaged.
     rotted_values: BTreeSet<ValueId>,
     had_read_error: bool,
+    is_old_copy: bool,
 }
 
 /// A file that was replaced by a wrong one.
@@ -87,6 +88,7 @@ impl MachineDisk {
             replaced_file: None,
             rotted_values: BTreeSet::new(),
             had_read_error: false,
+            is_old_copy: false,
         };
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
@@ -180,6 +182,20 @@ impl MachineDisk {
         self.disk.wipe();
         self.extras().rotted_values.clear();
         self.extras().replaced_file = None;
+        self.set_old_copy(false);
+    }
+
+    pub(crate) fn set_old_copy(&self, is_old_copy: bool) {
+        self.extras().is_old_copy = is_old_copy;
+    }
+
+    pub(crate) fn is_old_copy(&self) -> bool {
+        self.extras().is_old_copy
+    }
+
+    /// Where the contents of a file begin.
+    pub(crate) fn header_bytes(&self) -> u64 {
+        if self.extras().salt_rng.is_some() { HEADER_PAGE_BYTES } else { 0 }
     }
 
     /// Simulates bit rot: damages stored bytes or a whole file. Returns `None` if nothing can be

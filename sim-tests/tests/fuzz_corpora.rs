@@ -459,6 +459,8 @@ fn etcd_seeds() -> Vec<Seed> {
             "reserve",
             ReservationCommand::Reserve(7, "a:1".into(), true).encode().into(),
         ),
+        ("repair", "empty-answer", vec![0; 25]),
+        ("repair", "question", vec![3, 0, 0, 0, 0]),
         // Written by etcd 3.4.
         (
             "etcd-snapshot",

@@ -29,6 +29,7 @@ const LAYERS: [Layers; 3] = [
             ("write", 1),
             ("config", 1),
             ("codec", 1),
+            ("integrity", 1),
             ("legacy", 1),
             ("state_machine", 1),
             ("space", 1),
@@ -36,6 +37,7 @@ const LAYERS: [Layers; 3] = [
             ("values", 1),
             ("consensus", 2),
             ("storage", 2),
+            ("repair", 3),
             ("replica", 3),
             ("cluster", 3),
             ("log_writer", 3),
@@ -108,7 +110,9 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 26] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 28] = [
+    ("raft-core/src/integrity", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/repair", NONDETERMINISTIC_NAMES),
     ("raft-core/src/cluster", NONDETERMINISTIC_NAMES),
     ("raft-core/src/types", NONDETERMINISTIC_NAMES),
     ("raft-core/src/membership", NONDETERMINISTIC_NAMES),

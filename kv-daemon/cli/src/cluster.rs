@@ -73,6 +73,13 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
             (None, Err(why)) => why.clone(),
         };
         let health = health.as_ref();
+        if let Some(Health { id, warning, damage, .. }) = health {
+            warning
+                .iter()
+                .chain(damage)
+                .take(1)
+                .for_each(|note| session.print_note(format!("{id}: {note}")));
+        }
         table.add_row([
             node.cluster.clone().unwrap_or_else(|| "-".to_owned()),
             server.clone(),

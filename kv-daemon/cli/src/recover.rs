@@ -28,6 +28,11 @@ pub trait StoppedCluster {
     /// The directory with the newest log.
     fn newest_directory(&self) -> &DirectorySummary;
 
+    /// The damage in the directories, and what is lost because of it.
+    fn findings(&self) -> &[String] {
+        &[]
+    }
+
     /// Contacts the address of each member, and fails if any member might still be running. The
     /// addresses in `ignored_addresses` are skipped.
     fn check_all_members_stopped<'a>(
@@ -81,6 +86,7 @@ pub async fn run(
     print_directories(session, &*cluster)?;
     let newest = cluster.newest_directory();
     session.print_note(explain_choice(cluster.directories(), newest));
+    cluster.findings().iter().for_each(|finding| session.print_note(finding));
     cluster.check_all_members_stopped(&args.ignore).await.map_err(CliError::other)?;
 
     let new_dir = match args.to {
@@ -131,8 +137,9 @@ fn print_directories(session: &Session, cluster: &dyn StoppedCluster) -> Result<
             directory.members.join(", "),
         ]);
     }
+    let (directories, best) = (cluster.directories(), &cluster.newest_directory().path);
     let document =
-        json!({ "directories": cluster.directories(), "best": cluster.newest_directory().path });
+        json!({ "directories": directories, "best": best, "findings": cluster.findings() });
     output::print_data(session.format, &table, &document)?;
     Ok(())
 }

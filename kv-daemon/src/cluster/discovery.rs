@@ -141,9 +141,13 @@ pub async fn send_request(
         .body(full_body(body))
         .map_err(|error| SendError::NothingSent(error.to_string()))?;
     request.headers_mut().extend(headers);
+    let answer_bytes_max = match path {
+        "/raft/repair" | "/raft/fingerprint" => raft_core::codec::FRAME_BYTES_MAX,
+        _ => ANSWER_BYTES_MAX,
+    };
     let exchange = async {
         let mut connection = open(address.to_owned(), tls).await.map_err(SendError::NothingSent)?;
-        connection.exchange(request, ANSWER_BYTES_MAX).await.map_err(SendError::NoAnswer)
+        connection.exchange(request, answer_bytes_max).await.map_err(SendError::NoAnswer)
     };
     let exchange_result = timeout(time_limit, exchange).await;
     let timeout_error = |_| SendError::NoAnswer(format!("no answer within {time_limit:?}"));

@@ -9,6 +9,7 @@ use kv_client::ServerUrl;
 use kv_service::retention::{HISTORY_AGE, Retention, SMALL_HISTORY_BYTES};
 use kv_service::text::parse_bool;
 use kv_service::units::{parse_duration, parse_size};
+use raft_core::storage::Scrubber;
 use serde_json::{Value, json};
 
 use super::{Config, Flags};
@@ -45,6 +46,14 @@ pub(crate) struct AddedFlags {
     /// --quota. The same on all nodes [default: without --quota, a third of the file system]
     #[arg(long, env = "KV_DISK_QUOTA", value_parser = parse_disk_quota)]
     pub disk_quota: Option<u64>,
+    /// The pause between two passes in which the node reads all its files to find damage. It reads
+    /// 60MiB in this time. 0s turns it off [default: 1m]
+    #[arg(long, env = "KV_SCRUB_INTERVAL", value_parser = parse_duration)]
+    pub scrub_interval: Option<Duration>,
+    /// How often the replicas compare their keys while this node leads, for each 256MiB of them. 0s
+    /// turns it off [default: 5m]
+    #[arg(long, env = "KV_COMPARE_INTERVAL", value_parser = parse_duration)]
+    pub compare_interval: Option<Duration>,
 }
 
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
@@ -80,7 +89,17 @@ impl AddedFlags {
         settings["history_bytes"] = json!(quota_bytes.map(|it| self.history_bytes_max(it)));
         settings["history_age_ms"] = json!(self.history_age().as_millis() as u64);
         settings["disk_quota"] = json!(self.disk_quota);
+        settings["scrub_interval_ms"] = json!(self.scrub_interval().as_millis() as u64);
+        settings["compare_interval_ms"] = json!(self.compare_interval().as_millis() as u64);
         settings
+    }
+
+    pub fn scrub_interval(&self) -> Duration {
+        self.scrub_interval.unwrap_or(Scrubber::INTERVAL)
+    }
+
+    pub fn compare_interval(&self) -> Duration {
+        self.compare_interval.unwrap_or(Duration::from_secs(300))
     }
 
     pub fn history_bytes_max(&self, quota_bytes: u64) -> u64 {

@@ -48,6 +48,9 @@ impl KvNode {
 
     /// Why the node does not serve requests yet, and for how long that reason has applied.
     pub fn startup_state(&self) -> (String, Duration) {
+        if let Some(why) = self.integrity().repair.clone() {
+            return (self.without_secret_keys(why), self.started_at.elapsed());
+        }
         let work = if self.cluster().is_some() { "reading the log" } else { "creating the log" };
         let driver = self.driver();
         let (why, time) =

@@ -66,6 +66,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         add_carp_families(text, node, &store);
         super::etcd_families::add_families(text, node, raft);
     }
+    super::damage::add_families(text, node);
     add_process_families(text, node);
 }
 

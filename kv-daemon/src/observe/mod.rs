@@ -1,5 +1,6 @@
 //! What operators can see of a node: its status and its metrics.
 
+mod damage;
 mod disk;
 pub mod etcd_calls;
 mod etcd_families;

@@ -33,8 +33,9 @@ pub fn health(node: &KvNode, skipped_checks: &[&str]) -> Health {
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
-        warning: node
-            .memory_warning()
+        damage: super::damage::history(node),
+        warning: super::damage::warning(node)
+            .or_else(|| node.memory_warning())
             .or_else(|| super::disk::warning(node.raft()?))
             .or_else(|| old_peer_warning(node.raft()?)),
         id: node.me.name.clone(),

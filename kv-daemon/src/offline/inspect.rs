@@ -9,6 +9,7 @@ use kv_service::reference::Records;
 use kv_service::request::ListQuery;
 use kv_service::store::control::Control;
 use kv_service::store::files::FileCommand;
+use kv_service::store::fingerprint::Compare;
 use kv_service::store::level::decode_raise;
 use kv_service::store::reservations::ReservationCommand;
 use kv_service::store::shared::SharedStore;
@@ -117,6 +118,9 @@ fn describe_command(command: &Bytes) -> String {
     }
     if let Some(Ok(command)) = ReservationCommand::decode(command) {
         return format!("a place for a member: {command:?}");
+    }
+    if let Some(Ok(_)) = Compare::decode(command) {
+        return "compare the replicas".to_owned();
     }
     match FileCommand::decode(command) {
         Some(Ok(FileCommand::Stage { upload, first, chunks })) => {

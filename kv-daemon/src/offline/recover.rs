@@ -14,10 +14,12 @@ use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
 use raft_core::membership::Member;
-use raft_core::node::{LogSummary, RecoverError, StoppedNode, create_recovered_node, random_bits};
+use raft_core::node::{
+    LogSummary, RecoverError, Remains, StoppedNode, create_recovered_node, random_bits,
+};
 use raft_core::storage::StorageOptions;
 use raft_core::storage::error::StorageError;
-use raft_core::types::ClusterId;
+use raft_core::types::{ClusterId, LogPosition};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -39,6 +41,11 @@ struct StoppedNodes {
     directories: Vec<DirectorySummary>,
     /// The index in `nodes` of the node with the newest log.
     newest_node_index: usize,
+    /// What the directories hold together, and what that lacks.
+    store: SharedStore,
+    log: LogSummary,
+    losses: Vec<String>,
+    findings: Vec<String>,
 }
 
 /// Locks and reads the data directories `dirs` without changing them. The command line calls this
@@ -55,7 +62,7 @@ pub fn read_stopped_cluster(
             return Err(format!("{} is named twice", dir.display()));
         }
         let disk = dir_opener.open_read_only(dir).map_err(RecoverError::Storage);
-        let node = disk.and_then(StoppedNode::open);
+        let node = disk.and_then(StoppedNode::open_damaged);
         opened_nodes.push(node.map_err(|error| error_message(dir, &error))?);
     }
     let cluster = opened_nodes.first().ok_or("name at least one data directory")?.cluster();
@@ -68,11 +75,13 @@ pub fn read_stopped_cluster(
             opened_nodes[foreign_index].cluster()
         ));
     }
-    let (mut nodes, mut directories) = (Vec::new(), Vec::new());
+    let (mut nodes, mut directories, mut findings) = (Vec::new(), Vec::new(), Vec::new());
     for (node, dir) in opened_nodes.into_iter().zip(dirs) {
         // Load one store at a time, because a single store may fill most of the memory.
-        let mut store = SharedStore::new();
-        let log = node.restore(&mut store).map_err(|error| error_message(dir, &error))?;
+        let (store, log, _) = combine([&node]).map_err(|error| error_message(dir, &error))?;
+        if let Err(RecoverError::Storage(damage)) = node.read_log() {
+            findings.push(damage.message_without_advice());
+        }
         directories.push(describe_directory(dir, &node, &log, &store));
         nodes.push((node, log));
     }
@@ -82,6 +91,19 @@ pub fn read_stopped_cluster(
             newest_node_index = index;
         }
     }
+    let (store, log, mut losses) =
+        combine(nodes.iter().map(|it| &it.0)).map_err(|it| it.to_string())?;
+    if log.last_entry == LogPosition::ORIGIN {
+        findings.push(error_message(&dirs[0], &RecoverError::NoData));
+        return Err(findings.join("; "));
+    }
+    losses.extend(replace_damaged_values(&store, &nodes));
+    findings.extend(match (losses.is_empty(), findings.is_empty()) {
+        (true, true) => None,
+        (true, false) => Some("Everything that is needed has a good copy.".to_owned()),
+        (false, _) => Some(format!("No directory has {}.", losses.join("; "))),
+    });
+    directories[newest_node_index].keys = store.view().key_count();
     let key_file = key_file.map(Path::to_owned);
     Ok(Box::new(StoppedNodes {
         dir_opener,
@@ -90,7 +112,42 @@ pub fn read_stopped_cluster(
         nodes,
         directories,
         newest_node_index,
+        store,
+        log,
+        losses,
+        findings,
     }))
+}
+
+/// The newest state that these directories hold together, and what it lacks.
+fn combine<'a>(
+    nodes: impl IntoIterator<Item = &'a StoppedNode>,
+) -> Result<(SharedStore, LogSummary, Vec<String>), RecoverError> {
+    let (remains, mut store) = (Remains::of(nodes)?, SharedStore::new());
+    let log = remains.summary();
+    let losses = remains.restore(&mut store, SharedStore::continue_after_loss)?;
+    Ok((store, log, losses))
+}
+
+/// Takes values from the packs and logs of all directories. Returns the keys that stay damaged.
+fn replace_damaged_values(
+    store: &SharedStore,
+    nodes: &[(StoppedNode, LogSummary)],
+) -> Option<String> {
+    let mut lacking = store.view().value_ids();
+    for (node, _) in nodes {
+        lacking.retain(|id| store.values().read_once(*id).is_err());
+        if lacking.is_empty() {
+            return None;
+        }
+        let (packs, state) = (node.source(), combine([node]).ok());
+        let read = |id| packs.value(id).or_else(|| state.as_ref()?.0.values().read_once(id).ok());
+        store.values().add(lacking.iter().copied().filter_map(read));
+    }
+    let keys = Vec::from_iter(
+        store.view().damaged_keys().iter().map(|key| key.escape_ascii().to_string()),
+    );
+    (!keys.is_empty()).then(|| format!("the damaged values of these keys: {}", keys.join(", ")))
 }
 
 impl StoppedCluster for StoppedNodes {
@@ -102,6 +159,10 @@ impl StoppedCluster for StoppedNodes {
         &self.directories[self.newest_node_index]
     }
 
+    fn findings(&self) -> &[String] {
+        &self.findings
+    }
+
     fn check_all_members_stopped<'a>(
         &'a self,
         ignored_addresses: &'a [String],
@@ -109,7 +170,7 @@ impl StoppedCluster for StoppedNodes {
         let members = self.nodes.iter().flat_map(|(_, log)| &log.known_members);
         let mut addresses: BTreeSet<&str> = members.map(|member| member.address.as_str()).collect();
         addresses.retain(|address| ignored_addresses.iter().all(|other| other != address));
-        let newest_membership = &self.nodes[self.newest_node_index].1.membership;
+        let newest_membership = &self.log.membership;
         // A removed member may keep running, because it cannot be part of a majority. A node counts
         // as removed only if the newest membership has neither its id nor its address. The address
         // matters because a node with an unknown id at a member's address might have replaced that
@@ -150,26 +211,11 @@ impl StoppedCluster for StoppedNodes {
                 existing.display()
             ));
         }
-        let (node, log) = &self.nodes[self.newest_node_index];
-        let mut store = SharedStore::new();
-        node.restore(&mut store)
-            .map_err(|error| error_message(&self.newest_directory().path, &error))?;
+        let (node, log) = (&self.nodes[self.newest_node_index].0, &self.log);
+        let mut store = self.store.clone();
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
         store.move_lease_ids(random_bits());
-        let mut damaged_keys = store.view().damaged_keys();
-        for (other, _) in &self.nodes {
-            let mut copy = SharedStore::new();
-            if !damaged_keys.is_empty() && other.restore(&mut copy).is_ok() {
-                let lacking = store
-                    .view()
-                    .value_ids()
-                    .into_iter()
-                    .filter(|id| store.values().read_once(*id).is_err());
-                store.values().add(lacking.filter_map(|id| copy.values().read_once(id).ok()));
-                damaged_keys = store.view().damaged_keys();
-            }
-        }
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
         write_result.map_err(|error| {
@@ -178,15 +224,14 @@ impl StoppedCluster for StoppedNodes {
             format!("the new directory could not be written: {error}")
         })?;
         let commands = start_commands(node, log, &new_dir, self.key_file.as_deref());
-        if damaged_keys.is_empty() {
+        if self.losses.is_empty() {
             return Ok(commands);
         }
-        let names = Vec::from_iter(damaged_keys.iter().map(|key| key.escape_ascii().to_string()));
         Err(format!(
-            "{} has everything but the damaged values of these keys: {}. Name more \
-             directories, or write or delete them before you add nodes, after: {}",
+            "{} has everything but {}. Name more directories, or check the data (a condition may have \
+             had another result), and write or delete damaged keys before you add nodes, after: {}",
             new_dir.display(),
-            names.join(", "),
+            self.losses.join("; "),
             commands.first
         ))
     }
@@ -309,7 +354,8 @@ fn error_message(dir: &Path, error: &RecoverError) -> String {
         }
         RecoverError::Storage(StorageError::Damage { file, offset, expected, found }) => format!(
             "{file} is damaged at byte {offset}: expected {expected}, found {found}. Nothing was \
-             changed. If another directory of this cluster is left, run kv recover without {}",
+             changed. A damaged KEY can be copied from any directory with the same secret. \
+             Otherwise run kv recover without {}",
             dir.display()
         ),
         RecoverError::Storage(_) | RecoverError::NoData | RecoverError::Restore(_) => {

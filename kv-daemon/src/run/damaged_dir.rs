@@ -8,6 +8,9 @@
 //! node1.damaged-TIME    the damaged directory after the admission; TIME is in seconds since 1970
 //! ```
 //!
+//! A mount point cannot be renamed, and a link may lead to another disk. For those, the two other
+//! directories are `node1/replacement` and `node1/damaged-TIME`, and the contents are moved.
+//!
 //! Once the damage is found, nothing in the damaged directory is changed. After a crash, the next
 //! start resumes the replacement: if the new node already belongs to a cluster,
 //! [`finish_replacement`] completes the renaming; otherwise the node asks the cluster again.
@@ -16,16 +19,34 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::node::random_bits;
-use raft_core::storage::disk::FileDisk;
+use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
+use raft_core::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 
 use super::data_dir::parent_of;
 use super::exit::{Exit, storage_error_exit};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
+
+/// Inside a data directory that cannot be renamed: where the damaged files go, and the name of the
+/// new node's directory once they are all there.
+const SET_ASIDE: &str = "damaged.tmp";
+const ADMITTED: &str = "replacement.admitted";
+const NODE_FILES: [&str; 9] = [
+    META_FILE,
+    KEY_FILE,
+    "ALONE",
+    "FROM-ac9c422",
+    ACKED_FILE,
+    DISTRUSTED_FILE,
+    "wal",
+    "snap",
+    "values",
+];
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {
@@ -47,9 +68,7 @@ impl DamagedDir {
     ) -> Result<DamagedDir, Exit> {
         let lock =
             meta::lock(&FileDisk::read_only(path)).map_err(|error| storage_error_exit(&error))?;
-        let created =
-            check_can_be_renamed(path).and_then(|()| FileDisk::open(replacement_path_of(path)));
-        if let Err(reason) = created {
+        if let Err(reason) = FileDisk::open(replacement_path_of(path)) {
             let message = format!(
                 "{}. {} cannot be replaced automatically ({reason}): if the cluster has \
                  the data, move the contents away, and start the node again",
@@ -71,9 +90,20 @@ impl DamagedDir {
         Some(read_meta(&self.path, &self.dir_opener)?.name)
     }
 
+    /// The damage, without the advice.
+    pub fn damage(&self) -> &str {
+        let message = &self.damage_error.message;
+        message.split_once(". Nothing was changed").map_or(message, |(damage, _)| damage)
+    }
+
+    /// The damaged files, for peers that lack what is still readable in them.
+    pub fn disk(&self) -> Option<Arc<dyn Disk>> {
+        self.dir_opener.open_read_only(&self.path).ok()
+    }
+
     /// Logs the damage, and that a new node will replace the damaged one.
     pub fn log_replacement(&self) {
-        log::error!("{}", self.damage_error.message);
+        log::error!("{}", self.damage());
         log::warn!(
             "starting as a new node in {}, which asks the cluster to accept it in place of the \
              damaged one, and gets all data from it; {} is kept",
@@ -93,7 +123,7 @@ impl DamagedDir {
         let _ = fs::remove_dir(new_path);
         let message = format!(
             "{}. No cluster has contacted this node: if it belongs to one, start it with --join \
-             and the address of another member",
+             and the address of another member. Otherwise kv recover saves what is readable",
             self.damage_error.message
         );
         Exit { message, ..self.damage_error }
@@ -106,6 +136,7 @@ impl DamagedDir {
         // Release the lock on `new_dir`. The lock is taken again under the new path.
         drop(new_dir);
         swap_in_replacement(&self.path)?;
+        drop(self._lock);
         let disk = self.dir_opener.open(&self.path);
         let opened = disk.and_then(|disk| {
             DataDir::open_up_to_level(disk, Some(&name), random_bits(), LEVEL_MAX)
@@ -118,6 +149,10 @@ impl DamagedDir {
 /// such a crash, the node in the `.replacement` directory already belongs to a cluster. Does
 /// nothing if there is no such node.
 pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(), Exit> {
+    let lock_old = || meta::lock(&FileDisk::read_only(path)).map_err(|it| storage_error_exit(&it));
+    if path.join(ADMITTED).exists() {
+        return lock_old().and_then(|_lock| move_admitted_up(path));
+    }
     let new_disk = dir_opener
         .open_read_only(&replacement_path_of(path))
         .map_err(|error| storage_error_exit(&error))?;
@@ -130,7 +165,16 @@ pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(),
         return Ok(());
     }
     let _lock = meta::lock(&*new_disk).map_err(|error| storage_error_exit(&error))?;
-    swap_in_replacement(path)
+    lock_old().and_then(|_lock| swap_in_replacement(path))
+}
+
+/// The directory that was last set aside because of damage, if it is still there.
+pub fn open_kept_dir(path: &Path, dir_opener: &DataDirOpener) -> Option<Arc<dyn Disk>> {
+    let stem = companion_of(path, "damaged-");
+    let prefix = stem.file_name()?.as_encoded_bytes();
+    let entries = fs::read_dir(parent_of(&stem)).ok()?.flatten();
+    let kept = entries.filter(|it| it.file_name().as_encoded_bytes().starts_with(prefix));
+    dir_opener.open_read_only(&kept.map(|it| it.path()).max()?).ok()
 }
 
 /// Reads the node's identity from a directory that may be damaged; `None` if that fails.
@@ -148,21 +192,52 @@ pub fn is_set_aside(path: &Path) -> bool {
 /// Sets the damaged directory aside, unless an earlier process already did so and then crashed.
 /// Then moves the new directory to `path`.
 fn swap_in_replacement(path: &Path) -> Result<(), Exit> {
-    if path.exists() {
-        let damaged_path = set_aside(path, "damaged")?;
-        log::warn!(
-            "the cluster has admitted this node in place of the damaged one, whose data is kept in {}: \
-             delete it when you do not need it any more",
-            damaged_path.display()
-        );
+    let replacement = replacement_path_of(path);
+    if replacement.starts_with(path) {
+        move_contents(path, &path.join(SET_ASIDE))?;
+        rename_durably(&replacement, &path.join(ADMITTED))?;
+        return move_admitted_up(path);
     }
-    rename_durably(&replacement_path_of(path), path)
+    if path.exists() {
+        log_kept(&set_aside(path, "damaged")?);
+    }
+    rename_durably(&replacement, path)
+}
+
+/// The second half of a replacement inside the data directory.
+fn move_admitted_up(path: &Path) -> Result<(), Exit> {
+    if path.join(SET_ASIDE).exists() {
+        let kept = dated_companion_of(path, "damaged");
+        rename_durably(&path.join(SET_ASIDE), &kept)?;
+        log_kept(&kept);
+    }
+    move_contents(&path.join(ADMITTED), path)?;
+    // If this fails, the next start finds nothing to move.
+    let _ = fs::remove_dir_all(path.join(ADMITTED));
+    Ok(())
+}
+
+/// Moves the files of a node, except its lock. A volume may hold other things too.
+fn move_contents(from: &Path, to: &Path) -> Result<(), Exit> {
+    let failed = |error| Exit::other(format!("cannot move files to {}: {error}", to.display()));
+    FileDisk::open(to).map_err(failed)?;
+    for name in NODE_FILES.iter().filter(|name| from.join(name).exists()) {
+        rename_durably(&from.join(name), &to.join(name))?;
+    }
+    File::open(from).and_then(|it| it.sync_all()).map_err(failed)
+}
+
+fn log_kept(path: &Path) {
+    log::warn!(
+        "the cluster has admitted this node in place of the damaged one, whose data is kept in {}: \
+         delete it when you do not need it any more",
+        path.display()
+    );
 }
 
 /// Renames `path` to `path.LABEL-TIME`, and returns that name.
 pub fn set_aside(path: &Path, label: &str) -> Result<PathBuf, Exit> {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let new_path = with_suffix(path, &format!(".{label}-{seconds}"));
+    let new_path = dated_companion_of(path, label);
     rename_durably(path, &new_path).map(|()| new_path)
 }
 
@@ -181,18 +256,35 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), Exit> {
 pub fn check_can_be_renamed(path: &Path) -> io::Result<()> {
     let (metadata, parent_metadata) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
     path.file_name().ok_or(io::Error::other("its path ends in no name"))?;
-    match metadata.is_dir() && metadata.dev() == parent_metadata.dev() {
+    rustix::fs::access(parent_of(path), rustix::fs::Access::WRITE_OK)?;
+    match metadata.is_dir() && metadata.dev() == parent_metadata.dev() && !is_bind_mount(path) {
         true => Ok(()),
         false => Err(io::Error::other("it is a mount point or a link")),
     }
 }
 
-fn replacement_path_of(path: &Path) -> PathBuf {
-    with_suffix(path, ".replacement")
+/// A mount of the same file system has the device of its parent.
+fn is_bind_mount(path: &Path) -> bool {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let path = path.canonicalize().unwrap_or_default().to_string_lossy().replace(' ', r"\040");
+    mounts.lines().any(|line| line.split(' ').nth(4) == Some(&path))
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+fn replacement_path_of(path: &Path) -> PathBuf {
+    companion_of(path, "replacement")
+}
+
+fn dated_companion_of(path: &Path, label: &str) -> PathBuf {
+    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    companion_of(path, &format!("{label}-{seconds}"))
+}
+
+/// A directory beside `path`, or else inside it.
+fn companion_of(path: &Path, label: &str) -> PathBuf {
+    if path.exists() && check_can_be_renamed(path).is_err() {
+        return path.join(label);
+    }
     let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(suffix);
+    name.push(format!(".{label}"));
     path.with_file_name(name)
 }

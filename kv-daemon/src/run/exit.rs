@@ -64,7 +64,7 @@ pub(super) fn storage_error_exit(error: &StorageError) -> Exit {
 /// The exit code for a node that failed while it was running.
 pub(super) fn node_failure_exit(failure: &NodeFailure) -> Exit {
     let code = match failure {
-        NodeFailure::Storage(error) if error.is_damage() => DAMAGE_EXIT_CODE,
+        NodeFailure::Storage(error) if error.is_damage() => return storage_error_exit(error),
         NodeFailure::Storage(_) => 15,
         // The data has valid checksums, yet the state machine rejects it. So another version of the
         // program must have written the data. Use the same exit code as for `NewerFormat`.

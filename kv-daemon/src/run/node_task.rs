@@ -6,19 +6,24 @@ use kv_service::store::legacy::MapState;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
-use raft_core::storage::StorageOptions;
+use raft_core::repair::Source;
 use raft_core::storage::meta::DataDir;
+use raft_core::storage::{StorageOptions, trust};
 
+use super::damaged_dir::open_kept_dir;
 use super::data_dir::{load_cluster, wait_for_dir_deletion};
 use super::exit::{Exit, node_failure_exit, open_error_exit, storage_error_exit};
-use super::{DamagedDir, SharedRaftNode, run_blocking};
+use super::{DamagedDir, SharedRaftNode, repair, run_blocking};
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
 use crate::config::Config;
 use crate::config::added::AddedFlags;
+use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
 use crate::tasks::first_level::{self, Founder};
-use crate::tasks::{disk_reports, import, joining, map_sync, membership, own_urls, upkeep};
+use crate::tasks::{
+    compare, disk_reports, import, joining, map_sync, membership, own_urls, upkeep,
+};
 use crate::telemetry::log_lines::node_names;
 
 /// The task that starts the Raft node after the server has started to listen, and then waits until
@@ -28,6 +33,7 @@ pub struct NodeTask {
     pub added: AddedFlags,
     /// The damaged data directory that this node replaces, if any.
     pub damaged_dir: Option<DamagedDir>,
+    pub dir_opener: DataDirOpener,
     pub node: Arc<KvNode>,
     pub peer_server: PeerServer,
     pub raft_node: SharedRaftNode,
@@ -39,6 +45,10 @@ impl NodeTask {
     /// node fails. The result is `Ok` for a failure of the running node, and `Err` for any other
     /// error. The caller stops the server in both cases.
     pub async fn run(mut self, mut dir: DataDir) -> Result<Exit, Exit> {
+        if let Some(damaged) = &self.damaged_dir {
+            self.node.integrity().replaced = Some(damaged.damage().to_owned());
+            damaged.disk().into_iter().for_each(|disk| self.offer_copies(disk));
+        }
         let mut founder = None;
         if dir.meta().cluster.is_none() {
             let decision = self.find_cluster(dir.disk()).await?;
@@ -60,10 +70,12 @@ impl NodeTask {
             .ok_or_else(|| Exit::other("the data directory does not belong to a cluster"))?;
         load_cluster(&self.node, &dir)?;
         let disk = Arc::clone(dir.disk());
+        self.offer_copies(Arc::clone(&disk));
         let program = Program::of_this_node(dir.level_mark());
         let mut opened_node = self.read_log(dir).await?;
         let shares = self.node.shares;
         opened_node.limit_log(shares.log);
+        opened_node.set_scrub_interval(self.added.scrub_interval());
 
         let membership = opened_node.membership();
         node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
@@ -80,6 +92,10 @@ impl NodeTask {
         let store = SharedStore::new();
         store.pins().limit(shares.store, shares.pinned);
         store.values().set_cache_bytes(shares.values);
+        if let Some(kept) = open_kept_dir(&self.config.data_dir, &self.dir_opener).map(Source::new)
+        {
+            store.values().set_last_resort(move |id| kept.value(id));
+        }
         let (state_machine, transport) = (store.clone(), peers.transport());
         let start_result =
             run_blocking(move || Node::start(opened_node, state_machine, transport)).await?;
@@ -114,7 +130,11 @@ impl NodeTask {
             peer_server,
             self.node.shares.history,
         ));
-        tokio::spawn(membership::run(Arc::clone(&self.node), self.peer_server.clone(), disk));
+        tokio::spawn(membership::run(
+            Arc::clone(&self.node),
+            self.peer_server.clone(),
+            Arc::clone(&disk),
+        ));
         tokio::spawn(joining::log_why_not_voter(Arc::clone(&self.node)));
         log::info!(
             "{} ({}) serves cluster {cluster}: {membership}",
@@ -136,6 +156,15 @@ impl NodeTask {
         };
         tokio::select! {
             exit = failure => Ok(exit),
+            why = compare::until_outvoted(&self.node, &self.peer_server, self.added.compare_interval()) => {
+                let exit = storage_error_exit(&trust::error(&*disk, &why));
+                self.node.refuse_new_requests();
+                drop(handle.transfer_leadership(None));
+                run_blocking(move || trust::distrust(&*disk, &why)).await?;
+                // The others should see the difference too.
+                tokio::time::sleep(2 * compare::POLL_INTERVAL).await;
+                Ok(exit)
+            }
             exit = wait_for_dir_deletion(&self.config.data_dir, &handle) => exit,
         }
     }
@@ -149,7 +178,12 @@ impl NodeTask {
     /// Reads the log, and warns if the log's membership disagrees with the flags.
     async fn read_log(&self, dir: DataDir) -> Result<OpenedNode, Exit> {
         let (options, disk) = (self.node_options(), Arc::clone(dir.disk()));
-        let opened = run_blocking(move || OpenedNode::read(options, dir)).await?;
+        let (node, peer_server, waiter) =
+            (Arc::clone(&self.node), self.peer_server.clone(), Arc::new(()));
+        let mut peers = repair::Peers { node, peer_server, waiter: Arc::downgrade(&waiter) };
+        let opened =
+            run_blocking(move || OpenedNode::read_or_repair(options, dir, &mut peers)).await?;
+        self.node.integrity().repair = None;
         let opened = opened.map_err(|error| open_error_exit(&error))?;
         let (map_state, opened) =
             run_blocking(move || (legacy::map_state(&opened), opened)).await?;

@@ -128,6 +128,7 @@ impl Server {
             config,
             added: added.clone(),
             damaged_dir,
+            dir_opener: data_dir_opener,
             node: Arc::clone(&node),
             peer_server,
             raft_node: raft_node.clone(),

@@ -1,5 +1,6 @@
 //! What a running node does in the background.
 
+pub mod compare;
 pub mod disk_reports;
 pub mod first_level;
 pub mod import;

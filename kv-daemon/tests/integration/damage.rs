@@ -1,5 +1,5 @@
 //! Damaged logs. If acknowledged entries are damaged, a single node exits with code 13, names the
-//! file and the offset, and changes nothing on disk. A damaged member of a larger cluster is
+//! file and the offset, and changes nothing on disk. A member that is beyond repair is
 //! instead replaced by a new node, whose directory is created next to the damaged one. A torn write
 //! (one that a power failure left incomplete) at the end of the log is not damage: the node removes
 //! it and starts.
@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use crate::support::cluster::Cluster;
@@ -155,21 +154,6 @@ fn a_flipped_bit_in_the_meta_file_is_damage() {
     assert!(daemon.stderr().contains("META"), "the file is not named: {}", daemon.stderr());
 }
 
-/// If the data directory is a symlink, the node exits instead of being replaced. The link might
-/// lead to another disk, and a replacement directory next to the link would be on the wrong disk.
-#[test]
-fn damaged_data_behind_a_link_is_not_replaced() {
-    let sandbox = Sandbox::new();
-    let mut setup = write_three_keys_and_kill(&sandbox);
-    find_in_log(&setup.data_dir, &value(2)).plus(3000).flip_bit();
-    let link = sandbox.path("link");
-    symlink(&setup.data_dir, &link).expect("a link can be made");
-    setup.data_dir = link;
-    let (exit, daemon) = setup.run_until_exit();
-    assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
-    assert!(daemon.stderr().contains("a mount point or a link"), "{}", daemon.stderr());
-}
-
 /// Pitfall 48: a power failure during the last write to the log (the last *batch*). One sector of
 /// the batch was not written, and no other batch follows. Such a batch cannot have been
 /// acknowledged, so the node removes it.
@@ -212,10 +196,10 @@ fn stopped_cluster() -> Cluster {
     cluster
 }
 
-/// Damages an acknowledged write in the log of a stopped node.
-fn damage_log(cluster: &mut Cluster, node_index: usize) -> FilePosition {
-    let damage_position =
-        find_in_log(&cluster.node_setup_mut(node_index).data_dir, &value(2)).plus(3000);
+/// Damages a stopped node beyond repair.
+fn damage_meta(cluster: &mut Cluster, node_index: usize) -> FilePosition {
+    let file = cluster.node_setup_mut(node_index).data_dir.join("META");
+    let damage_position = FilePosition { file, offset: 20 };
     damage_position.flip_bit();
     damage_position
 }
@@ -243,7 +227,7 @@ fn files_by_relative_path(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn a_damaged_node_is_replaced_automatically() {
     let mut cluster = stopped_cluster();
-    damage_log(&mut cluster, 2);
+    damage_meta(&mut cluster, 2);
     let data_dir = cluster.node_setup_mut(2).data_dir.clone();
     let files_before = files_by_relative_path(&data_dir);
     cluster.start_all();
@@ -289,7 +273,7 @@ fn a_damaged_node_is_replaced_automatically() {
 #[test]
 fn a_damaged_node_without_peers_is_found_by_its_cluster() {
     let mut cluster = stopped_cluster();
-    damage_log(&mut cluster, 0);
+    damage_meta(&mut cluster, 0);
     cluster.node_setup_mut(0).peers.clear();
     cluster.node_setup_mut(0).flags = vec!["--form-after".to_owned(), "60s".to_owned()];
     cluster.start_all();
@@ -302,8 +286,8 @@ fn a_damaged_node_without_peers_is_found_by_its_cluster() {
 #[test]
 fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     let mut cluster = stopped_cluster();
-    let flipped_bit = damage_log(&mut cluster, 0);
-    damage_log(&mut cluster, 1);
+    let flipped_bit = damage_meta(&mut cluster, 0);
+    damage_meta(&mut cluster, 1);
     let data_dirs = [0, 1].map(|i| cluster.node_setup_mut(i).data_dir.clone());
     let files_before = data_dirs.clone().map(|data| files_by_relative_path(&data));
     let wait_for_reason = |cluster: &Cluster, why: &str| {

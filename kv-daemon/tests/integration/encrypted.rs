@@ -110,10 +110,7 @@ fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     cluster.kill_all();
 
     let data_dir = cluster.node_setup_mut(2).data_dir.clone();
-    let segments = fs::read_dir(data_dir.join("wal")).expect("the node has a log");
-    let first_segment =
-        segments.map(|file| file.expect("an entry").path()).min().expect("a log segment");
-    FilePosition { file: first_segment, offset: 100_000 }.flip_bit();
+    FilePosition { file: data_dir.join("META"), offset: 4100 }.flip_bit();
     cluster.start_all();
     cluster.daemon(2).wait_ready();
     cluster.daemon(2).wait_for_log_text("is kept in");

@@ -42,6 +42,7 @@ mod etcd_programs;
 mod etcd_restore;
 mod etcd_watch;
 mod handshakes;
+mod healing;
 mod http2;
 mod http_admin;
 mod http_api_v1;

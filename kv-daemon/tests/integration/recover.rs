@@ -195,7 +195,7 @@ fn mismatched_missing_and_damaged_directories_are_refused() {
         &["is damaged at byte", &damaged_at.file_name()],
     );
     assert_eq!(read_all(&dir1), files_before);
-    assert!(!dir1.with_file_name("node1.recovered").exists());
+    assert!(dir1.with_file_name("node1.recovered").exists(), "the rest is saved");
 }
 
 /// A removed node that is still running does not block the recovery, because it cannot be part of a

@@ -14,7 +14,7 @@ pub struct OptionNames {
     /// The setting for a node's name.
     pub(super) name: &'static str,
     /// The command or function that recovers a cluster after the loss of its majority.
-    pub(super) recover_command: &'static str,
+    pub(crate) recover_command: &'static str,
     /// Builds the instructions for adding a node, given that node and a member's address.
     pub(super) how_to_add: fn(&Identity, &str) -> String,
 }

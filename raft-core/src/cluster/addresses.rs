@@ -66,6 +66,10 @@ impl Addresses {
         self.reports.push(Report { id, address, listed_address });
     }
 
+    pub fn newest(&self) -> Option<String> {
+        self.reports.last().map(|report| report.address.clone())
+    }
+
     pub fn is_removed(&self, status: &Status) -> bool {
         status.is_removed
             || status.membership.is_empty()

@@ -169,6 +169,16 @@ impl Driver {
         self.addresses.address_of(id, membership).cloned()
     }
 
+    /// The node's address, and how it was started.
+    pub fn address_and_settings(&self) -> (String, Settings) {
+        (self.me.address.clone(), self.settings.clone())
+    }
+
+    /// The address of the last member that has contacted this node.
+    pub fn last_contact(&self) -> Option<String> {
+        self.addresses.newest()
+    }
+
     /// Whether the node asks to join as a voter.
     pub fn wants_to_vote(&self) -> bool {
         self.settings.wants_to_vote

@@ -27,6 +27,8 @@ pub enum Standing {
     /// The node formed a cluster alone, but this other cluster expects a member at its address. It
     /// has probably lost its disk, and does not serve.
     Fenced(ClusterId),
+    /// The node's files are damaged, and it asks its peers for copies. The text says what is missing.
+    Repairing(String),
 }
 
 impl Standing {
@@ -52,6 +54,7 @@ impl fmt::Display for Standing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Standing::Searching(why) => write!(f, "this node has no cluster yet: {why}"),
+            Standing::Repairing(why) => f.write_str(why),
             Standing::Starting => f.write_str("this node is reading its log"),
             Standing::CatchingUp => f.write_str("this node is catching up with its cluster"),
             Standing::WaitingForThirdNode => f.write_str(

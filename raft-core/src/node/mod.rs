@@ -43,7 +43,10 @@ mod metrics;
 mod open;
 mod options;
 mod recover;
+mod remains;
+mod repairing;
 mod replies;
+mod scrub_thread;
 mod snapshot_threads;
 mod status;
 mod step_loop;
@@ -57,10 +60,10 @@ mod value_threads;
 mod wal;
 mod worker;
 
-#[doc(hidden)]
-pub use recover::packs_for_new_cluster;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+#[doc(hidden)]
+pub use {recover::packs_for_new_cluster, remains::Remains, repairing::RepairPeers};
 
 pub use errors::{OpenError, RemoveError, SubmitError, UpgradeError};
 pub use events::{EventReceiver, NodeEvent, NodeFailure};

@@ -18,16 +18,17 @@ use std::sync::Arc;
 
 use super::errors::OpenError;
 use super::forming::check_can_form;
-use super::{NodeFailure, random_bits};
+use super::{NodeFailure, Remains, random_bits};
 use crate::bootstrap::cluster_id_of;
 use crate::membership::{Member, Membership};
+use crate::repair::Source;
 use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
 use crate::storage::packs::{Packer, Packs};
 use crate::storage::snapshot::{FileOwner, SnapshotStore};
-use crate::storage::{Storage, StorageOptions};
+use crate::storage::{Storage, StorageOptions, salvage};
 use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
 use crate::values::ValueStore;
 use crate::write::RecoveredState;
@@ -35,7 +36,7 @@ use crate::write::RecoveredState;
 /// The data directory of a stopped node. The directory stays locked while this value exists, and is
 /// never changed.
 pub struct StoppedNode {
-    disk: Arc<dyn Disk>,
+    pub(super) disk: Arc<dyn Disk>,
     meta: Meta,
     cluster: ClusterId,
     _lock: Box<dyn Send + Sync>,
@@ -80,9 +81,33 @@ impl StoppedNode {
         Ok(StoppedNode { disk, meta, cluster, _lock: lock })
     }
 
+    /// Like [`open`](StoppedNode::open). If META is lost, the ids come from the other files.
+    #[doc(hidden)]
+    pub fn open_damaged(disk: Arc<dyn Disk>) -> Result<StoppedNode, RecoverError> {
+        let error = match StoppedNode::open(Arc::clone(&disk)) {
+            Err(
+                error @ (RecoverError::NoData | RecoverError::Storage(StorageError::Damage { .. })),
+            ) => error,
+            result => return result,
+        };
+        let FileOwner { cluster, node } = salvage::owner_of(&disk).ok_or(error)?;
+        let meta = Meta { cluster: Some(cluster), ..Meta::create(&node.to_string(), node.0) };
+        let mut stopped = StoppedNode { _lock: meta::lock(&*disk)?, disk, meta, cluster };
+        if let Some(member) = Remains::of([&stopped])?.summary().membership.member(node) {
+            stopped.meta.name.clone_from(&member.name);
+        }
+        Ok(stopped)
+    }
+
     /// The identity of the node.
     pub fn meta(&self) -> &Meta {
         &self.meta
+    }
+
+    /// Whatever is readable in the directory.
+    #[doc(hidden)]
+    pub fn source(&self) -> Source {
+        Source::new(Arc::clone(&self.disk))
     }
 
     /// The cluster to which the node belongs.
@@ -241,7 +266,7 @@ pub fn packs_for_new_cluster(
 
 /// Returns an error if the state machine has failed: it may have skipped commands, and its snapshot
 /// may be incomplete.
-fn check_not_failed(state: &impl StateMachine) -> Result<(), Malformed> {
+pub(super) fn check_not_failed(state: &impl StateMachine) -> Result<(), Malformed> {
     state.failure().map_or(Ok(()), |why| Err(why.clone()))
 }
 

@@ -53,6 +53,10 @@ impl<S: StateMachine> StateMachine for ReplyRecorder<S> {
         self.inner.is_short_of_memory()
     }
 
+    fn shares_acknowledgements(&self) -> bool {
+        self.inner.shares_acknowledgements()
+    }
+
     fn snapshot_bytes(&self) -> Option<u64> {
         self.inner.snapshot_bytes()
     }

@@ -15,9 +15,11 @@
 //! The replica never uses a thread, a clock, a file or a socket: the caller passes in the time, and
 //! carries out the returned [`Work`].
 
+mod healing;
 mod levels;
 mod log_limit;
 mod membership_changes;
+mod rollback;
 mod space;
 mod values;
 mod work;
@@ -81,6 +83,8 @@ pub struct Replica<S: StateMachine> {
     prepared_level: u32,
     disk_has_room: bool,
     space: SpaceWatch,
+    healing: healing::Healing,
+    rollback: rollback::RollbackGuard,
     values: Option<Box<values::Values>>,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     end_cause: Option<UnknownOutcomeCause>,
@@ -134,6 +138,8 @@ impl<S: StateMachine> Replica<S> {
             prepared_level: 0,
             disk_has_room: true,
             space: SpaceWatch::default(),
+            healing: Default::default(),
+            rollback: Default::default(),
             values: None,
             end_cause: None,
             work: Box::default(),
@@ -179,6 +185,8 @@ impl<S: StateMachine> Replica<S> {
                     return;
                 }
                 self.transfer_request = Some(id);
+                // What a leader knows ends with its term.
+                self.rollback.share_at = now;
                 self.raft.step(now, Event::Transfer { to });
             }
             Input::ChangeMembership { id, change, deadline } => {
@@ -211,6 +219,8 @@ impl<S: StateMachine> Replica<S> {
             return;
         }
         self.tend_values();
+        self.tend_healing();
+        self.tend_rollback_guard();
         self.enforce_log_limit();
         let Effects {
             write,
@@ -230,6 +240,7 @@ impl<S: StateMachine> Replica<S> {
         }
         // Only the core adds to `work.send`, so it is still empty, and a swap loses nothing.
         mem::swap(&mut work.send, send);
+        work.send.append(&mut self.rollback.notices);
         if let Some(values) = &mut self.values {
             values.drain_messages_into(&mut work.send);
         }
@@ -305,6 +316,7 @@ impl<S: StateMachine> Replica<S> {
             self.appended_proposals.next_deadline().min(self.reads.next_deadline());
         let values_deadline = self.values.as_ref().map_or(Time::NEVER, |it| it.deadline(self.now));
         let client_deadline = client_deadline.min(self.log_limit.deadline()).min(values_deadline);
+        let client_deadline = client_deadline.min(self.rollback.deadline());
         self.raft.deadline().min(client_deadline).min(self.membership_changes.next_deadline())
     }
 
@@ -514,6 +526,7 @@ impl<S: StateMachine> Replica<S> {
                 .or_else(|| self.snapshot_for_room())
                 .or_else(|| self.snapshot_when_idle())
                 .or_else(|| self.snapshot_for_values())
+                .or_else(|| self.snapshot_for_healing())
         } else {
             None
         };

@@ -53,7 +53,7 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> Option<u64> {
         None
     }
-    /// The total size of the files in a folder.
+    /// The total size of the files in a folder, except those whose names end in `.damaged`.
     fn used_bytes(&self, _dir: &str) -> Option<u64> {
         None
     }
@@ -142,6 +142,8 @@ pub trait DiskFile: Send {
     fn sync(&mut self) -> io::Result<()>;
     /// The length.
     fn len(&self) -> io::Result<u64>;
+    /// Makes the next reads come from the device instead of a cache, if that is possible.
+    fn forget_cached(&self) {}
     /// Whether the file holds nothing.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
@@ -308,14 +310,22 @@ impl Disk for FileDisk {
     }
 
     fn used_bytes(&self, dir: &str) -> Option<u64> {
-        let length_of = |entry: io::Result<fs::DirEntry>| Some(entry.ok()?.metadata().ok()?.len());
-        fs::read_dir(self.full_path(dir)).ok()?.map(length_of).sum()
+        let length_of = |entry: fs::DirEntry| {
+            let is_kept = entry.file_name().to_string_lossy().ends_with(super::KEPT_SUFFIX);
+            Some(if is_kept { 0 } else { entry.metadata().ok()?.len() })
+        };
+        fs::read_dir(self.full_path(dir)).ok()?.map(|entry| length_of(entry.ok()?)).sum()
     }
 }
 
 struct OpenFile(File);
 
 impl DiskFile for OpenFile {
+    #[cfg(target_os = "linux")]
+    fn forget_cached(&self) {
+        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         self.0.read_exact_at(buf, offset)
     }

@@ -6,6 +6,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
+use super::trust::DISTRUSTED_FILE;
 use crate::types::{ClusterId, NodeId};
 
 /// Why a data directory cannot be opened, read or written.
@@ -114,12 +115,17 @@ pub enum StorageError {
 
 impl StorageError {
     /// Wraps the error that the operating system reported for the operation `op` on `file`. A full
-    /// disk becomes [`StorageError::NoSpace`].
+    /// disk becomes [`StorageError::NoSpace`], and an unreadable sector is damage.
     pub fn io(file: impl Into<String>, op: &'static str, source: io::Error) -> StorageError {
         let file = file.into();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 StorageError::NoSpace { file }
+            }
+            _ if op == "read"
+                && source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) =>
+            {
+                StorageError::damage(file, 0, "readable sectors from here on", source.to_string())
             }
             _ => StorageError::Io { file, op, source: Arc::new(source) },
         }
@@ -147,8 +153,12 @@ impl StorageError {
 
     /// The error text without the advice to the operator. Used for damage that does not stop the
     /// node.
-    pub(crate) fn message_without_advice(&self) -> String {
+    #[doc(hidden)]
+    pub fn message_without_advice(&self) -> String {
         match self {
+            StorageError::Damage { file, found, .. } if file.ends_with(DISTRUSTED_FILE) => {
+                format!("{file} marks this node's data as unusable: {found}")
+            }
             StorageError::Damage { file, offset, expected, found } => {
                 format!("{file} is damaged at byte {offset}: expected {expected}, found {found}")
             }

@@ -86,7 +86,7 @@ pub enum RecordKind {
     Close = 5,
     /// The first record of each segment. It repeats the current term, the vote and the newest
     /// snapshots, so that older segments can be deleted. The record's index and term are those of
-    /// the last entry before the segment.
+    /// the last entry before it. Every later batch with data begins with one that has no snapshots.
     State = 6,
 }
 
@@ -151,6 +151,21 @@ impl SegmentChecksum {
         let mut salted_hasher = Hasher::new();
         salted_hasher.update(&salt.to_le_bytes());
         SegmentChecksum { salted_hasher }
+    }
+
+    /// The checksum of a segment whose header is lost, computed backwards from the header of its
+    /// first batch. The records of that batch tell whether it is right.
+    pub(super) fn of_first_batch(header: &[u8]) -> SegmentChecksum {
+        const POLYNOMIAL: u32 = 0xedb8_8320;
+        let position = [PAGE as u64, 0].map(u64::to_le_bytes);
+        let mut state = !u32_at(header, 4);
+        for byte in position.as_flattened().iter().chain(&header[8..BATCH_HEADER_BYTES]).rev() {
+            for _ in 0..8 {
+                state = if state >> 31 == 1 { (state ^ POLYNOMIAL) << 1 | 1 } else { state << 1 };
+            }
+            state ^= u32::from(*byte);
+        }
+        SegmentChecksum { salted_hasher: Hasher::new_with_initial(!state) }
     }
 
     /// The checksum of `position` and `parts`. For a batch header, `position` is
@@ -329,6 +344,16 @@ pub fn read_batch_header(
     offset: u64,
 ) -> Result<Option<BatchHeader>, Mismatch> {
     let sector = &file[offset as usize..offset as usize + SECTOR];
+    decode_batch_header(checksum, sector, offset, file.len() as u64)
+}
+
+/// Like [`read_batch_header`], given only the sector at `offset`.
+pub(super) fn decode_batch_header(
+    checksum: &SegmentChecksum,
+    sector: &[u8],
+    offset: u64,
+    file_bytes: u64,
+) -> Result<Option<BatchHeader>, Mismatch> {
     if is_zero(sector) {
         return Ok(None);
     }
@@ -342,7 +367,7 @@ pub fn read_batch_header(
         return Err(crc_mismatch(offset + 4, stored, computed));
     }
     let length = u64_at(sector, 16);
-    let remaining_bytes = file.len() as u64 - offset;
+    let remaining_bytes = file_bytes - offset;
     if length < BATCH_HEADER_BYTES as u64 || remaining_bytes < length {
         let expected = format!("a batch of {BATCH_HEADER_BYTES} to {remaining_bytes} bytes");
         return Err(Mismatch::new(offset + 16, expected, length.to_string()));
@@ -394,6 +419,18 @@ fn read_record<'a>(
     unpadded_batch: &'a [u8],
     record_offset: usize,
 ) -> Result<Record<&'a [u8]>, Mismatch> {
+    let (record, payload_damage) =
+        read_record_head(checksum, batch_sequence, unpadded_batch, record_offset)?;
+    payload_damage.map_or(Ok(record), Err)
+}
+
+/// Reads a record whose head is valid, and says whether its payload is damaged.
+pub(super) fn read_record_head<'a>(
+    checksum: &SegmentChecksum,
+    batch_sequence: u64,
+    unpadded_batch: &'a [u8],
+    record_offset: usize,
+) -> Result<(Record<&'a [u8]>, Option<Mismatch>), Mismatch> {
     let position = [batch_sequence, record_offset as u64];
     let Some(header) = unpadded_batch.get(record_offset..record_offset + RECORD_HEADER_BYTES)
     else {
@@ -420,13 +457,13 @@ fn read_record<'a>(
         return Err(Mismatch::new(record_offset as u64 + 24, expected, format!("{length}")));
     };
     let (stored, computed) = (u32_at(header, 28), checksum.crc(position, &[payload]));
-    if stored != computed {
+    let payload_damage = (stored != computed).then(|| {
         // The record's header is valid, so the error can say which entry is lost.
         let mismatch = crc_mismatch(payload_offset as u64, stored, computed);
         let expected = format!("{} of {:?} {index}@{term}", mismatch.expected, kind);
-        return Err(Mismatch { expected, ..mismatch });
-    }
-    Ok(Record { kind, sub_kind: header[1], index, term, payload })
+        Mismatch { expected, ..mismatch }
+    });
+    Ok((Record { kind, sub_kind: header[1], index, term, payload }, payload_damage))
 }
 
 /// How many of the 512-byte sectors contain only zeroes.

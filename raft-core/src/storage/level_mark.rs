@@ -79,6 +79,15 @@ impl LevelMark {
         Ok(changed)
     }
 
+    /// Writes META again if it is damaged, and then returns the damage.
+    pub(super) fn scrub(&self) -> Option<StorageError> {
+        let stored = self.lock();
+        let (disk, meta) = stored.as_ref()?;
+        disk.open(META_FILE).ok()?.forget_cached();
+        let damage = Meta::load_up_to_level(&**disk, u32::MAX).err().filter(|it| it.is_damage())?;
+        meta.store(&**disk).ok().map(|()| damage)
+    }
+
     pub(super) fn close(&self) {
         *self.lock() = None;
     }

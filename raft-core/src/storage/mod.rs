@@ -14,6 +14,8 @@
 //! format    the bytes of the log             snapshot  snapshot files, written whole or not at all
 //! records   the meaning of these bytes       removal   deletes files that are not needed again
 //! space     sizes of files, and the reserve  packs     the files of values
+//! scrub     finds damage in a running node   salvage   reads what is left of a damaged log
+//! trust     tells an old copy of the disk    rebuild   replaces a damaged log
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -30,14 +32,19 @@ mod level_mark;
 pub mod meta;
 #[doc(hidden)]
 pub mod packs;
+mod rebuild;
 mod records;
 mod recovery;
 mod removal;
+pub(crate) mod salvage;
+mod scrub;
 mod segment;
 pub mod simulated_disk;
 #[doc(hidden)]
 pub mod snapshot;
 mod space;
+#[doc(hidden)]
+pub mod trust;
 mod wal;
 
 use std::sync::Arc;
@@ -52,10 +59,13 @@ use self::format::{BATCH_HEADER_BYTES, Mismatch, RECORD_HEADER_BYTES, Record, Re
 pub use self::founding::Founding;
 pub use self::level_mark::LevelMark;
 use self::meta::Meta;
-use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT};
+pub(crate) use self::rebuild::{KEPT_SUFFIX, rebuild_log, remove_leftovers};
+use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT, STATE_BYTES_MIN};
 use self::recovery::{ExaminedLog, choose_snapshot, examine_log};
 #[doc(hidden)]
 pub use self::removal::{FileRemover, RemovalJob};
+#[doc(hidden)]
+pub use self::scrub::Scrubber;
 #[doc(hidden)]
 pub use self::segment::{NewSegment, SegmentJob, WAL_DIR};
 use self::snapshot::{FileOwner, ReceiveError, SnapshotStore};
@@ -63,6 +73,7 @@ pub(crate) use self::space::Reserve;
 #[doc(hidden)]
 pub use self::space::ReserveJob;
 use self::wal::{SegmentFactory, Wal};
+use crate::integrity::FileId;
 use crate::types::{Entry, HardState, LogPosition, Payload, Term, WriteId};
 use crate::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
 
@@ -222,6 +233,7 @@ impl Storage {
         meta: &Meta,
         options: StorageOptions,
     ) -> Result<(Storage, RecoveredState), StorageError> {
+        trust::check(&*disk)?;
         match Storage::open_as_it_is(disk.clone(), meta, &options) {
             Err(StorageError::NoSpace { .. }) if disk.free_bytes().is_some() => {
                 if let Err(error) = space::make_room_for_start(&disk, file_owner(meta)) {
@@ -275,6 +287,7 @@ impl Storage {
             is_poisoned: false,
         };
         storage.plan_removal();
+        storage.list_files();
         Ok((storage, recovered))
     }
 
@@ -347,7 +360,9 @@ impl Storage {
         if self.is_poisoned {
             return Err(StorageError::Poisoned);
         }
-        operation(self).inspect_err(|error| {
+        let result = operation(self);
+        self.list_files();
+        result.inspect_err(|error| {
             if !matches!(error, StorageError::NoSpace { .. }) {
                 self.is_poisoned = true;
                 log::error!("the log accepts no writes until the process restarts: {error}");
@@ -356,6 +371,9 @@ impl Storage {
     }
 
     fn write_all(&mut self, writes: &[Write]) -> Result<WriteReport, StorageError> {
+        if self.snapshots.findings().has(self.wal.current_file()) {
+            self.wal.close_segment(&self.state)?;
+        }
         // Make room first: if that fails, nothing has been written and the state is unchanged.
         self.wal.make_room(&self.state, batch_bytes_max(writes))?;
         let mut not_installed = Vec::new();
@@ -366,9 +384,10 @@ impl Storage {
 
         let mut records =
             Vec::with_capacity(1 + writes.iter().map(|it| it.entries.len()).sum::<usize>());
-        if self.wal.is_segment_empty() {
-            records.push(self.state.state_record().encode());
-        }
+        records.push(match self.wal.is_segment_empty() {
+            true => self.state.state_record().encode(),
+            false => self.state.batch_state_record().encode(),
+        });
         let record_count_before = records.len();
         for write in writes {
             self.add_records(write, &not_installed, &mut records);
@@ -490,7 +509,10 @@ impl Storage {
     /// Adds the files that recovery no longer needs to `pending_removal`. Recovery needs the two
     /// newest snapshots, and the log after the older of the two.
     fn plan_removal(&mut self) {
-        self.plan_removal_keeping(SNAPSHOTS_KEPT);
+        match self.snapshots.findings().has_any() {
+            true => self.drop_fallback(),
+            false => self.plan_removal_keeping(SNAPSHOTS_KEPT),
+        }
     }
 
     fn plan_removal_keeping(&mut self, snapshot_count: usize) {
@@ -513,6 +535,13 @@ impl Storage {
             Some(earlier) => earlier.merge(removal),
             None => removal,
         });
+        self.list_files();
+    }
+
+    /// Tells the scrubber which files are needed.
+    fn list_files(&self) {
+        let snapshots = self.state.marked_snapshots.iter().map(|it| FileId::Snapshot(it.position));
+        self.snapshots.findings().set_files(self.wal.files().chain(snapshots), self.wal.end());
     }
 }
 
@@ -564,7 +593,7 @@ fn apply_and_encode(state: &mut LogState, records: &mut Vec<Record<Bytes>>, reco
 
 /// An upper bound for the length of the batch that these writes produce, in bytes.
 fn batch_bytes_max(writes: &[Write]) -> u64 {
-    let mut length = BATCH_HEADER_BYTES as u64;
+    let mut length = (BATCH_HEADER_BYTES + RECORD_HEADER_BYTES + STATE_BYTES_MIN) as u64;
     let length_of = |record: LogRecord| record.encode().length();
     for write in writes {
         for operation in &write.snapshots {

@@ -15,6 +15,9 @@ use crate::write::SnapshotMeta;
 /// How many snapshots are kept: the newest, and one to fall back to.
 pub(super) const SNAPSHOTS_KEPT: usize = 2;
 
+/// The payload of a state record without snapshots.
+pub(super) const STATE_BYTES_MIN: usize = 17;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LogRecord {
     HardState(HardState),
@@ -29,7 +32,7 @@ pub(super) enum LogRecord {
     },
     /// This segment ends here.
     Close,
-    /// The state at the beginning of this segment.
+    /// The state at the beginning of this segment or batch.
     State {
         last_entry: LogPosition,
         hard_state: HardState,
@@ -136,7 +139,7 @@ impl LogRecord {
 }
 
 fn encode_state(hard_state: &HardState, marked_snapshots: &[SnapshotMeta]) -> Vec<u8> {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(STATE_BYTES_MIN);
     bytes.extend_from_slice(&hard_state.term.0.to_le_bytes());
     bytes.push(u8::from(hard_state.vote.is_some()));
     bytes.extend_from_slice(&hard_state.vote.map_or(0, |vote| vote.0).to_le_bytes());
@@ -177,6 +180,12 @@ impl LogState {
             hard_state: self.hard_state,
             marked_snapshots: self.marked_snapshots[oldest_kept..].to_vec(),
         }
+    }
+
+    /// The state record with which a batch begins, so that damage before it can be repaired.
+    pub fn batch_state_record(&self) -> LogRecord {
+        let (last_entry, hard_state) = (self.positions.last(), self.hard_state);
+        LogRecord::State { last_entry, hard_state, marked_snapshots: Vec::new() }
     }
 
     /// Applies a record to the state. If the record contradicts earlier records, returns an error

@@ -97,6 +97,19 @@ pub(super) fn read_segment(
     owner: FileOwner,
     sequence: u64,
 ) -> Result<(SegmentHeader, Vec<u8>), StorageError> {
+    let (header, file) = open_segment(disk, owner, sequence)?;
+    // Allocate only now, when it is certain that the file is a segment and has the right size.
+    let mut bytes = vec![0; header.length as usize];
+    file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", &segment_path(sequence)))?;
+    Ok((header, bytes))
+}
+
+/// Like [`read_segment`], but reads only the header.
+pub(super) fn open_segment(
+    disk: &dyn Disk,
+    owner: FileOwner,
+    sequence: u64,
+) -> Result<(SegmentHeader, Box<dyn DiskFile>), StorageError> {
     let path = segment_path(sequence);
     let display_path = disk.display_path(&path);
     let file = disk.open(&path).map_err(disk.error_mapper("open", &path))?;
@@ -127,10 +140,7 @@ pub(super) fn read_segment(
         let (expected, found) = (format!("{} bytes", header.length), format!("{length} bytes"));
         return Err(StorageError::damage(display_path, length.min(header.length), expected, found));
     }
-    // Allocate only now, when it is certain that the file is a segment and has the right size.
-    bytes.resize(length as usize, 0);
-    file.read_at(PAGE as u64, &mut bytes[PAGE..]).map_err(disk.error_mapper("read", &path))?;
-    Ok((header, bytes))
+    Ok((header, file))
 }
 
 /// The path of a segment, for example `wal/0000000007.log`. The zero padding makes names sort by

@@ -27,6 +27,7 @@ use super::records::{LogRecord, LogState};
 use super::recovery::{ExaminedLog, LoadedSegment, SegmentInfo, UnprovenBatch};
 use super::segment::{NewSegment, SegmentJob, WAL_DIR, segment_path, sequence_of, write_segment};
 use super::snapshot::FileOwner;
+use crate::integrity::FileId;
 use crate::space::FileSizes;
 use crate::types::{Index, LogPosition, split_mix};
 
@@ -69,7 +70,7 @@ pub(super) struct Wal {
 const IDLE_BUFFER_BYTES_MAX: usize = 8 << 20;
 
 impl SegmentFactory {
-    fn new_header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
+    pub fn new_header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
         SegmentHeader {
             owner: self.owner,
             sequence,
@@ -81,7 +82,7 @@ impl SegmentFactory {
     /// Durably creates a segment that contains these batches. The file is written under a temporary
     /// name and then renamed, so it appears completely or not at all. An existing segment with the
     /// same sequence number is replaced.
-    fn create_segment(
+    pub fn create_segment(
         &self,
         header: &SegmentHeader,
         batches: &[u8],
@@ -138,7 +139,7 @@ impl Wal {
             .max(segment_length_for(batch_length(records)) + PAGE as u64);
         let header = factory.new_header(1, length);
         let mut encoder = BatchEncoder::new(&header);
-        encoder.add_batch(1, 0, records);
+        encoder.add_next_batch(records);
         encoder.add_proof_batch();
         factory.create_segment(&header, &encoder.batches)?;
         Ok(())
@@ -386,6 +387,19 @@ impl Wal {
         StorageStats { segments: self.segments.len(), wal_bytes: segment_lengths.chain(next).sum() }
     }
 
+    pub fn files(&self) -> impl Iterator<Item = FileId> + Clone {
+        self.segments.iter().map(|info| FileId::Segment(info.header.sequence))
+    }
+
+    pub fn current_file(&self) -> FileId {
+        FileId::Segment(self.current_header().sequence)
+    }
+
+    /// The current segment, and how much of it is synced.
+    pub fn end(&self) -> (u64, u64) {
+        (self.current_header().sequence, self.write_offset)
+    }
+
     pub fn disk(&self) -> Arc<dyn Disk> {
         Arc::clone(&self.factory.disk)
     }
@@ -510,15 +524,15 @@ fn reencode_tail(
 }
 
 /// Encodes the batches of a new segment.
-struct BatchEncoder {
+pub(super) struct BatchEncoder {
     checksum: SegmentChecksum,
-    batches: Vec<u8>,
+    pub batches: Vec<u8>,
     last_batch: Option<BatchHeader>,
     buffer: Vec<u8>,
 }
 
 impl BatchEncoder {
-    fn new(header: &SegmentHeader) -> BatchEncoder {
+    pub fn new(header: &SegmentHeader) -> BatchEncoder {
         let checksum = SegmentChecksum::new(header.salt);
         BatchEncoder { checksum, batches: Vec::new(), last_batch: None, buffer: Vec::new() }
     }
@@ -537,8 +551,12 @@ impl BatchEncoder {
     }
 
     /// Adds an empty batch, which proves that the previous batch was synced.
-    fn add_proof_batch(&mut self) {
-        let last = self.last_batch.expect("there is a batch to prove");
-        self.add_batch::<&[u8]>(last.next_sequence(), last.crc, &[]);
+    pub fn add_proof_batch(&mut self) {
+        self.add_next_batch(&[]);
+    }
+
+    pub fn add_next_batch(&mut self, records: &[Record<Bytes>]) {
+        let (sequence, crc) = self.last_batch.map_or((1, 0), |it| (it.next_sequence(), it.crc));
+        self.add_batch(sequence, crc, records);
     }
 }

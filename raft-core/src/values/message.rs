@@ -29,6 +29,10 @@ impl ValueMessage {
 
     /// The body that carries this message.
     pub fn encode(&self) -> Body {
+        Body::of_value_message(self.to_bytes())
+    }
+
+    pub(crate) fn to_bytes(&self) -> Bytes {
         let mut data = Vec::new();
         match self {
             ValueMessage::Request(ids) => {
@@ -44,7 +48,7 @@ impl ValueMessage {
                 }
             }
         }
-        Body::of_value_message(data.into())
+        data.into()
     }
 
     /// Decodes the result of [`Body::value_message`].
@@ -77,4 +81,17 @@ impl ValueMessage {
             _ => None,
         }
     }
+}
+
+/// The first ids that fit into one request; at least one, if there is any.
+pub(crate) fn batch<'a>(ids: impl Iterator<Item = &'a ValueId>, bytes_max: u64) -> Vec<ValueId> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for id in ids.take(ValueMessage::VALUES_MAX) {
+        bytes += id.length() as u64;
+        if bytes_max.min(VALUE_BYTES_MAX as u64) < bytes && !batch.is_empty() {
+            break;
+        }
+        batch.push(*id);
+    }
+    batch
 }

@@ -79,6 +79,7 @@ use self::cache::Cache;
 pub use self::id::ValueId;
 #[doc(hidden)]
 pub use self::message::ValueMessage;
+pub(crate) use self::message::batch;
 #[doc(hidden)]
 pub use self::pin::ValuePin;
 use self::table::{Entry, Place, Table};
@@ -105,7 +106,10 @@ struct Shared {
     /// Whether the replica should look at the table in its next pass.
     has_news: AtomicBool,
     waker: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
+    last_resort: Mutex<Option<Box<ReadValue>>>,
 }
+
+type ReadValue = dyn Fn(ValueId) -> Option<Bytes> + Send + Sync;
 
 /// Why a value cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -212,6 +216,35 @@ impl ValueStore {
         if let Some(value) = lock(&self.0.cache).get(id) {
             return Ok(value);
         }
+        self.load_from_disk(id, fills_cache)
+    }
+
+    /// Checks the copy of a value in this pack, unless it is dead. Returns whether it is newly found
+    /// to be damaged.
+    pub(crate) fn scrub(&self, id: ValueId, pack: u32) -> bool {
+        let entry = || self.table().entries.get(&id).copied();
+        let is_live = |it: Entry| !it.is_damaged && it.place.is_some_and(|it| it.pack == pack);
+        let is_damaged = entry().is_some_and(is_live)
+            && self.load_from_disk(id, false).is_err()
+            && entry().is_some();
+        let cached = is_damaged.then(|| lock(&self.0.cache).get(id)).flatten();
+        cached.inspect(|value| _ = self.table().supply(id, value));
+        is_damaged
+    }
+
+    /// Sets where to look for a value that no peer has: in the directory that this node replaces.
+    #[doc(hidden)]
+    pub fn set_last_resort(&self, read: impl Fn(ValueId) -> Option<Bytes> + Send + Sync + 'static) {
+        *lock(&self.0.last_resort) = Some(Box::new(read));
+    }
+
+    /// Tries this node's own disk for a wanted value.
+    pub(crate) fn reread(&self, id: ValueId) {
+        let value = self.read_once(id).ok().or_else(|| lock(&self.0.last_resort).as_ref()?(id));
+        value.inspect(|value| _ = self.table().supply(id, value));
+    }
+
+    fn load_from_disk(&self, id: ValueId, fills_cache: bool) -> Result<Bytes, UnreadableValue> {
         let (mut failed_place, mut why) = (None, "no pack has it".to_owned());
         // A merge may move the value and remove its pack during a read. So a failure counts only if
         // the value is still in the same place afterwards.

@@ -24,6 +24,7 @@ mod node_support;
 mod node_threads;
 mod pitfalls;
 mod recover;
+mod repair;
 mod replica_chaos;
 mod replica_log_limit;
 mod replica_outcomes;

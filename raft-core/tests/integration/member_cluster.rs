@@ -319,3 +319,36 @@ fn a_hanging_request_does_not_delay_requests_to_other_members() {
     assert!(are_requests_repeated);
     node.stop().unwrap();
 }
+
+#[test]
+fn three_damaged_members_repair_each_other() {
+    let (network, options) =
+        (InMemoryNetwork::new(), with_test_settings(MemberOptions::form(THREE_ADDRESSES)));
+    let machines = start_three(&network, &options);
+    let (words, mut expected) = (["apple", "berry", "cherry", "last"], String::new());
+    for word in words {
+        machines[2].node.submit_bytes(word).wait().unwrap();
+        machines.iter().for_each(|it| expected = applied_commands(&it.node));
+    }
+    let stopped = Vec::from_iter(machines.into_iter().map(|it| (it.address, it.disk)));
+    thread::scope(|scope| {
+        let starts =
+            Vec::from_iter(stopped.into_iter().zip(words).map(|((address, disk), word)| {
+                let find = |path: String| {
+                    Some((
+                        disk.contents(&path)?
+                            .windows(word.len())
+                            .position(|it| it == word.as_bytes())?,
+                        path,
+                    ))
+                };
+                let (offset, path) = disk.paths().into_iter().find_map(find).unwrap();
+                disk.flip_bit(&path, 8 * offset as u64);
+                scope.spawn(|| try_start(&network, address, disk, options.clone()).unwrap())
+            }));
+        for machine in &Vec::from_iter(starts.into_iter().map(|it| it.join().unwrap())) {
+            assert_eq!(applied_commands(&machine.node), expected);
+            assert_eq!(machine.node.damage_report().found, 1);
+        }
+    });
+}

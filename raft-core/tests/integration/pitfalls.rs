@@ -550,7 +550,7 @@ fn pitfall_35_a_follower_commits_only_entries_known_to_match() {
         2,
         1,
         2,
-        Body::Heartbeat { round: 1, commit_up_to: Index(100), leader_commit: Index(100) },
+        Body::Heartbeat { round: 1, commit_up_to: Index(4), leader_commit: Index(100) },
     );
     assert_eq!(story.status(1).committed, Index(0), "no entry is known to match yet");
     story.deliver_forged(2, 1, 2, append((1, 1), vec![entry(2, 1)], 100));

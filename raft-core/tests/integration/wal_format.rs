@@ -148,15 +148,15 @@ fn pitfall_34_a_term_is_written_before_its_entries() {
     use RecordKind::{Entry, HardState, SnapshotMark, State, Truncate};
     assert_eq!(kinds(&batches[0]), [State, HardState, Entry], "the first batch of a new node");
     assert_eq!(kinds(&batches[1]), [], "forming the cluster ends with an empty batch");
-    assert_eq!(kinds(&batches[2]), [Entry, Entry, HardState, Truncate, Entry, Entry]);
-    assert_eq!(kinds(&batches[3]), [SnapshotMark, HardState, Entry]);
-    let truncation = &batches[2][3];
+    assert_eq!(kinds(&batches[2]), [State, Entry, Entry, HardState, Truncate, Entry, Entry]);
+    assert_eq!(kinds(&batches[3]), [State, SnapshotMark, HardState, Entry]);
+    let truncation = &batches[2][4];
     assert_eq!(
         (truncation.index, truncation.term),
         (1, 1),
         "a truncation has the position of the last remaining entry"
     );
-    assert_eq!(batches[3][0].sub_kind, 1, "sub-kind 1 means that the snapshot replaces the log");
+    assert_eq!(batches[3][1].sub_kind, 1, "sub-kind 1 means that the snapshot replaces the log");
     assert_eq!(first_entry().position, at(1, 1));
 }
 

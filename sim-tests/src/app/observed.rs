@@ -161,6 +161,10 @@ impl<A: App> StateMachine for ObservedState<A> {
         self.inner.value_store()
     }
 
+    fn shares_acknowledgements(&self) -> bool {
+        self.inner().shares_acknowledgements()
+    }
+
     fn snapshot_bytes(&self) -> Option<u64> {
         self.inner.snapshot_bytes()
     }

@@ -387,6 +387,26 @@ described_enum! {
     FullDiskWithPacks,
     /// the packs were checked after the faults
     ValuesSettled,
+    /// the scrubber found damage
+    ScrubberFoundDamage,
+    /// a node repaired its log without its peers
+    RepairedAlone,
+    /// a node repaired its log from its peers
+    RepairedFromPeers,
+    /// a damaged node fetched a snapshot
+    RepairFetchedSnapshot,
+    /// a damaged node fetched the values of a snapshot
+    RepairFetchedValues,
+    /// a damaged node answered another
+    DamagedNodeAnswered,
+    /// a process crashed in a repair
+    CrashInRepair,
+    /// all disks of a cluster were damaged at once
+    RotEverywhere,
+    /// a heartbeat revealed an old copy of a disk
+    RollbackNoticedByHeartbeat,
+    /// the table of a peer revealed an old copy of a disk
+    RollbackNoticedByTable,
 }
 
 /// A bit set of the marks that one or more runs have hit.

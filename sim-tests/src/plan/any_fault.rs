@@ -45,6 +45,15 @@ pub enum AddedFault {
     },
     /// A pack of values gets a flipped bit or some zeroes, or is cut short.
     RotPack { target: Target },
+    /// When the cluster has recovered from all other faults, it stops, and every disk is damaged.
+    /// Everything keeps one good copy, so the cluster has to recover again.
+    RotEverywhere {},
+    /// A disk is copied. When the fault ends, the copy takes its place.
+    RollBack {
+        target: Target,
+        #[serde(with = "duration")]
+        lasts: Duration,
+    },
     /// As [`Fault::Triggered`].
     Triggered {
         target: Target,

@@ -1,6 +1,7 @@
 //! A [`Plan`], together with the settings and faults for which it has no room: `Plan`, [`Fault`]
 //! and [`Moment`](super::Moment) are exhaustive, so they cannot grow without breaking programs.
 
+use super::damage::add_damage;
 use super::generate_levels::add_levels;
 use super::sequences::add_sequences;
 use super::space::add_space_limits;
@@ -21,13 +22,14 @@ pub struct Script {
 
 impl Script {
     /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks, quotas,
-    /// sequences of faults and values in files.
+    /// sequences of faults, values in files, and more damage.
     pub fn generate(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
         add_levels(&mut script);
         add_space_limits(&mut script);
         add_sequences(&mut script);
         add_values(&mut script);
+        add_damage(&mut script);
         script
     }
 

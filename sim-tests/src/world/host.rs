@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::bootstrap::BootstrapDecision;
 use raft_core::cluster::Driver;
 use raft_core::codec::FrameDecoder;
@@ -21,13 +22,15 @@ use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::{OpenError, persist_decision};
+use raft_core::repair::{Repair, Step};
 use raft_core::replica::{Input, PieceRequest, Replica, Work};
 use raft_core::state_machine::{SnapshotSource, StateMachine};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
+use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
 use raft_core::storage::{
-    FileRemover, Founding, LevelMark, RemovalJob, ReserveJob, SegmentJob, StorageOptions,
+    FileRemover, Founding, LevelMark, RemovalJob, ReserveJob, Scrubber, SegmentJob, StorageOptions,
     StorageStats,
 };
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
@@ -82,6 +85,10 @@ pub(super) struct Host<A: App> {
     pub(super) log_last_full_at: Option<Time>,
     /// Whether the disk was damaged. If so, the node is not required to recover.
     pub(super) is_disk_damaged: bool,
+    /// Whether the damage is of a kind that the node has to repair.
+    pub(super) must_repair: bool,
+    /// A copy of the disk, and the `wipe_count` when it was made.
+    pub(super) old_copy: Option<(SimulatedDisk, u64)>,
     /// How the process is started.
     pub(super) start_flags: StartFlags,
     /// Whether the process is started with an alias (a second host name) as its address.
@@ -139,6 +146,33 @@ pub(super) enum Process<A: App> {
     Forming(Box<FormingProcess>),
     /// A node of a cluster.
     Running(Box<RunningNode<A>>),
+    /// A process that has found its files damaged.
+    Repairing(Box<RepairingProcess>),
+    /// A node on an old copy of its disk.
+    RolledBack(Box<RolledBackNode<A>>),
+}
+
+pub(super) struct RepairingProcess {
+    pub(super) dir: DataDir,
+    pub(super) repair: Repair,
+    pub(super) damage: StorageError,
+    /// The answer that is on its way.
+    pub(super) answer: Option<Result<Bytes, String>>,
+    pub(super) has_asked: bool,
+}
+
+impl RepairingProcess {
+    pub(super) fn step(&mut self, now: Time) -> Result<Step, StorageError> {
+        self.answer.take().map(|answer| self.repair.on_answer(answer)).transpose()?;
+        self.repair.step(now)
+    }
+}
+
+pub(super) struct RolledBackNode<A: App> {
+    pub(super) dir: DataDir,
+    pub(super) replica: Replica<ObservedState<A>>,
+    /// Who has answered its question; `None` once it may take part in Raft.
+    pub(super) answered: Option<Vec<NodeId>>,
 }
 
 /// A process that has no cluster yet.
@@ -213,6 +247,7 @@ pub(super) struct RunningNode<A: App> {
     pub(super) value_writer: ValueThread,
     /// An old state, as a slow reader would hold it.
     pub(super) held_view: Option<Box<dyn SnapshotSource>>,
+    pub(super) scrubber: Option<Scrubber>,
     pub(super) file_remover: FileRemover,
     pub(super) snapshot_store: SnapshotStore,
     pub(super) snapshot_job: Option<SnapshotJob>,
@@ -316,6 +351,8 @@ impl<A: App> Host<A> {
             filler: None,
             log_last_full_at: None,
             is_disk_damaged: false,
+            must_repair: false,
+            old_copy: None,
             start_flags: StartFlags::Peers,
             has_alias: false,
             wipe_count: 0,
@@ -342,10 +379,15 @@ impl<A: App> Host<A> {
 
     /// The prepared level of the data directory, if a process has it open.
     pub(super) fn level_mark(&self) -> Option<&LevelMark> {
+        self.dir().map(DataDir::level_mark)
+    }
+
+    pub(super) fn dir(&self) -> Option<&DataDir> {
         match &self.process {
-            Process::Down | Process::Opening => None,
-            Process::Forming(process) => Some(process.dir.level_mark()),
-            Process::Running(running) => Some(running.dir.level_mark()),
+            Process::Down | Process::Opening | Process::RolledBack(_) => None,
+            Process::Forming(process) => Some(&process.dir),
+            Process::Repairing(process) => Some(&process.dir),
+            Process::Running(running) => Some(&running.dir),
         }
     }
 

@@ -113,6 +113,8 @@ pub struct World<A: App> {
     /// For each cluster: the current period in which a quorum runs without a leader.
     leaderless_periods: Vec<Option<events::LeaderlessPeriod>>,
     phase: Phase,
+    /// The index of that fault, until it strikes.
+    rot_everywhere: Option<usize>,
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
     rng: Rng,
@@ -210,6 +212,7 @@ impl<A: App> World<A> {
             leaderless_periods: plan.clusters().map(|_| None).collect(),
             calm_periods: plan.clusters().map(|_| None).collect(),
             phase: Phase::Faults,
+            rot_everywhere: None,
             rng: rng_stream("world", 0),
             spare_work_buffer: None,
             spare_frame_buffers: Vec::new(),
@@ -385,6 +388,8 @@ impl<A: App> World<A> {
             ProcessEvent::FilesRemoved => self.finish_removal(machine),
             ProcessEvent::SnapshotStep => self.run_snapshot_step(machine),
             ProcessEvent::SnapshotRead => self.finish_snapshot_read(machine),
+            ProcessEvent::RepairStep => self.step_repair(machine),
+            ProcessEvent::ScrubStep => self.step_scrubber(machine),
             ProcessEvent::StopNode => self.stop_node(machine),
             ProcessEvent::Resume => self.emit_on_machine(machine, MachineEvent::Resumed),
             ProcessEvent::ReplaceDisk => self.replace_disk(machine, Duration::ZERO),

@@ -99,6 +99,10 @@ pub(super) enum ProcessEvent {
     ValuesRead = 31,
     /// A step of the thread that changes packs has ended.
     PacksChanged = 32,
+    /// A repair has its answer, or has waited long enough.
+    RepairStep = 41,
+    /// The pause of the scrubber is over.
+    ScrubStep = 42,
 }
 
 impl Event {

@@ -14,6 +14,9 @@ pub struct Health {
     /// Something that needs attention, but does not fail a check yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// The damage that this node has found since its start, and what was done about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
     /// The name of this node.
     pub id: String,
     /// The Raft id of this node, in hexadecimal.

@@ -9,6 +9,7 @@
 //! | 2 | the commands of [`super::control`]; snapshots hold the pause; lease ids begin at a random place |
 //! | 3 | the commands of [`super::files`]; snapshots hold references |
 //! | 4 | the commands of [`super::reservations`]; snapshots hold them |
+//! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -21,7 +22,7 @@ use super::control::CONTROL_LEVEL;
 use crate::reader::{Reader, put_varint};
 
 /// The highest level that this program supports.
-pub const LEVEL_MAX: u32 = 4;
+pub const LEVEL_MAX: u32 = 5;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -30,6 +30,8 @@ pub mod command;
 pub mod control;
 #[doc(hidden)]
 pub mod files;
+#[doc(hidden)]
+pub mod fingerprint;
 pub mod folders;
 mod history;
 #[doc(hidden)]
@@ -226,6 +228,7 @@ impl LogCommand {
                         | control::CONTROL_TAG
                         | files::FILES_TAG
                         | reservations::RESERVATIONS_TAG
+                        | fingerprint::COMPARE_TAG
             )
         })
     }

@@ -19,6 +19,7 @@ use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, Transact
 use crate::store::command::Reply;
 use crate::store::control::{CONTROL_LEVEL, Control};
 use crate::store::files::{FILES_LEVEL, FileCommand, Files, Layout};
+use crate::store::fingerprint::{COMPARE_LEVEL, Compare, Fingerprinter};
 use crate::store::history::History;
 use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
@@ -54,6 +55,8 @@ pub struct SharedStore {
     /// The log index of the last [`LogCommand::Checkpoint`] and the view of the store at that
     /// index, for comparing replicas. Kept until `remove_checkpoint` is called.
     checkpoint: Arc<Mutex<Option<Checkpoint>>>,
+    /// The last comparison, until it is taken.
+    comparison: Arc<Mutex<Option<Pinned<Fingerprinter>>>>,
     pins: Arc<Pins>,
     values: ValueStore,
     /// How many revisions uploads have made since the start of the process.
@@ -88,6 +91,7 @@ impl SharedStore {
             store: Arc::default(),
             listener: Arc::default(),
             checkpoint: Arc::default(),
+            comparison: Arc::default(),
             pins: Arc::default(),
             values: ValueStore::default(),
             upload_revisions: Arc::default(),
@@ -258,6 +262,44 @@ impl SharedStore {
         checkpoint.as_ref().map(|(index, _)| *index)
     }
 
+    /// Takes the view that the last [`Compare`] has saved.
+    #[doc(hidden)]
+    pub fn take_comparison(&self) -> Option<Pinned<Fingerprinter>> {
+        self.comparison.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// For `kv recover`: goes on without the rest of a snapshot, or without some entries. Those may
+    /// have raised the store to `level`. Returns where the loss is.
+    #[doc(hidden)]
+    pub fn continue_after_loss(&mut self, level: u32) -> String {
+        let decoder = self.snapshot_decoder.take();
+        let is_in_snapshot = decoder.is_some();
+        let mut store = decoder.and_then(|it| it.finish_early()).unwrap_or_else(|| self.view());
+        if store.level < level {
+            store.raise_level(level, None);
+        }
+        store.apply_file_command(
+            LogPosition::ORIGIN,
+            FileCommand::Start(Layout::STANDARD),
+            &self.values,
+        );
+        let last_key = store.map.reverse_range(std::ops::Bound::Unbounded::<&[u8]>).next();
+        let last_change = store.history.changes_before(None).next();
+        let loss = match (is_in_snapshot, last_key, last_change) {
+            (true, Some((key, _)), _) => {
+                format!("any keys after {}", key.as_bytes().escape_ascii())
+            }
+            (true, None, _) => "all its keys".to_owned(),
+            (.., Some((_, it))) => {
+                format!("after the change of {}", it.key.as_bytes().escape_ascii())
+            }
+            _ if store.revision == 1 => "with all keys that were written until then".to_owned(),
+            _ => format!("after revision {}", store.revision),
+        };
+        self.replace(store);
+        loss
+    }
+
     /// The revision at which this cluster last started or stopped serving slots; 0 if it never did.
     pub fn last_move_revision(&self) -> u64 {
         self.read().moves.boundaries.last_move_revision()
@@ -326,6 +368,15 @@ impl SharedStore {
             let took_effect = store.apply_reservation(command?);
             drop(store);
             return Ok(self.empty_reply(took_effect));
+        }
+        if let Some(compare) = Compare::decode(command) {
+            level::check_supported(COMPARE_LEVEL, self.level_max)?;
+            let (compare, view) =
+                (compare?, Store { history: History::starting_at(0), ..self.view() });
+            let pinned =
+                self.pins.view(view, |view| Fingerprinter::new(view, position.index, compare));
+            *self.comparison.lock().unwrap_or_else(PoisonError::into_inner) = Some(pinned);
+            return Ok(self.empty_reply(true));
         }
         if let Some(command) = FileCommand::decode(command) {
             level::check_supported(FILES_LEVEL, self.level_max)?;
@@ -433,6 +484,7 @@ impl Clone for SharedStore {
             store: Arc::clone(&self.store),
             listener: Arc::clone(&self.listener),
             checkpoint: Arc::clone(&self.checkpoint),
+            comparison: Arc::clone(&self.comparison),
             pins: Arc::clone(&self.pins),
             values: self.values.clone(),
             upload_revisions: Arc::clone(&self.upload_revisions),
@@ -512,6 +564,10 @@ impl StateMachine for SharedStore {
 
     fn cluster_level(&self) -> u32 {
         self.read().level()
+    }
+
+    fn shares_acknowledgements(&self) -> bool {
+        COMPARE_LEVEL <= self.cluster_level()
     }
 
     fn cluster_level_max(&self) -> u32 {

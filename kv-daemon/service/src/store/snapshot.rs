@@ -380,7 +380,10 @@ fn put_ownership(out: &mut Vec<u8>, store: &Store) {
 }
 
 /// Encodes a record without its key and value. `stored` is `None` if the key does not exist.
-fn encode_record_head(key: &Key, stored: Option<&StoredRecord>) -> [u8; RECORD_HEAD_BYTES] {
+pub(super) fn encode_record_head(
+    key: &Key,
+    stored: Option<&StoredRecord>,
+) -> [u8; RECORD_HEAD_BYTES] {
     let mut head = [0; RECORD_HEAD_BYTES];
     if let Some(stored) = stored {
         let numbers =

@@ -7,6 +7,7 @@ mod call;
 mod codec;
 mod command;
 mod files;
+mod fingerprint;
 mod folders;
 mod history;
 mod leases;

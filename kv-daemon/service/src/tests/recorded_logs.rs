@@ -24,6 +24,7 @@ const RECORDINGS: &[&str] = &[
     include_str!("recorded_logs/level-2.txt"),
     include_str!("recorded_logs/level-3.txt"),
     include_str!("recorded_logs/level-4.txt"),
+    include_str!("recorded_logs/level-5.txt"),
 ];
 
 fn recording_of(level: u32) -> &'static str {

@@ -44,17 +44,21 @@ use raft_core::yielding::yield_if_due;
 /// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
 pub(super) const CONTROL_BYTES_MAX: usize = 64 << 10;
 
-/// The endpoints of one node. `/raft/hello` and `/raft/level` are answered from the start, all
-/// other endpoints only after
+/// The endpoints of one node. `/raft/hello`, `/raft/level` and `/raft/repair` are answered from the
+/// start, all other endpoints only after
 /// [`accept_peer_messages`](PeerServer::accept_peer_messages). Clones share the same state.
 #[derive(Clone)]
 pub struct PeerServer {
     inner: Arc<Inner>,
 }
 
+type AnswerRepair = dyn Fn(&[u8]) -> Result<Bytes, String> + Send + Sync;
+
 struct Inner {
     make_hello: Box<dyn Fn() -> Hello + Send + Sync>,
     level_mark: Mutex<Option<LevelMark>>,
+    answer_repair: Mutex<Option<Arc<AnswerRepair>>>,
+    fingerprint: Mutex<Bytes>,
     peers: OnceLock<Peers>,
     on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
     /// See [`PeerServer::peer_that_expects_us`].
@@ -69,6 +73,10 @@ enum Endpoint {
     Level,
     /// Takes the report of a member whose disk is short.
     Disk,
+    /// Serves copies to a damaged member.
+    Repair,
+    /// Returns the hashes of the last comparison of the replicas.
+    Fingerprint,
     /// Takes one message and responds with its answer.
     Message,
     /// Upgrades the connection to a stream of messages of this kind.
@@ -100,6 +108,8 @@ impl PeerServer {
         let inner = Inner {
             make_hello: Box::new(make_hello),
             level_mark: Mutex::default(),
+            answer_repair: Mutex::default(),
+            fingerprint: Mutex::default(),
             peers: OnceLock::new(),
             on_disk_report: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
@@ -111,6 +121,16 @@ impl PeerServer {
     /// Sets the data directory whose level `/raft/level` reports and prepares.
     pub(crate) fn set_level_mark(&self, mark: LevelMark) {
         *lock(&self.inner.level_mark) = Some(mark);
+    }
+
+    /// Sets what answers `/raft/repair`. It may wait for the disk.
+    pub(crate) fn set_repair_source(&self, answer: Arc<AnswerRepair>) {
+        *lock(&self.inner.answer_repair) = Some(answer);
+    }
+
+    /// Sets the answer to `/raft/fingerprint`.
+    pub(crate) fn set_fingerprint(&self, fingerprint: Bytes) {
+        *lock(&self.inner.fingerprint) = fingerprint;
     }
 
     /// Sets the receiver of what members send to `/raft/disk`.
@@ -177,9 +197,7 @@ impl PeerServer {
         let is_method_allowed = match endpoint {
             Endpoint::Hello => [Method::GET, Method::HEAD].contains(method),
             Endpoint::Stream(_) => *method == Method::GET,
-            Endpoint::Level | Endpoint::Disk | Endpoint::Message | Endpoint::ForwardedRequests => {
-                *method == Method::POST
-            }
+            _ => *method == Method::POST,
         };
         if !is_method_allowed {
             return Ok(method_not_allowed(endpoint, method));
@@ -191,6 +209,9 @@ impl PeerServer {
         }
         if endpoint == Endpoint::Level {
             return self.prepare_level(body).await;
+        }
+        if endpoint == Endpoint::Repair {
+            return self.serve_repair(body).await;
         }
         let peers = self.inner.peers.get();
         let shared = peers.map(|peers| peers.shared.clone());
@@ -225,7 +246,10 @@ impl PeerServer {
             *lock(&shared.peer(from).address_hint) = Some(sender.address);
         }
         match endpoint {
-            Endpoint::Hello | Endpoint::Level => unreachable!("answered above"),
+            Endpoint::Hello | Endpoint::Level | Endpoint::Repair => unreachable!("answered above"),
+            Endpoint::Fingerprint => {
+                Ok(Response::new(lock(&self.inner.fingerprint).clone().into()))
+            }
             Endpoint::Disk => {
                 let sender = peer_headers.require_sender()?;
                 let report = serde_json::from_slice(&collect_body(body, CONTROL_BYTES_MAX).await?)
@@ -253,6 +277,15 @@ impl PeerServer {
         }
     }
 
+    async fn serve_repair(&self, body: BodyChunks) -> Result<Response, RequestRefused> {
+        let query = collect_body(body, CONTROL_BYTES_MAX).await?;
+        let answer = lock(&self.inner.answer_repair).clone();
+        let answer = answer.ok_or_else(|| RequestRefused::unavailable("this node has no files"))?;
+        let copies = tokio::task::spawn_blocking(move || answer(&query)).await;
+        let copies = copies.unwrap_or_else(|why| Err(why.to_string()));
+        Ok(Response::new(copies.map_err(RequestRefused::unavailable)?.into()))
+    }
+
     async fn prepare_level(&self, body: BodyChunks) -> Result<Response, RequestRefused> {
         let body = collect_body(body, CONTROL_BYTES_MAX).await?;
         let PrepareLevel { node_id, level } = serde_json::from_slice(&body)
@@ -275,6 +308,8 @@ impl Endpoint {
         Some(match name {
             "hello" => Endpoint::Hello,
             "disk" => Endpoint::Disk,
+            "repair" => Endpoint::Repair,
+            "fingerprint" => Endpoint::Fingerprint,
             "level" => Endpoint::Level,
             "pre-vote" | "request-vote" | "heartbeat" | "timeout-now" | "read-index"
             | "append-entries" | "install-snapshot" | "values" => Endpoint::Message,
@@ -510,9 +545,7 @@ fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
     let (allowed_methods, usual_method) = match endpoint {
         Endpoint::Hello => (HeaderValue::from_static("GET, HEAD, OPTIONS"), "GET"),
         Endpoint::Stream(_) => (HeaderValue::from_static("GET, OPTIONS"), "GET"),
-        Endpoint::Level | Endpoint::Disk | Endpoint::Message | Endpoint::ForwardedRequests => {
-            (HeaderValue::from_static("POST, OPTIONS"), "POST")
-        }
+        _ => (HeaderValue::from_static("POST, OPTIONS"), "POST"),
     };
     let mut response = if *method == Method::OPTIONS {
         no_content()

@@ -4,11 +4,14 @@ import { events } from "./api.js";
 import { sleep } from "./dom.js";
 
 const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS] = [16, 64, 5000];
+const HEALTH_INTERVAL_MS = 3000;
 
 export const live = {
   status: null,
   /** Why the status is out of date, if it is. */
   problem: null,
+  /** The body of `/health`. */
+  health: null,
   /** The newest entries of this node's log, without gaps. */
   entries: [],
   roles: [],
@@ -58,6 +61,22 @@ export async function follow(changed) {
     stop.abort();
     await sleep(live.problem ? 1000 : 100);
   }
+}
+
+/** Polls `/health`, which also answers while the node waits for a repair. */
+export async function followHealth(changed) {
+  for (; ; await sleep(HEALTH_INTERVAL_MS)) {
+    if (document.hidden) continue;
+    const before = healthNotes().join();
+    live.health = await fetch("health", { cache: "no-store" }).then(it => it.json()).catch(() => null);
+    if (healthNotes().join() !== before) changed();
+  }
+}
+
+/** What the node has to say about its files and its room. */
+export function healthNotes() {
+  const { role, status, warning, damage } = live.health ?? {};
+  return [...new Set([role === "starting" && status, warning, damage].filter(Boolean))];
 }
 
 /** The voters, split into `up` and `down`, the quorum, and `spare`: how many more may fail. */

@@ -5,7 +5,7 @@ import * as cluster from "./cluster.js";
 import { confirm, el, field, show } from "./dom.js";
 import { verdict } from "./explain.js";
 import * as keys from "./keys.js";
-import { follow, live } from "./live.js";
+import { follow, followHealth, healthNotes, live } from "./live.js";
 import * as log from "./log.js";
 import * as rates from "./rates.js";
 import * as shards from "./shards.js";
@@ -26,7 +26,8 @@ function update() {
     find("panel").replaceChildren();
     return askForToken(text);
   }
-  if (status || problem) show(find("verdict"), verdict());
+  const notes = healthNotes().map(note => el("p.verdict.warn", el("span", note)));
+  if (status || problem) show(find("verdict"), verdict(), notes);
   if (!status) return;
   document.title = `${status.id} - raft-kv`;
   find("node").textContent = `as seen by ${status.id}`;
@@ -49,4 +50,5 @@ function askForToken(why = "") {
 find("token").onclick = () => askForToken();
 onhashchange = update;
 follow(update);
+followHealth(update);
 rates.collect();

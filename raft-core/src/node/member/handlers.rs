@@ -21,8 +21,9 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     request: Request,
     commands: Vec<Bytes>,
-) -> Answer {
-    match request {
+) -> Bytes {
+    let answer = match request {
+        Request::Repair(query) => return member.answer_repair(&query),
         Request::Hello(caller) => {
             caller.into_iter().for_each(|caller| member.on_caller(caller));
             let status = member.node.get().map(Handle::status);
@@ -50,7 +51,8 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
                 None => not_leader_answer(member),
             }
         }
-    }
+    };
+    answer.encode()
 }
 
 /// Adds `new_node` to the cluster if this node is the leader. Otherwise forwards the request to the

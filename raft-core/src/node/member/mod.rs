@@ -16,6 +16,7 @@ mod driving;
 mod handlers;
 mod options;
 mod protocol;
+mod repairing;
 mod start;
 
 use std::sync::{Arc, Mutex, OnceLock};
@@ -38,6 +39,7 @@ use crate::cluster::{Driver, Standing};
 use crate::consensus::event::ProposalRefusal;
 use crate::level::LevelReport;
 use crate::message::Message;
+use crate::repair::Source;
 use crate::state_machine::StateMachine;
 use crate::storage::LevelMark;
 use crate::storage::disk::Disk;
@@ -69,6 +71,7 @@ struct MemberNode<S: StateMachine, T> {
     level_mark: LevelMark,
     transport: T,
     disk: Arc<dyn Disk>,
+    source: Source,
     election_timeout: Duration,
     /// The clock of `driver`.
     clock: Clock,
@@ -275,7 +278,7 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
 
     fn answer(&self, request: Bytes) -> Bytes {
         match Request::decode(&request) {
-            Ok((request, commands)) => handlers::answer_request(self, request, commands).encode(),
+            Ok((request, commands)) => handlers::answer_request(self, request, commands),
             Err(why) => {
                 Answer::Refused(format!("{why}; run the same version on all nodes")).encode()
             }

@@ -32,6 +32,8 @@ pub(super) enum Request {
     PrepareLevel { node: NodeId, level: u32 },
     /// Raise the cluster's level. `leader` is the intended recipient.
     FinishUpgrade { leader: NodeId },
+    /// An encoded `repair::Query`.
+    Repair(Bytes),
 }
 
 /// The sender of a `Request::Hello`, if that sender belongs to a cluster.
@@ -104,6 +106,7 @@ impl Request {
             }
             Request::Hello(None)
             | Request::Remove { .. }
+            | Request::Repair(_)
             | Request::PrepareLevel { .. }
             | Request::FinishUpgrade { .. } => {}
         }

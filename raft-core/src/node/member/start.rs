@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 
+use super::repairing::Peers;
 use super::{MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
 use crate::bootstrap::{BootstrapDecision, Identity};
 use crate::cluster::{Driver, Standing};
@@ -13,6 +14,7 @@ use crate::node::open::open_disk;
 use crate::node::{
     Handle, Node, OpenError, OpenedNode, lock, persist_decision, random_bits, worker,
 };
+use crate::repair::Source;
 use crate::state_machine::StateMachine;
 use crate::storage::Founding;
 use crate::storage::disk::Disk;
@@ -27,6 +29,7 @@ impl<S: StateMachine> Node<S> {
     /// | the directory | what happens | this call returns |
     /// |---|---|---|
     /// | has data | the node continues; the members are those in its log | at once |
+    /// | is damaged | the node fetches good copies from its peers; if that fails, move the directory away | when it is repaired |
     /// | is new, like those of all other members | the members form the cluster | when all members have been started |
     /// | is new, with [`MemberOptions::join`] | the leader adds the node | when it is a member |
     /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when the replacement is complete |
@@ -37,7 +40,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// No acknowledged command is lost as long as a majority of the voters keep their directories.
     /// Never start a node on a *copy* or an old backup of a directory: the node would have
-    /// forgotten its votes. Use an empty directory instead.
+    /// forgotten its votes, and is not always noticed. Use an empty directory instead.
     ///
     /// `state` is the state before the first command. [The top of the crate](crate) has an example.
     pub fn open_member(
@@ -91,6 +94,7 @@ impl<S: StateMachine> Node<S> {
         let member = Arc::new(MemberNode {
             driver: Mutex::new(Driver::new(me.clone(), settings, clock.now())),
             me,
+            source: Source::new(Arc::clone(&disk)),
             disk,
             level_mark: dir.level_mark().clone(),
             transport,
@@ -148,9 +152,15 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             self.load_cluster(&dir)?;
         }
         report(&self.standing());
-        let opened = OpenedNode::read(options.node, dir)?;
+        let opened = OpenedNode::read_or_repair(
+            options.node,
+            dir,
+            &mut Peers { member: self, give_up_at, report },
+        )?;
         lock(&self.driver).check_restart(&opened.membership());
+        let values = state.value_store().cloned();
         let mut node = Node::start(opened, state, self.transport.clone())?;
+        values.inspect(|store| self.source.read_values_from(store));
         self.node.get_or_init(|| node.handle());
         if let fenced @ Standing::Fenced(_) = self.standing() {
             return Err(OpenError::NotMember(fenced));

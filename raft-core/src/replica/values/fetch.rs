@@ -12,7 +12,7 @@ use crate::space::DiskUsage;
 use crate::types::{NodeId, Time};
 use crate::value_job::Task;
 use crate::values::table::after;
-use crate::values::{VALUE_BYTES_MAX, ValueId, ValueMessage};
+use crate::values::{ValueId, ValueMessage, batch};
 
 const REQUESTS_IN_FLIGHT_MAX: usize = 4;
 
@@ -163,17 +163,4 @@ impl Values {
         self.send.push(Message { from: raft.common.config.id, to, term: raft.term(), id, body });
         id
     }
-}
-
-/// The first ids that fit into one request; at least one, if there is any.
-fn batch<'a>(ids: impl Iterator<Item = &'a ValueId>, bytes_max: u64) -> Vec<ValueId> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
-    for id in ids.take(ValueMessage::VALUES_MAX) {
-        bytes += id.length() as u64;
-        if bytes_max.min(VALUE_BYTES_MAX as u64) < bytes && !batch.is_empty() {
-            break;
-        }
-        batch.push(*id);
-    }
-    batch
 }

@@ -19,6 +19,7 @@ use self::fetch::Fetcher;
 use self::transfer::Transfers;
 use super::Replica;
 use crate::consensus::Raft;
+use crate::integrity::Notice;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::state_machine::StateMachine;
@@ -75,6 +76,9 @@ impl<S: StateMachine> Replica<S> {
     pub(super) fn receive(&mut self, mut message: Message) {
         if let Some(data) = message.body.value_message() {
             let is_for_us = message.to == self.raft.common.config.id && message.from != message.to;
+            if is_for_us && let Some(Ok(notice)) = Notice::decode(data) {
+                return self.receive_notice(message.from, message.id, notice);
+            }
             match (&mut self.values, ValueMessage::decode(data)) {
                 (Some(values), Ok(contents)) if is_for_us => {
                     values.receive(self.now, message, contents);
@@ -83,7 +87,7 @@ impl<S: StateMachine> Replica<S> {
             }
             return;
         }
-        if !self.fit_message(&mut message) {
+        if !self.passes_rollback_guard(&message) || !self.fit_message(&mut message) {
             return;
         }
         if let Body::InstallSnapshot { meta, .. } = &message.body

@@ -165,6 +165,10 @@ impl EncryptedFile {
 }
 
 impl DiskFile for EncryptedFile {
+    fn forget_cached(&self) {
+        self.inner.forget_cached();
+    }
+
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let end = checked_end(offset, buf.len() as u64)?;
         if self.known_length_min.get() < end && self.len()? < end {

@@ -89,6 +89,28 @@ impl Packs {
     }
 }
 
+impl Packs {
+    /// The values in a pack, for the scrubber. A pack with a damaged header or index is rewritten
+    /// instead, which reads them too.
+    pub(in crate::storage) fn begin_scrub(&self, number: u32) -> Result<Vec<ValueId>, String> {
+        let path = path_of(number);
+        let read_ids = || {
+            let file = self.disk.open(&path).ok()?;
+            file.forget_cached();
+            let header = read(&*file, 0, HEADER_BYTES).ok()?;
+            format::check_header(&header, self.owner, &path).ok().filter(|is_valid| *is_valid)?;
+            Some(read_index(&*file, file.len().ok()?)?.into_iter().map(|(id, _)| id).collect())
+        };
+        match (read_ids().or_else(read_ids), self.store.table().packs.get_mut(&number)) {
+            (None, Some(pack)) if pack.live_bytes != 0 && !pack.needs_rewrite => {
+                pack.needs_rewrite = true;
+                Err(format!("{} has a damaged header or index", self.disk.display_path(&path)))
+            }
+            (ids, _) => Ok(ids.unwrap_or_default()),
+        }
+    }
+}
+
 fn read_index(file: &dyn DiskFile, file_bytes: u64) -> Option<Contents> {
     let read_end = |bytes: u64| read(file, file_bytes.checked_sub(bytes)?, bytes as usize).ok();
     let index_bytes = format::index_bytes(&read_end(TRAILER_BYTES as u64)?);

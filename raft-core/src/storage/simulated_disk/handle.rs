@@ -138,7 +138,9 @@ impl Disk for SimulatedDisk {
     }
 
     fn used_bytes(&self, dir: &str) -> Option<u64> {
-        Some(self.state().used_bytes(|path| parent_dir(path) == dir))
+        Some(self.state().used_bytes(|path| {
+            parent_dir(path) == dir && !path.ends_with(crate::storage::KEPT_SUFFIX)
+        }))
     }
 }
 

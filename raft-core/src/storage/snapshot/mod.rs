@@ -32,6 +32,7 @@ pub use self::write::{SealedSnapshot, SnapshotWriter};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::packs::Packs;
+use crate::integrity::Findings;
 use crate::types::{Index, LogPosition};
 use crate::write::SnapshotMeta;
 
@@ -54,6 +55,7 @@ struct StoreInner {
     /// See [`SnapshotStore::verify_and_remember`].
     damaged: Mutex<Option<LogPosition>>,
     packs: OnceLock<Packs>,
+    findings: Findings,
     /// Held during [`SnapshotStore::retire`].
     retiring: Mutex<()>,
 }
@@ -80,7 +82,7 @@ impl SnapshotStore {
     }
 
     /// Opens the snapshots on this disk without changing anything. Their folder need not exist.
-    pub(super) fn open_read_only(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
+    pub(crate) fn open_read_only(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
         let (receiver, sending_files) = (Mutex::new(None), Mutex::new(Vec::new()));
         let shared = StoreInner {
             disk,
@@ -89,6 +91,7 @@ impl SnapshotStore {
             sending_files,
             damaged: Mutex::default(),
             packs: OnceLock::new(),
+            findings: Findings::default(),
             retiring: Mutex::default(),
         };
         SnapshotStore { shared: Arc::new(shared) }
@@ -289,11 +292,16 @@ impl SnapshotStore {
         self.disk().sync_dir(SNAPSHOT_DIR).map_err(self.disk().error_mapper("sync", SNAPSHOT_DIR))
     }
 
-    fn disk(&self) -> &dyn Disk {
+    /// The damage that is known in this directory.
+    pub fn findings(&self) -> &Findings {
+        &self.shared.findings
+    }
+
+    pub(crate) fn disk(&self) -> &dyn Disk {
         &*self.shared.disk
     }
 
-    fn owner(&self) -> FileOwner {
+    pub(crate) fn owner(&self) -> FileOwner {
         self.shared.owner
     }
 
@@ -304,7 +312,7 @@ impl SnapshotStore {
     }
 }
 
-fn path_of(position: LogPosition) -> String {
+pub(super) fn path_of(position: LogPosition) -> String {
     path_in_snapshot_dir(&file_name(position))
 }
 

@@ -152,6 +152,16 @@ impl SnapshotReader {
         Ok(true)
     }
 
+    /// Checks about this many bytes more. Returns `false` at the end.
+    pub(in crate::storage) fn check_next_bytes(
+        &mut self,
+        bytes: u64,
+    ) -> Result<bool, StorageError> {
+        let end = self.body_offset + bytes;
+        while self.body_offset < end && self.check_next_piece()? {}
+        Ok(!self.is_at_end)
+    }
+
     pub(super) fn verify(mut self) -> Result<SnapshotMeta, StorageError> {
         while self.check_next_piece()? {
             self.yield_if_large();
@@ -199,7 +209,7 @@ impl SnapshotReader {
 
     /// Reads a range of the body without checking it. `None` if the range goes beyond the body's
     /// end.
-    pub(super) fn read_body(
+    pub(crate) fn read_body(
         &self,
         offset: u64,
         length: u64,

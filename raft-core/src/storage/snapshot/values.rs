@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::{SnapshotReader, SnapshotStore, path_of};
+use crate::integrity::FileId;
 use crate::storage::error::StorageError;
 use crate::storage::packs::{self, Packs};
 use crate::types::LogPosition;
@@ -74,6 +75,7 @@ impl SnapshotStore {
         drop(table);
         for position in removable {
             let (disk, path) = (self.disk(), path_of(position));
+            self.findings().retire(FileId::Snapshot(position));
             disk.remove_if_exists(&path).map_err(disk.error_mapper("remove", &path))?;
             self.sync_dir()?;
             // An open file could still be sent, but its values could not.

@@ -6,6 +6,7 @@ use bytes::{Buf, Bytes};
 use kv_service::backup;
 use kv_service::store::moves::{ExportStep, MoveCommand};
 use kv_service::store::shared::SharedStore;
+use raft_core::node::{Remains, StoppedNode};
 use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
 use raft_core::storage::format::{
     PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, encode_batch,
@@ -66,6 +67,9 @@ pub fn log(input: &[u8]) -> bool {
     }
     let FileOwner { cluster, node } = OWNER;
     let meta = Meta { node_id: node, cluster: Some(cluster), ..Meta::create("n", 0) };
+    if let Ok(node) = StoppedNode::open_damaged(disk.start_process()) {
+        drop(Remains::of([&node]));
+    }
     let Ok((_, recovered)) = Storage::read(disk.start_process(), &meta) else { return false };
     for seed in [1, 2] {
         let options = StorageOptions {

@@ -10,11 +10,14 @@ use kv_service::codec::{decode_request, decode_result, encode_request, encode_re
 use kv_service::frame::{read_answer, read_request, take_frame};
 use kv_service::request::{Answer, Expiry, Request};
 use kv_service::store::command::{Command, Operation};
+use kv_service::store::fingerprint::Fingerprint;
 use kv_service::store::level::encode_raise;
 use kv_service::store::reservations::{RESERVATIONS_LEVEL, ReservationCommand};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
+use raft_core::integrity::Notice;
+use raft_core::repair;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
 
@@ -133,6 +136,16 @@ pub fn reservations(input: &[u8]) -> bool {
     check_snapshot(&store);
     assert_eq!(ReservationCommand::decode(&command.encode()), Some(Ok(command)));
     true
+}
+
+pub fn repair(input: &[u8]) -> bool {
+    let answer = repair::Answer::decode(&[input, &crc32fast::hash(input).to_le_bytes()].concat());
+    answer.iter().for_each(|it| assert_eq!(repair::Answer::decode(&it.encode()), answer));
+    let hash = twox_hash::XxHash64::oneshot(0, input).to_le_bytes();
+    answer.is_ok()
+        | repair::Query::decode(input).is_ok()
+        | Fingerprint::decode(&[input, &hash].concat()).is_some()
+        | matches!(Notice::decode(&Bytes::copy_from_slice(input)), Some(Ok(_)))
 }
 
 /// Encodes a command. Returns `None` for commands that only `kv-service` itself encodes.

@@ -20,7 +20,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The sample inputs of a target are in the folder `corpora/NAME`.
-pub const TARGETS: [(&str, Target); 27] = [
+pub const TARGETS: [(&str, Target); 28] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),
     ("requests", messages::requests),
@@ -48,6 +48,7 @@ pub const TARGETS: [(&str, Target); 27] = [
     ("etcd-json", etcd::json),
     ("etcd-snapshot", etcd::snapshot),
     ("reservations", messages::reservations),
+    ("repair", messages::repair),
 ];
 
 /// The limit on the sum of all allocations that a target makes for one input.

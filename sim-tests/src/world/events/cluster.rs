@@ -23,6 +23,7 @@ use crate::world::World;
 use crate::world::cluster_packet::{
     Answer, Applicant, ClusterPacket, PendingChange, ProcessId, Waiter,
 };
+use crate::world::host::Process;
 use crate::world::network::Delivery;
 use crate::world::node_config::{ALIAS_PREFIX, identity};
 use crate::world::packet::Packet;
@@ -49,6 +50,10 @@ impl<A: App> World<A> {
         let (fenced_at, now) = (self.when_fenced(machine, &input), self.local_time(machine));
         let host = &mut self.hosts[machine];
         let status = host.running().map(|running| running.replica.raft().status());
+        if let (Process::Repairing(process), Input::Contact(contact)) = (&mut host.process, &input)
+        {
+            contact.address.iter().for_each(|it| process.repair.add_peer(it.clone()));
+        }
         let Some(driver) = &mut host.driver else { return };
         for action in
             driver.step(now, status.as_ref().map(|status| RaftView { status, now }), input)
@@ -66,7 +71,8 @@ impl<A: App> World<A> {
         let wake_at =
             host.clock.world_time(driver.deadline()).max(self.now + Duration::from_micros(10));
         if wake_at < host.driver_wake_at
-            && (host.running().is_some() || driver.decision().is_none())
+            && (host.running().is_some()
+                || matches!(host.process, Process::Forming(_)) && driver.decision().is_none())
         {
             host.driver_wake_at = wake_at;
             self.schedule_for_process_at(machine, wake_at, ProcessEvent::DriverTimer);
@@ -354,7 +360,7 @@ impl<A: App> World<A> {
     }
 
     /// `None` if the connection breaks or times out.
-    fn delay_between(&mut self, from: Machine, to: Machine) -> Option<Duration> {
+    pub(super) fn delay_between(&mut self, from: Machine, to: Machine) -> Option<Duration> {
         match self.network.route(self.now, from, to, 0) {
             Delivery::Arrives { delay, .. } if delay < CHANGE_TIMEOUT => Some(delay),
             _ => None,

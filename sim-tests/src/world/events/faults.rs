@@ -149,6 +149,9 @@ impl<A: App> World<A> {
                     AddedFault::Program { program, down, .. } => {
                         self.install_program(machine, program, down)
                     }
+                    AddedFault::RotEverywhere {} => self.rot_everywhere = Some(fault_index),
+                    AddedFault::RollBack { .. } if is_beginning => self.copy_disk(machine),
+                    AddedFault::RollBack { .. } => self.roll_back(machine),
                     AddedFault::RotPack { .. } => self.rot_pack(machine),
                     AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
                     AddedFault::DuringChange { .. } => {

@@ -46,6 +46,10 @@ const BANDWIDTH_MIN: u64 = 50_000;
 /// old node has been silent for a while, and the new node completes two catch-up rounds.
 const SECOND_CHECK_EXTRA_TIME: Duration = Duration::from_secs(120);
 
+/// A damaged node follows no leader until it is repaired, or has given up and is replaced. Its last
+/// request during the faults may have got the longest timeout.
+const REPAIR_TIME: Duration = Duration::from_secs(90);
+
 /// The number of the link fault with which `maybe_slow_down_network` slows down all links. The
 /// network identifies each fault by a number. The faults of a plan have small numbers, so the
 /// faults of the final checks use the largest ones.
@@ -63,6 +67,8 @@ pub(in crate::world) struct RecoveryCheck {
     /// Whether this is the second check, in which all machines run.
     is_second_check: bool,
     liveness: Liveness,
+    /// The commit index when the second check began.
+    committed: u64,
     /// Whether a probe is in progress. A probe is a request that tests whether the cluster serves:
     /// first a write, then a read.
     is_probing: bool,
@@ -128,6 +134,7 @@ impl<A: App> World<A> {
                 cluster,
                 machines: quorum,
                 is_second_check: false,
+                committed: 0,
                 liveness,
                 is_probing: false,
             }
@@ -279,14 +286,25 @@ impl<A: App> World<A> {
                 self.schedule_start(machine, Duration::from_millis(10));
             }
         }
-        let limits = self.time_limits(cluster);
+        let mut limits = self.time_limits(cluster);
+        if machines.iter().any(|it| self.hosts[it].is_disk_damaged || self.hosts[it].must_repair) {
+            limits.elect_within += REPAIR_TIME;
+        }
         let [serve_within, settle_within] =
             [limits.serve_within, limits.settle_within].map(|it| it + SECOND_CHECK_EXTRA_TIME);
         let liveness = Liveness::begin(
             self.stalls_end_at(),
             TimeLimits { serve_within, settle_within, ..limits },
         );
-        RecoveryCheck { cluster, machines, is_second_check: true, liveness, is_probing: false }
+        let committed = self.cluster_progress[usize::from(cluster.0)].commit_index;
+        RecoveryCheck {
+            cluster,
+            machines,
+            committed,
+            is_second_check: true,
+            liveness,
+            is_probing: false,
+        }
     }
 
     /// Keeps the machines outside the quorum from helping it, by stopping them. At random, one of
@@ -378,6 +396,9 @@ impl<A: App> World<A> {
         }
         recoveries
             .extend(recovered_clusters.into_iter().map(|cluster| self.begin_second_check(cluster)));
+        if recoveries.is_empty() && self.maybe_rot_everywhere() {
+            recoveries.push(self.begin_second_check(Cluster(0)));
+        }
         if recoveries.is_empty() {
             if 1 < self.plan.clusters && self.plan.recoverable {
                 self.begin_finishing_moves();
@@ -439,7 +460,10 @@ impl<A: App> World<A> {
         ClusterStatus {
             has_leader: self.have_common_leader(machines),
             is_idle: self.clients.iter().all(|client| client.is_idle()),
-            has_converged: is_settled && self.have_applied_same_log(machines),
+            has_converged: is_settled
+                && self.have_applied_same_log(machines)
+                && (!recovery.is_second_check
+                    || self.are_files_in_order(machines, recovery.committed)),
             election_count: self.cluster_progress[usize::from(recovery.cluster.0)].election_count,
         }
     }

@@ -9,6 +9,7 @@
 //! values, value_checks                             the threads for values in files, and their rules
 //! cluster                                          the requests of `raft_core::cluster`
 //! membership                                       changes of the membership, new disks
+//! repair, rot_everywhere, rollback                 damaged disks, and old copies of them
 //! levels                                           old and new programs, upgrades
 //! space                                            small disks, and the way out of full ones
 //! sharding                                         which cluster owns which keys
@@ -32,6 +33,9 @@ mod membership;
 mod packets;
 mod proposals;
 mod raft;
+mod repair;
+mod rollback;
+mod rot_everywhere;
 mod sharding;
 mod space;
 mod start;

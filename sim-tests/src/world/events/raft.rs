@@ -60,7 +60,8 @@ impl<A: App> World<A> {
             }
             Process::Running(_) => LossReason::QueueFull,
             // The receiver has no cluster, but the sender treats it as a member.
-            Process::Forming(_) => {
+            Process::RolledBack(_) => return self.on_frame_for_old_copy(to, frame),
+            Process::Forming(_) | Process::Repairing(_) => {
                 if !self.calls_name_the_caller()
                     && let Ok(Some((cluster, _))) = FrameDecoder::new(FRAME_BYTES_MAX).decode(frame)
                 {
@@ -229,12 +230,15 @@ impl<A: App> World<A> {
             let Some((copy_id, from, message)) = running.inbox.messages.pop_front() else {
                 break running;
             };
-            self.emit_on_machine(
-                machine,
-                MachineEvent::Delivered { copy: copy_id, from, message: &message },
-            );
+            let is_dropped = running.replica.is_in_quarantine();
+            if !is_dropped {
+                self.emit_on_machine(
+                    machine,
+                    MachineEvent::Delivered { copy: copy_id, from, message: &message },
+                );
+            }
             let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
-            let is_raft = message.body.value_message().is_none();
+            let is_raft = message.body.value_message().is_none() && !is_dropped;
             running.replica.step(local_now, Input::Receive(message));
             if is_raft {
                 self.emit_on_machine(machine, MachineEvent::MessageProcessed);
@@ -283,6 +287,7 @@ impl<A: App> World<A> {
             self.begin_snapshot_jobs(machine, work);
         }
         self.begin_value_jobs(machine);
+        self.store_acknowledged(machine);
         if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
         }

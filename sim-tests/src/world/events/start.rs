@@ -14,7 +14,7 @@ use raft_core::replica::Replica;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, META_FILE};
-use raft_core::storage::{FileRemover, Founding, Storage};
+use raft_core::storage::{FileRemover, Founding, Storage, trust};
 use raft_core::types::{LogPosition, Term, Time};
 use raft_core::write::RecoveredState;
 
@@ -109,9 +109,20 @@ impl<A: App> World<A> {
             Ok(founding) => founding,
             Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
         };
-        let Some((storage, recovered)) = self.recover(machine, &dir) else { return };
+        let (local_time, cluster) = (
+            self.local_time(machine),
+            dir.meta().cluster.expect("the directory belongs to a cluster"),
+        );
+        let driver = self.hosts[machine].driver.as_mut().expect("the directory is open");
+        driver.set_cluster(local_time, cluster, founding);
+        let opened = self
+            .recover(machine, &dir)
+            .and_then(|it| Ok((it, trust::load_acknowledged(&**dir.disk())?)));
+        let ((storage, recovered), acknowledged) = match opened {
+            Ok(opened) => opened,
+            Err(error) => return self.repair_or_exit(machine, dir, error),
+        };
         let host = &mut self.hosts[machine];
-        let local_time = host.clock.read(self.now);
         // A fault may have put a wrong file on the disk, such as a file of another cluster.
         // Recovery has succeeded, which is correct only if the node can safely ignore that file.
         if let Some(wrong_file) = host.disk.wrong_file() {
@@ -136,6 +147,12 @@ impl<A: App> World<A> {
         });
         let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
         let mut replica = Replica::new(config, recovered, state, pending_requests_max, local_time);
+        let has_table = acknowledged.is_some();
+        replica.keep_acknowledged(acknowledged);
+        replica.watch_findings(snapshot_store.findings().clone());
+        if self.hosts[machine].disk.is_old_copy() {
+            return self.run_old_copy(machine, dir, replica, has_table);
+        }
         match found_values {
             Some(Ok(found)) => replica.keep_values(found),
             Some(Err(error)) => {
@@ -160,7 +177,8 @@ impl<A: App> World<A> {
         }
         let running = RunningNode {
             replica,
-            cluster: dir.meta().cluster.expect("the directory belongs to a cluster"),
+            cluster,
+            scrubber: self.new_scrubber(machine, &snapshot_store, &dir),
             dir,
             log_writer,
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
@@ -199,8 +217,6 @@ impl<A: App> World<A> {
             downtime_after_stop: None,
             stop_deadline: None,
         };
-        let driver = self.hosts[machine].driver.as_mut().expect("the directory is open");
-        driver.set_cluster(local_time, running.cluster, founding);
         self.hosts[machine].process = Process::Running(Box::new(running));
         self.schedule_driver(machine);
         if recovered_copy.snapshot.is_some() {
@@ -215,8 +231,11 @@ impl<A: App> World<A> {
     }
 
     /// Runs storage recovery, which reads the log and the snapshots.
-    /// Returns `None` if the process has exited or an invariant was violated.
-    fn recover(&mut self, machine: Machine, dir: &DataDir) -> Option<(Storage, RecoveredState)> {
+    fn recover(
+        &mut self,
+        machine: Machine,
+        dir: &DataDir,
+    ) -> Result<(Storage, RecoveredState), StorageError> {
         let host = &mut self.hosts[machine];
         let seed = host.rng.bits();
         let open = |seed| {
@@ -236,22 +255,13 @@ impl<A: App> World<A> {
             // of new log segments.
             opened = open(seed ^ 1);
         }
-        match (opened, first_recovery) {
-            (Err(error), _) => {
-                self.exit_process(machine, Exit::from_storage_error(&error));
-                None
-            }
-            (Ok((storage, second)), Some(first)) => {
-                if let Err(violation) =
-                    durability::check_second_recovery(dir.meta().node_id, &first, &second)
-                {
-                    self.record_violation(violation.rule, violation.details);
-                    return None;
-                }
-                Some((storage, second))
-            }
-            (Ok(opened), None) => Some(opened),
+        if let (Ok((_, second)), Some(first)) = (&opened, first_recovery)
+            && let Err(violation) =
+                durability::check_second_recovery(dir.meta().node_id, &first, second)
+        {
+            self.record_violation(violation.rule, violation.details);
         }
+        opened
     }
 
     /// The `--peers` with which an operator starts the process. A fault may add a mistake to the

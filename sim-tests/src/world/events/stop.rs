@@ -234,7 +234,8 @@ impl<A: App> World<A> {
             }
         }
         match &mut host.process {
-            Process::Down => {}
+            Process::Down | Process::RolledBack(_) => {}
+            Process::Repairing(process) => _ = process.step(local_time),
             Process::Opening => {
                 if let Ok(dir) = host.open_dir(machine, node_id_for(machine, host.wipe_count))
                     && dir.meta().cluster.is_some()
@@ -323,7 +324,8 @@ impl<A: App> World<A> {
                     self.marks.hit(CoverageMark::CandidateCrashed);
                 }
             }
-            Process::Forming(_) | Process::Down => {}
+            Process::Repairing(_) => self.marks.hit_added(AddedMark::CrashInRepair),
+            Process::Forming(_) | Process::RolledBack(_) | Process::Down => {}
         }
     }
 

@@ -200,6 +200,16 @@ impl SnapshotDecoder {
         (!is_unread).then_some(&self.store)
     }
 
+    /// The records that have been read so far, without history.
+    pub fn finish_early(mut self) -> Option<Store> {
+        if matches!(self.next_field, Field::RecordHead | Field::Key(..) | Field::Value(..)) {
+            self.record_count = self.map_builder.len() as u64;
+            self.expect_record();
+        }
+        let store = self.head()?;
+        Some(Store { history: History::starting_at(store.revision + 1), ..store.clone() })
+    }
+
     /// Returns the store if the snapshot was complete.
     pub fn finish(self) -> Result<Store, Malformed> {
         if let Some(legacy) = self.legacy.filter(|_| !matches!(self.next_field, Field::Invalid)) {

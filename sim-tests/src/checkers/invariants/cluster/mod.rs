@@ -291,6 +291,9 @@ impl<A: App> ClusterRules<A> {
     pub(super) fn record_disk_fault(&mut self, fault: &AnyFault, hit_machine: Option<Machine>) {
         use AnyFault::{Added, Basic};
         match (fault, hit_machine) {
+            (Added(AddedFault::RollBack { .. } | AddedFault::RotEverywhere {}), Some(machine)) => {
+                self.damaged_disks.insert(machine)
+            }
             (Basic(Fault::Swap { one, other, .. }), _) => {
                 self.damaged_disks.insert(*one);
                 self.damaged_disks.insert(*other);

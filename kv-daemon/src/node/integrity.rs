@@ -1,0 +1,35 @@
+//! What the server knows about damage, besides the findings of the Raft node.
+
+use std::sync::{MutexGuard, PoisonError};
+
+use super::KvNode;
+
+#[derive(Default)]
+pub struct Integrity {
+    /// What a repair before the start waits for.
+    pub repair: Option<String>,
+    /// The damage because of which this node replaces another.
+    pub replaced: Option<String>,
+    pub comparison_count: u64,
+    pub difference_count: u64,
+    /// What the last comparison of the replicas has found.
+    pub differences: Vec<String>,
+    pub last_difference: Option<String>,
+}
+
+impl KvNode {
+    /// `/health` needs no token, so in a cluster with tokens only the log names the keys that differ.
+    pub fn without_secret_keys(&self, text: String) -> String {
+        match text.find(" from \"").zip(text.rfind('"')).filter(|_| self.settings["tokens"] == true)
+        {
+            Some((start, end)) => {
+                format!("{} that the log names{}", &text[..start], &text[end + 1..])
+            }
+            None => text,
+        }
+    }
+
+    pub fn integrity(&self) -> MutexGuard<'_, Integrity> {
+        self.integrity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

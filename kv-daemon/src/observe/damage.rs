@@ -1,0 +1,56 @@
+//! Damage and differences between replicas, for `/health`, the metrics and the page.
+
+use crate::node::KvNode;
+use crate::telemetry::prometheus::MetricsWriter;
+
+/// What is wrong now.
+pub fn warning(node: &KvNode) -> Option<String> {
+    let raft = node.raft()?;
+    let chunks = Some(raft.store.values().stats().damaged).filter(|count| *count != 0);
+    let values = chunks.map(|count| {
+        format!(
+            "{count} chunks of values are damaged here, and no peer has sent them yet: start the \
+             other members, or write those keys again; kv recover lists them"
+        )
+    });
+    let file = raft.handle.damage_report().unhealed.pop();
+    node.integrity()
+        .differences
+        .first()
+        .map(|it| node.without_secret_keys(it.clone()))
+        .or(file)
+        .or(values)
+}
+
+/// What has been found since the start, and what was done about it.
+pub fn history(node: &KvNode) -> Option<String> {
+    let (latest, known) =
+        (node.raft().and_then(|it| it.handle.damage_report().latest), node.integrity());
+    let replaced = known.replaced.as_ref().map(|why| format!("{why}; a new node takes its place"));
+    [replaced, latest, known.last_difference.clone()]
+        .into_iter()
+        .flatten()
+        .map(|it| node.without_secret_keys(it))
+        .reduce(|a, b| format!("{a}. Also: {b}"))
+}
+
+pub fn add_families(text: &mut MetricsWriter, node: &KvNode) {
+    let report = node.raft().map(|it| it.handle.damage_report()).unwrap_or_default();
+    let known = node.integrity();
+    let is_replacing = known.replaced.is_some() && node.raft().is_none();
+    let unhealed = report.unhealed.len() + usize::from(known.repair.is_some() || is_replacing);
+    let found = report.found + u64::from(known.replaced.is_some() || known.repair.is_some());
+    text.counter("kv_scrub_passes_total", "How often all files were read.", report.passes);
+    text.counter("kv_damage_found_total", "Damage found at the start or by scrubbing.", found);
+    text.gauge("kv_damage_unhealed", "Damaged files that the node still needs.", unhealed);
+    text.counter(
+        "kv_comparisons_total",
+        "Comparisons with other replicas.",
+        known.comparison_count,
+    );
+    text.counter(
+        "kv_comparison_differences_total",
+        "Replicas that were found to differ.",
+        known.difference_count,
+    );
+}

@@ -1,0 +1,75 @@
+//! Carries the requests of [`raft_core::repair`] between nodes.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{HeaderMap, Method, StatusCode};
+use raft_core::cluster::Settings;
+use raft_core::node::RepairPeers;
+use raft_core::repair::{Answer, Repair, Source};
+use raft_core::storage::disk::Disk;
+use tokio::runtime;
+
+use super::node_task::NodeTask;
+use crate::cluster::discovery::send_request;
+use crate::cluster::transport::PeerServer;
+use crate::cluster::transport::headers::problem_detail;
+use crate::node::KvNode;
+
+/// For use on a blocking thread.
+pub struct Peers {
+    pub node: Arc<KvNode>,
+    pub peer_server: PeerServer,
+    /// The repair ends with the task that holds this.
+    pub waiter: Weak<()>,
+}
+
+impl RepairPeers for Peers {
+    fn address_and_settings(&self) -> (String, Settings) {
+        self.node.driver().address_and_settings()
+    }
+
+    fn ask(&mut self, address: &str, query: Bytes, timeout: Duration) -> Result<Bytes, String> {
+        let (address, tls) = (address.to_owned(), self.node.tls.between_nodes.clone());
+        let runtime = runtime::Handle::current();
+        // A task of its own is cancelled if the runtime ends.
+        let request = runtime.spawn(async move {
+            send_request(
+                &address,
+                tls.as_deref(),
+                Method::POST,
+                "/raft/repair",
+                query,
+                HeaderMap::new(),
+                timeout,
+            )
+            .await
+        });
+        let answer = runtime.block_on(request).map_err(|why| why.to_string())??;
+        match answer.status {
+            StatusCode::OK => Ok(answer.body),
+            StatusCode::NOT_FOUND => Ok(Answer::of_older_program().encode()),
+            _ => Err(problem_detail(&answer.body)),
+        }
+    }
+
+    fn on_progress(&mut self, repair: &mut Repair, _is_waiting: bool) -> bool {
+        let caller = self.peer_server.peer_that_expects_us().borrow().clone();
+        caller.into_iter().for_each(|it| repair.add_peer(it.address));
+        self.node.integrity().repair = Some(repair.explain());
+        self.waiter.strong_count() != 0
+    }
+}
+
+impl NodeTask {
+    /// Lets damaged nodes read from this directory.
+    pub fn offer_copies(&self, disk: Arc<dyn Disk>) {
+        let (source, node) = (Source::new(disk), Arc::clone(&self.node));
+        self.peer_server.set_repair_source(Arc::new(move |query| {
+            let status = node.raft().map(|raft| raft.handle.status());
+            node.raft().inspect(|raft| source.read_values_from(raft.store.values()));
+            source.answer(query, status.as_ref().map(|it| &it.core))
+        }));
+    }
+}

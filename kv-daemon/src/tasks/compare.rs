@@ -1,0 +1,126 @@
+//! Compares the replicas (`kv_service::store::fingerprint`). The leader appends the command. Each node
+//! then fetches the fingerprints of the others, and judges only itself.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use hyper::{HeaderMap, Method};
+use kv_service::store::fingerprint::{Compare, Fingerprint, Fingerprinter, differences};
+use kv_service::store::pins::Pinned;
+use raft_core::membership::Membership;
+use raft_core::transport::stream::PeerLink;
+use raft_core::types::NodeId;
+use tokio::time::sleep;
+
+use crate::cluster::discovery::send_request;
+use crate::cluster::transport::PeerServer;
+use crate::cluster::transport::headers::insert_peer_headers;
+use crate::node::{KvNode, RunningRaft};
+
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a member is asked that has not finished yet.
+const POLLS_MAX: usize = 60;
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Hashing takes a quarter of a core.
+const REST_TO_WORK_RATIO: u32 = 3;
+
+/// Returns when a majority has outvoted this node, and says how it differs.
+pub async fn until_outvoted(
+    node: &Arc<KvNode>,
+    peer_server: &PeerServer,
+    interval: Duration,
+) -> String {
+    let raft = node.raft().expect("Raft has started");
+    let mut compared_at = Instant::now();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let status = raft.handle.status();
+        let membership = &status.core.committed_membership;
+        if status.core.is_ready_leader
+            && 1 < membership.members().len()
+            && let Some(command) =
+                { Compare::if_due(&raft.store.view(), compared_at.elapsed(), interval) }
+        {
+            compared_at = Instant::now();
+            raft.handle.propose(command.encode(), Some(compared_at + TIMEOUT)).await;
+        }
+        let Some(view) = raft.store.take_comparison() else { continue };
+        let Ok(Some(own)) = tokio::task::spawn_blocking(move || hash(&view)).await else {
+            continue;
+        };
+        peer_server.set_fingerprint(own.encode());
+        let fingerprints = collect(node, raft, membership, own).await;
+        compared_at = Instant::now();
+        if let Some(why) = record(node, membership, &fingerprints) {
+            return why;
+        }
+    }
+}
+
+/// `None` if the view has kept too much memory alive.
+fn hash(view: &Pinned<Fingerprinter>) -> Option<Fingerprint> {
+    loop {
+        let started_at = Instant::now();
+        match view.with(Fingerprinter::step)? {
+            None => std::thread::sleep(REST_TO_WORK_RATIO * started_at.elapsed()),
+            fingerprint => return fingerprint,
+        }
+    }
+}
+
+async fn collect(
+    node: &KvNode,
+    raft: &RunningRaft,
+    membership: &Membership,
+    own: Fingerprint,
+) -> Vec<(NodeId, Fingerprint)> {
+    let (from, index, tls) = (node.me.node_id, own.index, node.tls.between_nodes.as_deref());
+    let fetch = |to: NodeId| async move {
+        let (address, mut headers) = (&membership.member(to)?.address, HeaderMap::new());
+        insert_peer_headers(PeerLink { cluster: raft.cluster, from, to }, &mut headers);
+        for _ in 0..POLLS_MAX {
+            let answer = send_request(
+                address,
+                tls,
+                Method::POST,
+                "/raft/fingerprint",
+                Bytes::new(),
+                headers.clone(),
+                TIMEOUT,
+            );
+            let answer = answer.await.ok().filter(|it| it.status.is_success())?;
+            match Fingerprint::decode(&answer.body).filter(|it| index <= it.index) {
+                Some(theirs) => return (theirs.index == index).then_some((to, theirs)),
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+        None
+    };
+    let others = Vec::from_iter(membership.members().map(|it| it.0).filter(|id| *id != from));
+    let mut answers = FuturesUnordered::from_iter(others.into_iter().map(fetch));
+    let mut fingerprints = vec![(from, own)];
+    while !differences(membership, &fingerprints).iter().any(|it| it.is_outvoted && it.node == from)
+        && let Some(answer) = answers.next().await
+    {
+        fingerprints.extend(answer);
+    }
+    fingerprints
+}
+
+fn record(
+    node: &KvNode,
+    membership: &Membership,
+    fingerprints: &[(NodeId, Fingerprint)],
+) -> Option<String> {
+    let (found, mut known) = (differences(membership, fingerprints), node.integrity());
+    known.comparison_count += u64::from(1 < fingerprints.len());
+    known.difference_count += found.len() as u64;
+    known.differences = found.iter().map(|it| it.text.clone()).collect();
+    for difference in &found {
+        log::error!("{}", difference.text);
+        known.last_difference = Some(difference.text.clone());
+    }
+    found.into_iter().find(|it| it.is_outvoted && it.node == node.me.node_id).map(|it| it.text)
+}

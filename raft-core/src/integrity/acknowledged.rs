@@ -1,0 +1,72 @@
+//! What each member is known to have had on its disk, and the messages that spread this.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{decode_value, encode_value};
+use crate::membership::MEMBERS_MAX;
+use crate::message::Body;
+use crate::state_machine::Malformed;
+use crate::types::{Index, LogPosition, NodeId, Term};
+
+/// The first byte of a notice. It travels like a value message, which begins with 1 or 2.
+const NOTICE: u8 = 3;
+
+/// For each member, the highest committed index that it has acknowledged, and the highest term in
+/// which it has acknowledged anything. A disk never falls below either.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Acknowledged(BTreeMap<NodeId, (Index, Term)>);
+
+/// A message that takes no part in Raft.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Notice {
+    /// The sender has started, and asks for a `Table` with the id of this message.
+    Question,
+    /// What the sender knows.
+    Table {
+        /// Its table.
+        acknowledged: Acknowledged,
+        /// Whether it leads.
+        is_leader: bool,
+        /// Its last entry and its voters, if it takes part in Raft.
+        log: Option<(LogPosition, Vec<NodeId>)>,
+    },
+    /// The sender needs an entry after this one, to take a snapshot in place of a damaged one.
+    WantsEntry(LogPosition),
+}
+
+impl Acknowledged {
+    /// What is known of a member.
+    pub fn of(&self, id: NodeId) -> (Index, Term) {
+        self.0.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns whether this is news.
+    pub(crate) fn raise(&mut self, id: NodeId, (index, term): (Index, Term)) -> bool {
+        let old = self.of(id);
+        self.0.insert(id, (old.0.max(index), old.1.max(term)));
+        if 2 * MEMBERS_MAX < self.0.len() {
+            let oldest = self.0.iter().min_by_key(|(_, it)| **it).map(|(id, _)| *id);
+            self.0.retain(|id, _| Some(*id) != oldest);
+        }
+        self.of(id) != old
+    }
+
+    pub(crate) fn merge(&mut self, other: &Acknowledged) -> bool {
+        other.0.iter().filter(|(id, known)| self.raise(**id, **known)).count() != 0
+    }
+}
+
+impl Notice {
+    /// The body that carries this notice.
+    pub fn encode(&self) -> Body {
+        Body::of_value_message(encode_value(&(NOTICE, self)).freeze())
+    }
+
+    /// Decodes the result of [`Body::value_message`]; `None` if that is about values.
+    pub fn decode(data: &Bytes) -> Option<Result<Notice, Malformed>> {
+        data.strip_prefix(&[NOTICE]).map(|notice| decode_value(notice, "a notice"))
+    }
+}

@@ -1,0 +1,14 @@
+//! What storage, the replica and peers tell each other about the state of their disks.
+//!
+//! | fault | found by | healed by |
+//! |---|---|---|
+//! | damage in a running node | `storage/scrub.rs` | `replica/healing.rs` |
+//! | damage at a start | `storage/recovery.rs` | `repair/` |
+//! | an old copy of the disk | `replica/rollback.rs` | a new node |
+
+mod acknowledged;
+mod findings;
+
+pub use acknowledged::{Acknowledged, Notice};
+pub(crate) use findings::FileId;
+pub use findings::{DamageReport, Findings};

@@ -1,0 +1,143 @@
+//! Serves what is readable in a directory, whether its node runs, is being repaired, or has lost its
+//! identity. Changes nothing.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::{Answer, Copies, Query};
+use crate::consensus::event::Status;
+use crate::storage::disk::Disk;
+use crate::storage::error::StorageError;
+use crate::storage::packs::Packs;
+use crate::storage::salvage::{self, EntryCopy, Salvage};
+use crate::storage::snapshot::{FileOwner, SnapshotStore};
+use crate::storage::trust;
+use crate::types::{Index, LogPosition, Payload};
+use crate::values::{ValueId, ValueMessage, ValuePin, ValueStore, lock};
+
+/// About how large an answer is, unless one entry is larger.
+const ANSWER_BYTES: u64 = 4 << 20;
+const WAITING_MAX: usize = 8;
+const SNAPSHOTS_MAX: usize = 8;
+
+/// A directory that others repair themselves from.
+pub struct Source {
+    disk: Arc<dyn Disk>,
+    /// An answer takes the memory of a segment, so there is one at a time. Holds the snapshot that was
+    /// verified for a transfer, in case that took longer than the peer waited.
+    turn: Arc<Mutex<Option<LogPosition>>>,
+    /// The pin keeps the values of a node that does not run.
+    values: Mutex<Option<(ValueStore, Option<ValuePin>)>>,
+}
+
+impl Source {
+    /// Reads nothing yet.
+    pub fn new(disk: Arc<dyn Disk>) -> Source {
+        Source { disk, turn: Arc::default(), values: Mutex::default() }
+    }
+
+    /// Answers an encoded [`Query`]. `status` is that of the node, if it runs. Waits for the disk.
+    pub fn answer(&self, query: &[u8], status: Option<&Status>) -> Result<Bytes, String> {
+        let (cluster, query) = Query::decode(query).map_err(|why| why.to_string())?;
+        let owner = salvage::owner_of(&self.disk).filter(|it| it.cluster == cluster);
+        let owner = owner.ok_or("it has no data of this cluster")?;
+        let members = status.into_iter().flat_map(|it| it.membership.members());
+        let mut answer = Answer {
+            has_leader: status
+                .is_some_and(|it| it.leader.is_some() && it.committed_term == it.term),
+            addresses: members.map(|(_, member)| member.address.clone()).collect(),
+            ..Answer::default()
+        };
+        self.read(owner, query, &mut answer)?;
+        Ok(answer.encode())
+    }
+
+    /// Call this once the node runs, because it then moves its values.
+    pub fn read_values_from(&self, store: &ValueStore) {
+        *lock(&self.values) = Some((store.clone(), None));
+    }
+
+    /// A value, if it is intact.
+    pub fn value(&self, id: ValueId) -> Option<Bytes> {
+        let mut values = lock(&self.values);
+        if values.is_none() {
+            let (owner, store) = (salvage::owner_of(&self.disk)?, ValueStore::default());
+            let (_, pin) = Packs::open(Arc::clone(&self.disk), owner, &store).ok()?;
+            *values = Some((store, Some(pin)));
+        }
+        values.as_ref()?.0.read_once(id).ok()
+    }
+
+    fn read(&self, owner: FileOwner, query: Query, answer: &mut Answer) -> Result<(), String> {
+        let snapshots = SnapshotStore::open_read_only(Arc::clone(&self.disk), owner);
+        let turn = Arc::clone(&self.turn);
+        if WAITING_MAX < Arc::strong_count(&turn) {
+            return Err("it is busy with other repairs".to_owned());
+        }
+        match query {
+            Query::Leader => {}
+            Query::Values(request) => {
+                let Ok(ValueMessage::Request(ids)) = ValueMessage::decode(&request) else {
+                    return Err("a malformed request".to_owned());
+                };
+                answer.chunk =
+                    ValueMessage::Answer(ids.into_iter().filter_map(|id| self.value(id)).collect())
+                        .to_bytes();
+            }
+            Query::Entries(last) => {
+                let _turn = lock(&turn);
+                answer.copies = self.copies_through(owner, last).map_err(|it| it.to_string())?;
+                // The state of a distrusted node may differ from what its entries say.
+                let positions = trust::check(&*self.disk).and_then(|()| snapshots.list());
+                let positions = positions.unwrap_or_default().into_iter().rev().take(SNAPSHOTS_MAX);
+                answer.snapshots = positions.filter_map(|it| snapshots.meta(it).ok()).collect();
+            }
+            Query::Chunk(position, offset) => {
+                let mut verified = lock(&turn);
+                let is_intact = offset != 0
+                    || *verified == Some(position)
+                    || snapshots.verify(position).is_ok();
+                *verified = (is_intact && offset == 0).then_some(position);
+                let read = || {
+                    let reader = snapshots.reader(position).ok().filter(|_| is_intact)?;
+                    let length = reader.meta().body_bytes.checked_sub(offset)?.min(ANSWER_BYTES);
+                    reader.read_body(offset, length).ok()?
+                };
+                answer.chunk = read().unwrap_or_default();
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies from the newest segments that have this entry, or at least its head.
+    fn copies_through(
+        &self,
+        owner: FileOwner,
+        last: LogPosition,
+    ) -> Result<Vec<EntryCopy>, StorageError> {
+        let mut copies = Copies::default();
+        // This one tells what came before `last`.
+        let neighbour = LogPosition { index: Index(last.index.0.saturating_sub(1)), ..last };
+        for sequence in salvage::segments(&*self.disk)?.into_iter().rev() {
+            let mut salvage = Salvage::default();
+            // A running node may have removed the file meanwhile.
+            if salvage.read_segment(&*self.disk, owner, sequence).is_ok()
+                && salvage.copies.iter().any(|it| [last, neighbour].contains(&it.position))
+            {
+                copies.add(salvage.copies);
+            }
+            if copies.entry(last).is_some() && copies.before(last).is_some() {
+                break;
+            }
+        }
+        let mut bytes = 0;
+        let fitting = copies.through(last).take_while(|copy| {
+            let is_first = bytes == 0;
+            bytes += 64
+                + if let Some(Payload::Command(it)) = &copy.payload { it.len() as u64 } else { 0 };
+            is_first || bytes <= ANSWER_BYTES
+        });
+        Ok(fitting.cloned().collect())
+    }
+}

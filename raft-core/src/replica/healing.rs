@@ -1,0 +1,64 @@
+//! Retires the damaged segments and snapshots that the scrubber has found. The replica takes a snapshot;
+//! the storage then leaves a damaged segment, and gives up all older files.
+
+use std::time::Duration;
+
+use super::Replica;
+use crate::integrity::{Findings, Notice};
+use crate::membership::Membership;
+use crate::state_machine::StateMachine;
+use crate::types::{LogPosition, Time};
+
+/// The pause between two attempts doubles from the first to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct Healing {
+    findings: Findings,
+    /// The newest snapshot when the attempt began.
+    outdated_snapshot: Option<LogPosition>,
+    retry_at: Time,
+    pause: Duration,
+}
+
+impl<S: StateMachine> Replica<S> {
+    /// Makes the replica heal what a scrubber reports here. It needs no wake-up beyond its usual ones.
+    #[doc(hidden)]
+    pub fn watch_findings(&mut self, findings: Findings) {
+        self.healing.findings = findings;
+    }
+
+    pub(super) fn tend_healing(&mut self) {
+        let (healing, newest) = (&mut self.healing, self.raft.newest_snapshot());
+        if !healing.findings.has_any() {
+            (healing.outdated_snapshot, healing.pause) = (None, Duration::ZERO);
+            return;
+        }
+        let is_busy = self.is_writing_snapshot || newest != self.raft.log().snapshot().position;
+        if self.now < healing.retry_at || is_busy {
+            return;
+        }
+        healing.pause = (2 * healing.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        (healing.retry_at, healing.outdated_snapshot) = (self.now + healing.pause, Some(newest));
+        // A snapshot is named by its last entry, so an idle cluster needs one more.
+        match self.raft.leader().filter(|_| newest == self.raft.log().last()) {
+            Some(leader) if leader == self.raft.common.config.id => self.append_for_healing(newest),
+            Some(leader) if self.state.shares_acknowledgements() => {
+                self.send_notice(leader, 0, &Notice::WantsEntry(newest));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn append_for_healing(&mut self, last: LogPosition) {
+        if self.disk_has_room && last == self.raft.log().last() {
+            self.raft.append_noop();
+        }
+    }
+
+    pub(super) fn snapshot_for_healing(&self) -> Option<(LogPosition, Membership)> {
+        (self.healing.outdated_snapshot? == self.raft.newest_snapshot())
+            .then(|| self.raft.snapshot_point())?
+    }
+}

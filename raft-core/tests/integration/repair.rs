@@ -1,0 +1,147 @@
+//! The repair of one log from a peer: for damage at every place, and a crash after every operation.
+
+use std::sync::Arc;
+
+use raft_core::cluster::Settings;
+use raft_core::config::Config;
+use raft_core::integrity::Notice;
+use raft_core::message::Message;
+use raft_core::repair::{self, Repair, Source};
+use raft_core::replica::{Input, Replica};
+use raft_core::storage::error::StorageError;
+use raft_core::storage::format::{PAGE, SECTOR};
+use raft_core::storage::meta::DataDir;
+use raft_core::storage::simulated_disk::{Crash, SimulatedDisk};
+use raft_core::types::{Index, NodeId, Term, Time};
+use raft_core::write::{RecoveredState, Write};
+
+use crate::node_support::CommandList;
+use crate::wal_support::*;
+
+/// A log of several segments with a truncation and two votes. Its last batch has only the last vote.
+fn sample_disk() -> SimulatedDisk {
+    let disk = formed_disk();
+    meta().store(&*disk.start_process()).unwrap();
+    let (mut storage, _) = open_storage(&disk).unwrap();
+    let replacing = Write {
+        hard_state: Some(voted_in_term(2)),
+        truncate_from: Some(Index(4)),
+        ..append_write(3, 2, 4, 5, 40)
+    };
+    let writes = [append_write(1, 1, 2, 3, 600), append_write(2, 1, 4, 6, 40), replacing]
+        .into_iter()
+        .chain((6..14).map(|index| append_write(index, 2, index, index, 30)))
+        .chain([Write { hard_state: Some(voted_in_term(3)), ..empty_write(14) }]);
+    writes.for_each(|write| _ = storage.write(&[write]).unwrap());
+    storage.append_empty_batch().unwrap();
+    disk.durable_image()
+}
+
+/// `None` if the repair has to wait.
+fn open_or_repair(
+    disk: &SimulatedDisk,
+    peer: &SimulatedDisk,
+) -> Result<Option<RecoveredState>, StorageError> {
+    let damage = match open_storage(disk) {
+        Err(error) if error.is_damage() => error,
+        result => return result.map(|it| Some(it.1)),
+    };
+    let dir = DataDir::open(disk.start_process(), None, 0)?;
+    let mut repair =
+        Repair::begin(&dir, &damage, options(99), (String::new(), Settings::default()), Time(0))?;
+    repair.add_peer("peer:1".to_owned());
+    let source = Source::new(Arc::new(peer.clone()));
+    loop {
+        match repair.step(Time(0))? {
+            repair::Step::Ask(_, query, _) => repair.on_answer(source.answer(&query, None))?,
+            repair::Step::Wait(_) | repair::Step::Replace(_) => return Ok(None),
+            repair::Step::Repaired(_) => return open_storage(disk).map(|it| Some(it.1)),
+        }
+    }
+}
+
+/// The offsets of the bytes of the log that are not zero.
+fn used_bytes(disk: &SimulatedDisk) -> Vec<(String, usize)> {
+    let logs = all_files(disk).into_iter().filter(|(path, _)| path.ends_with(".log"));
+    logs.flat_map(|(path, bytes)| {
+        (0..bytes.len()).filter(move |at| bytes[*at] != 0).map(move |at| (path.clone(), at))
+    })
+    .collect()
+}
+
+#[test]
+fn damage_before_the_last_batch_is_repaired_and_no_damage_changes_the_state() {
+    let intact = sample_disk();
+    let (expected, places) =
+        (open_storage(&intact.durable_image()).unwrap().1, used_bytes(&intact));
+    let (tail, end) = places.last().unwrap().clone();
+    let (last_batch, mut refusals) = ((tail, end / PAGE * PAGE - PAGE), 0);
+    for place @ (path, offset) in places.iter().step_by(3) {
+        for is_flip in [true, false] {
+            let disk = intact.durable_image();
+            match is_flip {
+                true => disk.flip_bit(path, (8 * offset + offset % 8) as u64),
+                false => disk.overwrite(path, (offset / SECTOR * SECTOR) as u64, &[0; SECTOR]),
+            }
+            let files = all_files(&disk);
+            match open_or_repair(&disk, &intact).unwrap() {
+                Some(recovered) => assert!(recovered == expected, "{place:?}"),
+                None => {
+                    assert!(last_batch <= *place && all_files(&disk) == files, "{place:?}");
+                    refusals += 1;
+                }
+            }
+        }
+    }
+    assert!(0 < refusals, "the last vote cannot come from a peer");
+}
+
+#[test]
+fn an_entry_without_a_good_copy_is_never_cut_off() {
+    let disk = sample_disk();
+    let (path, offset) = &used_bytes(&disk)[500];
+    disk.flip_bit(path, 8 * *offset as u64);
+    assert_eq!(open_or_repair(&disk, &disk.durable_image()).unwrap(), None);
+}
+
+#[test]
+fn a_repair_survives_a_power_loss_after_every_operation() {
+    let intact = sample_disk();
+    let expected = Some(open_storage(&intact.durable_image()).unwrap().1);
+    let (path, offset) = &used_bytes(&intact)[500];
+    for operations in 0.. {
+        let disk = intact.durable_image();
+        disk.flip_bit(path, 8 * *offset as u64);
+        disk.stop_after_ops(Some(operations));
+        if open_or_repair(&disk, &intact).is_ok() {
+            return assert!(disk.paths().contains(&format!("{path}.damaged")));
+        }
+        disk.stop_after_ops(None);
+        disk.crash(Crash::Process);
+        for (_, image) in disk.crash_images() {
+            assert!(open_or_repair(&image, &intact).unwrap() == expected, "after {operations}");
+        }
+    }
+}
+
+#[test]
+fn late_evidence_counts_although_the_old_copy_has_led_since() {
+    let recovered = open_storage(&formed_disk()).unwrap().1;
+    let mut replica =
+        Replica::new(Config::new(NODE), recovered, CommandList::default(), 9, Time(0));
+    replica.keep_acknowledged(None);
+    replica.step(Time(0), Input::Wake);
+    while let Some(write) = replica.take_work().write {
+        replica.step(Time(0), Input::Persisted(write.id));
+    }
+    assert_eq!(replica.raft().log().last(), at(2, 2));
+    for (index, is_lost) in [(1, false), (2, true)] {
+        let acknowledged = serde_json::from_str(&format!(r#"{{"7": [{index}, 1]}}"#)).unwrap();
+        let body = Notice::Table { acknowledged, is_leader: false, log: None }.encode();
+        replica.step(
+            Time(0),
+            Input::Receive(Message { from: NodeId(8), to: NODE, term: Term(1), id: 0, body }),
+        );
+        assert_eq!(replica.rollback_evidence().is_some(), is_lost);
+    }
+}

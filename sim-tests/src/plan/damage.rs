@@ -1,0 +1,31 @@
+//! Adds damage to all disks at once, restarts after damage, and old copies of disks.
+
+use std::time::Duration;
+
+use super::sequences::{add, draw_machine};
+use super::*;
+use crate::rng::Rng;
+
+pub(super) fn add_damage(script: &mut Script) {
+    let (mut rng, end) = (Rng::stream(script.plan.seed, "damage", 0), script.plan.fault_phase);
+    if rng.below(3) == 0 {
+        add(script, Duration::ZERO, AddedFault::RotEverywhere {});
+    }
+    for _ in 0..if rng.below(4) == 0 { rng.range(1..5) } else { 0 } {
+        let (at, target) =
+            (rng.uniform_duration(Duration::ZERO, end), draw_machine(&script.plan, &mut rng));
+        let time = rng.log_uniform_duration(Duration::from_millis(100), Duration::from_secs(8));
+        if rng.below(3) == 0 {
+            let target = if rng.coin() { Target::Leader } else { target };
+            add(script, at, AddedFault::RollBack { target, lasts: time });
+            continue;
+        }
+        for _ in 0..rng.range(1..5) {
+            let (rot, file) =
+                (*rng.pick(&BitRot::ALL), *rng.pick(&[FileKind::Wal, FileKind::Snapshot]));
+            add(script, at, Fault::Rot { target, rot, file });
+        }
+        add(script, at + Duration::from_millis(1), Fault::Stop { target, down: time });
+    }
+    script.faults.sort_by_key(|fault| fault.at);
+}
