@@ -58,6 +58,7 @@ struct ReplacedFile {
     wrong_file: WrongFile,
     /// The wrong file as a process sees it (decrypted).
     wrong_bytes: Vec<u8>,
+    packed_values: BTreeSet<ValueId>,
 }
 
 /// A wrong file on a disk.
@@ -229,13 +230,28 @@ impl MachineDisk {
         true
     }
 
-    /// A pack ends with the ids of its values, their number, and a checksum.
     fn note_rot_in_pack(&self, path: &str) {
+        let ids = self.values_in_pack(path);
+        self.extras().rotted_values.extend(ids);
+    }
+
+    fn packed_values(&self) -> BTreeSet<ValueId> {
+        self.pack_paths()
+            .iter()
+            .filter(|it| !it.ends_with(".tmp"))
+            .flat_map(|it| self.values_in_pack(it))
+            .collect()
+    }
+
+    /// A pack ends with the ids of its values, their number, and a checksum.
+    fn values_in_pack(&self, path: &str) -> Vec<ValueId> {
         let pack = self.contents(path).unwrap_or_default();
-        let Some((rest, &[a, b, c, d, ..])) = pack.split_last_chunk::<8>() else { return };
+        let Some((rest, &[a, b, c, d, ..])) = pack.split_last_chunk::<8>() else {
+            return Vec::new();
+        };
         let index_bytes = u32::from_le_bytes([a, b, c, d]) as usize * ValueId::BYTES;
         let index = &rest[rest.len().saturating_sub(index_bytes)..];
-        self.extras().rotted_values.extend(ValueId::list(index));
+        ValueId::list(index).collect()
     }
 
     /// Whether no fault can have made the read of a value fail.
@@ -271,8 +287,13 @@ impl MachineDisk {
             Some(salt) => self.disk.put_file(path, &encrypt_file(SECRET, salt, &wrong_bytes)),
             None => self.disk.put_file(path, &wrong_bytes),
         }
-        let replaced_file =
-            ReplacedFile { path: path.to_owned(), original_bytes, wrong_file, wrong_bytes };
+        let replaced_file = ReplacedFile {
+            packed_values: self.packed_values(),
+            path: path.to_owned(),
+            original_bytes,
+            wrong_file,
+            wrong_bytes,
+        };
         assert!(
             self.extras().replaced_file.replace(replaced_file).is_none(),
             "a file is already replaced"
@@ -295,6 +316,9 @@ impl MachineDisk {
         let is_unchanged = self.contents(&replaced_file.path) == Some(replaced_file.wrong_bytes);
         if is_unchanged {
             self.disk.put_file(&replaced_file.path, &replaced_file.original_bytes);
+            // A node that has run without its snapshot may have collected the values of that.
+            let collected = &replaced_file.packed_values - &self.packed_values();
+            self.extras().rotted_values.extend(collected);
         }
         is_unchanged
     }

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use raft_core::bootstrap::{BootstrapDecision, Hello, Identity, NodeState};
-use raft_core::cluster::{Action, Contact, Driver, Input, Settings, Standing};
+use raft_core::cluster::{Action, Contact, Driver, Input, RaftView, Settings, Standing};
+use raft_core::storage::Founding;
 use raft_core::types::{ClusterId, NodeId, Time};
+
+use crate::support::story::Story;
 
 const OTHER: ClusterId = ClusterId(7);
 
@@ -65,4 +68,22 @@ fn unanswered_calls_do_not_pile_up() {
     let mut driver = formed_alone(false);
     assert_eq!((0..1000).flat_map(|_| claim(&mut driver, "b:1")).count(), 32);
     assert!((0..1000).flat_map(|n| claim(&mut driver, &format!("c:{n}"))).count() <= 256);
+}
+
+#[test]
+fn a_follower_calls_its_leader_only_while_its_address_is_outdated() {
+    let status = Story::from_commands("cluster 3\nlead 1").status(2);
+    let [leader, me] = [1, 2].map(|id| status.membership.member(NodeId(id)).unwrap());
+    for (address, has_moved) in [(me.address.as_str(), false), ("new:1", true)] {
+        let mut driver = Driver::new(identity(2, &me.name, address), Settings::default(), Time(0));
+        driver.set_cluster(Time(0), OTHER, Founding::Deliberate);
+        let actions =
+            driver.step(Time(0), Some(RaftView { status: &status, now: Time(0) }), Input::Wake);
+        assert_eq!(
+            actions
+                .iter()
+                .any(|it| matches!(it, Action::Call(call) if call.address == leader.address)),
+            has_moved
+        );
+    }
 }

@@ -38,7 +38,9 @@ pub(super) fn foreign_frame(our_cluster: ClusterId, message: &Message, rng: &mut
 /// Makes parts of the message contradict each other.
 fn make_contradictory(message: &mut Message, rng: &mut Rng) {
     match &mut message.body {
-        Body::InstallSnapshot { meta, offset, .. } => *offset += meta.body_bytes + 1,
+        Body::InstallSnapshot { meta, offset, .. } => {
+            *offset = offset.wrapping_add(meta.body_bytes).wrapping_add(1)
+        }
         Body::Append { prev, .. } if rng.coin() => prev.term = Term(u64::MAX),
         _ if rng.coin() => message.term = Term(0),
         _ => message.to = message.from,

@@ -65,6 +65,7 @@ impl<A: App> Observer<A> for Invariants<A> {
             }
             TraceEvent::Fault { fault, target, .. } => {
                 self.clusters.iter_mut().for_each(|it| it.record_disk_fault(fault, *target));
+                self.clusters.iter_mut().for_each(|it| it.record_forger(now, fault));
                 Ok(())
             }
             TraceEvent::OnMachine(machine, event) => {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use raft_core::consensus::Raft;
 use raft_core::consensus::event::RoleName;
 use raft_core::storage::format::PAGE;
-use raft_core::types::{ClusterId, Index, NodeId, Term, Time};
+use raft_core::types::{ClusterId, Entry, Index, NodeId, Term, Time};
 use raft_core::write::Write;
 
 use super::raft_state::RaftState;
@@ -134,14 +134,18 @@ struct RetainedWrite {
 
 impl RetainedData {
     pub fn add_write(&mut self, write: &Write) {
-        if let Some(last) = write.entries.last() {
+        self.add_entries(&write.entries);
+    }
+
+    pub(crate) fn add_entries(&mut self, entries: &[Entry]) {
+        if let Some(last) = entries.last() {
             let log_offset = self.log_bytes_written;
             self.writes.push_back(RetainedWrite { last_index: last.index(), log_offset });
         }
         // The log is written in batches of whole pages. A batch has a header of less than a page,
         // and each record in the batch has a header of less than 64 bytes.
         let page = PAGE as u64;
-        let record_bytes: u64 = write.entries.iter().map(|entry| entry.size() + 64).sum();
+        let record_bytes: u64 = entries.iter().map(|entry| entry.size() + 64).sum();
         self.log_bytes_written += (record_bytes + page).next_multiple_of(page);
     }
 
@@ -240,7 +244,7 @@ mod tests {
     use crate::rules::broken_rule;
     use bytes::Bytes;
     use raft_core::consensus::event::RoleName;
-    use raft_core::types::{Entry, HardState, LogPosition, Payload, WriteId};
+    use raft_core::types::{HardState, LogPosition, Payload, WriteId};
 
     const MACHINE: Machine = Machine(0);
 

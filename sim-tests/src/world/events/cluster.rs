@@ -224,6 +224,11 @@ impl<A: App> World<A> {
             Ok(ChangeStep::Wait(pause)) => {
                 self.resume_change(pause, machine, pending, ChangeInput::Begin)
             }
+            // The quorum that has to serve was chosen for the present voters.
+            Ok(ChangeStep::Propose(
+                MembershipChange::Remove(_) | MembershipChange::Promote(_),
+                _,
+            )) if self.is_in_first_check(machine) => {}
             // Disks may have been lost since the operator asked.
             Ok(ChangeStep::Propose(MembershipChange::Remove(id), _))
                 if !self.may_remove(machine, id) => {}

@@ -143,6 +143,11 @@ impl<A: App> World<A> {
         self.schedule(Duration::from_millis(1), Event::CheckLiveness);
     }
 
+    pub(super) fn is_in_first_check(&self, machine: Machine) -> bool {
+        let Phase::Recovery(checks) = &self.phase else { return false };
+        checks.iter().any(|it| !it.is_second_check && it.machines.contains(machine))
+    }
+
     /// The time by which all current pauses and disk calls have ended.
     fn stalls_end_at(&self) -> Time {
         let stall_ends = self.hosts.iter().map(|host| host.paused_until.max(host.disk_busy_until));
@@ -457,13 +462,15 @@ impl<A: App> World<A> {
         let machines = self.member_machines(recovery);
         let is_settled = !recovery.is_second_check
             || self.is_membership_settled(recovery.cluster) && self.is_upgrade_finished(machines);
+        // A member that was cut off learns what is acknowledged with the next write, and a cluster
+        // without keys gets none.
+        let committed = self.key_to_probe(recovery.cluster).map_or(0, |_| recovery.committed);
         ClusterStatus {
             has_leader: self.have_common_leader(machines),
             is_idle: self.clients.iter().all(|client| client.is_idle()),
             has_converged: is_settled
                 && self.have_applied_same_log(machines)
-                && (!recovery.is_second_check
-                    || self.are_files_in_order(machines, recovery.committed)),
+                && (!recovery.is_second_check || self.are_files_in_order(machines, committed)),
             election_count: self.cluster_progress[usize::from(recovery.cluster.0)].election_count,
         }
     }

@@ -29,8 +29,9 @@ impl Campaign {
     fn record_request(&mut self, Message { to, term, id, body, .. }: &Message) {
         let is_vote = matches!(body, Body::RequestVote { .. });
         // All vote requests of a term belong to one campaign. Pre-vote requests belong to the same
-        // campaign only if their ids are consecutive.
-        let is_new_pre_vote = !is_vote && *id != self.id_range.1 + 1;
+        // campaign only if their ids are consecutive, and no node is asked twice.
+        let is_new_pre_vote =
+            !is_vote && (*id != self.id_range.1 + 1 || self.asked_nodes.contains(to));
         if self.term_and_is_vote != (*term, is_vote) || is_new_pre_vote {
             *self = Campaign {
                 term_and_is_vote: (*term, is_vote),
@@ -155,7 +156,7 @@ impl<A: App> ClusterRules<A> {
                     process.read_confirmations.check_reply(message, raft.log().membership())?;
                 }
             }
-            Body::InstallSnapshot { meta, offset, .. } => {
+            Body::InstallSnapshot { meta, offset, .. } if self.forgeries_end_at <= now => {
                 let resend_pause = view.plan().settings.election_timeout_min * 4 / 5;
                 let transfer = process.snapshot_transfers.entry(message.to).or_default();
                 transfer.record_chunk(now, resend_pause, meta, *offset);

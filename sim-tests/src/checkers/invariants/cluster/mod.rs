@@ -53,6 +53,8 @@ pub struct ClusterRules<A: App> {
     damaged_disks: MachineSet,
     /// Machines whose disks have failed or been full because of the plan.
     failing_disks: MachineSet,
+    /// Until then, forged chunks of snapshots make a receiver ask for the real ones again.
+    forgeries_end_at: Time,
     /// The highest term that any node has reached.
     highest_term: Term,
     /// The id of the cluster; `None` until the nodes have formed it.
@@ -139,6 +141,7 @@ impl<A: App> Default for ClusterRules<A> {
             processes: PerMachine::default(),
             damaged_disks: MachineSet::default(),
             failing_disks: MachineSet::default(),
+            forgeries_end_at: Time(0),
             highest_term: Term(0),
             cluster_id: None,
             was_destroyed: false,
@@ -286,6 +289,12 @@ impl<A: App> ClusterRules<A> {
         self.freshness.check_answer(op, index, self.log_history.commit_index())
     }
 
+    pub(super) fn record_forger(&mut self, now: Time, fault: &AnyFault) {
+        if let AnyFault::Basic(Fault::ByzantinePeer { lasts, .. }) = fault {
+            self.forgeries_end_at = self.forgeries_end_at.max(now + *lasts);
+        }
+    }
+
     /// Records that a fault has damaged a disk or made it fail. If the process on that machine
     /// later exits with a storage error, `check_exit` can then accept the exit as expected.
     pub(super) fn record_disk_fault(&mut self, fault: &AnyFault, hit_machine: Option<Machine>) {
@@ -342,6 +351,10 @@ impl<A: App> ClusterRules<A> {
         for entry in &recovered.entries {
             self.log_history.record_append(node, &positions, entry)?;
             positions.push(entry.position);
+        }
+        if self.damaged_disks.contains(machine) {
+            // A repair may have fetched entries in place of a snapshot.
+            disk.retained_data.add_entries(&recovered.entries);
         }
         disk.issued_log = positions.clone();
         disk.unsynced_chunks.clear();
