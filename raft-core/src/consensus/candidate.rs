@@ -53,7 +53,7 @@ impl Raft {
         let common = &mut self.common;
         if !common.may_campaign() || common.snapshots.is_installing() || common.is_vote_unsynced() {
             // Do not campaign now, for one of three reasons:
-            // - A non-voter cannot win. It still sends pre-votes, because the answers say whether
+            // - A non-voter should not lead. It still sends pre-votes, because the answers say whether
             //   it has been removed from the cluster.
             // - A node must not lead while a snapshot replaces its log.
             // - If our vote is not synced yet, the candidate we voted for may still win.
@@ -159,6 +159,10 @@ impl Raft {
                 c.last_position()
             )
         });
+        let is_learner = common.membership().learners().contains_key(&common.config.id);
+        if is_learner && !has_recent_leader && last < common.last_position() {
+            common.blocking_position = Some(common.last_position());
+        }
         common.answer_pre_vote(message, granted);
     }
 

@@ -273,7 +273,8 @@ impl CommonState {
     pub(crate) fn may_campaign(&self) -> bool {
         let (log, me) = (&self.log, self.config.id);
         let was_voter = || !log.is_membership_committed() && log.previous_membership().is_voter(me);
-        (log.membership().is_voter(me) || was_voter()) && !self.is_removed()
+        let is_blocking = self.blocking_position == Some(log.last());
+        (is_blocking || log.membership().is_voter(me) || was_voter()) && !self.is_removed()
     }
 
     /// Whether this node knows, from its own log or from another node, that it is no longer a

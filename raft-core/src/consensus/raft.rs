@@ -60,6 +60,9 @@ pub(crate) struct CommonState {
     /// position at which this node was not a member. This node ignores the report once its own log
     /// has a membership after that position, because that membership may have added it again.
     pub(crate) reported_removal_position: Option<LogPosition>,
+    /// The end of our log when we, a learner without a leader, refused a pre-vote for an older log. The
+    /// sender has a promotion that we lack, and may need our vote. So we campaign until our log changes.
+    pub(crate) blocking_position: Option<LogPosition>,
     /// Set if this node stopped leading during a leadership transfer. The transfer has failed if no
     /// new leader is known by this deadline.
     pub(crate) transfer_deadline: Option<Time>,
@@ -111,6 +114,7 @@ impl Raft {
             last_leader_contact: None,
             newest_leader_message_id: 0,
             reported_removal_position: None,
+            blocking_position: None,
             transfer_deadline: None,
             last_request_id,
             dropped_message_count: 0,

@@ -883,3 +883,19 @@ fn an_absurdly_high_term_is_not_adopted() {
     assert!(story.leads(2) || story.leads(3));
     assert!(story.status(3).term < Term(10));
 }
+
+/// Node 1 counts the learner as a voter, and node 2 is behind both. Node 3 led in term 3, and is gone.
+#[test]
+fn a_learner_that_blocks_the_election_leads_and_hands_over() {
+    let story = Story::from_commands(
+        "voters 1 2 3 learners 4\n\
+         node 1 term=3 log=1,2,2 at 3 voters 1 2 3 4 outgoing 1 2 3\n\
+         node 2 term=3 log=1\n\
+         node 3 term=3 log=1,2,3\n\
+         node 4 term=3 log=1,2,3\n\
+         cut 3\n\
+         run 4s",
+    );
+    assert!(story.leads(1) || story.leads(2));
+    assert_eq!(story.log(1), story.log(4));
+}
