@@ -22,8 +22,10 @@ use crate::write::SnapshotMeta;
 /// How long a snapshot waits for files to be removed before it is tried anyway.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// How long room is kept for a snapshot of which no further chunk arrives.
+/// How long room is kept for a snapshot of which no further chunk arrives. The time doubles whenever
+/// a transfer ends so at its start: a leader on a slow link may take longer to repeat the first chunk.
 const TRANSFER_PAUSE_MAX: Duration = Duration::from_secs(15);
+const PAUSE_DOUBLINGS_MAX: u32 = 6;
 
 /// A leader waits longer after each append that gets no answer. So one of this many refused appends
 /// is answered, without its entries.
@@ -49,6 +51,7 @@ pub(super) struct SpaceWatch {
     /// Since when a snapshot of our own state waits for room.
     waiting_since: Option<Time>,
     incoming: Option<IncomingSnapshot>,
+    pause_doublings: u32,
     /// The last entry that was refused.
     refused: Option<LogPosition>,
     refusal_count: u64,
@@ -101,11 +104,15 @@ impl<S: StateMachine> Replica<S> {
         (space.unpacked_bytes, space.demand.pack_bytes) =
             self.values.as_ref().map_or((0, 0), |it| it.demand());
         space.demand.state_bytes += space.unpacked_bytes;
-        let is_over = |it: &mut IncomingSnapshot| {
-            it.index <= self.raft.log().committed()
-                || it.last_chunk_at + TRANSFER_PAUSE_MAX <= self.now
-        };
-        if space.incoming.take_if(is_over).is_some() {
+        let pause_max = TRANSFER_PAUSE_MAX * (1 << space.pause_doublings);
+        let is_needed = |it: &IncomingSnapshot| self.raft.log().committed() < it.index;
+        let is_over =
+            |it: &mut IncomingSnapshot| !is_needed(it) || it.last_chunk_at + pause_max <= self.now;
+        if let Some(ended) = space.incoming.take_if(is_over) {
+            let was_too_short =
+                is_needed(&ended) && ended.last_chunk_at < ended.first_chunk_at + ROOM_WAIT_MAX;
+            space.pause_doublings =
+                if was_too_short { PAUSE_DOUBLINGS_MAX.min(space.pause_doublings + 1) } else { 0 };
             space.demand.incoming_snapshot_bytes = 0;
         }
         space.demand.incoming_index = space.incoming.map(|it| it.index);
