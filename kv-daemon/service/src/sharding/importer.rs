@@ -165,6 +165,11 @@ impl Importer {
     /// this node.
     pub fn step(&mut self, now: Time, store: &Store, input: Input) -> Step {
         let step = self.next_step(now, store, input);
+        // During the pause of a backup, each attempt would only lengthen the log.
+        if matches!(step, Step::Propose(_)) && store.paused_at().is_some() {
+            self.last_step = None;
+            return Step::Wait(IDLE_PAUSE);
+        }
         if let Step::Ask(..) = step {
             self.last_asked_at = now;
         }
