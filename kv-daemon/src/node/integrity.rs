@@ -18,7 +18,7 @@ pub struct Integrity {
 }
 
 impl KvNode {
-    /// `/health` needs no token, so in a cluster with tokens only the log names the keys that differ.
+    /// A token may read `/health` without access to all keys, so with tokens only the log names the keys that differ.
     pub fn without_secret_keys(&self, text: String) -> String {
         match text.find(" from \"").zip(text.rfind('"')).filter(|_| self.settings["tokens"] == true)
         {

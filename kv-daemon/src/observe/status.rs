@@ -233,7 +233,9 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
 /// During a membership change, the old and the new voters each need a majority.
 fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Option<usize> {
     let is_reachable = |id: &&NodeId| {
-        members.iter().any(|it| it.node_id == node_id_hex(**id) && it.reachable == Some(true))
+        let member = members.iter().find(|it| it.node_id == node_id_hex(**id));
+        // A new leader takes every member for reachable at first, even an old copy of one.
+        member.is_some_and(|it| it.reachable == Some(true) && it.match_index != Some(0))
     };
     let voter_sets = [membership.voters(), membership.outgoing()].into_iter();
     let tolerances = voter_sets

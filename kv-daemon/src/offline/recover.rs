@@ -24,7 +24,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cluster::discovery;
-use crate::config::data_dir_opener::DataDirOpener;
+use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::node::legacy;
 
 pub use crate::sharding::identity::REVISION_BUMP;
@@ -79,6 +79,13 @@ pub fn read_stopped_cluster(
     for (node, dir) in opened_nodes.into_iter().zip(dirs) {
         // Load one store at a time, because a single store may fill most of the memory.
         let (store, log, _) = combine([&node]).map_err(|error| error_message(dir, &error))?;
+        if !dir_opener
+            .open_read_only(dir)
+            .and_then(|it| load_meta(&*it))
+            .is_ok_and(|it| it.is_some())
+        {
+            findings.push(format!("{} has no readable META", dir.display()));
+        }
         if let Err(RecoverError::Storage(damage)) = node.read_log() {
             findings.push(damage.message_without_advice());
         }
@@ -228,7 +235,7 @@ impl StoppedCluster for StoppedNodes {
             return Ok(commands);
         }
         Err(format!(
-            "{} has everything but {}. Name more directories, or check the data (a condition may have \
+            "{} was written, but lacks {}. Name more directories, or check the data (a condition may have \
              had another result), and write or delete damaged keys before you add nodes, after: {}",
             new_dir.display(),
             self.losses.join("; "),

@@ -12,11 +12,12 @@ use raft_core::storage::format::{
 use raft_core::storage::trust::load_acknowledged;
 use raft_core::types::NodeId;
 
+use crate::secure::{create_certificates, with_paths};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
 use crate::support::files::{FilePosition, SECTOR_BYTES, copy_dir, find_in_log, read_all};
 use crate::support::http::Request;
-use crate::support::kv::{KvOutput, kv};
+use crate::support::kv::{KvOutput, kv, new_token};
 use crate::support::{wait_for, wait_until};
 
 const SECRET: [u8; 32] = [7; 32];
@@ -187,6 +188,7 @@ fn a_node_that_has_lost_its_identity_still_gives_its_copies() {
     fs::remove_file(link.join("META")).unwrap();
     let (output, lost) = recover(&mut cluster, "whole");
     assert!(output.code == Some(0) && lost.is_empty(), "{output:?} {lost:?}");
+    assert!(format!("{output:?}").contains("link has no readable META"));
     cluster.start_all();
     assert_all_have(&mut cluster, 40);
     assert!(link.is_symlink() && !link.join("replacement").exists());
@@ -217,7 +219,8 @@ fn without_a_good_copy_nothing_is_served_and_recover_saves_the_rest() {
         assert!(
             reported(&mut cluster, i, "status", "no good copy of entry").contains("kv recover")
         );
-        assert_eq!(cluster.daemon(i).get("/kv/35?consistency=stale").unwrap().status, 503);
+        let refusal = cluster.daemon(i).get("/kv/35?consistency=stale").unwrap();
+        assert!(refusal.status == 503 && refusal.text().contains("kv recover"));
         assert_eq!(metric(&cluster, i, "kv_damage_unhealed"), 1);
     }
     cluster.stop_all();
@@ -372,4 +375,45 @@ fn a_replica_that_differs_from_the_majority_is_named_and_replaced() {
     let text = reported(&mut cluster, 2, "damage", "a new node takes its place");
     assert!(text.contains("node3 differs") && text.contains(r#"from "15" to "15""#), "{text}");
     assert_all_have(&mut cluster, 20);
+}
+
+#[test]
+fn a_new_leader_does_not_count_on_a_member_that_has_not_answered() {
+    let mut cluster = Cluster::start(3, &[]);
+    let old = cluster.wait_leader();
+    write(&cluster, [20]);
+    // Like an old copy, it keeps its connections and answers nothing.
+    cluster.pause(old);
+    let tolerance = wait_for("a new leader", || {
+        cluster.others(old).into_iter().find_map(|i| {
+            cluster.daemon(i).get("/cluster/status").ok()?.json()["failure_tolerance"].as_u64()
+        })
+    });
+    assert_eq!(tolerance, 0);
+}
+
+#[test]
+fn with_tokens_health_does_not_name_the_keys_that_differ() {
+    let mut cluster = Cluster::start(3, &[]);
+    write(&cluster, 10..20);
+    wait_until("the level is raised", || metric(&cluster, 0, "kv_values_converting") == 0);
+    write(&cluster, [20]);
+    cluster.kill_all();
+    forge(&dir_of(&mut cluster, 2), 15);
+    let file = cluster.sandbox.path("tokens").display().to_string();
+    let header = format!("Authorization: Bearer {}", new_token(&file, "reader", &[]));
+    let (_dir, path_of) = create_certificates();
+    let mut flags = with_paths(
+        &["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"],
+        &path_of,
+    );
+    flags.extend([format!("--auth-file={file}"), "--compare-interval=1s".to_owned()]);
+    (0..3).for_each(|i| cluster.node_setup_mut(i).flags.extend(flags.clone()));
+    cluster.start_all();
+    let text = wait_for("a difference", || {
+        let health =
+            cluster.daemon(2).call(&Request::get("/health").with_headers(&[&header])).ok()?;
+        Some(health.json()["damage"].as_str()?.to_owned())
+    });
+    assert!(text.contains("keys that the log names") && !text.contains('"'), "{text}");
 }

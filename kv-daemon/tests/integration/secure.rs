@@ -271,7 +271,7 @@ fn idempotency_keys_are_per_token_and_revoking_a_token_ends_its_open_requests() 
 
 /// Creates a temporary directory with certificate authorities and certificates. Also returns a
 /// function that maps a file name to its path in that directory.
-fn create_certificates() -> (TempDir, impl Fn(&str) -> String) {
+pub fn create_certificates() -> (TempDir, impl Fn(&str) -> String) {
     let dir = TempDir::new().unwrap();
     let path = dir.path().to_owned();
     assert_eq!(kv(&["dev", "certs", path.to_str().unwrap()]).code, Some(0));
@@ -279,7 +279,7 @@ fn create_certificates() -> (TempDir, impl Fn(&str) -> String) {
 }
 
 /// Replaces each file name among the flags with its full path.
-fn with_paths(flags: &[&str], path_of: &impl Fn(&str) -> String) -> Vec<String> {
+pub fn with_paths(flags: &[&str], path_of: &impl Fn(&str) -> String) -> Vec<String> {
     flags
         .iter()
         .map(|it| if it.starts_with('-') { (*it).to_owned() } else { path_of(it) })

@@ -76,6 +76,7 @@ pub enum NodeFailure {
 impl fmt::Display for NodeFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            NodeFailure::Storage(error) if error.is_damage() => error.fmt(f),
             NodeFailure::Storage(error) => write!(f, "the disk failed: {error}"),
             NodeFailure::Restore(why) => {
                 write!(f, "the state could not be restored from its snapshot: {why}")

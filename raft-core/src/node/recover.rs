@@ -27,7 +27,7 @@ use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
 use crate::storage::packs::{Packer, Packs};
-use crate::storage::snapshot::{FileOwner, SnapshotStore};
+use crate::storage::snapshot::{FileOwner, SnapshotReader, SnapshotStore};
 use crate::storage::{Storage, StorageOptions, salvage};
 use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
 use crate::values::ValueStore;
@@ -131,12 +131,7 @@ impl StoppedNode {
             snapshots.open_values_read_only(values)?;
         }
         if let Some(position) = snapshot {
-            let mut reader = snapshots.reader(position)?;
-            state.restore(RestoreStep::Begin)?;
-            while let Some(piece) = reader.next_piece()? {
-                state.restore(RestoreStep::Piece(piece))?;
-            }
-            state.restore(RestoreStep::End)?;
+            restore_snapshot(state, snapshots.reader(position)?)?;
         }
         let snapshot_index = snapshot.unwrap_or(LogPosition::ORIGIN).index;
         for entry in recovered.entries.iter().filter(|entry| snapshot_index < entry.index()) {
@@ -154,6 +149,18 @@ impl StoppedNode {
             term: recovered.hard_state.term,
         })
     }
+}
+
+/// After a storage error, `state` has the pieces before it.
+pub(super) fn restore_snapshot(
+    state: &mut impl StateMachine,
+    mut reader: SnapshotReader,
+) -> Result<(), RecoverError> {
+    state.restore(RestoreStep::Begin)?;
+    while let Some(piece) = reader.next_piece()? {
+        state.restore(RestoreStep::Piece(piece))?;
+    }
+    Ok(state.restore(RestoreStep::End)?)
 }
 
 /// Durably creates a node with this state in an empty directory. The node is the only member of a

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::recover::{LogSummary, RecoverError, StoppedNode, check_not_failed};
+use super::recover::{LogSummary, RecoverError, StoppedNode, check_not_failed, restore_snapshot};
 use crate::consensus::quorum::{VoteResult, vote_result};
 use crate::membership::Membership;
 use crate::repair::Copies;
-use crate::state_machine::{RestoreStep, StateMachine};
+use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
 use crate::storage::meta::Meta;
 use crate::storage::salvage::Salvage;
@@ -149,20 +149,11 @@ impl<'a> Remains<'a> {
         if let Some(snapshots) = &self.snapshots {
             let _pin =
                 state.value_store().map(|it| snapshots.open_values_read_only(it)).transpose()?;
-            let mut reader = snapshots.reader(self.log.log_start)?;
-            state.restore(RestoreStep::Begin)?;
-            loop {
-                match reader.next_piece() {
-                    Ok(Some(piece)) => state.restore(RestoreStep::Piece(piece))?,
-                    Ok(None) => break state.restore(RestoreStep::End)?,
-                    Err(_) => {
-                        break losses.push(format!(
-                            "the rest of snapshot {} ({})",
-                            self.log.log_start,
-                            after_loss(state, level)
-                        ));
-                    }
-                }
+            let start = self.log.log_start;
+            match restore_snapshot(state, snapshots.reader(start)?) {
+                Err(RecoverError::Storage(_)) => losses
+                    .push(format!("the rest of snapshot {start} ({})", after_loss(state, level))),
+                result => result?,
             }
         }
         let mut entries = self.log.entries.iter().peekable();

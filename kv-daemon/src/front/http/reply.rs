@@ -327,7 +327,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::Restoring => unavailable(
             "restoring",
             "this node is still reading its log or a snapshot",
-            "Ask another node, or try again in a moment.",
+            "Ask another node, or try again in a moment. If this lasts, its files may be damaged: \
+             GET /health says what is missing, and when to use kv recover.",
         )
         .with_retry_after(SECOND),
         Reason::ExpectedByOtherCluster { cluster } => unavailable(
