@@ -8,12 +8,14 @@
 //! longer rests.
 //!
 //! [`rest_duration`] computes the length of a rest, and [`Throttle`] sleeps that long.
+//! [`zeroing_rest`] is the same for the thread that prepares the log's files.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::metrics::Counter;
+use crate::space::FileSizes;
 
 /// Rests are three times as long as the work, so the writer uses a quarter of the disk and of a
 /// core, and a snapshot of 300 MB takes about two seconds. A smaller ratio slows clients down more.
@@ -27,6 +29,9 @@ const REST_MAX: Duration = Duration::from_millis(5);
 
 /// Once the log has grown by this many bytes, the writer no longer rests.
 const LOG_GROWTH_BYTES_MAX: u64 = 128 << 20;
+
+/// With less room on the disk, nothing rests.
+const HEADROOM_BYTES_MIN: u64 = 4 * LOG_GROWTH_BYTES_MAX;
 
 /// How long to rest after work that took `work_time`. `log_growth_bytes` is how much the log has
 /// grown since the snapshot was started. The rest shrinks linearly with that growth: at half of
@@ -66,7 +71,7 @@ impl<'a> Throttle<'a> {
 
     /// Ends the rests if the log could fill the disk during them.
     pub(crate) fn set_disk_headroom(&mut self, bytes: u64) {
-        self.may_rest = 4 * LOG_GROWTH_BYTES_MAX <= bytes;
+        self.may_rest = HEADROOM_BYTES_MIN <= bytes;
     }
 
     /// Rests in proportion to the time worked since the last rest. Returns `false` if the node is
@@ -81,6 +86,22 @@ impl<'a> Throttle<'a> {
     }
 }
 
+/// How long to rest while a file is filled with zeroes, of which `bytes_left` are still to come. There is
+/// no rest if the log, growing a quarter as fast, would run out of room meanwhile.
+pub(crate) fn zeroing_rest(
+    work_time: Duration,
+    bytes_left: u64,
+    files: &FileSizes,
+    headroom_bytes: u64,
+) -> Duration {
+    const MARGIN_BYTES: u64 = 2 << 20;
+    let is_ahead = bytes_left / 4 + MARGIN_BYTES <= files.current_room_bytes + files.next_bytes;
+    match is_ahead && HEADROOM_BYTES_MIN <= headroom_bytes {
+        true => rest_duration(work_time, 0),
+        false => Duration::ZERO,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,6 +112,16 @@ mod tests {
     fn a_rest_is_three_times_the_work() {
         assert_eq!(rest_duration(MILLISECOND, 0), 3 * MILLISECOND);
         assert_eq!(rest_duration(Duration::ZERO, 0), Duration::ZERO);
+    }
+
+    #[test]
+    fn zeroing_rests_only_while_it_is_ahead_of_the_log_and_the_disk_has_room() {
+        let rest = |current_room_bytes, headroom_bytes| {
+            let files = FileSizes { current_room_bytes, ..FileSizes::default() };
+            zeroing_rest(MILLISECOND, 64 << 20, &files, headroom_bytes)
+        };
+        assert_eq!(rest(32 << 20, u64::MAX), 3 * MILLISECOND);
+        assert_eq!([rest(16 << 20, u64::MAX), rest(32 << 20, 100 << 20)], [Duration::ZERO; 2]);
     }
 
     #[test]

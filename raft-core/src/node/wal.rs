@@ -13,11 +13,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::Sender;
 use std::sync::{Condvar, Mutex};
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use super::clock::Clock;
 use super::events::{NodeEvent, NodeFailure};
 use super::handle::NodeShared;
+use super::throttle::zeroing_rest;
 use super::{lock, worker};
 use crate::log_writer::{LogWriter, WriteResult};
 use crate::replica::Input;
@@ -74,12 +76,26 @@ pub(crate) fn run_file_job<S: StateMachine>(
     remover: &mut FileRemover,
     job: FileJob,
 ) {
+    let mut work_started_at = Instant::now();
+    let rest = |bytes_left| {
+        let is_closed = lock(&shared.wal_queue.state).is_closed;
+        if let Some(usage) = shared.space_gauge.usage().filter(|_| !is_closed) {
+            let work_time = work_started_at.elapsed();
+            thread::sleep(zeroing_rest(
+                work_time,
+                bytes_left,
+                &usage.files,
+                usage.headroom_bytes(),
+            ));
+        }
+        work_started_at = Instant::now();
+    };
     match job {
         FileJob::Create(job) => {
-            let new_segment = job.run();
+            let new_segment = job.run_with_rests(rest);
             shared.wal_queue.update_and_wake(|state| state.new_segment = Some(new_segment));
         }
-        FileJob::Reserve(job) => job.run(),
+        FileJob::Reserve(job) => job.run_with_rests(rest),
         FileJob::Remove(job) => {
             if let Err(error) = remover.run(job) {
                 log::warn!("old files cannot be removed, trying again later: {error}");

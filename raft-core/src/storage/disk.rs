@@ -4,11 +4,14 @@
 //! durable only after `sync` has returned, and file names only after `sync_dir`. Tests use a
 //! simulated disk, which in a crash may lose anything that was not synced in this way.
 
+mod open_file;
+
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use self::open_file::OpenFile;
 use super::error::StorageError;
 
 /// A large file is written, or truncated, in steps of this size, with a sync after each step.
@@ -144,9 +147,38 @@ pub trait DiskFile: Send {
     fn len(&self) -> io::Result<u64>;
     /// Makes the next reads come from the device instead of a cache, if that is possible.
     fn forget_cached(&self) {}
+    /// A hint that whole pages will be written, and not read soon. Returns whether they will go
+    /// straight to the device. They still need a `sync`.
+    fn bypass_cache(&mut self) -> bool {
+        false
+    }
     /// Whether the file holds nothing.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
+    }
+}
+
+impl dyn DiskFile + '_ {
+    /// Like [`DiskFile::write_zeroes`], in steps that delay a sync of the log only a little. Calls `rest`
+    /// between them, with the number of bytes that are left.
+    pub(super) fn write_zeroes_in_steps(
+        &mut self,
+        offset: u64,
+        bytes: u64,
+        mut rest: impl FnMut(u64),
+    ) -> io::Result<()> {
+        const STEP_BYTES: u64 = BYTES_PER_SYNC / 4;
+        let is_cached = !self.bypass_cache();
+        for written in (0..bytes).step_by(STEP_BYTES as usize) {
+            if written != 0 {
+                if is_cached && written.is_multiple_of(BYTES_PER_SYNC) {
+                    self.sync()?;
+                }
+                rest(bytes - written);
+            }
+            self.write_zeroes(offset + written, STEP_BYTES.min(bytes - written))?;
+        }
+        Ok(())
     }
 }
 
@@ -211,13 +243,13 @@ impl Disk for FileDisk {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(FILE_MODE);
         let file = options.open(self.full_path(path))?;
-        Ok(Box::new(OpenFile(file)))
+        Ok(Box::new(OpenFile::new(file)))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         let file =
             OpenOptions::new().read(true).write(!self.read_only).open(self.full_path(path))?;
-        Ok(Box::new(OpenFile(file)))
+        Ok(Box::new(OpenFile::new(file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -315,31 +347,6 @@ impl Disk for FileDisk {
             Some(if is_kept { 0 } else { entry.metadata().ok()?.len() })
         };
         fs::read_dir(self.full_path(dir)).ok()?.map(|entry| length_of(entry.ok()?)).sum()
-    }
-}
-
-struct OpenFile(File);
-
-impl DiskFile for OpenFile {
-    #[cfg(target_os = "linux")]
-    fn forget_cached(&self) {
-        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
-    }
-
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(buf, offset)
-    }
-
-    fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(data, offset)
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
-        self.0.sync_data()
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
     }
 }
 

@@ -120,7 +120,7 @@ pub struct WriteReport {
     /// Received snapshots for which the disk has no room. Report these too before reporting that
     /// `last_id` is synced.
     pub snapshots_without_space: Vec<LogPosition>,
-    /// How long the disk took to sync; zero when there was nothing to sync.
+    /// How long the disk took to write and sync; zero when there was nothing to sync.
     pub sync_duration: Duration,
     /// Bytes written to the log.
     pub bytes: u64,

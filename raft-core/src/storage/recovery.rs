@@ -95,6 +95,7 @@ pub(super) fn examine_log(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedL
 
     let mut replay = Replay::default();
     let mut remaining_sequences = sequences.iter().copied();
+    let mut buffer = Vec::new();
     let tail = loop {
         let Some(sequence) = remaining_sequences.next() else {
             let last_sequence = sequences.last().expect("there is at least one segment");
@@ -108,7 +109,7 @@ pub(super) fn examine_log(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedL
                 found,
             ));
         };
-        let (header, bytes) = read_segment(disk, owner, sequence)?;
+        let (header, bytes) = read_segment(disk, owner, sequence, buffer)?;
         let mut segment = LoadedSegment {
             header,
             bytes,
@@ -128,6 +129,7 @@ pub(super) fn examine_log(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedL
         if !is_closed {
             break segment;
         }
+        buffer = segment.bytes;
     };
 
     let preallocated_next = check_later_segments(disk, owner, remaining_sequences, &tail)?;
@@ -212,7 +214,7 @@ fn check_later_segments(
 ) -> Result<Option<SegmentHeader>, StorageError> {
     let mut preallocated_next = None;
     for sequence in later_sequences {
-        let (header, bytes) = read_segment(disk, owner, sequence)?;
+        let (header, bytes) = read_segment(disk, owner, sequence, Vec::new())?;
         let file_name = |sequence| disk.display_path(&segment_path(sequence));
         if !is_zero(&bytes[PAGE..]) {
             let expected = format!("a batch, since {} is in use", file_name(sequence));

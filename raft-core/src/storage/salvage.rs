@@ -105,6 +105,7 @@ impl Salvage {
         let length = file.len().map_err(disk.error_mapper("read", &path))?;
         let length = if length <= SEGMENT_BYTES_MAX { length as usize } else { 0 };
         let mut bytes = vec![0; length.next_multiple_of(PAGE).max(2 * PAGE)];
+        file.forget_cached();
         if file.read_at(0, &mut bytes[..length]).is_err() {
             for (offset, page) in (0..).step_by(PAGE).zip(bytes[..length].chunks_mut(PAGE)) {
                 match file.read_at(offset, page).map_err(disk.error_mapper("read", &path)) {

@@ -46,8 +46,12 @@ impl SegmentJob {
     /// Creates the file, full of zeroes, and syncs it. If that fails, the file is removed, and the
     /// next call of `Wal::segment_job` returns a new job.
     pub fn run(self) -> Result<NewSegment, StorageError> {
+        self.run_with_rests(drop)
+    }
+
+    pub(crate) fn run_with_rests(self, rest: impl FnMut(u64)) -> Result<NewSegment, StorageError> {
         let SegmentJob { disk, path, header, job_guard } = self;
-        let file = write_segment(&*disk, &path, &header, &[])?;
+        let file = write_segment(&*disk, &path, &header, &[], rest)?;
         Ok(NewSegment { file, path, header, _job_guard: job_guard })
     }
 }
@@ -71,15 +75,17 @@ pub(super) fn write_segment(
     path: &str,
     header: &SegmentHeader,
     batches: &[u8],
+    rest: impl FnMut(u64),
 ) -> Result<Box<dyn DiskFile>, StorageError> {
     let used_bytes = (PAGE + batches.len()) as u64;
     assert!(used_bytes <= header.length, "the batches must fit into the segment");
     disk.remove_if_exists(path).map_err(disk.error_mapper("create", path))?;
     let create_and_fill = || -> io::Result<Box<dyn DiskFile>> {
         let mut file = disk.create(path)?;
+        file.bypass_cache();
         file.write_at(0, &header.encode())?;
         file.write_at(PAGE as u64, batches)?;
-        file.write_zeroes(used_bytes, header.length - used_bytes)?;
+        file.write_zeroes_in_steps(used_bytes, header.length - used_bytes, rest)?;
         file.sync()?;
         Ok(file)
     };
@@ -91,15 +97,22 @@ pub(super) fn write_segment(
 }
 
 /// Reads a whole segment. Checks that its header names `owner` (the expected cluster and node) and
-/// `sequence` (the number in the file's name).
+/// `sequence` (the number in the file's name). Reuses the memory of `bytes`.
 pub(super) fn read_segment(
     disk: &dyn Disk,
     owner: FileOwner,
     sequence: u64,
+    mut bytes: Vec<u8>,
 ) -> Result<(SegmentHeader, Vec<u8>), StorageError> {
     let (header, file) = open_segment(disk, owner, sequence)?;
     // Allocate only now, when it is certain that the file is a segment and has the right size.
-    let mut bytes = vec![0; header.length as usize];
+    if !(header.length..=2 * header.length).contains(&(bytes.capacity() as u64)) {
+        drop(bytes);
+        bytes = Vec::with_capacity((header.length as usize).next_power_of_two());
+    }
+    bytes.resize(header.length as usize, 0);
+    // The log is written past the cache, where outdated zeroes would look like its end.
+    file.forget_cached();
     file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", &segment_path(sequence)))?;
     Ok((header, bytes))
 }

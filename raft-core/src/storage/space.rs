@@ -54,7 +54,11 @@ impl Reserve {
 impl ReserveJob {
     /// Changes the file. After a failure, a later job tries again.
     pub fn run(self) {
-        if let Err(error) = self.try_run() {
+        self.run_with_rests(drop);
+    }
+
+    pub(crate) fn run_with_rests(self, rest: impl FnMut(u64)) {
+        if let Err(error) = self.try_run(rest) {
             log::debug!("the reserve cannot get {} bytes: {error}", self.bytes);
             // The file may have grown halfway. It has to count, so that it is given up when needed.
             let length = self.disk.open(RESERVE_PATH).and_then(|file| file.len());
@@ -64,7 +68,7 @@ impl ReserveJob {
         }
     }
 
-    fn try_run(&self) -> std::io::Result<()> {
+    fn try_run(&self, rest: impl FnMut(u64)) -> std::io::Result<()> {
         if self.bytes == 0 {
             self.disk.remove_if_exists(RESERVE_PATH)?;
             self.reserve.0.store(0, Ordering::SeqCst);
@@ -72,7 +76,7 @@ impl ReserveJob {
         }
         let mut file = self.disk.open(RESERVE_PATH).or_else(|_| self.disk.create(RESERVE_PATH))?;
         let offset = file.len()?.min(self.old_bytes);
-        file.write_zeroes(offset, self.bytes - offset)?;
+        file.write_zeroes_in_steps(offset, self.bytes - offset, rest)?;
         file.sync()
     }
 }

@@ -88,7 +88,7 @@ impl SegmentFactory {
         batches: &[u8],
     ) -> Result<Box<dyn DiskFile>, StorageError> {
         let temporary_path = format!("{WAL_DIR}/{:010}.tmp", header.sequence);
-        let file = write_segment(&*self.disk, &temporary_path, header, batches)?;
+        let file = write_segment(&*self.disk, &temporary_path, header, batches, drop)?;
         self.rename_segment(&temporary_path, header.sequence)?;
         Ok(file)
     }
@@ -106,7 +106,9 @@ impl SegmentFactory {
 
     fn open_segment(&self, sequence: u64) -> Result<Box<dyn DiskFile>, StorageError> {
         let path = segment_path(sequence);
-        self.disk.open(&path).map_err(self.disk.error_mapper("open", &path))
+        let mut file = self.disk.open(&path).map_err(self.disk.error_mapper("open", &path))?;
+        file.bypass_cache();
+        Ok(file)
     }
 
     /// Builds the error for a failure after which it is unknown what is durable. Even a full disk
@@ -459,7 +461,7 @@ impl Wal {
         self.factory.new_header(sequence + 1, round_up_to_page(next_length))
     }
 
-    /// Writes and syncs one batch. Returns how long the sync took.
+    /// Writes and syncs one batch. Returns how long both took.
     fn write_batch(&mut self, records: &[Record<Bytes>]) -> Result<Duration, StorageError> {
         let sequence = self.last_batch.next_sequence();
         let previous_crc = self.last_batch.crc;
@@ -468,9 +470,10 @@ impl Wal {
         let end = self.write_offset + header.padded_length();
         assert!(end <= self.current_header().length, "a batch must fit into its segment");
 
+        // A write past the cache waits for the device, and may leave nothing for the sync.
+        let sync_started_at = Instant::now();
         let write_result = self.file.write_at(self.write_offset, &self.buffer);
         write_result.map_err(|error| self.fatal_error("write", error))?;
-        let sync_started_at = Instant::now();
         let sync_result = self.file.sync();
         sync_result.map_err(|error| self.fatal_error("sync", error))?;
         let sync_duration = sync_started_at.elapsed();

@@ -169,6 +169,10 @@ impl DiskFile for EncryptedFile {
         self.inner.forget_cached();
     }
 
+    fn bypass_cache(&mut self) -> bool {
+        self.inner.bypass_cache()
+    }
+
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let end = checked_end(offset, buf.len() as u64)?;
         if self.known_length_min.get() < end && self.len()? < end {

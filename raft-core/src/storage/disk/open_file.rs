@@ -1,0 +1,133 @@
+//! A file of a real file system, which can be written past the page cache.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use super::DiskFile;
+use crate::storage::format::PAGE;
+
+/// Limits the buffer for direct writes.
+const PART_BYTES: usize = 1 << 20;
+
+pub(super) struct OpenFile {
+    file: File,
+    /// Whether whole pages are written directly. Everything else goes through the cache.
+    bypasses_cache: bool,
+    /// Whether the file has `O_DIRECT` now.
+    is_direct: Cell<bool>,
+    /// A direct write needs memory that begins at a page.
+    buffer: Vec<u8>,
+}
+
+impl OpenFile {
+    pub fn new(file: File) -> OpenFile {
+        OpenFile { file, bypasses_cache: false, is_direct: Cell::new(false), buffer: Vec::new() }
+    }
+
+    fn set_direct(&self, is_direct: bool) -> io::Result<()> {
+        if self.is_direct.get() != is_direct {
+            set_direct_flag(&self.file, is_direct)?;
+            self.is_direct.set(is_direct);
+        }
+        Ok(())
+    }
+
+    fn write_directly(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.set_direct(true)?;
+        self.buffer.resize(self.buffer.len().max(data.len().min(PART_BYTES) + PAGE), 0);
+        let start = self.buffer.as_ptr().addr().wrapping_neg() % PAGE;
+        for (offset, part) in (offset..).step_by(PART_BYTES).zip(data.chunks(PART_BYTES)) {
+            let aligned = &mut self.buffer[start..][..part.len()];
+            aligned.copy_from_slice(part);
+            self.file.write_all_at(aligned, offset)?;
+        }
+        Ok(())
+    }
+}
+
+impl DiskFile for OpenFile {
+    #[cfg(target_os = "linux")]
+    fn forget_cached(&self) {
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
+    fn bypass_cache(&mut self) -> bool {
+        self.bypasses_cache = self.set_direct(true).is_ok();
+        self.bypasses_cache
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.set_direct(false)?;
+        self.file.read_exact_at(buf, offset)
+    }
+
+    fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if self.bypasses_cache
+            && offset.is_multiple_of(PAGE as u64)
+            && data.len().is_multiple_of(PAGE)
+        {
+            match self.write_directly(offset, data) {
+                // The device has larger blocks.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    self.bypasses_cache = false
+                }
+                result => return result,
+            }
+        }
+        self.set_direct(false)?;
+        self.file.write_all_at(data, offset)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn set_direct_flag(file: &File, is_direct: bool) -> io::Result<()> {
+    let mut flags = rustix::fs::fcntl_getfl(file)?;
+    flags.set(rustix::fs::OFlags::DIRECT, is_direct);
+    Ok(rustix::fs::fcntl_setfl(file, flags)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn set_direct_flag(_: &File, _: bool) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_of_any_shape_reach_a_reader_that_has_cached_the_file() {
+        let temporary = tempfile::NamedTempFile::new().unwrap();
+        let (mut file, mut expected) = (OpenFile::new(temporary.reopen().unwrap()), Vec::new());
+        file.bypass_cache();
+        let writes = [
+            (0, PART_BYTES + 3 * PAGE),
+            (5, 10),
+            (0, PAGE),
+            (PAGE, 0),
+            (PAGE, 100),
+            (7, PAGE),
+            (PAGE, 2 * PART_BYTES),
+        ];
+        for (number, (offset, length)) in writes.into_iter().enumerate() {
+            let data = Vec::from_iter((number..number + length).map(|it| (it % 251) as u8));
+            file.write_at(offset as u64, &data).unwrap();
+            expected.resize(expected.len().max(offset + length), 0);
+            expected[offset..][..length].copy_from_slice(&data);
+            assert!(std::fs::read(temporary.path()).unwrap() == expected, "write {number}");
+            let mut part = [0; 9];
+            file.read_at(3, &mut part).unwrap();
+            assert_eq!(part, expected[3..12]);
+        }
+    }
+}
