@@ -223,12 +223,14 @@ fn may_retry(retry_at: Option<Time>, now: Time) -> bool {
 pub struct SnapshotFileReader {
     snapshots: SnapshotStore,
     open_snapshot: Option<(LogPosition, SnapshotReader)>,
+    /// The next piece of that snapshot, if it was read ahead.
+    early_piece: Option<Result<Option<bytes::Bytes>, StorageError>>,
 }
 
 impl SnapshotFileReader {
     /// A reader for these snapshots.
     pub fn new(snapshots: SnapshotStore) -> SnapshotFileReader {
-        SnapshotFileReader { snapshots, open_snapshot: None }
+        SnapshotFileReader { snapshots, open_snapshot: None, early_piece: None }
     }
 
     /// Reads a chunk for a follower.
@@ -245,9 +247,17 @@ impl SnapshotFileReader {
         Input::RestorePiece { snapshot, number: request.number, piece }
     }
 
+    /// Reads the next piece while the state machine is busy with the last one.
+    pub(crate) fn read_ahead(&mut self) {
+        if let Some((_, reader)) = &mut self.open_snapshot {
+            self.early_piece.get_or_insert_with(|| reader.next_piece());
+        }
+    }
+
     fn next_piece(&mut self, request: &PieceRequest) -> Result<Option<bytes::Bytes>, StorageError> {
         let position = request.meta.position;
         if request.number == 0 {
+            self.early_piece = None;
             self.open_snapshot = Some((position, self.snapshots.reader(position)?));
         }
         let Some((_, reader)) =
@@ -255,7 +265,7 @@ impl SnapshotFileReader {
         else {
             unreachable!("pieces are requested in order, from 0 on")
         };
-        let piece = reader.next_piece()?;
+        let piece = self.early_piece.take().unwrap_or_else(|| reader.next_piece())?;
         if piece.is_none() {
             self.open_snapshot = None;
         }

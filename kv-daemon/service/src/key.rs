@@ -44,6 +44,18 @@ impl Key {
         }
     }
 
+    /// Numbers that are ordered like inline keys, and faster to compare. The first two overlap. The
+    /// length tells zeroes at the end of a key from the padding.
+    #[inline]
+    fn as_numbers(&self) -> Option<(u128, u64, u8)> {
+        let Repr::Inline { len, bytes } = &self.0 else { return None };
+        Some((
+            u128::from_be_bytes(*bytes.first_chunk()?),
+            u64::from_be_bytes(*bytes.last_chunk()?),
+            *len,
+        ))
+    }
+
     pub fn to_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.as_bytes())
     }
@@ -70,8 +82,12 @@ impl PartialOrd for Key {
 }
 
 impl Ord for Key {
+    #[inline]
     fn cmp(&self, other: &Key) -> Ordering {
-        self.as_bytes().cmp(other.as_bytes())
+        match (self.as_numbers(), other.as_numbers()) {
+            (Some(ours), Some(theirs)) => ours.cmp(&theirs),
+            _ => self.as_bytes().cmp(other.as_bytes()),
+        }
     }
 }
 
@@ -101,7 +117,9 @@ mod tests {
     #[test]
     fn inline_and_shared_keys_are_ordered_by_their_bytes() {
         let long = vec![b'b'; 23];
-        let keys: [&[u8]; 6] = [b"", b"a", b"a\0", &long[..22], &long, b"c"];
+        let (early, late) = (b"bbbbbbbbbbbbbbbbaz", b"bbbbbbbbbbbbbbbbbbbbba");
+        let keys: [&[u8]; 10] =
+            [b"", b"a", b"a\0", b"a\0\x01", early, late, &long[..22], &long, b"c", b"\xff"];
         for (a, b) in keys.iter().zip(&keys[1..]) {
             assert!(Key::new(a) < Key::new(b));
             assert_eq!(Key::new(a).as_bytes(), *a);

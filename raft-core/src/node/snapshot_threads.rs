@@ -95,4 +95,5 @@ pub(crate) fn read<S: StateMachine>(
         SnapshotReadJob::Chunk(request) => reader.read_chunk(request),
         SnapshotReadJob::Piece(request) => reader.read_piece(&request),
     }]);
+    reader.read_ahead();
 }

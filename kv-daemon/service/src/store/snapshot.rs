@@ -55,6 +55,7 @@
 //! 2^32 - 1 and holds the "after" record. The header does not count dummy changes.
 
 mod decoder;
+mod rewind;
 
 use std::hash::Hasher;
 use std::mem;

@@ -117,18 +117,18 @@ impl Store {
             files.convert(&mut after);
         }
         self.count_in(key, &after);
-        let (key, before) = match self.map.get_mut(key) {
+        let key = Key::new(key);
+        let before = match self.map.get_mut(&key) {
             Some(stored) => {
                 after.create_revision = stored.create_revision;
                 after.marked_version += stored.version().min(COUNTER_MAX - 1);
                 let before = std::mem::replace(stored, after.clone());
-                self.count_out(key, &before);
-                (Key::new(key), Some(before))
+                self.count_out(key.as_bytes(), &before);
+                Some(before)
             }
             None => {
-                let key = Key::new(key);
                 self.map.insert(key.clone(), after.clone());
-                (key, None)
+                None
             }
         };
         let result = OperationResult::Put { created: before.is_none(), version: after.version() };

@@ -10,6 +10,7 @@ use twox_hash::XxHash64;
 
 use super::command::any_command;
 use super::*;
+use crate::store::command::{Command, KeyOrRange, Operation};
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::PIECE_BYTES;
 
@@ -254,6 +255,31 @@ fn restored_values_have_unshared_buffers_without_spare_capacity() {
     let mut store = SharedStore::new();
     restore(&mut store, std::slice::from_ref(&piece)).unwrap();
     assert!(piece.is_unique());
+}
+
+/// Each of five steps writes or deletes the key, and may end its transaction.
+#[test]
+fn every_short_history_of_a_key_is_restored() {
+    for steps in 0..1 << 10 {
+        let (mut original, mut then) = (SharedStore::new(), Vec::new());
+        for step in 0..5 {
+            then.push(match steps >> (2 * step) & 1 {
+                0 => Operation::Put { key: bytes("k"), value: bytes(&step.to_string()) },
+                _ => Operation::Delete(KeyOrRange::One(bytes("k"))),
+            });
+            if steps >> (2 * step) & 2 == 0 {
+                let command = Command {
+                    compares: Vec::new(),
+                    then: std::mem::take(&mut then),
+                    otherwise: Vec::new(),
+                };
+                original.apply(position_at(step + 1), &command.encode());
+            }
+        }
+        let mut restored = SharedStore::new();
+        restore(&mut restored, &collect_pieces(original.snapshot())).unwrap();
+        assert_eq!(restored.view(), original.view(), "{steps:010b}");
+    }
 }
 
 proptest! {

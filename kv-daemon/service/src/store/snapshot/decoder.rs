@@ -1,7 +1,7 @@
 //! Builds a store from a snapshot, or refuses the snapshot as a whole.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, LinkedList};
+use std::collections::LinkedList;
 use std::fmt::Display;
 use std::mem;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use raft_core::types::Index;
 use raft_core::values::ValueStore;
 use raft_core::yielding::yield_if_due;
 
+use super::rewind::Rewind;
 use super::{
     CHANGE_HEAD_BYTES, DUMMY_CHANGE_NUMBER, Extras, HEADER_BYTES, RECORD_HEAD_BYTES,
     VERSION_WITH_LEVEL, VERSION_WITHOUT_LEVEL,
@@ -52,8 +53,7 @@ pub(crate) struct SnapshotDecoder {
     changes: LinkedList<(EventId, Change)>,
     /// The number of changes that the header announced.
     change_count: u64,
-    /// For each key in `changes`: its record before the oldest change read so far.
-    oldest_records: BTreeMap<Key, Option<StoredRecord>>,
+    rewind: Rewind,
     /// The field that is expected next.
     next_field: Field,
     /// The bytes of `next_field` that arrived in earlier pieces.
@@ -110,7 +110,7 @@ impl SnapshotDecoder {
             extras_length: 0,
             changes: LinkedList::new(),
             change_count: 0,
-            oldest_records: BTreeMap::new(),
+            rewind: Rewind::default(),
             next_field: Field::Version,
             partial_field: Vec::new(),
             has_begun: false,
@@ -217,7 +217,7 @@ impl SnapshotDecoder {
         }
         match self.next_field {
             Field::End => {
-                drop(self.oldest_records);
+                drop(self.rewind);
                 let history = History::restore(self.store.history.oldest_revision(), self.changes);
                 Ok(Store { history, ..self.store })
             }
@@ -458,9 +458,7 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Adds a change to the history, and derives the key's record after the change. Changes arrive
-    /// newest first. If a newer change of the key has been read, the "before" record of that newer
-    /// change is used. Otherwise the key's current record is used.
+    /// Adds a change to the history, and derives the key's record after the change.
     ///
     /// A dummy change is not added. It only supplies the "after" record for the change read next.
     fn add_change(
@@ -469,11 +467,11 @@ impl SnapshotDecoder {
         key: Key,
         before: Option<StoredRecord>,
     ) -> Result<(), Malformed> {
-        let before_newer_change = self.oldest_records.insert(key.clone(), before.clone());
         if id.number == DUMMY_CHANGE_NUMBER {
+            self.rewind.set(key, before);
             return Ok(());
         }
-        let after = before_newer_change.unwrap_or_else(|| self.store.map.get(&key).cloned());
+        let after = self.rewind.undo(&self.store, id, &key, before.clone());
         let after = after.map(|after| StoredRecord { lease: lease_after, ..after });
         // After a write, the record must have the revision of the change. After a delete, there
         // must be no lease.
@@ -516,6 +514,7 @@ impl SnapshotDecoder {
 
 /// Reads the head of a record: the record without its value, the length of the value, and the
 /// length of the key.
+#[inline]
 fn read_record_head(mut field: &[u8]) -> (StoredRecord, usize, usize) {
     let stored = StoredRecord {
         value: Bytes::new(),
