@@ -8,9 +8,8 @@ FROM rust:1.89-alpine AS build
 RUN apk add --no-cache musl-dev
 WORKDIR /src
 COPY . .
-# Debug information would make the image several times as large. The names of functions are kept for the
-# messages of a crash.
-ENV CARGO_PROFILE_RELEASE_STRIP=debuginfo
+# An image is built once for many servers. The names of functions are kept for the messages of a crash.
+ENV CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_STRIP=debuginfo
 # The sources come without git. For `--version` to name the commit: --build-arg RAFT_KV_BUILD=COMMIT
 ARG RAFT_KV_BUILD
 RUN cargo build --release --locked -p kv-daemon && mkdir /data

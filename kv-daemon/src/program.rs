@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ErrorKind};
+use futures_util::future::BoxFuture;
 use kv_cli::from_etcd;
 use kv_service::text::without_secrets;
 use tokio::signal::unix::{SignalKind, signal};
@@ -37,6 +38,11 @@ pub fn serve(
     arguments: impl IntoIterator<Item = OsString>,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> u8 {
+    serve_boxed(arguments.into_iter().collect(), Box::pin(parent_ended))
+}
+
+/// Not generic, so that the server is compiled once instead of in each program.
+fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -> u8 {
     let expanded = match config_file::expand_arguments(arguments) {
         Ok(expanded) => expanded,
         Err(why) => {
