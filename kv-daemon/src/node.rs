@@ -10,6 +10,7 @@ mod room;
 pub mod scatter;
 mod serving;
 mod standing;
+pub mod ticks;
 pub mod uploads;
 pub mod value_reader;
 pub mod watches;

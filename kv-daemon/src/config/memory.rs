@@ -4,6 +4,7 @@
 mod shares;
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -47,6 +48,11 @@ pub fn has_plenty(shares: &Shares) -> bool {
     resident_bytes().is_none_or(|bytes| bytes < shares.limit / 4 * 3)
 }
 
+/// Whether a start may keep freed memory and use huge pages, which is faster.
+pub fn can_load_freely(shares: &Shares) -> bool {
+    resident_bytes().is_some_and(|bytes| bytes + (1 << 30) < shares.limit / 2)
+}
+
 /// Returns freed memory to the system. By itself, the allocator does so only after some seconds, and
 /// only while the program allocates.
 pub fn release_unused(shares: &Shares, wants_small_pages: bool, releases_all: bool) {
@@ -82,9 +88,9 @@ fn machine_bytes() -> Option<u64> {
 }
 
 fn proc_field_bytes(path: &str, label: &str) -> Option<u64> {
-    let info = fs::read_to_string(path).ok()?;
-    let line = info.lines().find_map(|line| line.strip_prefix(label))?;
-    let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    let mut lines = BufReader::new(fs::File::open(path).ok()?).lines().map_while(Result::ok);
+    let line = lines.find(|line| line.starts_with(label))?;
+    let kilobytes: u64 = line[label.len()..].trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kilobytes * 1024)
 }
 

@@ -8,13 +8,14 @@ use raft_core::node::NodeStatus;
 use raft_core::types::Index;
 
 use super::KvNode;
+use crate::node::ticks::next_tick;
 
 /// How often the commit index is recorded, to check whether this node applies commits within
 /// [`APPLY_DELAY_MAX`].
-const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// How many samples of the commit index are kept. Five samples span [`APPLY_DELAY_MAX`], and three
+const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+/// How many samples of the commit index are kept. Six samples span [`APPLY_DELAY_MAX`], and three
 /// more are a margin for a timer that fires late.
-const COMMIT_SAMPLES_MAX: usize = 8;
+const COMMIT_SAMPLES_MAX: usize = 9;
 /// A node that has not applied a commit after this time is reported as not ready.
 const APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -42,6 +43,7 @@ impl KvNode {
 /// the committed entries were applied in time.
 pub(super) async fn sample_commit_index(node: Arc<KvNode>) {
     let mut tick = tokio::time::interval(COMMIT_SAMPLE_INTERVAL);
+    tick.reset_at(next_tick(COMMIT_SAMPLE_INTERVAL).deadline() - COMMIT_SAMPLE_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
         let Some(raft) = node.raft() else { return };

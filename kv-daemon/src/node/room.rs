@@ -9,6 +9,7 @@ use kv_service::request::Request;
 
 use super::{KvNode, RunningRaft};
 use crate::config::memory;
+use crate::node::ticks::next_tick;
 
 /// How often the memory of the process is measured, and freed memory is returned.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +34,8 @@ impl KvNode {
             let is_idle = IDLE_TIME <= applied_since.1.elapsed();
             // A start frees the buffers of the log, and then needs as much again for the store.
             let is_loading = (self.raft())
-                .map_or(self.cluster().is_some(), |raft| raft.handle.status().is_restoring);
+                .map_or(self.cluster().is_some(), |raft| raft.handle.status().is_restoring)
+                && !memory::can_load_freely(&self.shares);
             // Reads go on without writes, and would fault on each page that was just returned.
             let releases_all = is_loading || is_idle && IDLE_TIME <= released_at.elapsed();
             if releases_all {
@@ -46,7 +48,7 @@ impl KvNode {
             if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {
                 pins.cancel_all();
             }
-            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
+            next_tick(MEMORY_CHECK_INTERVAL).await;
         }
     }
 

@@ -14,6 +14,7 @@ use super::{DamagedDir, StartupFiles, damaged_dir, run_blocking};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::config::{Config, default_name};
 use crate::node::KvNode;
+use crate::node::ticks::next_tick;
 
 /// How often a running node checks that its data directory still exists.
 const DIR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +64,7 @@ pub fn open_dir(
 pub async fn wait_for_dir_deletion(dir: &Path, handle: &Handle<SharedStore>) -> Result<Exit, Exit> {
     let meta_path = dir.join(META_FILE);
     loop {
-        tokio::time::sleep(DIR_CHECK_INTERVAL).await;
+        next_tick(DIR_CHECK_INTERVAL).await;
         let meta_path = meta_path.clone();
         if !run_blocking(move || meta_path.try_exists()).await?.is_ok_and(|exists| !exists) {
             continue;

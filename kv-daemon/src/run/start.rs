@@ -27,6 +27,7 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
+use crate::node::ticks::next_tick;
 use crate::node::{KvNode, NodeTls};
 use crate::sharding::ShardingState;
 
@@ -158,7 +159,7 @@ impl Server {
 async fn refresh_files(shared: Arc<Shared>, security: Arc<ConnectionSecurity>) {
     let what = "the certificates";
     while !shared.node.is_stopping() {
-        tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+        next_tick(FILE_CHECK_INTERVAL).await;
         security.reload_if_changed();
         if let Some(tls) = &shared.node.tls.between_nodes {
             log_reload_result(what, tls.reload_if_changed());

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use crate::cluster::discovery::send_request;
 use crate::cluster::transport::PeerServer;
 use crate::cluster::transport::headers::insert_peer_headers;
+use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
 
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +36,7 @@ pub async fn until_outvoted(
     let raft = node.raft().expect("Raft has started");
     let mut compared_at = Instant::now();
     loop {
-        sleep(POLL_INTERVAL).await;
+        next_tick(POLL_INTERVAL).await;
         let status = raft.handle.status();
         let membership = &status.core.committed_membership;
         if status.core.is_ready_leader

@@ -12,6 +12,7 @@ use crate::cluster::discovery::send_request;
 use crate::cluster::transport::PeerServer;
 use crate::cluster::transport::headers::insert_peer_headers;
 use crate::node::KvNode;
+use crate::node::ticks::next_tick;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,7 +26,7 @@ pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, history_bytes_max: 
         }
     });
     while !node.is_stopping() {
-        tokio::time::sleep(REPORT_INTERVAL).await;
+        next_tick(REPORT_INTERVAL).await;
         let (status, from) = (raft.handle.status(), node.me.node_id);
         if let Some(to) = status.leader().filter(|leader| *leader != from)
             && let Some(leader) = status.core.membership.member(to)

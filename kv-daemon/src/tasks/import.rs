@@ -11,6 +11,7 @@ use carp::{Member, ShardMap};
 use raft_core::proposals::Outcome;
 
 use crate::node::clusters;
+use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::map_change::judge_levels;
 use kv_service::request::Answer;
@@ -24,7 +25,7 @@ use kv_service::upload::Proposal;
 
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
 /// has become such a leader.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The pause after a failed URL check. Before each import, the node checks that the URLs which the
 /// shard map lists for this cluster really lead to this cluster.
@@ -41,7 +42,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn run(node: Arc<KvNode>) {
     let Some(raft) = node.raft() else { return };
     while !node.is_stopping() {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
         let (mut importer, mut input) = (Importer::new(BatchSizes::default()), Input::Done);
         let mut last_error = None;
         while !node.is_stopping()

@@ -17,6 +17,7 @@ use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMap
 
 use crate::admin::map_change::{ANNOUNCE_TIMEOUT, send_map};
 use crate::node::clusters;
+use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_service::request::{Failure, Reason, Request};
 use kv_service::sharding::Report;
@@ -26,7 +27,7 @@ use kv_service::sharding::Report;
 const MAP_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often a store without a map is checked for one. The interval is longer, because most
 /// clusters never get a map.
-const NO_MAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const NO_MAP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the leader asks all other clusters for reports. With a longer interval, a cluster that
 /// has missed a map takes longer to get that map.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +50,7 @@ pub async fn run(node: Arc<KvNode>) {
     let (mut is_initial_map_done, mut announced) = (false, BTreeMap::new());
     while !node.is_stopping() {
         let has_map = raft.store.map_epoch().is_some();
-        tokio::time::sleep(if has_map { MAP_CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
+        next_tick(if has_map { MAP_CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
         if let Some(ownership) = raft.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::node::KvNode;
+use crate::node::ticks::next_tick;
 use kv_service::retention::Retention;
 use kv_service::store::files::Layout;
 use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
@@ -52,7 +53,7 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
     loop {
         if !more_may_be_due {
             let is_busy = Instant::now() < busy_until;
-            tokio::time::sleep(if is_busy { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+            next_tick(if is_busy { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
         }
         more_may_be_due = false;
         // A client that watches a range needs one watch per cluster. So end all watches when the
