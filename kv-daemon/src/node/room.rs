@@ -13,6 +13,8 @@ use crate::node::ticks::next_tick;
 
 /// How often the memory of the process is measured, and freed memory is returned.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often while nothing is written or loaded, and half of the memory is free.
+const QUIET_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// After this long without a write, freed memory is not worth keeping for the next one.
 const IDLE_TIME: Duration = Duration::from_secs(5);
@@ -33,9 +35,9 @@ impl KvNode {
             }
             let is_idle = IDLE_TIME <= applied_since.1.elapsed();
             // A start frees the buffers of the log, and then needs as much again for the store.
-            let is_loading = (self.raft())
-                .map_or(self.cluster().is_some(), |raft| raft.handle.status().is_restoring)
-                && !memory::can_load_freely(&self.shares);
+            let is_restoring = (self.raft())
+                .map_or(self.cluster().is_some(), |raft| raft.handle.status().is_restoring);
+            let is_loading = is_restoring && !memory::can_load_freely(&self.shares);
             // Reads go on without writes, and would fault on each page that was just returned.
             let releases_all = is_loading || is_idle && IDLE_TIME <= released_at.elapsed();
             if releases_all {
@@ -48,7 +50,10 @@ impl KvNode {
             if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {
                 pins.cancel_all();
             }
-            next_tick(MEMORY_CHECK_INTERVAL).await;
+            let is_quiet = QUIET_CHECK_INTERVAL < applied_since.1.elapsed()
+                && !is_restoring
+                && !memory::is_tight();
+            next_tick(if is_quiet { QUIET_CHECK_INTERVAL } else { MEMORY_CHECK_INTERVAL }).await;
         }
     }
 

@@ -19,6 +19,9 @@ use tokio::task::JoinHandle;
 /// How often this node checks whether maintenance is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often a node checks that does not lead, and so proposes nothing.
+const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// How often it checks after a compaction. Under load, the history can grow by 50 MB within
 /// [`CHECK_INTERVAL`].
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -52,8 +55,12 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
     let mut reservations_round = None::<JoinHandle<()>>;
     loop {
         if !more_may_be_due {
-            let is_busy = Instant::now() < busy_until;
-            next_tick(if is_busy { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+            let interval = match raft.handle.status().is_leader() {
+                true if Instant::now() < busy_until => BUSY_CHECK_INTERVAL,
+                true => CHECK_INTERVAL,
+                false => FOLLOWER_CHECK_INTERVAL,
+            };
+            next_tick(interval).await;
         }
         more_may_be_due = false;
         // A client that watches a range needs one watch per cluster. So end all watches when the
