@@ -87,7 +87,8 @@ impl<'a> Throttle<'a> {
 }
 
 /// How long to rest while a file is filled with zeroes, of which `bytes_left` are still to come. There is
-/// no rest if the log, growing a quarter as fast, would run out of room meanwhile.
+/// no rest if the log, growing a quarter as fast, would run out of room meanwhile. If it would not even
+/// at half the speed, the rest is long, so that no request waits behind two steps.
 pub(crate) fn zeroing_rest(
     work_time: Duration,
     bytes_left: u64,
@@ -97,6 +98,7 @@ pub(crate) fn zeroing_rest(
     const MARGIN_BYTES: u64 = 2 << 20;
     let is_ahead = bytes_left / 4 + MARGIN_BYTES <= files.current_room_bytes + files.next_bytes;
     match is_ahead && HEADROOM_BYTES_MIN <= headroom_bytes {
+        true if bytes_left / 2 <= files.current_room_bytes => 2 * REST_MAX,
         true => rest_duration(work_time, 0),
         false => Duration::ZERO,
     }
@@ -120,7 +122,8 @@ mod tests {
             let files = FileSizes { current_room_bytes, ..FileSizes::default() };
             zeroing_rest(MILLISECOND, 64 << 20, &files, headroom_bytes)
         };
-        assert_eq!(rest(32 << 20, u64::MAX), 3 * MILLISECOND);
+        assert_eq!(rest(32 << 20, u64::MAX), 10 * MILLISECOND);
+        assert_eq!(rest(24 << 20, u64::MAX), 3 * MILLISECOND);
         assert_eq!([rest(16 << 20, u64::MAX), rest(32 << 20, 100 << 20)], [Duration::ZERO; 2]);
     }
 

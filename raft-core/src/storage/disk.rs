@@ -152,6 +152,11 @@ pub trait DiskFile: Send {
     fn bypass_cache(&mut self) -> bool {
         false
     }
+    /// Takes the space for the first `bytes` of the file without writing it, and grows the file if need
+    /// be. After `false` the file may have grown halfway, and the caller writes zeroes instead.
+    fn try_allocate(&mut self, _bytes: u64) -> bool {
+        false
+    }
     /// Whether the file holds nothing.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)

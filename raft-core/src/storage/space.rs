@@ -76,7 +76,9 @@ impl ReserveJob {
         }
         let mut file = self.disk.open(RESERVE_PATH).or_else(|_| self.disk.create(RESERVE_PATH))?;
         let offset = file.len()?.min(self.old_bytes);
-        file.write_zeroes_in_steps(offset, self.bytes - offset, rest)?;
+        if !file.try_allocate(self.bytes) {
+            file.write_zeroes_in_steps(offset, self.bytes - offset, rest)?;
+        }
         file.sync()
     }
 }

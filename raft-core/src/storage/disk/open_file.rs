@@ -53,6 +53,11 @@ impl DiskFile for OpenFile {
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
     }
 
+    #[cfg(target_os = "linux")]
+    fn try_allocate(&mut self, bytes: u64) -> bool {
+        rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, bytes).is_ok()
+    }
+
     fn bypass_cache(&mut self) -> bool {
         self.bypasses_cache = self.set_direct(true).is_ok();
         self.bypasses_cache
@@ -104,6 +109,19 @@ fn set_direct_flag(_: &File, _: bool) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn an_allocation_takes_real_space_and_keeps_the_contents() {
+        use std::os::unix::fs::MetadataExt;
+        let mut file = OpenFile::new(tempfile::tempfile().unwrap());
+        file.write_at(0, b"kept").unwrap();
+        assert!(file.try_allocate(1 << 20) && !file.try_allocate(u64::MAX));
+        let (metadata, mut start) = (file.file.metadata().unwrap(), [1; 6]);
+        file.read_at(0, &mut start).unwrap();
+        assert_eq!((metadata.len(), &start), (1 << 20, b"kept\0\0"));
+        assert!(1 << 20 <= metadata.blocks() * 512, "the file is sparse");
+    }
 
     #[test]
     fn writes_of_any_shape_reach_a_reader_that_has_cached_the_file() {
