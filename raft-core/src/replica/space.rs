@@ -16,16 +16,14 @@ use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::space::{Demand, DiskReport, DiskUsage, SpaceGauge};
 use crate::state_machine::{SpacePriority, StateMachine};
-use crate::types::{Entry, Index, LogPosition, NodeId, Payload, Time};
+use crate::types::{Entry, Index, LogPosition, NodeId, Payload, Term, Time};
 use crate::write::SnapshotMeta;
 
 /// How long a snapshot waits for files to be removed before it is tried anyway.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// How long room is kept for a snapshot of which no further chunk arrives. The time doubles whenever
-/// a transfer ends so at its start: a leader on a slow link may take longer to repeat the first chunk.
+/// How long room is kept for a snapshot of which no further chunk arrives.
 const TRANSFER_PAUSE_MAX: Duration = Duration::from_secs(15);
-const PAUSE_DOUBLINGS_MAX: u32 = 6;
 
 /// A leader waits longer after each append that gets no answer. So one of this many refused appends
 /// is answered, without its entries.
@@ -51,7 +49,9 @@ pub(super) struct SpaceWatch {
     /// Since when a snapshot of our own state waits for room.
     waiting_since: Option<Time>,
     incoming: Option<IncomingSnapshot>,
-    pause_doublings: u32,
+    /// The term in which a first chunk was dropped to make room, until its leader sends data again. On
+    /// a slow link that takes longer than [`TRANSFER_PAUSE_MAX`], and the room has to last.
+    awaits_repeat_in: Option<Term>,
     /// The last entry that was refused.
     refused: Option<LogPosition>,
     refusal_count: u64,
@@ -104,15 +104,13 @@ impl<S: StateMachine> Replica<S> {
         (space.unpacked_bytes, space.demand.pack_bytes) =
             self.values.as_ref().map_or((0, 0), |it| it.demand());
         space.demand.state_bytes += space.unpacked_bytes;
-        let pause_max = TRANSFER_PAUSE_MAX * (1 << space.pause_doublings);
-        let is_needed = |it: &IncomingSnapshot| self.raft.log().committed() < it.index;
-        let is_over =
-            |it: &mut IncomingSnapshot| !is_needed(it) || it.last_chunk_at + pause_max <= self.now;
-        if let Some(ended) = space.incoming.take_if(is_over) {
-            let was_too_short =
-                is_needed(&ended) && ended.last_chunk_at < ended.first_chunk_at + ROOM_WAIT_MAX;
-            space.pause_doublings =
-                if was_too_short { PAUSE_DOUBLINGS_MAX.min(space.pause_doublings + 1) } else { 0 };
+        let awaits_repeat =
+            space.awaits_repeat_in == Some(self.raft.term()) && self.raft.leader().is_some();
+        let is_over = |it: &mut IncomingSnapshot| {
+            it.index <= self.raft.log().committed()
+                || !awaits_repeat && it.last_chunk_at + TRANSFER_PAUSE_MAX <= self.now
+        };
+        if space.incoming.take_if(is_over).is_some() {
             space.demand.incoming_snapshot_bytes = 0;
         }
         space.demand.incoming_index = space.incoming.map(|it| it.index);
@@ -168,6 +166,9 @@ impl<S: StateMachine> Replica<S> {
     pub(super) fn fit_message(&mut self, message: &mut Message) -> bool {
         if self.space.usage.is_none() || message.term < self.raft.term() {
             return true;
+        }
+        if matches!(message.body, Body::Append { .. } | Body::InstallSnapshot { .. }) {
+            self.space.awaits_repeat_in = None;
         }
         let fits = match &mut message.body {
             Body::Append { prev, entries, commit } if self.holds(*prev) => {
@@ -231,9 +232,11 @@ impl<S: StateMachine> Replica<S> {
             last_chunk_at: now,
         });
         space.demand.incoming_snapshot_bytes = meta.body_bytes;
-        offset != 0
+        let has_room = offset != 0
             || DiskUsage { demand: space.demand, ..usage }.is_demand_free()
-            || first_chunk_at + ROOM_WAIT_MAX <= now
+            || first_chunk_at + ROOM_WAIT_MAX <= now;
+        space.awaits_repeat_in = (!has_room).then(|| self.raft.term());
+        has_room
     }
 
     pub(super) fn holds(&self, position: LogPosition) -> bool {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use raft_core::config::Config;
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::{Member, Membership};
+use raft_core::message::{Body, Message};
 use raft_core::node::form;
 use raft_core::proposals::Outcome;
 use raft_core::replica::{Input, Replica, SnapshotJob};
@@ -18,7 +19,8 @@ use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::{Crash, SimulatedDisk};
 use raft_core::storage::{FileRemover, Storage, StorageOptions};
-use raft_core::types::{LogPosition, NodeId, ProposalId, Time};
+use raft_core::types::{Index, LogPosition, NodeId, ProposalId, Term, Time};
+use raft_core::write::SnapshotMeta;
 
 const VALUE_BYTES: usize = 32 << 10;
 
@@ -290,4 +292,33 @@ fn the_fallback_stays_if_the_newest_snapshot_is_damaged() {
     disk.crash(Crash::Power);
     disk.resize(1 << 30);
     assert_eq!(Node::start(&disk).replica.state().0, 70 + added_count);
+}
+
+/// A leader on a slow link repeats a chunk only after many minutes.
+#[test]
+fn room_for_a_dropped_chunk_is_kept_as_long_as_its_leader_will_repeat_it() {
+    let receive = |node: &mut Node, term, body| {
+        let message = Message { from: NodeId(2), to: NodeId(1), term, id: node.now.0, body };
+        node.replica.step(node.now, Input::Receive(message));
+        node.pass();
+    };
+    let heartbeat = Body::Heartbeat { round: 1, commit_up_to: Index(0), leader_commit: Index(0) };
+    let append = Body::Append { prev: LogPosition::ORIGIN, entries: Vec::new(), commit: Index(0) };
+    for (later_term, later_body) in [(Term(10), &heartbeat), (Term(9), &append)] {
+        let disk = disk_of(9 << 20);
+        let mut node = Node::start(&disk);
+        assert_eq!(node.repeat(ADD, 20), 20);
+        node.idle();
+        let body_bytes = disk.free_bytes().unwrap() + (64 << 10);
+        let position = LogPosition::new(Index(1000), Term(9));
+        let membership = node.replica.raft().log().membership().clone();
+        let meta = SnapshotMeta { position, membership, body_bytes, digest: 0 };
+        receive(&mut node, Term(9), heartbeat.clone());
+        receive(&mut node, Term(9), Body::InstallSnapshot { meta, offset: 0, data: ADD.into() });
+
+        (0..12_000).for_each(|_| receive(&mut node, Term(9), heartbeat.clone()));
+        assert!(body_bytes <= disk.free_bytes().unwrap(), "the room was given up");
+        (0..100).for_each(|_| receive(&mut node, later_term, later_body.clone()));
+        assert!(disk.free_bytes().unwrap() < body_bytes, "the reserve has not come back");
+    }
 }
