@@ -15,7 +15,8 @@
 //!   previous membership is committed too. So a log never contains two uncommitted memberships.
 //! - A node is allowed to campaign if it is a voter in its newest membership. Until that membership
 //!   is known to be committed, the voters of the previous membership may campaign too, because a
-//!   removed voter might be the only node with the entries that the others need.
+//!   removed voter might be the only node with the entries that the others need. So may a learner
+//!   whose newer log blocks an election.
 //! - A leader that is no longer a voter leads until its removal is committed. Then it transfers its
 //!   leadership.
 

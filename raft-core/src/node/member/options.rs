@@ -41,7 +41,7 @@ pub enum Discovery {
     Form(Vec<String>),
     /// See [`MemberOptions::join`].
     Join(Vec<String>),
-    /// Like `Join`, but the node becomes a read replica, which never votes or leads. It has all
+    /// Like `Join`, but the node becomes a read replica, which is never promoted to a voter. It has all
     /// data, and accepts reads and commands like any member, but a commit never waits for it.
     JoinAsReadReplica(Vec<String>),
 }
