@@ -16,13 +16,13 @@ use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
 use tokio::task::JoinHandle;
 
-/// How often this node checks whether maintenance is due.
+/// How often a leader checks whether maintenance is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a node checks that does not lead, and so proposes nothing.
 const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often it checks after a compaction. Under load, the history can grow by 50 MB within
+/// How often a leader checks after a compaction. Under load, the history can grow by 50 MB within
 /// [`CHECK_INTERVAL`].
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -96,9 +96,10 @@ pub(crate) fn zeroing_rest(
     headroom_bytes: u64,
 ) -> Duration {
     const MARGIN_BYTES: u64 = 2 << 20;
+    const LONG_REST: Duration = Duration::from_millis(10);
     let is_ahead = bytes_left / 4 + MARGIN_BYTES <= files.current_room_bytes + files.next_bytes;
     match is_ahead && HEADROOM_BYTES_MIN <= headroom_bytes {
-        true if bytes_left / 2 <= files.current_room_bytes => 2 * REST_MAX,
+        true if bytes_left / 2 <= files.current_room_bytes => LONG_REST,
         true => rest_duration(work_time, 0),
         false => Duration::ZERO,
     }
