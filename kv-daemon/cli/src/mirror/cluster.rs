@@ -16,7 +16,7 @@ use crate::cluster::get_json;
 use crate::exit::CliError;
 
 /// All that a pair of mirrors needs from outside.
-pub trait Cluster {
+pub(super) trait Cluster {
     type Watch;
 
     fn id(&self) -> &str;
