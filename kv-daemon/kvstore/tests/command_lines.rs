@@ -27,16 +27,18 @@ impl Shell {
 
     fn command(&self, line: &str) -> Command {
         let mut line = line
-            .replace("cargo run --bin kvstore-server --", env!("CARGO_BIN_EXE_kvstore-server"))
-            .replace("cargo run --bin kvstore-client --", env!("CARGO_BIN_EXE_kvstore-client"));
+            .replace("cargo run --bin kvstore-server --", r#""$SERVER""#)
+            .replace("cargo run --bin kvstore-client --", r#""$CLIENT""#);
         if let Some(arguments) = line.strip_prefix("kv ") {
-            line = format!("{} {arguments}", env!("CARGO_BIN_EXE_kvstore-client"));
+            line = format!(r#""$CLIENT" {arguments}"#);
         }
         for (original, replacement) in &self.port_replacements {
             line = line.replace(&original.to_string(), &replacement.to_string());
         }
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(&self.dir);
+        command.env("SERVER", env!("CARGO_BIN_EXE_kvstore-server"));
+        command.env("CLIENT", env!("CARGO_BIN_EXE_kvstore-client"));
         command.env("KV_CONF_DIR", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         command
     }

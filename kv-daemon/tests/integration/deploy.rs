@@ -108,9 +108,11 @@ fn the_user_of_the_service_can_read_the_installed_files() {
     let script = script
         .replace("sudo ", "")
         .replace("-g kv-daemon", &format!("-g {service_id}"))
-        .replace("/etc/kv-daemon", etc.to_str().unwrap())
-        .replace("kv dev", concat!(env!("CARGO_BIN_EXE_kv"), " dev"));
-    let output = Command::new("bash").args(["-ec", &script]).current_dir(&home).output().unwrap();
+        .replace("/etc/kv-daemon", "../etc")
+        .replace("kv dev", r#""$KV" dev"#);
+    let mut bash = Command::new("bash");
+    bash.args(["-ec", &script]).env("KV", env!("CARGO_BIN_EXE_kv")).current_dir(&home);
+    let output = bash.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let key = fs::metadata(etc.join("node-key.pem")).unwrap();
     assert_eq!((key.mode() & 0o777, key.gid()), (0o640, service_id));

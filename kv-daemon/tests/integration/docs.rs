@@ -249,12 +249,13 @@ fn initial_environment(default_port: u16) -> BTreeMap<OsString, OsString> {
     let mut environment: BTreeMap<_, _> = std::env::vars_os()
         .filter(|(name, _)| !name.as_bytes().starts_with(b"KV_") && name != "RUST_LOG")
         .collect();
-    // Find `kv` as if it were installed.
+    // Find the programs as if they were installed.
     let binary_dir = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap().to_owned();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::iter::once(binary_dir).chain(std::env::split_paths(&path));
     environment.extend([
         ("PATH".into(), std::env::join_paths(folders).unwrap()),
+        ("MANIFEST".into(), workspace_root().join("Cargo.toml").into()),
         ("KV_SERVER".into(), format!("http://127.0.0.1:{default_port}").into()),
         ("KV_DEV_PORT_BASE".into(), default_port.to_string().into()),
         ("KV_PORT".into(), default_port.to_string().into()),
@@ -274,20 +275,16 @@ fn parse_environment(bytes: &[u8]) -> BTreeMap<OsString, OsString> {
 
 impl PageRunner {
     fn bash_command(&self, command: &str) -> Command {
-        let daemon_path = env!("CARGO_BIN_EXE_kv-daemon");
-        // Replace the ports first, because the path of the program may contain the same digits.
         let command = self.with_real_ports(command);
         let command = if command.contains("--example") {
             // The page runs outside the workspace, so cargo needs the path of the manifest.
-            let manifest = workspace_root().join("Cargo.toml");
-            command
-                .replace("cargo run", &format!("cargo run --manifest-path {}", manifest.display()))
+            command.replace("cargo run", r#"cargo run --manifest-path "$MANIFEST""#)
         } else {
             command
-                .replace("cargo run --bin kv --", env!("CARGO_BIN_EXE_kv"))
-                .replace("cargo run --release --", daemon_path)
-                .replace("cargo run --", daemon_path)
-                .replace("cargo run", daemon_path)
+                .replace("cargo run --bin kv --", "kv")
+                .replace("cargo run --release --", "kv-daemon")
+                .replace("cargo run --", "kv-daemon")
+                .replace("cargo run", "kv-daemon")
                 .replace("cargo build", "true")
         };
         let mut bash = Command::new("bash");

@@ -135,7 +135,10 @@ fn a_job_reads_the_terminal_and_gets_ctrl_z_and_ctrl_c() {
     let job = r#"echo ready-$KV_LOCK; while read line < /dev/tty; do echo "got-$line"; done"#;
     for (keys, expected) in [
         ("PS1='code-$? '\n", "code-0"),
-        (&format!("$KV --timeout 100s -p {port} lock --ttl 1h a -- sh -c '{job}'\n"), "ready-a"),
+        (
+            &format!("\"$KV\" --timeout 100s -p {port} lock --ttl 1h a -- sh -c '{job}'\n"),
+            "ready-a",
+        ),
         ("one\n", "got-one"),
         ("\x1a", "code-148"),
         ("fg\ntwo\n", "got-two"),
