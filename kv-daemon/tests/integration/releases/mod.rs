@@ -50,3 +50,8 @@ fn the_data_of_ac9c422_opens_whole() {
 fn the_data_of_21019b6f_opens_whole() {
     check_release("21019b6f");
 }
+
+#[test]
+fn the_data_of_77395765_opens_whole() {
+    check_release("77395765");
+}
