@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 use twox_hash::XxHash64;
 
 fn all_vectors() -> Value {
-    serde_json::from_str(include_str!("data/carp-vectors.json")).unwrap()
+    serde_json::from_str(include_str!("../data/carp-vectors.json")).unwrap()
 }
 
 /// The vectors at the JSON pointer `path`. Asserts that there is at least one, so that no test

@@ -329,7 +329,7 @@ proptest! {
 
 /// Written by `kv carp plan add c --out` of the release ac9c422, after `c` had taken slots from `a`
 /// and `b`.
-const MAP_OF_AC9C422: &[u8] = include_bytes!("data/map_of_ac9c422.json");
+const MAP_OF_AC9C422: &[u8] = include_bytes!("../data/map_of_ac9c422.json");
 
 #[test]
 fn a_map_of_ac9c422_is_read_whole_and_written_with_all_its_fields() {
