@@ -28,6 +28,7 @@ mod offline;
 pub mod program;
 pub mod run;
 mod sharding;
+mod spawn;
 mod tasks;
 mod telemetry;
 

@@ -33,6 +33,7 @@ use crate::node::uploads::Uploads;
 use crate::node::value_reader::ValueReader;
 use crate::node::watches::Watches;
 use crate::sharding::ShardingState;
+use crate::spawn;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
 use kv_client::tls::ClientTls;
@@ -242,9 +243,9 @@ impl KvNode {
         let waking =
             watches::run(Arc::clone(&self.watches), raft.handle.clone(), raft.store.clone());
         assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
-        tokio::spawn(events::handle_raft_events(Arc::clone(self), events));
-        tokio::spawn(readiness::sample_commit_index(Arc::clone(self)));
-        tokio::spawn(waking);
+        spawn::task(events::handle_raft_events(Arc::clone(self), events));
+        spawn::task(readiness::sample_commit_index(Arc::clone(self)));
+        spawn::task(waking);
     }
 
     /// The cluster that the data directory belongs to.

@@ -20,6 +20,7 @@ use crate::connection::open_files;
 use crate::offline::inspect;
 use crate::offline::recover;
 use crate::run::{Exit, check_files, check_restore, run_with};
+use crate::spawn;
 use crate::telemetry::log_lines;
 
 /// mimalloc replaces glibc's allocator, which is slow with this server's mix of lifetimes: the
@@ -161,7 +162,7 @@ fn stop_requested(
             _ = terminate.recv() => log::info!("stopping: SIGTERM"),
             () = parent_ended => log::info!("stopping: the process that started this server has ended"),
         }
-        tokio::spawn(async move {
+        spawn::task(async move {
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}

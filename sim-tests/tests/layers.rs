@@ -55,6 +55,7 @@ const LAYERS: [Layers; 3] = [
         source_dir: "kv-daemon/src",
         modules: &[
             ("config", 0),
+            ("spawn", 0),
             ("telemetry", 1),
             ("compat", 2),
             ("connection", 2),

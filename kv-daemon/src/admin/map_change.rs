@@ -16,6 +16,7 @@ use crate::admin::own_urls::{find_targets, wanted_urls};
 use crate::node::clusters;
 use crate::node::{KvNode, RunningRaft};
 use crate::sharding::identity::COPY_ADVICE;
+use crate::spawn;
 use kv_client::json::map_changes::MapChanged;
 use kv_service::admin::map_change::{
     MapChange, check_scheme, judge_levels, judge_removal, map_refused_failure, newest_map_of,
@@ -132,7 +133,7 @@ async fn try_change_map(
         result.map_err(|error| map_refused_failure(error.to_string()))?;
     }
     // Assigning slots to many members is slow, so that work runs on a thread for blocking tasks.
-    let next = tokio::task::spawn_blocking(move || owned_change.apply(base_map)).await;
+    let next = spawn::blocking(move || owned_change.apply(base_map)).await;
     let next = next
         .map_err(|error| map_refused_failure(error.to_string()))?
         .map_err(map_refused_failure)?;

@@ -17,6 +17,7 @@ use hyper::header::HeaderValue;
 use kv_service::admin::AdminError;
 
 use crate::node::{KvNode, RunningRaft};
+use crate::spawn;
 
 /// The node that serves an administrative call, and what it knows of the caller.
 #[derive(Clone, Copy)]
@@ -42,5 +43,5 @@ impl<'a> Admin<'a> {
 async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, AdminError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| AdminError::bug())
+    spawn::blocking(work).await.map_err(|_| AdminError::bug())
 }

@@ -42,8 +42,9 @@ use crate::connection::routing::{
 };
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity};
-use crate::connection::workers::{Workers, spawn_on};
+use crate::connection::workers::Workers;
 use crate::connection::{http2, http2_requests};
+use crate::spawn;
 
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
 /// used up the connection limit.
@@ -98,7 +99,7 @@ impl AcceptLoop {
         handlers: Handlers<impl ResponseFilter>,
     ) -> AcceptLoop {
         let (stop_sender, stop_receiver) = watch::channel(false);
-        let task = tokio::spawn(accept_connections(
+        let task = spawn::task(accept_connections(
             listeners,
             limits,
             workers,
@@ -386,7 +387,7 @@ async fn serve_http1(
             let mut response = if runs_on_connection_thread {
                 response_future.await
             } else {
-                spawn_on(background_runtime, response_future).await
+                spawn::run_on(background_runtime, response_future).await
             }?;
             if is_event_source && let Some(reconnect) = reconnect_response(response.status()) {
                 response = reconnect;

@@ -34,8 +34,8 @@ use super::routing::{
 };
 use super::timeouts::DISCARD_TIMEOUT;
 use super::tls::Caller;
-use super::workers::spawn_on;
 use crate::config::HttpLimits;
+use crate::spawn;
 
 struct Connection<F> {
     handlers: Handlers<F>,
@@ -62,7 +62,7 @@ pub fn handler(
             return grpc(request, responder);
         }
         let serving = Arc::clone(&connection).serve(request, responder);
-        async move { spawn_on(&Handle::current(), serving).await }.boxed()
+        async move { spawn::run_on(&Handle::current(), serving).await }.boxed()
     })
 }
 
@@ -132,7 +132,7 @@ impl<F: ResponseFilter> Connection<F> {
         };
         let Ok(response) = match stays_on_thread {
             true => response.await,
-            false => spawn_on(&self.background_runtime, response).await,
+            false => spawn::run_on(&self.background_runtime, response).await,
         };
         is_event_source.then(|| reconnect_response(response.status())).flatten().unwrap_or(response)
     }

@@ -4,15 +4,16 @@
 
 use std::future::Future;
 use std::io;
-use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::thread;
 
+use futures_util::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::connection::batched_wake;
+use crate::spawn;
 
 /// A thread with an async runtime. Dropping this stops the thread and all its tasks.
 #[derive(Debug)]
@@ -42,7 +43,7 @@ impl RuntimeThread {
         let handle = runtime.handle().clone();
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         thread::Builder::new().name(name.to_owned()).spawn(move || {
-            runtime.spawn(batched_wake::run_wake_queue());
+            spawn::task_on(runtime.handle(), batched_wake::run_wake_queue());
             // Nothing is ever sent. This returns when the sender is dropped.
             let _ = runtime.block_on(stop_receiver);
             // This does not wait for blocking tasks, such as looking up a host name.
@@ -89,22 +90,6 @@ impl Workers {
             task.await;
             drop(counter_guard);
         };
-        tasks.spawn_on(task, &thread.handle)
-    }
-}
-
-/// Runs a future on another runtime. Dropping the returned future cancels it.
-pub async fn spawn_on<F>(runtime: &Handle, future: F) -> F::Output
-where
-    F: Future<Output: Send> + Send + 'static,
-{
-    let mut tasks = JoinSet::new();
-    tasks.spawn_on(future, runtime);
-    match tasks.join_next().await {
-        Some(Ok(output)) => output,
-        // If `future` panicked, panic here too, as if `future` had run in the caller's task.
-        Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
-        // `runtime` has stopped. The node is shutting down, so the caller will be cancelled soon.
-        _ => std::future::pending().await,
+        tasks.spawn_on(task.boxed(), &thread.handle)
     }
 }

@@ -16,9 +16,9 @@ use super::access::{Access, Denied, Tokens};
 use crate::admin::backup;
 use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
-use crate::connection::workers::spawn_on;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::observe::etcd_calls::EtcdCallMetrics;
+use crate::spawn;
 use kv_client::reloadable::Reloadable;
 use kv_service::backup::BackupEncoder;
 use kv_service::key_range::KeyRange;
@@ -140,7 +140,7 @@ impl Shared {
         F: Future<Output: Send> + Send + 'static,
     {
         let runtime = self.background_runtime.clone();
-        Box::pin(async move { spawn_on(&runtime, work).await })
+        Box::pin(async move { spawn::run_on(&runtime, work).await })
     }
 }
 

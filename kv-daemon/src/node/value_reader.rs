@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::memory::{Shares, has_headroom};
 use crate::connection::body::{SMALL_BODY_BYTES, with_reservation};
+use crate::spawn;
 
 /// How many threads read at a time.
 const READERS_MAX: usize = 8;
@@ -102,7 +103,7 @@ impl ValueReader {
         loop {
             let reader = timeout(QUEUE_TIMEOUT, Arc::clone(&self.readers).acquire_owned());
             let reader = reader.await.map_err(|_| Reason::Busy)?;
-            let task = tokio::task::spawn_blocking(move || {
+            let task = spawn::blocking(move || {
                 let _reader = reader;
                 (work(&mut state), state, work)
             });

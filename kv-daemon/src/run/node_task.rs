@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
+use crate::spawn;
 use crate::tasks::first_level::{self, Founder};
 use crate::tasks::{
     compare, disk_reports, import, joining, map_sync, membership, own_urls, upkeep,
@@ -111,31 +112,31 @@ impl NodeTask {
         {
             let node = Arc::clone(&self.node);
             let hold_requests = move |holds| node.set_holds_requests(holds);
-            tokio::spawn(legacy::confirm_map(handle.clone(), store.clone(), hold_requests));
+            spawn::task(legacy::confirm_map(handle.clone(), store.clone(), hold_requests));
         }
         let first_addresses = self.node.sharding.identity.addresses().collect();
         self.node.set_raising_level(founder.is_some());
         self.node.set_raft(RunningRaft::new(cluster, handle.clone(), store, peers, shares));
         if let Some(founder) = founder {
-            tokio::spawn(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
+            spawn::task(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
         }
-        tokio::spawn(map_sync::run(Arc::clone(&self.node)));
-        tokio::spawn(own_urls::run(Arc::clone(&self.node), first_addresses));
-        tokio::spawn(import::run(Arc::clone(&self.node)));
+        spawn::task(map_sync::run(Arc::clone(&self.node)));
+        spawn::task(own_urls::run(Arc::clone(&self.node), first_addresses));
+        spawn::task(import::run(Arc::clone(&self.node)));
         let retention = self.added.retention(self.config.quota_bytes());
-        tokio::spawn(upkeep::run(Arc::clone(&self.node), retention));
+        spawn::task(upkeep::run(Arc::clone(&self.node), retention));
         let peer_server = self.peer_server.clone();
-        tokio::spawn(disk_reports::run(
+        spawn::task(disk_reports::run(
             Arc::clone(&self.node),
             peer_server,
             self.node.shares.history,
         ));
-        tokio::spawn(membership::run(
+        spawn::task(membership::run(
             Arc::clone(&self.node),
             self.peer_server.clone(),
             Arc::clone(&disk),
         ));
-        tokio::spawn(joining::log_why_not_voter(Arc::clone(&self.node)));
+        spawn::task(joining::log_why_not_voter(Arc::clone(&self.node)));
         log::info!(
             "{} ({}) serves cluster {cluster}: {membership}",
             self.node.me.name,

@@ -16,6 +16,7 @@ use crate::cluster::discovery::send_request;
 use crate::cluster::transport::PeerServer;
 use crate::cluster::transport::headers::problem_detail;
 use crate::node::KvNode;
+use crate::spawn;
 
 /// For use on a blocking thread.
 pub struct Peers {
@@ -34,7 +35,7 @@ impl RepairPeers for Peers {
         let (address, tls) = (address.to_owned(), self.node.tls.between_nodes.clone());
         let runtime = runtime::Handle::current();
         // A task of its own is cancelled if the runtime ends.
-        let request = runtime.spawn(async move {
+        let request = spawn::task_on(&runtime, async move {
             send_request(
                 &address,
                 tls.as_deref(),

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raft_core::bootstrap::Identity;
 use tokio::runtime;
 use tokio::task::JoinSet;
@@ -30,6 +31,7 @@ use crate::front::shared::Shared;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, NodeTls};
 use crate::sharding::ShardingState;
+use crate::spawn;
 
 /// How often the files with certificates and tokens are checked for changes.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,12 +103,12 @@ impl Server {
             added.add_to(config.to_json()),
         ));
         load_cluster(&node, &dir)?;
-        tokio::spawn(Arc::clone(&node).watch_memory());
+        spawn::task(Arc::clone(&node).watch_memory());
         let hello_node = Arc::clone(&node);
         let peer_server = PeerServer::new(move || hello_node.hello());
         let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone(), tokens));
         let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));
-        tokio::spawn(refresh_files(Arc::clone(&shared), Arc::clone(&security)));
+        spawn::task(refresh_files(Arc::clone(&shared), Arc::clone(&security)));
         let handlers = Handlers {
             peers: peer_routes(peer_server.clone()).boxed(),
             etcd_json: etcd::gateway::filter(Arc::clone(&shared)),
@@ -138,10 +140,9 @@ impl Server {
         task.offer_levels(&dir);
         let accept_loop = AcceptLoop::start(listeners, limits, workers, security, handlers);
         let metrics_task = JoinSet::from_iter(
-            metrics_listener.map(|it| metrics_port::serve(it, Arc::clone(&api))),
+            metrics_listener.map(|it| metrics_port::serve(it, Arc::clone(&api)).boxed()),
         );
-        let node_task =
-            tokio::spawn(async move { task.run(dir).await.unwrap_or_else(|exit| exit) });
+        let node_task = spawn::task(async move { task.run(dir).await.unwrap_or_else(|exit| exit) });
         Ok(Server {
             node,
             api,

@@ -8,6 +8,7 @@ use sd_notify::NotifyState;
 use super::Server;
 use super::announce::notify_service_manager;
 use crate::node::name_of;
+use crate::spawn;
 
 /// How long a stopping leader waits for another node to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,7 +48,7 @@ impl Server {
         let raft = self.raft_node.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(raft) = raft {
             // Stopping Raft also answers the waiting requests, with their outcome if it is known.
-            let stop_task = tokio::task::spawn_blocking(|| raft.stop());
+            let stop_task = spawn::blocking(|| raft.stop());
             match tokio::time::timeout(SYNC_TIMEOUT, stop_task).await {
                 Ok(Ok(Ok(()))) => log::info!("stopping: the log is synced"),
                 Ok(Ok(Err(failure))) => log::error!("stopping: {failure}"),

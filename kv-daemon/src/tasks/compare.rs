@@ -19,6 +19,7 @@ use crate::cluster::transport::PeerServer;
 use crate::cluster::transport::headers::insert_peer_headers;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
+use crate::spawn;
 
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member is asked that has not finished yet.
@@ -48,7 +49,7 @@ pub async fn until_outvoted(
             raft.handle.propose(command.encode(), Some(compared_at + TIMEOUT)).await;
         }
         let Some(view) = raft.store.take_comparison() else { continue };
-        let Ok(Some(own)) = tokio::task::spawn_blocking(move || hash(&view)).await else {
+        let Ok(Some(own)) = spawn::blocking(move || hash(&view)).await else {
             continue;
         };
         peer_server.set_fingerprint(own.encode());

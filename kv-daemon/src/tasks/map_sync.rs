@@ -19,6 +19,7 @@ use crate::admin::map_change::{ANNOUNCE_TIMEOUT, send_map};
 use crate::node::clusters;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
+use crate::spawn;
 use kv_service::request::{Failure, Reason, Request};
 use kv_service::sharding::Report;
 
@@ -208,7 +209,7 @@ impl MapProposer<'_> {
         // First check the map against a read-only copy of the store. Otherwise a map that is
         // refused would be written to the log every second.
         let (view, name, candidate) = (self.raft.store.view(), cluster_name.clone(), map.clone());
-        match tokio::task::spawn_blocking(move || view.check_map(&name, candidate)).await {
+        match spawn::blocking(move || view.check_map(&name, candidate)).await {
             Ok(Ok(Some(_))) => {}
             // This cluster has this map already, or has just got a newer one.
             Ok(Ok(None) | Err(MapRefused::Invalid(ShardMapError::OlderEpoch { .. }))) => {

@@ -13,6 +13,7 @@ use raft_core::transport::names;
 use crate::cluster::discovery::{announce_address, fetch_hello, request_admission};
 use crate::cluster::transport::PeerServer;
 use crate::node::{KvNode, RunningRaft};
+use crate::spawn;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -80,7 +81,7 @@ async fn carry_out(node: &KvNode, disk: &Arc<dyn Disk>, action: Action) -> Optio
 }
 
 async fn store(founding: Founding, disk: Arc<dyn Disk>) {
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || founding.store(&*disk)).await {
+    if let Ok(Err(error)) = spawn::blocking(move || founding.store(&*disk)).await {
         log::error!("a restart will not know whether this node is fenced: {error}");
     }
 }

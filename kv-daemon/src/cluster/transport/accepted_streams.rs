@@ -26,6 +26,7 @@ use crate::cluster::transport::headers::UPGRADE_PROTOCOL;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, UpgradedStream};
+use crate::spawn;
 
 /// The maximum total size of the answers queued for a peer that is not reading them.
 const QUEUED_ANSWER_BYTES_MAX: u64 = 1 << 20;
@@ -45,11 +46,11 @@ impl Shared {
         upgrade: OnUpgrade,
     ) -> Response {
         let shared = self.clone();
-        tokio::spawn(async move {
+        spawn::task(async move {
             match upgrade.await.map_err(std::io::Error::other).and_then(UpgradedStream::new) {
                 Ok(stream) => {
                     let runtime = shared.threads.for_accepted_stream(kind).clone();
-                    runtime.spawn(shared.serve_stream(kind, sender, stream));
+                    spawn::task_on(&runtime, shared.serve_stream(kind, sender, stream));
                 }
                 Err(error) => {
                     debug!("the {} stream from {sender} was not opened: {error}", kind.name())
@@ -128,7 +129,7 @@ impl Shared {
         self.deliver(requests);
         let log_stream = lock(&peer.log_stream).upgrade();
         if let Some(log_stream) = log_stream.filter(|stream| stream.is_sync_slow(self.now())) {
-            self.threads.bulk.spawn(self.clone().read_during_sync(log_stream));
+            spawn::task_on(&self.threads.bulk, self.clone().read_during_sync(log_stream));
         }
     }
 

@@ -38,6 +38,7 @@ use crate::cluster::transport::json;
 use crate::cluster::transport::levels::{NodeLevels, PrepareLevel, Program};
 use crate::cluster::transport::peers::Peers;
 use crate::cluster::transport::shared::{Shared, lock};
+use crate::spawn;
 use raft_core::bootstrap::{Hello, PROTOCOL_VERSION, PeerSpec};
 use raft_core::yielding::yield_if_due;
 
@@ -281,7 +282,7 @@ impl PeerServer {
         let query = collect_body(body, CONTROL_BYTES_MAX).await?;
         let answer = lock(&self.inner.answer_repair).clone();
         let answer = answer.ok_or_else(|| RequestRefused::unavailable("this node has no files"))?;
-        let copies = tokio::task::spawn_blocking(move || answer(&query)).await;
+        let copies = spawn::blocking(move || answer(&query)).await;
         let copies = copies.unwrap_or_else(|why| Err(why.to_string()));
         Ok(Response::new(copies.map_err(RequestRefused::unavailable)?.into()))
     }

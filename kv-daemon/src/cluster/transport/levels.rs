@@ -9,6 +9,7 @@ use raft_core::storage::LevelMark;
 use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::spawn;
 use crate::version::with_build;
 
 const KV_VERSION: HeaderName = HeaderName::from_static("kv-version");
@@ -41,7 +42,7 @@ impl NodeLevels {
         let before = mark.report();
         if before.prepared() < level {
             let mark = mark.clone();
-            let prepared = tokio::task::spawn_blocking(move || mark.prepare(level)).await;
+            let prepared = spawn::blocking(move || mark.prepare(level)).await;
             let after = prepared.map_err(|why| why.to_string())?.map_err(|why| why.to_string())?;
             if before.prepared() < after.prepared() {
                 log::info!(

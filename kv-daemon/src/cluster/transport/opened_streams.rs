@@ -33,6 +33,7 @@ use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
 use crate::compat;
+use crate::spawn;
 
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
 /// failure.
@@ -235,10 +236,9 @@ async fn exchange_messages(
     // left in the queue of the log stream. The task runs on the `bulk` runtime (the threads for
     // slow work), so that large appends delay neither heartbeats nor fast client requests.
     let writing_peer = peer.clone();
-    let write_log = shared
-        .threads
-        .bulk
-        .spawn(async move { writing_peer.opened_streams.log.write_to(log.write_half).await });
+    let write_log = spawn::task_on(&shared.threads.bulk, async move {
+        writing_peer.opened_streams.log.write_to(log.write_half).await
+    });
     let mut write_log = AbortOnDrop(write_log);
     let mut stopping = shared.stopping.subscribe();
     tokio::select! {

@@ -21,6 +21,7 @@ use crate::cluster::transport::peer::{Peer, PeerTask};
 use crate::cluster::transport::peers::{LocalNode, Service};
 use crate::cluster::transport::pending_responses::PendingResponses;
 use crate::cluster::transport::{forwarding, opened_streams, snapshots};
+use crate::spawn;
 
 /// The maximum number of peers for which state is kept. It is higher than the maximum number of
 /// members, because the state of a removed member is kept until this node restarts.
@@ -123,20 +124,25 @@ impl Shared {
         }
         let (shared, peer, threads) = (self.clone(), peer.clone(), &self.threads);
         match task {
-            PeerTask::Streams => drop(threads.outgoing.spawn(opened_streams::run(shared, peer))),
+            PeerTask::Streams => {
+                drop(spawn::task_on(&threads.outgoing, opened_streams::run(shared, peer)))
+            }
             PeerTask::Snapshots => {
-                threads.bulk.spawn(snapshots::run(shared, peer, |it| &it.next_chunk));
+                spawn::task_on(&threads.bulk, snapshots::run(shared, peer, |it| &it.next_chunk));
             }
             PeerTask::Values => {
-                threads.bulk.spawn(snapshots::run(shared, peer, |it| &it.value_messages));
+                spawn::task_on(
+                    &threads.bulk,
+                    snapshots::run(shared, peer, |it| &it.value_messages),
+                );
             }
             PeerTask::SmallRequests => {
                 let queue = peer.small_requests.clone();
-                threads.outgoing.spawn(forwarding::run(shared, peer, queue));
+                spawn::task_on(&threads.outgoing, forwarding::run(shared, peer, queue));
             }
             PeerTask::LargeRequests => {
                 let queue = peer.large_requests.clone();
-                threads.bulk.spawn(forwarding::run(shared, peer, queue));
+                spawn::task_on(&threads.bulk, forwarding::run(shared, peer, queue));
             }
         }
     }
@@ -209,7 +215,7 @@ impl Shared {
         if *self.stopping.borrow() || !peer.reachability.try_begin_probe() {
             return;
         }
-        self.threads.outgoing.spawn(probe_peer(self.clone(), peer.clone()));
+        spawn::task_on(&self.threads.outgoing, probe_peer(self.clone(), peer.clone()));
     }
 }
 

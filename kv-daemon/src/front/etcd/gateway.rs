@@ -28,6 +28,7 @@ use crate::connection::browsers::unbuffered;
 use crate::connection::timeouts::PhaseTimer;
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
+use crate::spawn;
 use kv_proto::encoding::{Encoding, take_json_message};
 use kv_proto::status::{Code, Status};
 
@@ -85,7 +86,7 @@ async fn serve_call(
     if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
         return Err(Status::invalid("the body contains no request"));
     }
-    tokio::spawn(async move {
+    spawn::task(async move {
         if let Err(status) = (Call { context, transport: &mut transport }).serve().await {
             let _ = transport.send(error_chunk(&status)).await;
         }
@@ -111,7 +112,7 @@ async fn unary_response(
         Some(first) = parts.recv() => first,
     };
     let parts = stream::iter([first]).chain(stream::poll_fn(move |cx| parts.poll_recv(cx)));
-    let end = tokio::spawn(call).map(|it| it.unwrap_or(Err(canceled())).map(|()| Bytes::new()));
+    let end = spawn::task(call).map(|it| it.unwrap_or(Err(canceled())).map(|()| Bytes::new()));
     Ok(warp::reply::stream(parts.map(Ok).chain(stream::once(end))).into_response())
 }
 

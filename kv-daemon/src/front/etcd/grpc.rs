@@ -22,10 +22,10 @@ use super::methods::Method;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyError, time_allowed};
 use crate::connection::http2::{SendError, StreamHandlerFactory, send_data};
-use crate::connection::workers::spawn_on;
 use crate::front::cluster_id::{self, Refusal};
 use crate::front::shared::Shared;
 use crate::node::KvNode;
+use crate::spawn;
 use kv_client::grpc::{GRPC_CONTENT_TYPE, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
@@ -47,7 +47,7 @@ pub fn connection_handler(shared: Arc<Shared>) -> StreamHandlerFactory {
             // A streaming call can stay busy for a long time, so it gets its own task. Tokio lets a
             // task do only a limited amount of work per turn. On the connection's task, the call
             // would use up each turn, and delay the other calls of the connection.
-            async move { spawn_on(&Handle::current(), call).await }.boxed()
+            async move { spawn::run_on(&Handle::current(), call).await }.boxed()
         })
     })
 }

@@ -13,6 +13,7 @@ use super::context::Context;
 use super::errors::{canceled, unexpected_answer};
 use super::{keys, leases, range, transaction};
 use crate::node::watches::WatchRegistration;
+use crate::spawn;
 use kv_proto::compare::CompareTarget;
 use kv_proto::compare::TargetUnion::{self, CreateRevision, ModRevision};
 use kv_proto::range_request::{SortOrder, SortTarget};
@@ -118,7 +119,7 @@ async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Won {
     context.check_range_access(&contenders(&request.name))?;
     let memory = context.reserve(TASK_BYTES + 4 * request.name.len() + request.value.len())?;
     let (mut sender, receiver) = oneshot::channel();
-    tokio::spawn(async move {
+    spawn::task(async move {
         let _memory = memory;
         let (me, written_at) = match enter(&context, request).await {
             Ok(entered) => entered,

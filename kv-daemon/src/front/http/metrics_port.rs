@@ -41,7 +41,7 @@ pub async fn serve(listener: TcpListener, api: Arc<HttpApi>) {
             oldest.abort();
             tasks.join_next().await;
         }
-        open.push_back(tasks.spawn(answer(stream, Arc::clone(&api))));
+        open.push_back(tasks.spawn(answer(stream, Arc::clone(&api)).boxed()));
     }
 }
 

@@ -19,6 +19,7 @@ use crate::connection::body::{Body, BodyError, declared_length, read_part};
 use crate::front::shared::Shared;
 use crate::node::uploads::CLEANUP_TIMEOUT;
 use crate::node::{KvNode, RequestOrigin};
+use crate::spawn;
 
 /// One part is staged while the next one arrives.
 const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
@@ -137,6 +138,9 @@ impl Drop for Cleanup {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let Some((node, request)) = self.0.take() else { return };
         let (deadline, origin) = (Instant::now() + CLEANUP_TIMEOUT, RequestOrigin::default());
-        runtime.spawn(async move { node.serve_request(request, deadline, origin).await });
+        spawn::task_on(
+            &runtime,
+            async move { node.serve_request(request, deadline, origin).await },
+        );
     }
 }

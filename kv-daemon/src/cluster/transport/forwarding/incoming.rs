@@ -19,6 +19,7 @@ use crate::cluster::transport::endpoints::{BodyChunks, with_content_type};
 use crate::cluster::transport::headers::FRAMES_CONTENT_TYPE;
 use crate::cluster::transport::queue::{QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
+use crate::spawn;
 use kv_service::codec::{EncodedMessage, decode_request, encode_result};
 use kv_service::frame::{append_answer_frame, read_request, take_frame};
 use kv_service::request::{Failure, Outcome, Reason};
@@ -57,9 +58,9 @@ impl Shared {
         // Large values are received on the `bulk` runtime (the threads for slow work), where they
         // delay neither heartbeats nor fast requests of clients.
         let reader_task = if is_large {
-            self.threads.bulk.spawn(read_requests)
+            spawn::task_on(&self.threads.bulk, read_requests)
         } else {
-            tokio::spawn(read_requests)
+            spawn::task(read_requests)
         };
         // Limit the connections per peer by closing the oldest. A peer uses only two at a time: one
         // for small requests and one for large requests. Any further connections are old ones that
@@ -146,7 +147,7 @@ impl Shared {
         };
         let call = service.call(request, forwarded.time_left, forwarded.hops);
         let answers = answers.clone();
-        tokio::spawn(async move {
+        spawn::task(async move {
             let result = call.await;
             queue_answer(&answers, id, encode_result(&result));
             drop(permit);

@@ -24,6 +24,7 @@ use crate::front::access::{Access, Role};
 use crate::node::{KvNode, RunningRaft};
 use crate::observe::leader_status::LeaderStatusCache;
 use crate::observe::status;
+use crate::spawn;
 use kv_service::request::{Failure, Reason};
 
 /// How many streams may be open on one node. Each stream has at most one request in the Raft node's
@@ -153,7 +154,7 @@ impl Sampler {
         // against `STREAMS_MAX` until then.
         let (request, permit) =
             (raft.handle.newest_entries(ENTRIES_PER_SAMPLE_MAX), self.permit.clone());
-        let (newest, _) = tokio::spawn(async move { (request.await, permit) }).await.ok()?;
+        let (newest, _) = spawn::task(async move { (request.await, permit) }).await.ok()?;
         let newest = newest?;
         // An event with an empty list tells the client that a snapshot has replaced the entries
         // sent earlier.

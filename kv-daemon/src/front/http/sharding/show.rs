@@ -12,6 +12,7 @@ use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
+use crate::spawn;
 use kv_client::headers::CLUSTER;
 use kv_client::json::map_reports::{
     ClusterStats, MapChanges, MapMember, MapRanges, SlotOwner, SlotStats,
@@ -145,7 +146,7 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
     // `slot_loads` visits every key, so it runs on a thread for blocking work.
     let loads = match top_count {
         0 => Vec::new(),
-        _ => tokio::task::spawn_blocking(move || view.slot_loads()).await.unwrap_or_default(),
+        _ => spawn::blocking(move || view.slot_loads()).await.unwrap_or_default(),
     };
     let has_keys = |(_, load): &(usize, SlotLoad)| 0 < load.keys;
     let mut largest_slots: Vec<(usize, SlotLoad)> =
