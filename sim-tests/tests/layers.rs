@@ -237,26 +237,21 @@ fn the_request_types_use_nothing_of_the_store() {
 /// The simulator runs everything in one thread, so it needs neither a runtime nor a web server.
 #[test]
 fn the_simulator_is_built_without_tokio_and_warp() {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let tree = Command::new(cargo)
-        .args([
-            "tree",
-            "--offline",
-            "--package",
-            "sim-tests",
-            "--edges",
-            "normal",
-            "--prefix",
-            "none",
-        ])
-        .current_dir(workspace_root())
-        .output()
-        .expect("cargo runs");
-    assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
-    let tree = String::from_utf8_lossy(&tree.stdout).into_owned();
+    let tree = cargo_tree(&["--package", "sim-tests", "--edges", "normal"]);
     assert!(tree.contains("raft-kv-core "), "{tree}");
     for name in ["tokio ", "warp ", "hyper "] {
         assert!(!tree.lines().any(|line| line.starts_with(name)), "sim-tests depends on {name}");
+    }
+}
+
+/// One more feature of a library makes cargo compile all crates above that library again.
+#[test]
+fn the_tests_reuse_the_crates_that_cargo_run_has_built() {
+    let with_tests = cargo_tree(&["--workspace"]);
+    for selection in [["--workspace", "--edges=no-dev"], ["--package", "kv-daemon"]] {
+        for line in cargo_tree(&selection).lines() {
+            assert!(with_tests.lines().any(|it| it == line), "the tests add a feature to {line}");
+        }
     }
 }
 
@@ -319,6 +314,15 @@ fn names_are_found_in_nested_imports() {
         used_modules(&names_in("use crate::storage::wal::Wal;\nuse crate::{types, codec::x};")),
         ["storage::wal", "types", "codec::x"]
     );
+}
+
+/// A line for each crate, with its version and its features.
+fn cargo_tree(selection: &[&str]) -> String {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.args(["tree", "--locked", "--color=never", "--prefix=none", "--format={p} {f}"]);
+    let tree = cargo.args(selection).current_dir(workspace_root()).output().expect("cargo runs");
+    assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
+    String::from_utf8_lossy(&tree.stdout).replace(" (*)", "")
 }
 
 fn workspace_root() -> PathBuf {
