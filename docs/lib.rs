@@ -67,6 +67,8 @@ pub mod decisions {
     pub mod adaptive_batching {}
     #[doc = include_str!("decisions/allocator.md")]
     pub mod allocator {}
+    #[doc = include_str!("decisions/development-build.md")]
+    pub mod development_build {}
     #[doc = include_str!("decisions/release-build.md")]
     pub mod release_build {}
     #[doc = include_str!("decisions/background-work-is-throttled.md")]
