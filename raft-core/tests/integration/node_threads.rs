@@ -123,8 +123,16 @@ fn hold_a_follower_sync(nodes: &[Handle<CommandList>], disks: &[SimulatedDisk]) 
 
 /// While a follower's disk hangs in a sync, only the follower's append thread waits. The follower
 /// still handles heartbeats.
+///
+/// On a busy machine the disk can count as slow, and the log-writing thread then takes the sync. So
+/// the test allows several attempts.
 #[test]
 fn only_the_append_thread_waits_for_the_disk() {
+    let has_ever_waited = (0..20).any(|_| append_thread_waits_for_a_held_sync());
+    assert!(has_ever_waited, "the append thread must wait for the sync");
+}
+
+fn append_thread_waits_for_a_held_sync() -> bool {
     let AppendThreadCluster { nodes, disks, busy_flags } = AppendThreadCluster::start();
     let nodes = handles(&nodes);
     let (leader, slow_follower) = hold_a_follower_sync(&nodes, &disks);
@@ -143,9 +151,9 @@ fn only_the_append_thread_waits_for_the_disk() {
     let was_busy_after = is_busy();
     // Release the sync before any assertion, because nodes cannot stop while a sync is blocked.
     disk.release_syncs();
-    assert!(was_busy_before && was_busy_after, "the append thread must wait for the sync");
     assert_eq!((status.core.term, status.leader()), (term, Some(leader)));
     wait_until(node, |status| status.core.durable == status.core.last_entry.index);
+    was_busy_before && was_busy_after
 }
 
 /// If the last sync was slow, the append thread leaves the next sync to the node's log-writing
