@@ -21,12 +21,15 @@ use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::support::TIMEOUT;
 use crate::support::etcd::has_etcd_and_etcdctl;
 use crate::support::sandbox::Sandbox;
+
+const PAGES_AT_ONCE: usize = 3;
 
 #[derive(Debug, PartialEq, Eq)]
 struct Block {
@@ -69,7 +72,13 @@ fn the_docs_are_correct() {
     }
     assert!(!pages.is_empty(), "there is no such page");
     pages.retain(|page| !page.ends_with("move-from-etcd.md") || has_etcd_and_etcdctl());
-    pages.iter().for_each(|page| run_page(page));
+    let pages = Mutex::new(pages);
+    let next_page = || pages.lock().unwrap().pop();
+    thread::scope(|scope| {
+        for _ in 0..PAGES_AT_ONCE {
+            scope.spawn(|| std::iter::from_fn(next_page).for_each(|page| run_page(&page)));
+        }
+    });
 }
 
 #[test]

@@ -56,7 +56,9 @@ pub fn poll<T>(mut ask: impl FnMut() -> Option<T>) -> Option<T> {
         if answer.is_some() {
             return answer;
         }
-        std::thread::sleep(Duration::from_millis(5));
+        // Each question costs processor time, which the other tests need.
+        let pause = started_at.elapsed() / 4;
+        std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(100)));
     }
     None
 }
