@@ -1,7 +1,8 @@
 //! Rolling upgrades on real processes.
 //!
-//! `PREVIOUS_KV_DAEMON` names the program of release 21019b6f; `.ci/rolling-upgrade` builds it, and
-//! runs these tests with it. Without it, this program with `--max-level 0` stands in.
+//! `PREVIOUS_KV_DAEMON` names the program of a release, and `PREVIOUS_LEVEL` its highest level.
+//! `.ci/rolling-upgrade` builds the releases, and runs these tests with each. Without the variables,
+//! this program with `--max-level 0` stands in.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv};
 use crate::support::load::Load;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::{wait_for, wait_until};
+use crate::support::{number_from_env, wait_for, wait_until};
 
 const STAND_IN: &str = "--max-level=0";
 
@@ -32,6 +33,15 @@ type Program = fn(&mut Setup);
 
 fn previous_release() -> Option<PathBuf> {
     std::env::var_os("PREVIOUS_KV_DAEMON").map(PathBuf::from)
+}
+
+fn old_level() -> u32 {
+    number_from_env("PREVIOUS_LEVEL", 0) as u32
+}
+
+/// Between two programs with the same highest level, an upgrade ends with the last restart.
+fn has_new_level() -> bool {
+    old_level() < LEVEL_MAX
 }
 
 fn use_old_program(setup: &mut Setup) {
@@ -95,6 +105,7 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     (0..3).for_each(|i| use_old_program(cluster.node_setup_mut(i)));
     cluster.start_all();
     cluster.wait_leader();
+    (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     let load = Load::start(&cluster.ports());
     let (new, old): (Program, Program) = (use_new_program, use_old_program);
     for (i, program) in [(0, new), (1, new), (1, old), (1, new)] {
@@ -103,27 +114,20 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
         kv_until(&cluster, i, &["leader", "transfer", cluster.name(i)], 0, "");
         load.wait_for_acknowledged_write();
         kv_until(&cluster, i, &["snapshot"], 0, "");
-        kv_until(&cluster, 2, &["upgrade", "finish"], 8, "node3 supports levels up to 0");
-        let refusal = cluster.call(0, &Request::post("/cluster/upgrade/finish", b""));
-        assert!(refusal.status != 200, "{}", refusal.text());
+        if has_new_level() {
+            let reason = format!("node3 supports levels up to {}", old_level());
+            kv_until(&cluster, 2, &["upgrade", "finish"], 8, &reason);
+            let refusal = cluster.call(0, &Request::post("/cluster/upgrade/finish", b""));
+            assert!(refusal.status != 200, "{}", refusal.text());
+        }
         check_digests(&cluster);
     }
     restart_with(&mut cluster, 2, new);
     check_digests(&cluster);
-    assert!((0..3).all(|i| prepared_level(cluster.node_setup_mut(i)) == 0));
-    let findings = kv_until(&cluster, 0, &["doctor"], 8, "");
-    assert!(findings.text().contains("run kv upgrade finish"), "{findings:?}");
-
-    cluster.kill(2);
-    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "node3 does not confirm");
-    assert_eq!(prepared_level(cluster.node_setup_mut(0)), 0);
-    // As if an attempt had been interrupted between its two steps.
-    let node_id = cluster.daemon(1).health().unwrap()["node_id"].clone();
-    let prepare = serde_json::json!({ "node_id": node_id, "level": LEVEL_MAX }).to_string();
-    assert_eq!(cluster.call(1, &Request::post("/raft/level", prepare.as_bytes())).status, 200);
-    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "older programs refuse node2 already");
-    cluster.start_node(2);
-    kv_until(&cluster, 0, &["upgrade", "status"], 0, "older programs refuse node2 already");
+    assert!((0..3).all(|i| prepared_level(cluster.node_setup_mut(i)) == old_level()));
+    if has_new_level() {
+        check_unfinished_upgrade(&mut cluster);
+    }
     kv_until(&cluster, 0, &["upgrade", "finish"], 0, &format!("at level {LEVEL_MAX}"));
     load.wait_for_acknowledged_write();
     check_digests(&cluster);
@@ -134,13 +138,31 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     }
 
     cluster.stop(1);
-    if let Some(program) = previous_release() {
+    if let Some(program) = previous_release()
+        && has_new_level()
+    {
         let setup = Setup { program, ..cluster.node_setup_mut(1).clone() };
         check_start_is_refused(&setup, "Start the newer program");
     }
     cluster.start_node(1);
     cluster.wait_caught_up(1);
     load.stop_and_check();
+}
+
+fn check_unfinished_upgrade(cluster: &mut Cluster) {
+    let findings = kv_until(cluster, 0, &["doctor"], 8, "");
+    assert!(findings.text().contains("run kv upgrade finish"), "{findings:?}");
+
+    cluster.kill(2);
+    kv_until(cluster, 0, &["upgrade", "finish"], 8, "node3 does not confirm");
+    assert_eq!(prepared_level(cluster.node_setup_mut(0)), old_level());
+    // As if an attempt had been interrupted between its two steps.
+    let node_id = cluster.daemon(1).health().unwrap()["node_id"].clone();
+    let prepare = serde_json::json!({ "node_id": node_id, "level": LEVEL_MAX }).to_string();
+    assert_eq!(cluster.call(1, &Request::post("/raft/level", prepare.as_bytes())).status, 200);
+    kv_until(cluster, 0, &["upgrade", "finish"], 8, "older programs refuse node2 already");
+    cluster.start_node(2);
+    kv_until(cluster, 0, &["upgrade", "status"], 0, "older programs refuse node2 already");
 }
 
 #[test]
@@ -161,8 +183,10 @@ fn two_clusters_are_upgraded_while_slots_move() {
         sharded.write_keys(&keys[keys.len() - 1..], 1000);
         check_digests(&sharded.clusters[0]);
     }
-    kv_until(&sharded.clusters[0], 0, &["upgrade", "finish"], 8, "b: level");
-    assert_eq!(status(&sharded.clusters[0], 0)["level"], 0, "one cluster has gone ahead");
+    if has_new_level() {
+        kv_until(&sharded.clusters[0], 0, &["upgrade", "finish"], 8, "b: level");
+    }
+    assert_eq!(status(&sharded.clusters[0], 0)["level"], old_level(), "one cluster has gone ahead");
 
     // Slots move between clusters of different levels too.
     wait_until("the first cluster has risen", || {
@@ -199,7 +223,7 @@ fn a_new_cluster_is_at_the_highest_level_when_it_is_ready() {
 }
 
 #[test]
-fn old_and_new_nodes_form_a_cluster_that_stays_at_level_0() {
+fn old_and_new_nodes_form_a_cluster_that_stays_at_the_old_level() {
     let mut cluster = Cluster::prepare(3, &[]);
     use_old_program(cluster.node_setup_mut(2));
     cluster.start_all();
@@ -208,12 +232,13 @@ fn old_and_new_nodes_form_a_cluster_that_stays_at_level_0() {
         kv_at(&cluster, 0, &["leader", "transfer", "node1"]);
         let members = status(&cluster, 0)["members"].clone();
         (0..3).all(|i| {
-            members[i]["max_level"] == [LEVEL_MAX, LEVEL_MAX, 0][i]
+            members[i]["max_level"] == [LEVEL_MAX, LEVEL_MAX, old_level()][i]
                 && members[i]["version"].is_string()
         })
     });
     restart_with(&mut cluster, 2, use_new_program);
-    kv_until(&cluster, 2, &["upgrade", "status"], 0, "at level 0; all members support");
+    let advice = if has_new_level() { "; all members support" } else { "" };
+    kv_until(&cluster, 2, &["upgrade", "status"], 0, &format!("at level {}{advice}", old_level()));
 }
 
 #[test]
@@ -247,7 +272,7 @@ fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
         wait_until("the address is recorded", || cluster.members(0)[2]["address"] == *address);
         cluster.wait_voters(&[0, 1, 2]);
         (0..3).for_each(|i| assert_eq!(cluster.get(i, "/kv/color"), b"blue"));
-        assert_eq!(prepared_level(cluster.node_setup_mut(1)), 0);
+        assert_eq!(prepared_level(cluster.node_setup_mut(1)), old_level());
     }
 }
 
@@ -255,6 +280,9 @@ fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
 fn a_node_that_is_too_old_is_not_admitted() {
     let mut cluster = Cluster::start_only_first(2);
     use_old_program(cluster.node_setup_mut(1));
+    if !has_new_level() {
+        cluster.node_setup_mut(1).flags.push(STAND_IN.to_owned());
+    }
     cluster.start_node(1);
     cluster.wait_health(1, "says why it cannot join", |health| {
         health.status.contains(&format!("this cluster needs level {LEVEL_MAX}"))
