@@ -72,6 +72,39 @@ fn anchors(page: &str) -> BTreeSet<String> {
     text.lines().filter(|line| line.starts_with('#')).map(anchor).collect()
 }
 
+/// `.ci/check-compilers` checks the version in `Cargo.toml`, so no other may be promised.
+#[test]
+fn every_file_promises_the_same_version_of_rust() {
+    for (file, prefix) in [
+        ("README.md", "Rust "),
+        ("docs/README.zh.md", "Rust "),
+        ("docs/contributing.md", "Rust "),
+        ("carp/README.md", "Rust "),
+        ("raft-core/README.md", "Rust "),
+        ("kv-daemon/client/README.md", "Rust "),
+        ("kv-daemon/proto/README.md", "Rust "),
+        ("kv-daemon/service/README.md", "Rust "),
+        ("kv-daemon/deploy/Dockerfile", "FROM rust:"),
+        ("raft-core/compat/Cargo.toml", "rust-version = \""),
+        ("sim-tests/fuzz/Cargo.toml", "rust-version = \""),
+    ] {
+        let text = fs::read_to_string(repository_root().join(file)).unwrap();
+        let promise = format!("{prefix}{}", env!("CARGO_PKG_RUST_VERSION"));
+        assert!(text.contains(&promise), "{file} does not say {promise}");
+    }
+}
+
+/// Without the flag, cargo takes the newest dependencies, which nothing has checked.
+#[test]
+fn install_commands_use_the_lock_file() {
+    let others = OTHER_PAGES.map(|page| repository_root().join(page));
+    for page in files_below(&repository_root().join("docs"), "md").into_iter().chain(others) {
+        for arguments in fs::read_to_string(&page).unwrap().split("cargo install ").skip(1) {
+            assert!(arguments.starts_with("--locked"), "{}", page.display());
+        }
+    }
+}
+
 #[test]
 fn every_link_target_exists() {
     let mut pages = files_below(&repository_root().join("docs"), "md");
