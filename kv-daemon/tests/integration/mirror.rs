@@ -1,6 +1,7 @@
 //! `kv mirror` between real servers. The interleavings of a pair are tested in `kv-cli`.
 
 use std::fs::{self, File};
+use std::net::{TcpListener, TcpStream};
 use std::process::Child;
 
 use carp::Change;
@@ -101,7 +102,7 @@ fn compact(port: u16) {
 
 /// Starts another cluster at the same address.
 fn replace(cluster: &mut Cluster, flags: &[&str]) {
-    cluster.kill(0);
+    cluster.kill_all();
     let setup = cluster.node_setup_mut(0);
     fs::remove_dir_all(&setup.data_dir).unwrap();
     setup.flags.extend(flags.iter().map(|flag| flag.to_string()));
@@ -171,6 +172,28 @@ fn a_restored_cluster_of_a_pair_catches_up() {
     replace(&mut cluster, &["--restore", &file]);
     change(ports[1], "e=3");
     expect(&ports, "a=2 c=2 d=2 e=3");
+}
+
+/// Regression: a mirror ended if the new cluster appeared between two requests of one reconnect.
+#[test]
+fn a_cluster_can_be_replaced_while_a_mirror_reconnects() {
+    let (node, mut cluster) = (OneNode::start(""), Cluster::start(1, &[]));
+    let ports = [node.port(), cluster.ports()[0]];
+    let [mut mirror, partner] = Mirror::pair(ports, &["--timeout", "5s"]);
+    drop(partner);
+    cluster.kill(0);
+    change(ports[0], "a=1");
+    wait_until("the mirror reconnects", || 3 <= mirror.log().matches("trying again").count());
+
+    let address = ("127.0.0.1", ports[1]);
+    let listener = TcpListener::bind(address).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let first_request = wait_for("the next attempt begins", || listener.accept().ok());
+    drop(listener);
+    wait_until("the port is free", || TcpStream::connect(address).is_err());
+    replace(&mut cluster, &[]);
+    drop(first_request);
+    mirror.wait_for_text("the destination is another cluster now");
 }
 
 #[test]

@@ -102,8 +102,10 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         sleep(RESTART_PAUSE).await;
         while let Err(stop) = mirror.reconnect().await {
             match stop {
-                Stop::Fatal(error) => return Err(error),
-                Stop::Restart | Stop::Gap => sleep(RETRY_PAUSE).await,
+                Stop::Fatal(error) if !have_changed(&mirror.source, &mirror.target).await => {
+                    return Err(error);
+                }
+                _ => sleep(RETRY_PAUSE).await,
             }
         }
         mirror.check_clusters()?;
