@@ -96,7 +96,8 @@ fn proc_field_bytes(path: &str, label: &str) -> Option<u64> {
 
 #[cfg(not(target_os = "linux"))]
 fn machine_bytes() -> Option<u64> {
-    let output = std::process::Command::new("sysctl").args(["-n", "hw.memsize"]).output().ok()?;
+    let output =
+        std::process::Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok()?;
     String::from_utf8(output.stdout).ok()?.trim().parse().ok()
 }
 
