@@ -26,7 +26,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::support::TIMEOUT;
-use crate::support::etcd::has_etcd_and_etcdctl;
+use crate::support::etcd::{has_etcd_and_etcdctl, is_installed};
 use crate::support::sandbox::Sandbox;
 
 const PAGES_AT_ONCE: usize = 3;
@@ -71,7 +71,8 @@ fn the_docs_are_correct() {
         pages.retain(|page| page.ends_with(&selected_page));
     }
     assert!(!pages.is_empty(), "there is no such page");
-    pages.retain(|page| !page.ends_with("move-from-etcd.md") || has_etcd_and_etcdctl());
+    let can_move = || has_etcd_and_etcdctl() && is_installed("timeout", &["10", "true"]);
+    pages.retain(|page| !page.ends_with("move-from-etcd.md") || can_move());
     let pages = Mutex::new(pages);
     let next_page = || pages.lock().unwrap().pop();
     thread::scope(|scope| {

@@ -15,7 +15,6 @@ use crate::support::daemon::{Daemon, Exit, Setup};
 use crate::support::http::{Connection, Request};
 use crate::support::sandbox::Sandbox;
 use crate::support::{SetOnDrop, number_from_env};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Starts a node that can have at most `open_files_max` open files.
 fn start_with_file_limit(setup: &Setup, open_files_max: u32) -> Daemon {
@@ -29,15 +28,6 @@ fn shell_with_ulimit(limit: &str) -> Command {
     shell
 }
 
-/// Raises the open-file limit of the test process itself.
-fn raise_open_file_limit(files: u64) {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_some_and(|current| current < files) {
-        let raised = Rlimit { current: Some(files), maximum: limit.maximum };
-        setrlimit(Resource::Nofile, raised).expect("the hard limit allows this many open files");
-    }
-}
-
 #[test]
 fn idle_clients_leave_enough_file_descriptors_for_the_log() {
     let sandbox = Sandbox::new();
@@ -46,7 +36,6 @@ fn idle_clients_leave_enough_file_descriptors_for_the_log() {
     daemon.wait_ready();
     let mut client = Connection::to_port(setup.port);
     client.call(&Request::put("/kv/first", b"1")).expect("an answer");
-    raise_open_file_limit(1024);
     let connect = |_| TcpStream::connect(("127.0.0.1", setup.port)).expect("a connection");
     let _idle: Vec<TcpStream> = (0..800).map(connect).collect();
     // These writes are large enough that the log has to open new files.
@@ -99,7 +88,6 @@ fn slow_readers_of_a_value_share_its_memory() {
 fn idle_and_slow_clients_do_not_disturb_others() {
     let (idle_count, slow_count) =
         (number_from_env("IDLE_CLIENTS", 1500), number_from_env("SLOW_CLIENTS", 90));
-    raise_open_file_limit(idle_count as u64 + slow_count as u64 + 1000);
     let mut cluster = Cluster::prepare(3, LONG_ELECTION_TIMEOUT);
     (0..3).for_each(|i| cluster.start_node_with_wrapper(i, shell_with_ulimit("-Sn 1024")));
     let leader = cluster.wait_leader();

@@ -14,7 +14,7 @@ const NGINX: &str = "/usr/sbin/nginx";
 
 /// One node, nginx, and its port.
 fn start() -> Option<(Cluster, Background, u16)> {
-    let cluster = is_installed(NGINX, &["-v"]).then(|| Cluster::start(1, &[]))?;
+    let cluster = is_installed(NGINX, &["-e", "stderr", "-v"]).then(|| Cluster::start(1, &[]))?;
     let (sandbox, node_port) = (&cluster.sandbox, cluster.ports()[0]);
     let port = sandbox.reserve_port();
     let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];

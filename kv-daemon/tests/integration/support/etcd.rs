@@ -48,7 +48,9 @@ pub fn is_installed(program: &str, arguments: &[&str]) -> bool {
 }
 
 pub fn has_etcd_and_etcdctl() -> bool {
-    is_installed("etcd", &["--version"]) && is_installed("etcdctl", &["version"])
+    // Older versions do not know the first flag.
+    is_installed("etcd", &["--unsafe-no-fsync", "--version"])
+        && is_installed("etcdctl", &["version"])
 }
 
 /// Runs `etcdctl`, which must succeed, and returns what it has printed.

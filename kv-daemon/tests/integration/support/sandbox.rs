@@ -11,6 +11,7 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
 use super::random::Random;
@@ -29,6 +30,7 @@ pub struct Sandbox {
 impl Sandbox {
     /// Creates an empty directory. It is not deleted if the environment variable `KEEP` is set.
     pub fn new() -> Sandbox {
+        raise_open_file_limit();
         let mut dir = tempfile::Builder::new().prefix("kv-daemon-").tempdir().expect("a directory");
         if std::env::var_os("KEEP").is_some() {
             dir.disable_cleanup(true);
@@ -86,4 +88,12 @@ impl Sandbox {
         }
         are_free
     }
+}
+
+/// All tests share one limit, whose default is 1024 on Linux and 256 on macOS.
+fn raise_open_file_limit() {
+    const MACOS_FILES_MAX: u64 = 10_240;
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let current = maximum.or(Some(MACOS_FILES_MAX));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum }).expect("the hard limit is allowed");
 }
