@@ -18,7 +18,7 @@ x-node: &node
   healthcheck:
     interval: 5s
   ulimits:
-    # 16384 clients need 33408 files.
+    # 16384 clients need 25216 files.
     nofile: 65536
   read_only: true
   cap_drop: [ALL]
