@@ -82,6 +82,7 @@ impl Meter {
     pub fn set_used_bytes(&self, bytes: u64) {
         self.used_bytes.store(bytes, Ordering::Relaxed);
         let fits = |refused| (bytes.saturating_add(refused) < self.bytes_max).then_some(0);
+        #[allow(deprecated, reason = "Rust 1.89 does not have the new name, `try_update`")]
         let _ = self.refused_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
     }
 
