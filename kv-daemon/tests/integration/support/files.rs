@@ -98,8 +98,11 @@ fn collect_files(directory: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
         if path.is_dir() {
             collect_files(&path, files);
         } else {
-            let bytes = fs::read(&path).expect("a file");
-            files.insert(path, bytes);
+            match fs::read(&path) {
+                // A running node has renamed or removed the file since it was listed.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                bytes => drop(files.insert(path, bytes.expect("a file"))),
+            }
         }
     }
 }
