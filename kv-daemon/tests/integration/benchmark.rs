@@ -7,6 +7,7 @@ use clap::Parser;
 use kv_benchmark::Options;
 
 use crate::support::etcd::is_installed;
+use crate::support::heavy::HeavyTest;
 use crate::support::sandbox::Sandbox;
 
 const PAGE: &str = include_str!("../../../docs/performance.md");
@@ -37,6 +38,7 @@ fn rows(text: &str) -> Vec<&str> {
 
 #[test]
 fn all_parts_run_and_rewrite_the_page_and_the_charts() {
+    let _heavy = HeavyTest::begin();
     let sandbox = Sandbox::new();
     let etcd = usize::from(is_installed("etcd", &["--version"]));
     fs::write(sandbox.path("performance.md"), PAGE).unwrap();

@@ -21,6 +21,7 @@ use serde_json::json;
 
 use crate::support::client_load::{self, ClientLoad};
 use crate::support::cluster::Cluster;
+use crate::support::heavy::HeavyTest;
 use crate::support::http::{Request, send_once};
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, is_moving};
 use crate::support::{TIMEOUT, number_from_env};
@@ -53,6 +54,7 @@ const VICTIMS: [Victim; 3] = [Victim::Source, Victim::Destination, Victim::Coord
 
 #[test]
 fn a_move_completes_if_any_leader_is_killed_at_any_step() {
+    let _heavy = HeavyTest::begin();
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster: 3, slot_bits: 9 };
     let mut sharded = ShardedClusters::start_with(layout, |setup| {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::dev::DevDir;
+use crate::support::heavy::HeavyTest;
 use crate::support::http::{ConnectionPool, Request, send_once};
 use crate::support::kv::kv;
 use crate::support::load::parse_put_response;
@@ -108,6 +109,7 @@ fn in_parallel(count: usize, work: impl Fn(&mut ConnectionPool, usize) + Sync) {
 
 #[test]
 fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
+    let _heavy = HeavyTest::begin();
     let clusters = ThreeClusters::start();
     let key_count = number_from_env("KEYS", 1500);
     let (half_count, initial_count) = (key_count / 2, key_count);
@@ -197,6 +199,8 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
 fn put_with_client(port: u16, numbers: std::ops::Range<usize>) {
     let mut settings = Settings::new(vec![format!("127.0.0.1:{port}").parse().unwrap()]);
     settings.timeout = TIMEOUT;
+    // A busy machine can cause an election, after which a write must be sent again.
+    settings.idempotent_writes = true;
     let client = Client::new(settings);
     let numbers = Arc::new(std::sync::Mutex::new(numbers));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -208,7 +212,7 @@ fn put_with_client(port: u16, numbers: std::ops::Range<usize>) {
                     while let Some(number) = next() {
                         let (key, value) = (key(number), value_for(&key(number)));
                         let put = client.put(key.as_bytes(), value, Precondition::Absent).await;
-                        assert!(put.is_ok_and(|put| put.created), "{key}");
+                        assert!(put.as_ref().is_ok_and(|put| put.created), "{key}: {put:?}");
                     }
                 })
             })
@@ -437,6 +441,7 @@ enum EffectOnOtherClusters {
 
 #[test]
 fn a_killed_leader_loses_nothing_and_does_not_disturb_other_clusters() {
+    let _heavy = HeavyTest::begin();
     let is_undisturbed = (1..=3).any(|attempt| {
         let effect = kill_a_leader();
         println!("attempt {attempt}: other clusters: {effect:?}");

@@ -16,6 +16,7 @@
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `name_server` | a simulated host with a name server that the test controls |
+//! | `heavy` | a limit on the tests that keep the processor busy |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
 
 pub mod background;
@@ -27,6 +28,7 @@ pub mod dev;
 pub mod etcd;
 pub mod fake_server;
 pub mod files;
+pub mod heavy;
 #[cfg(target_os = "linux")]
 pub mod host_cluster;
 pub mod http;
