@@ -112,7 +112,10 @@ fn check_stuck_peer_delays_nothing_else(one: &TestNode, two: &TestNode) -> Resul
     let flood_ids = 100..100 + FLOOD_APPEND_COUNT;
     two.0.blocks_deliveries.store(true, Ordering::SeqCst);
     let first = message(99, append(&command));
-    one.send_until("an append arrives", &first, || two.has_received(&first))?;
+    // A late copy of an earlier append may block the delivery before this one arrives.
+    one.send_until("an append arrives", &first, || {
+        two.has_received(&first) || two.0.has_blocked_delivery.load(Ordering::SeqCst)
+    })?;
     let appends = flood_ids.clone().map(|id| message(id, append(&command))).collect();
     one.send("`send` returns while the receiver is blocked", appends)?;
     one.exchange(two, "heartbeats do not wait behind appends", &message(98, heartbeat()))?;
