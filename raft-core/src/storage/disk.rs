@@ -242,6 +242,16 @@ impl FileDisk {
     }
 }
 
+/// Closing the file would not release its lock while another thread starts a process, which holds a
+/// copy of every descriptor for a moment.
+struct LockedFile(File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
 impl Disk for FileDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         self.check_writable()?;
@@ -333,7 +343,7 @@ impl Disk for FileDisk {
                 written => written.and_then(|()| file.set_len(note.len() as u64))?,
             }
         }
-        Ok(Box::new(file))
+        Ok(Box::new(LockedFile(file)))
     }
 
     fn display_path(&self, path: &str) -> String {
