@@ -8,8 +8,8 @@ use clap::CommandFactory;
 use kv_service::text;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
-use rustyline::history::DefaultHistory;
-use rustyline::{Context, Editor, Helper, Highlighter, Hinter, Validator};
+use rustyline::history::{DefaultHistory, History};
+use rustyline::{Config, Context, Editor, Helper, Highlighter, Hinter, Validator};
 
 use crate::args::Args;
 use crate::exit::CliError;
@@ -59,16 +59,12 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
         return Ok(());
     }
     let readline_error = |error: ReadlineError| CliError::other(error.to_string());
-    let command_names =
-        Args::command().get_subcommands().map(|it| it.get_name().to_owned()).collect();
-    let mut editor: Editor<CommandCompleter, DefaultHistory> =
-        Editor::new().map_err(readline_error)?;
-    editor.set_helper(Some(CommandCompleter(command_names)));
+    let mut history = DefaultHistory::new();
     loop {
-        match editor.readline("kv> ") {
+        match read_line(&mut history) {
             Ok(line) if matches!(line.trim(), "exit" | "quit") => return Ok(()),
             Ok(line) => {
-                let _ = editor.add_history_entry(&line);
+                let _ = history.add(&line);
                 execute_line(line.as_bytes());
             }
             Err(ReadlineError::Interrupted) => {}
@@ -76,4 +72,15 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
             Err(error) => return Err(readline_error(error)),
         }
     }
+}
+
+/// An editor catches SIGINT as long as it exists, so none may exist while a command runs.
+fn read_line(history: &mut DefaultHistory) -> rustyline::Result<String> {
+    let command_names =
+        Args::command().get_subcommands().map(|it| it.get_name().to_owned()).collect();
+    let mut editor = Editor::with_history(Config::default(), std::mem::take(history))?;
+    editor.set_helper(Some(CommandCompleter(command_names)));
+    let line = editor.readline("kv> ");
+    *history = std::mem::take(editor.history_mut());
+    line
 }

@@ -151,3 +151,19 @@ fn a_job_reads_the_terminal_and_gets_ctrl_z_and_ctrl_c() {
     keyboard.write_all(b"exit 0\n").unwrap();
     terminal.wait();
 }
+
+#[test]
+fn ctrl_c_ends_a_command_of_the_shell() {
+    let (cluster, port) = start_node();
+    cluster.put(0, "/kv/color", b"blue");
+    let mut script = Command::new("script");
+    let shell = format!(r#"exec "$KV" --timeout 100s -p {port} shell"#);
+    script.args(["-qfc", &shell, "/dev/null"]).env("TERM", "xterm").stdin(Stdio::piped());
+    let mut terminal = Background::start(script.env("KV", env!("CARGO_BIN_EXE_kv")));
+    let mut keyboard = terminal.child.stdin.take().unwrap();
+    for (expected, keys) in [("kv> ", "watch color --from 1\n"), ("blue", "\x03")] {
+        terminal.wait_for_text(expected);
+        keyboard.write_all(keys.as_bytes()).unwrap();
+    }
+    wait_until("the watch has ended", || terminal.child.try_wait().unwrap().is_some());
+}
