@@ -157,7 +157,10 @@ fn ctrl_c_ends_a_command_of_the_shell() {
     let (cluster, port) = start_node();
     cluster.put(0, "/kv/color", b"blue");
     let mut script = Command::new("script");
-    let shell = format!(r#"exec "$KV" --timeout 100s -p {port} shell"#);
+    // Tests that a script has started with `&` inherit that SIGINT is ignored.
+    let reset = Command::new("env").args(["--default-signal=INT", "true"]).output().unwrap();
+    let env = if reset.status.success() { "env --default-signal=INT" } else { "" };
+    let shell = format!(r#"exec {env} "$KV" --timeout 100s -p {port} shell"#);
     script.args(["-qfc", &shell, "/dev/null"]).env("TERM", "xterm").stdin(Stdio::piped());
     let mut terminal = Background::start(script.env("KV", env!("CARGO_BIN_EXE_kv")));
     let mut keyboard = terminal.child.stdin.take().unwrap();
