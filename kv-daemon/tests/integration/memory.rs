@@ -36,8 +36,12 @@ fn begin_get(port: u16, target: &str, accept: &str) -> Connection {
 fn unread_lists_stay_within_the_share_for_responses() {
     let node = start("--quota 16MiB");
     put(&node, "a", &vec![b'x'; 12 * MIB]);
-    let mut unread = [(); 2].map(|()| begin_get(node.port(), "/kv", "*/*"));
-    unread.iter_mut().for_each(|client| assert!(client.read_head().unwrap().0.contains("200")));
+    let unread = [(); 2].map(|()| {
+        let mut client = begin_get(node.port(), "/kv?timeout=1m", "*/*");
+        let head = client.read_head().unwrap().0;
+        assert!(head.contains("200"), "{head}");
+        client
+    });
     assert_eq!(node.get("/kv").status, 429);
     let read = br#"{"success":[{"get":{"key":"a"}}]}"#;
     assert_eq!(node.request("POST", "/txn", &[], read).status, 429);
