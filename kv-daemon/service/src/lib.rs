@@ -34,6 +34,8 @@ pub mod codec;
 mod destination;
 #[doc(hidden)]
 pub mod frame;
+#[doc(hidden)]
+pub mod internal;
 mod key;
 #[doc(hidden)]
 pub mod key_range;

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::{HeaderMap, Method};
-use kv_service::store::fingerprint::{Compare, Fingerprint, Fingerprinter, differences};
+use kv_service::internal::Comparison;
+use kv_service::store::fingerprint::{Compare, Fingerprint, Fingerprinter};
 use kv_service::store::pins::Pinned;
 use raft_core::membership::Membership;
 use raft_core::transport::stream::PeerLink;
@@ -53,9 +54,10 @@ pub async fn until_outvoted(
             continue;
         };
         peer_server.set_fingerprint(own.encode());
-        let fingerprints = collect(node, raft, membership, own).await;
+        let comparison = collect(node, raft, membership, own).await;
         compared_at = Instant::now();
-        if let Some(why) = record(node, membership, &fingerprints) {
+        record(node, &comparison);
+        if let Some(why) = comparison.why_outvoted() {
             return why;
         }
     }
@@ -77,52 +79,41 @@ async fn collect(
     raft: &RunningRaft,
     membership: &Membership,
     own: Fingerprint,
-) -> Vec<(NodeId, Fingerprint)> {
-    let (from, index, tls) = (node.me.node_id, own.index, node.tls.between_nodes.as_deref());
-    let fetch = |to: NodeId| async move {
+) -> Comparison {
+    let (from, tls) = (node.me.node_id, node.tls.between_nodes.as_deref());
+    let fetch = |to: NodeId, poll_count: usize| async move {
         let (address, mut headers) = (&membership.member(to)?.address, HeaderMap::new());
         insert_peer_headers(PeerLink { cluster: raft.cluster, from, to }, &mut headers);
-        for _ in 0..POLLS_MAX {
-            let answer = send_request(
-                address,
-                tls,
-                Method::POST,
-                "/raft/fingerprint",
-                Bytes::new(),
-                headers.clone(),
-                TIMEOUT,
-            );
-            let answer = answer.await.ok().filter(|it| it.status.is_success())?;
-            match Fingerprint::decode(&answer.body).filter(|it| index <= it.index) {
-                Some(theirs) => return (theirs.index == index).then_some((to, theirs)),
-                None => sleep(POLL_INTERVAL).await,
-            }
+        if poll_count != 0 {
+            sleep(POLL_INTERVAL).await;
         }
-        None
+        let path = "/raft/fingerprint";
+        let answer = send_request(address, tls, Method::POST, path, Bytes::new(), headers, TIMEOUT);
+        Some((to, poll_count + 1, answer.await.ok().filter(|it| it.status.is_success())?.body))
     };
     let others = Vec::from_iter(membership.members().map(|it| it.0).filter(|id| *id != from));
-    let mut answers = FuturesUnordered::from_iter(others.into_iter().map(fetch));
-    let mut fingerprints = vec![(from, own)];
-    while !differences(membership, &fingerprints).iter().any(|it| it.is_outvoted && it.node == from)
+    let mut answers = FuturesUnordered::from_iter(others.into_iter().map(|to| fetch(to, 0)));
+    let mut comparison = Comparison::new(from, own, membership.clone());
+    while comparison.why_outvoted().is_none()
         && let Some(answer) = answers.next().await
     {
-        fingerprints.extend(answer);
+        if let Some((to, poll_count, body)) = answer
+            && comparison.on_answer(to, &body)
+            && poll_count < POLLS_MAX
+        {
+            answers.push(fetch(to, poll_count));
+        }
     }
-    fingerprints
+    comparison
 }
 
-fn record(
-    node: &KvNode,
-    membership: &Membership,
-    fingerprints: &[(NodeId, Fingerprint)],
-) -> Option<String> {
-    let (found, mut known) = (differences(membership, fingerprints), node.integrity());
-    known.comparison_count += u64::from(1 < fingerprints.len());
+fn record(node: &KvNode, comparison: &Comparison) {
+    let (found, mut known) = (comparison.differences(), node.integrity());
+    known.comparison_count += u64::from(comparison.has_answers());
     known.difference_count += found.len() as u64;
     known.differences = found.iter().map(|it| it.text.clone()).collect();
-    for difference in &found {
+    for difference in found {
         log::error!("{}", difference.text);
-        known.last_difference = Some(difference.text.clone());
+        known.last_difference = Some(difference.text);
     }
-    found.into_iter().find(|it| it.is_outvoted && it.node == node.me.node_id).map(|it| it.text)
 }

@@ -26,6 +26,7 @@
 pub(crate) mod answers;
 mod codec;
 pub mod command;
+pub(crate) mod comparison;
 #[doc(hidden)]
 pub mod control;
 #[doc(hidden)]
