@@ -112,6 +112,8 @@ pub mod config;
 pub mod consensus;
 #[doc(hidden)]
 pub mod integrity;
+#[doc(hidden)]
+pub mod internal;
 mod legacy;
 pub mod level;
 #[doc(hidden)]

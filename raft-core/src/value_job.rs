@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::message::Message;
 use crate::storage::error::StorageError;
 use crate::storage::packs::{Packer, Packs};
+use crate::storage::salvage;
 use crate::storage::snapshot::SnapshotStore;
 use crate::types::LogPosition;
 use crate::values::table::packed_bytes;
@@ -26,7 +27,10 @@ pub(crate) enum Task {
     /// Hash the values that a peer has sent, and keep the wanted ones.
     Accept(Vec<Bytes>),
     /// Try our own disk again.
-    Reread(Vec<ValueId>),
+    Reread {
+        ids: Vec<ValueId>,
+        searches_logs: bool,
+    },
     Upkeep(Upkeep),
 }
 
@@ -71,8 +75,13 @@ impl ValueJob {
                 values.iter().for_each(|value| store.accept_fetched(value));
                 Report::Accepted
             }
-            Task::Reread(ids) => {
+            Task::Reread { ids, searches_logs } => {
                 ids.iter().for_each(|id| store.reread(*id));
+                if *searches_logs {
+                    salvage::supply_values(snapshots.disk(), snapshots.owner(), store);
+                    let search_other_log = store.sources().search_other_log.clone();
+                    search_other_log.inspect(|search| search(store));
+                }
                 Report::Accepted
             }
             Task::Upkeep(upkeep) => match upkeep.step(snapshots, packs) {

@@ -45,6 +45,7 @@ const LAYERS: [Layers; 3] = [
             ("proposals", 3),
             ("transport", 4),
             ("node", 4),
+            ("internal", 5),
             ("prelude", 5),
             ("compat", 5),
             ("lib", 5),

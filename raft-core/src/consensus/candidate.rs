@@ -2,7 +2,7 @@
 //! win, without raising any term, and only then asks for votes. "Thesis" is Ongaro's Raft
 //! dissertation; the numbered pitfalls are listed in `docs/raft.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::mem;
 
 use super::follower::Follower;
@@ -164,18 +164,6 @@ impl Raft {
             common.blocking_position = Some(common.last_position());
         }
         common.answer_pre_vote(message, granted);
-    }
-
-    /// Whether the votes of these nodes would win an election.
-    pub(crate) fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        quorum::vote_result(self.common.membership(), |id| Some(nodes.contains(&id)))
-            == VoteResult::Won
-    }
-
-    /// The voters, followed by the outgoing voters.
-    pub(crate) fn all_voters(&self) -> Vec<NodeId> {
-        let membership = self.common.membership();
-        membership.voters().iter().chain(membership.outgoing()).copied().collect()
     }
 
     /// Counts a granted pre-vote.

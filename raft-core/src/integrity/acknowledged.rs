@@ -15,14 +15,14 @@ use crate::types::{Index, LogPosition, NodeId, Term};
 const NOTICE: u8 = 3;
 
 /// For each member, the highest committed index that it has acknowledged, and the highest term in
-/// which it has acknowledged anything. A disk never falls below either.
+/// which it has acknowledged that index. A disk never falls below either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acknowledged(BTreeMap<NodeId, (Index, Term)>);
 
 /// A message that takes no part in Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
-    /// The sender has started, and asks for a `Table` with the id of this message.
+    /// The sender asks for a `Table` with the id of this message.
     Question,
     /// What the sender knows.
     Table {
@@ -30,7 +30,7 @@ pub enum Notice {
         acknowledged: Acknowledged,
         /// Whether it leads.
         is_leader: bool,
-        /// Its last entry and its voters, if it takes part in Raft.
+        /// Its last entry and its voters, if its log and its table are whole.
         log: Option<(LogPosition, Vec<NodeId>)>,
     },
     /// The sender needs an entry after this one, to take a snapshot in place of a damaged one.
@@ -44,9 +44,9 @@ impl Acknowledged {
     }
 
     /// Returns whether this is news.
-    pub(crate) fn raise(&mut self, id: NodeId, (index, term): (Index, Term)) -> bool {
+    pub(crate) fn raise(&mut self, id: NodeId, known: (Index, Term)) -> bool {
         let old = self.of(id);
-        self.0.insert(id, (old.0.max(index), old.1.max(term)));
+        self.0.insert(id, old.max(known));
         if 2 * MEMBERS_MAX < self.0.len() {
             let oldest = self.0.iter().min_by_key(|(_, it)| **it).map(|(id, _)| *id);
             self.0.retain(|id, _| Some(*id) != oldest);

@@ -7,8 +7,10 @@
 //! | an old copy of the disk | `replica/rollback.rs` | a new node |
 
 mod acknowledged;
+mod evidence;
 mod findings;
 
 pub use acknowledged::{Acknowledged, Notice};
+pub(crate) use evidence::{SoleVoter, Verdict, lost_entries, voter_list, voter_sets};
 pub(crate) use findings::FileId;
 pub use findings::{DamageReport, Findings};

@@ -48,6 +48,7 @@ mod repairing;
 mod replies;
 mod scrub_thread;
 mod snapshot_threads;
+pub(crate) mod sources;
 mod status;
 mod step_loop;
 mod stepper;

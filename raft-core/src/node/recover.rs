@@ -13,8 +13,8 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use super::errors::OpenError;
 use super::forming::check_can_form;
@@ -110,6 +110,19 @@ impl StoppedNode {
         Source::new(Arc::clone(&self.disk))
     }
 
+    pub(super) fn owner(&self) -> FileOwner {
+        FileOwner { cluster: self.cluster, node: self.meta.node_id }
+    }
+
+    /// The error for a directory that has another history than the others.
+    pub(super) fn conflict(&self, difference: &str) -> RecoverError {
+        let why = format!(
+            "it {difference}, unlike another directory. One of them is an old copy that has run on, \
+             or has wrong data. Name only the directories that you trust"
+        );
+        StorageError::io(self.disk.display_path(""), "use", io::Error::other(why)).into()
+    }
+
     /// The cluster to which the node belongs.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -122,6 +135,8 @@ impl StoppedNode {
 
     /// Restores the snapshot and applies *every* entry after it, committed or not. `state` must be
     /// empty. Its [values](crate::values) stay in this directory, and are read from there.
+    ///
+    /// This also reads a directory with the file `DISTRUSTED`, whose data may be wrong.
     pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<LogSummary, RecoverError> {
         Meta::load_up_to_level(&*self.disk, state.cluster_level_max())?;
         let (snapshots, recovered) = Storage::read(Arc::clone(&self.disk), &self.meta)?;

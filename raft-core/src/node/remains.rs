@@ -1,18 +1,20 @@
 //! The newest state that the directories of a stopped cluster hold together, damaged or not.
 
+use std::iter::successors;
 use std::sync::Arc;
 
 use super::recover::{LogSummary, RecoverError, StoppedNode, check_not_failed, restore_snapshot};
+use super::sources::Sources;
 use crate::consensus::quorum::{VoteResult, vote_result};
+use crate::integrity::voter_list;
 use crate::membership::Membership;
 use crate::repair::Copies;
 use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
 use crate::storage::meta::Meta;
 use crate::storage::salvage::Salvage;
-use crate::storage::snapshot::{FileOwner, SnapshotStore};
-use crate::storage::trust;
-use crate::types::{Index, LogPosition, Payload};
+use crate::storage::snapshot::SnapshotStore;
+use crate::types::{Index, LogPosition, NodeId, Payload};
 use crate::write::{RecoveredState, SnapshotMeta};
 
 /// A snapshot and the entries after it. Entries of which no copy is left are skipped.
@@ -39,13 +41,18 @@ struct Candidate {
 }
 
 impl<'a> Remains<'a> {
-    /// Reads the directories.
+    /// Reads the directories. Distrusted ones count only if there are no others.
     pub fn of(
         nodes: impl IntoIterator<Item = &'a StoppedNode>,
     ) -> Result<Remains<'a>, RecoverError> {
+        Sources::of(nodes)?.remains(false)
+    }
+
+    /// Each directory comes with whether it is trusted, the trusted ones first.
+    pub(super) fn read(nodes: Vec<(&'a StoppedNode, bool)>) -> Result<Remains<'a>, RecoverError> {
         let (mut copies, mut candidates) = (Copies::default(), Vec::new());
         let mut remains = Remains {
-            nodes: nodes.into_iter().collect(),
+            nodes: nodes.iter().map(|(node, _)| *node).collect(),
             snapshots: None,
             log: RecoveredState::default(),
             last_entry: LogPosition::ORIGIN,
@@ -55,20 +62,25 @@ impl<'a> Remains<'a> {
             is_snapshot_trusted: true,
         };
         let mut whole_logs = Vec::new();
-        for node in &remains.nodes {
+        let trusted_count = nodes.iter().filter(|(_, is_trusted)| *is_trusted).count();
+        for (node, is_trusted) in nodes {
             match node.read_log() {
                 Ok(_) | Err(RecoverError::Storage(StorageError::Damage { .. })) => {}
                 Err(error) => return Err(error),
             }
-            let owner = FileOwner { cluster: node.cluster(), node: node.meta().node_id };
+            let (owner, only_fills_gaps) = (node.owner(), !is_trusted && trusted_count != 0);
             let salvage = Salvage::of_log(&*node.disk, owner)?;
+            if let Some(position) = copies.contradiction(&salvage.copies, &salvage.proofs) {
+                return Err(node.conflict(&format!("has its own version of entry {position}")));
+            }
             let last_seen = salvage.last_entry.or(salvage.copies.last().map(|it| it.position));
+            let last_seen = last_seen.filter(|_| !only_fills_gaps);
             remains.last_entry = remains.last_entry.max(last_seen.unwrap_or_default());
-            let is_trusted = trust::check(&*node.disk).is_ok();
             whole_logs.extend(salvage.end().filter(|_| is_trusted).map(|_| owner.node));
             let (hard_state, _) = salvage.end().unwrap_or_default();
             remains.log.hard_state.term = remains.log.hard_state.term.max(hard_state.term);
             copies.add(salvage.copies);
+            copies.add_proofs(salvage.proofs);
             let snapshots = SnapshotStore::open_read_only(Arc::clone(&node.disk), owner);
             candidates.extend(snapshots.list()?.into_iter().filter_map(|position| {
                 let mut reader = snapshots.reader(position).ok()?;
@@ -84,8 +96,18 @@ impl<'a> Remains<'a> {
                 })
             }));
         }
-        let covered = candidates.iter().map(|it| it.meta.position);
-        remains.last_entry = covered.fold(remains.last_entry, LogPosition::max);
+        let covered = candidates.iter().filter(|it| it.is_trusted || trusted_count == 0);
+        let last = covered.map(|it| it.meta.position).fold(remains.last_entry, LogPosition::max);
+        remains.last_entry = last;
+        // A distrusted snapshot may stand in for a part of this log, but must not replace it.
+        candidates.retain(|Candidate { meta, is_trusted, .. }| {
+            let is_in_log = || {
+                successors(Some(last), |at| copies.before(*at))
+                    .all(|at| at.index != meta.position.index || at == meta.position)
+            };
+            let is_before_end = meta.position.index <= last.index && meta.position <= last;
+            *is_trusted || trusted_count == 0 || is_before_end && is_in_log()
+        });
         // The start that loses the fewest entries. Part of a snapshot is for when most are gone.
         let starts = candidates.iter().filter(|it| it.is_intact).map(Some).chain([None]);
         let best = starts.max_by_key(|start| {
@@ -111,7 +133,7 @@ impl<'a> Remains<'a> {
         let membership = remains.summary().membership;
         let is_majority =
             vote_result(&membership, |id| Some(whole_logs.contains(&id))) == VoteResult::Won;
-        remains.is_end_known = whole_logs.len() == remains.nodes.len() || is_majority;
+        remains.is_end_known = whole_logs.len() == trusted_count.max(1) || is_majority;
         Ok(remains)
     }
 
@@ -183,6 +205,16 @@ impl<'a> Remains<'a> {
                 .then(|| "a snapshot that is not marked as DISTRUSTED".to_owned()),
         );
         Ok(losses)
+    }
+
+    /// The newest voters that are readable, and the first and the last position at which they certainly hold.
+    pub(super) fn voters(&self) -> Option<(Vec<NodeId>, LogPosition, LogPosition)> {
+        let mut entries = self.log.entries.iter().rev();
+        let newest = entries.find(|it| matches!(it.payload, Payload::Membership(_)));
+        let since = newest.map_or(self.log.log_start, |it| it.position);
+        let voters = voter_list(self.log.memberships().next()?);
+        let is_certain = self.gaps.iter().all(|(_, last)| *last < since.index);
+        Some((voters, since, if is_certain { self.last_entry } else { since }))
     }
 
     fn lost_count(&self) -> u64 {

@@ -4,12 +4,14 @@
 //! - Term, vote and last entry come from this node's own disk, or there is no repair.
 //! - The log is rebuilt backwards from that entry, down to a good snapshot. It is never cut short: the
 //!   node would then vote for a candidate that lacks entries which it has acknowledged.
+//! - Nothing is taken from a peer that is distrusted, or contradicts what this disk still proves.
 //! - A node that cannot be repaired serves its copies until there is a leader to replace it.
 
 mod copies;
 mod message;
 mod source;
 mod transfer;
+pub(crate) mod witness;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use crate::storage::meta::DataDir;
 use crate::storage::salvage::Salvage;
 use crate::storage::snapshot::{FileOwner, SnapshotStore};
 use crate::storage::{StorageOptions, rebuild_log, trust};
-use crate::types::{ClusterId, Entry, HardState, LogPosition, Time};
+use crate::types::{ClusterId, Entry, HardState, LogPosition, NodeId, Time};
 use crate::write::{RecoveredState, SnapshotMeta};
 
 /// Both double with each round that brings nothing.
@@ -51,6 +53,8 @@ pub struct Repair {
     recover_command: &'static str,
     /// The error says why this node cannot be repaired.
     log: Result<PartialLog, String>,
+    /// Of the newest membership that is readable.
+    voter_count: usize,
     own_address: String,
     peers: Vec<String>,
     /// Until when a node that knows no peer waits to be contacted.
@@ -85,6 +89,8 @@ struct PartialLog {
     missing: LogPosition,
     /// The newest intact snapshot in the directory.
     snapshot: Option<SnapshotMeta>,
+    /// Those of the directory's snapshots, intact or not.
+    memberships: Vec<(LogPosition, Membership)>,
 }
 
 /// Asks every peer for the missing entry, and then tries the snapshots that cover it.
@@ -113,7 +119,7 @@ impl Repair {
         snapshots.check_owners_and_formats()?;
         let (mut snapshot, mut memberships) = (None, Vec::new());
         for position in snapshots.list()?.into_iter().rev() {
-            memberships.extend(snapshots.meta(position).map(|meta| meta.membership));
+            memberships.extend(snapshots.meta(position).map(|meta| (position, meta.membership)));
             if snapshot.is_none() {
                 snapshot = unless_damaged(snapshots.verify(position))?;
             }
@@ -121,9 +127,14 @@ impl Repair {
         let (salvage, mut copies) = (Salvage::of_log(&**disk, owner)?, Copies::default());
         let end = salvage.end();
         copies.add(salvage.copies);
+        copies.add_proofs(salvage.proofs);
         memberships.extend(salvage.membership);
-        let memberships = copies.memberships().take(2).chain(&memberships);
-        let members = memberships.flat_map(Membership::members).filter(|(id, _)| *id != owner.node);
+        let known =
+            copies.memberships().take(2).chain(memberships.iter().map(|(at, it)| (*at, it)));
+        let known = Vec::from_iter(known);
+        let voter_count = known.iter().max_by_key(|it| it.0).map_or(0, |it| it.1.voters().len());
+        let members =
+            known.iter().flat_map(|it| it.1.members()).filter(|(id, _)| *id != owner.node);
         let configured = settings.peers.iter().chain(&settings.join).map(|it| &it.address);
         let addresses =
             Vec::from_iter(members.map(|(_, it)| &it.address).chain(configured).cloned());
@@ -132,9 +143,14 @@ impl Repair {
             (None, _) => {
                 Err("the end of its log is unreadable, and may have held a vote".to_owned())
             }
-            (Some((hard_state, missing)), _) => {
-                Ok(PartialLog { hard_state, copies, entries: Vec::new(), missing, snapshot })
-            }
+            (Some((hard_state, missing)), _) => Ok(PartialLog {
+                hard_state,
+                copies,
+                entries: Vec::new(),
+                missing,
+                snapshot,
+                memberships,
+            }),
         };
         let mut repair = Repair {
             disk: Arc::clone(disk),
@@ -144,6 +160,7 @@ impl Repair {
             damage: damage.message_without_advice(),
             recover_command: settings.option_names.recover_command,
             log,
+            voter_count,
             own_address,
             peers: Vec::new(),
             alone_until: now + settings.formation_delay,
@@ -217,6 +234,7 @@ impl Repair {
         let number = self.round.asked_count;
         let peer = self.peers[number].clone();
         self.round.asked_count += 1;
+        let answer = answer.and_then(|answer| self.screen(answer));
         let answer = answer.map_err(|why| self.round.silent.push(format!("{peer} ({why})")));
         let Answer { has_leader, addresses, snapshots, copies, .. } = answer.unwrap_or_default();
         self.round.has_leader |= has_leader;
@@ -246,6 +264,25 @@ impl Repair {
             self.obstacle(),
             self.recover_command
         )
+    }
+
+    /// The peer may be an old copy that leads alone, and that nobody has noticed yet. It must neither
+    /// repair nor replace this node.
+    fn screen(&self, answer: Answer) -> Result<Answer, String> {
+        // A cluster cannot shrink below three without the vote of each voter that stays.
+        let has_leader = answer.has_leader
+            && !(1..self.voter_count.clamp(2, 3)).contains(&answer.addresses.len());
+        let me = self.snapshots.owner().node;
+        let is_other_history = answer.addresses.len() == 1
+            || self.log.as_ref().is_ok_and(|log| {
+                log.copies.contradiction(&answer.copies, &[]).is_some()
+                    || answer.snapshots.first().is_some_and(|it| log.has_lost_voters(me, it))
+            });
+        match (is_other_history, has_leader) {
+            (false, _) => Ok(Answer { has_leader, ..answer }),
+            (true, true) => Ok(Answer { copies: Vec::new(), snapshots: Vec::new(), ..answer }),
+            (true, false) => Err("it is an old copy, or has removed this node".to_owned()),
+        }
     }
 
     fn obstacle(&self) -> String {
@@ -280,6 +317,16 @@ impl Repair {
 impl PartialLog {
     fn base(&self) -> LogPosition {
         self.snapshot.as_ref().map_or(LogPosition::ORIGIN, |meta| meta.position)
+    }
+
+    /// Whether this snapshot has another node as its only voter, although `me` voted before it.
+    fn has_lost_voters(&self, me: NodeId, meta: &SnapshotMeta) -> bool {
+        let known =
+            self.copies.memberships().chain(self.memberships.iter().map(|(at, it)| (*at, it)));
+        let before = known.filter(|(at, _)| at.index <= meta.position.index).max_by_key(|it| it.0);
+        meta.membership.voters().len() == 1
+            && !meta.membership.is_voter(me)
+            && before.is_some_and(|(_, it)| it.is_voter(me) && !it.is_joint())
     }
 
     /// Goes back as far as the copies reach. Returns whether they have helped.

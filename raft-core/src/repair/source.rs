@@ -85,12 +85,13 @@ impl Source {
                     ValueMessage::Answer(ids.into_iter().filter_map(|id| self.value(id)).collect())
                         .to_bytes();
             }
+            // The entries of a distrusted node may be made up. Its values are known by their hashes.
+            _ if trust::check(&*self.disk).is_err() => {}
             Query::Entries(last) => {
                 let _turn = lock(&turn);
                 answer.copies = self.copies_through(owner, last).map_err(|it| it.to_string())?;
-                // The state of a distrusted node may differ from what its entries say.
-                let positions = trust::check(&*self.disk).and_then(|()| snapshots.list());
-                let positions = positions.unwrap_or_default().into_iter().rev().take(SNAPSHOTS_MAX);
+                let positions =
+                    snapshots.list().unwrap_or_default().into_iter().rev().take(SNAPSHOTS_MAX);
                 answer.snapshots = positions.filter_map(|it| snapshots.meta(it).ok()).collect();
             }
             Query::Chunk(position, offset) => {

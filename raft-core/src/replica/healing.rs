@@ -7,6 +7,9 @@ use super::Replica;
 use crate::integrity::{Findings, Notice};
 use crate::membership::Membership;
 use crate::state_machine::StateMachine;
+use crate::storage::error::StorageError;
+use crate::storage::snapshot::SnapshotStore;
+use crate::storage::trust;
 use crate::types::{LogPosition, Time};
 
 /// The pause between two attempts doubles from the first to the second.
@@ -27,6 +30,24 @@ impl<S: StateMachine> Replica<S> {
     #[doc(hidden)]
     pub fn watch_findings(&mut self, findings: Findings) {
         self.healing.findings = findings;
+    }
+
+    /// Makes a new replica watch out for damage in its directory, and for being an old copy.
+    pub(crate) fn guard_disk(&mut self, snapshots: &SnapshotStore) -> Result<(), StorageError> {
+        self.watch_findings(snapshots.findings().clone());
+        match trust::load_acknowledged(snapshots.disk()) {
+            Err(damage) if damage.is_damage() => {
+                snapshots.findings().note(format!(
+                    "{}; it is fetched from the other members, and this node does not vote until \
+                     then. If it keeps waiting for one that is gone, and none runs on an old copy \
+                     of its disk, delete the file and restart this node",
+                    damage.message_without_advice()
+                ));
+                self.begin_guard(None, true);
+            }
+            stored => self.keep_acknowledged(stored?),
+        }
+        Ok(())
     }
 
     pub(super) fn tend_healing(&mut self) {

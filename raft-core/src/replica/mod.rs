@@ -19,6 +19,7 @@ mod healing;
 mod levels;
 mod log_limit;
 mod membership_changes;
+mod quarantine;
 mod rollback;
 mod space;
 mod values;
@@ -156,6 +157,7 @@ impl<S: StateMachine> Replica<S> {
             return self.refuse_after_end(input);
         }
         match input {
+            Input::Wake if self.must_not_elect_itself() => {}
             Input::Wake => self.raft.step(now, Event::Wake),
             Input::Receive(message) => self.receive(message),
             Input::Propose { id, command, deadline } => self.propose_in_turn(id, command, deadline),
@@ -240,10 +242,6 @@ impl<S: StateMachine> Replica<S> {
         }
         // Only the core adds to `work.send`, so it is still empty, and a swap loses nothing.
         mem::swap(&mut work.send, send);
-        work.send.append(&mut self.rollback.notices);
-        if let Some(values) = &mut self.values {
-            values.drain_messages_into(&mut work.send);
-        }
         // The `if` only saves time: these three lists are nearly always empty.
         if !follower_chunk_requests.is_empty()
             || !decision_notes.is_empty()
@@ -271,7 +269,12 @@ impl<S: StateMachine> Replica<S> {
                 Err(_) => {}
             }
         }
-        if !apply.is_empty() || !membership_changes.is_empty() || restore.is_some() {
+        let has_more = !apply.is_empty() || !membership_changes.is_empty() || restore.is_some();
+        self.guard_messages();
+        if let Some(values) = &mut self.values {
+            values.drain_messages_into(&mut self.work.send);
+        }
+        if has_more {
             self.apply_and_restore();
         }
         if self.end_cause.is_none() {
@@ -317,7 +320,9 @@ impl<S: StateMachine> Replica<S> {
         let values_deadline = self.values.as_ref().map_or(Time::NEVER, |it| it.deadline(self.now));
         let client_deadline = client_deadline.min(self.log_limit.deadline()).min(values_deadline);
         let client_deadline = client_deadline.min(self.rollback.deadline());
-        self.raft.deadline().min(client_deadline).min(self.membership_changes.next_deadline())
+        let core_deadline =
+            if self.must_not_elect_itself() { Time::NEVER } else { self.raft.deadline() };
+        core_deadline.min(client_deadline).min(self.membership_changes.next_deadline())
     }
 
     /// The state. It must not be read while [`is_restoring`](Replica::is_restoring).

@@ -1,22 +1,29 @@
 //! Notices that this node runs on an old copy of its disk. It has then forgotten entries or votes that
-//! others count on, so the replica ends. The evidence is of two kinds:
+//! others count on, so the replica ends. The leader spreads what each member has [`Acknowledged`], all
+//! store it, and a node asks every peer that it meets. `integrity/evidence.rs` judges the answers.
 //!
-//! - A heartbeat never tells a follower to commit more than it has acknowledged.
-//! - The leader spreads what each member has [`Acknowledged`], and all store it. A node that starts
-//!   is in *quarantine*: it takes no Raft message until a quorum, or a leader, has sent its table.
+//! - A node that starts is in *quarantine*: it takes no part in Raft until a quorum, or a leader, has
+//!   answered.
+//! - A sole voter is its own quorum, so its old copy makes up entries, with the indexes and terms of
+//!   real ones. It therefore neither leads nor follows a peer that has not answered.
+//! - Where no table is shared, only a heartbeat is evidence: it never tells a follower to commit more
+//!   than it has acknowledged.
 
 use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
 use super::Replica;
-use crate::integrity::{Acknowledged, Notice};
+use super::quarantine::Quarantine;
+use crate::consensus::event::RoleName;
+use crate::integrity::{Acknowledged, Notice, SoleVoter, Verdict, lost_entries, voter_list};
+use crate::membership::MEMBERS_MAX;
 use crate::message::{Body, Message};
 use crate::proposals::UnknownOutcomeCause;
 use crate::state_machine::StateMachine;
 use crate::types::{Index, NodeId, Term, Time};
 
-/// How often the table is sent while it changes. Each time costs every member a small file.
+/// How often the leader sends the table. Each change costs every member a small file.
 const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -24,35 +31,32 @@ pub(super) struct RollbackGuard {
     /// `None` if the caller stores no table.
     table: Option<Acknowledged>,
     is_unstored: bool,
-    /// How many more times the table is sent. It is repeated in case it gets lost.
-    shares_left: u8,
+    is_unshared: bool,
     pub share_at: Time,
-    quarantine: Option<Quarantine>,
-    /// The last index and the term at the start.
-    found: (Index, Term),
-    /// The lowest term in which this process may have acknowledged anything. What a peer knows of
-    /// earlier terms must have been `found`, even if the log has grown past it since.
-    first_term: Option<Term>,
-    evidence: Option<String>,
-    pub notices: Vec<Message>,
-}
-
-struct Quarantine {
+    repeat_at: Time,
+    /// Whether the peers are known to understand notices.
+    may_ask: bool,
+    /// The end of the log at the start, until it is applied. Only then the state knows its level.
+    replays_until: Option<Index>,
     /// Differs from start to start, so that no old answer counts.
     question_id: u64,
+    /// Who is not asked again before `ask_at`.
+    asked: BTreeSet<NodeId>,
     ask_at: Time,
+    /// Who has answered, and knows nothing against this disk.
     answered: BTreeSet<NodeId>,
-    /// Set once enough have answered. The others get until then.
-    ends_at: Time,
+    quarantine: Option<Quarantine>,
+    evidence: Option<String>,
+    notices: Vec<Message>,
 }
 
 impl RollbackGuard {
-    fn note_term(&mut self, term: Term) {
-        self.first_term = Some(self.first_term.map_or(term, |first| first.min(term)));
+    fn is_table_whole(&self) -> bool {
+        self.quarantine.as_ref().is_none_or(|it| !it.has_lost_table)
     }
 
     pub fn deadline(&self) -> Time {
-        self.quarantine.as_ref().map_or(Time::NEVER, |it| it.ask_at.min(it.ends_at))
+        self.quarantine.as_ref().map_or(Time::NEVER, |it| it.ends_at.min(self.ask_at))
     }
 }
 
@@ -60,24 +64,33 @@ impl<S: StateMachine> Replica<S> {
     /// Gives a new replica its stored table. Without one, its peers may be too old to answer.
     #[doc(hidden)]
     pub fn keep_acknowledged(&mut self, stored: Option<Acknowledged>) {
-        let common = &self.raft.common;
-        self.rollback.found = (common.last_position().index, common.hard_state.term);
-        let has_peers = common.membership().members().any(|(id, _)| id != common.config.id);
-        let grace_ends_at = self.now + common.config.election_timeout_min / 4;
-        self.rollback.quarantine = (stored.is_some() && has_peers).then(|| Quarantine {
-            question_id: common.last_request_id,
+        self.begin_guard(stored, false);
+    }
+
+    pub(crate) fn begin_guard(&mut self, stored: Option<Acknowledged>, has_lost_table: bool) {
+        let (me, last) = (self.raft.common.config.id, self.raft.log().last());
+        let (may_ask, table) = (stored.is_some() || has_lost_table, stored.unwrap_or_default());
+        let own = table.of(me);
+        self.rollback = RollbackGuard {
+            table: Some(table),
+            is_unstored: has_lost_table,
+            may_ask,
+            replays_until: Some(last.index),
+            question_id: self.raft.common.last_request_id,
             ask_at: self.now,
-            answered: BTreeSet::from([common.config.id]),
-            ends_at: if common.is_only_voter() { grace_ends_at } else { Time::NEVER },
-        });
-        let own = self.rollback.table.insert(stored.unwrap_or_default()).of(common.config.id);
-        self.check_not_behind(common.config.id, own);
+            quarantine: may_ask.then(|| Quarantine::begin(&self.raft, has_lost_table)),
+            ..RollbackGuard::default()
+        };
+        self.check_not_behind(me, own);
+        self.count_answer(me, false);
     }
 
     /// The table, if it has to be stored again.
     #[doc(hidden)]
     pub fn take_acknowledged(&mut self) -> Option<Acknowledged> {
-        mem::take(&mut self.rollback.is_unstored).then(|| self.rollback.table.clone())?
+        let guard = &mut self.rollback;
+        (guard.is_table_whole() && mem::take(&mut guard.is_unstored))
+            .then(|| guard.table.clone())?
     }
 
     /// Why the replica has ended, if it runs on an old copy of its disk. Never start that disk again.
@@ -91,53 +104,98 @@ impl<S: StateMachine> Replica<S> {
         self.rollback.quarantine.is_some()
     }
 
-    /// Whether Raft may see this message.
-    pub(super) fn passes_rollback_guard(&mut self, message: &Message) -> bool {
-        let me = self.raft.common.config.id;
-        if message.to != me || message.from == me {
-            return true;
-        }
-        if let Body::Heartbeat { commit_up_to, .. } = message.body {
-            self.check_not_behind(message.from, (commit_up_to, Term(0)));
-        }
-        let Some(quarantine) = &self.rollback.quarantine else {
-            if message.body.is_from_leader() {
-                self.rollback.note_term(message.term);
-            }
-            return !self.has_ended();
-        };
-        // The sender may be a member that this node does not know yet.
-        self.send_notice(message.from, quarantine.question_id, &Notice::Question);
-        false
+    /// Any other node in quarantine only asks for pre-votes, and takes no answer.
+    pub(super) fn must_not_elect_itself(&self) -> bool {
+        self.is_in_quarantine() && self.raft.common.is_only_voter()
     }
 
-    pub(super) fn receive_notice(&mut self, from: NodeId, id: u64, notice: Notice) {
+    /// Whether Raft may see this message.
+    pub(super) fn passes_rollback_guard(&mut self, message: &Message) -> bool {
+        let Message { from, to, term, ref body, .. } = *message;
+        if to != self.raft.common.config.id || from == to {
+            return true;
+        }
+        if let Body::Heartbeat { commit_up_to, .. } = *body {
+            self.check_not_behind(from, (commit_up_to, Term(0)));
+        }
+        if body.is_from_leader() && self.is_rival(from, term) {
+            self.rollback.answered.remove(&from);
+        }
+        self.ask(from);
+        if self.has_ended() || self.is_in_quarantine() {
+            return false;
+        }
+        // Raft only refuses these. The refusal makes a leader of an older term come back in a newer
+        // one, in which its log is evidence.
+        let is_refused = match body {
+            Body::PreVote { .. } | Body::RequestVote { is_transfer: false, .. } => {
+                self.raft.role_name() == RoleName::Leader
+            }
+            _ => body.is_from_leader() && term < self.raft.term(),
+        };
+        if !is_refused && self.avoids(from) {
+            self.raft.common.drop_message(message, "its sender has not vouched for this disk");
+            return false;
+        }
+        true
+    }
+
+    /// Withholds from the core's messages what an old copy must not say, and adds the notices.
+    pub(super) fn guard_messages(&mut self) {
+        let mut messages = mem::take(&mut self.work.send);
+        messages.retain_mut(|message| {
+            if !self.avoids(message.to) {
+                return true;
+            }
+            self.ask(message.to);
+            if let Body::PreVoteReply { removal_position, .. } = &mut message.body {
+                *removal_position = None;
+            }
+            message.body.is_reply()
+        });
+        messages.append(&mut self.rollback.notices);
+        self.work.send = messages;
+    }
+
+    pub(super) fn receive_notice(&mut self, message: &Message, notice: Notice) {
+        let Message { from, to: me, term, id, .. } = *message;
         match notice {
             Notice::Question => {
                 self.sample_acknowledged();
                 self.send_notice(from, id, &self.table_notice());
+                self.ask(from);
             }
             Notice::WantsEntry(last) => self.append_for_healing(last),
             Notice::Table { acknowledged, is_leader, log } => {
-                self.check_not_behind(from, acknowledged.of(self.raft.common.config.id));
-                let RollbackGuard { table, quarantine, is_unstored, .. } = &mut self.rollback;
-                *is_unstored |= table.as_mut().is_some_and(|it| it.merge(&acknowledged));
-                let Some(quarantine) = quarantine.as_mut().filter(|it| it.question_id == id) else {
-                    return;
-                };
-                quarantine.answered.insert(from);
-                // A node that has missed a change of the voters may never hear from a quorum of its own.
-                let has_newer_voters = log.is_some_and(|(last, voters)| {
-                    self.raft.log().last() < last && voters != self.raft.all_voters()
-                });
-                let membership = self.raft.log().membership();
-                if membership.members().all(|(id, _)| quarantine.answered.contains(&id)) {
-                    self.rollback.quarantine = None;
-                } else if is_leader || has_newer_voters || self.raft.is_quorum(&quarantine.answered)
+                self.check_not_behind(from, acknowledged.of(me));
+                // A sole voter has all that its learners have committed.
+                if self.raft.common.is_only_voter() && self.raft.log().membership().contains(from) {
+                    self.check_not_behind(from, acknowledged.of(from));
+                }
+                let is_rival = is_leader && self.is_rival(from, term);
+                match self.as_sole_voter().map(|it| it.judge(&acknowledged, log.as_ref(), is_rival))
                 {
-                    let grace = self.raft.common.config.election_timeout_min
-                        / if is_leader { 4 } else { 1 };
-                    quarantine.ends_at = quarantine.ends_at.min(self.now + grace);
+                    _ if self.has_ended() => return,
+                    Some(Verdict::Outgrown) => {
+                        return self.end_as_old_copy(from, "other voters, but it is the only one");
+                    }
+                    Some(Verdict::Doubtful) => return,
+                    Some(Verdict::Consistent) | None => {}
+                }
+                let Some(table) = &mut self.rollback.table else { return };
+                self.rollback.is_unstored |= table.merge(&acknowledged);
+                // A leader that has missed some evidence gets it, and spreads it.
+                if is_leader
+                    && id == 0
+                    && *table != acknowledged
+                    && self.raft.leader() == Some(from)
+                {
+                    self.send_notice(from, 0, &self.table_notice());
+                }
+                if id == self.rollback.question_id {
+                    let quarantine = self.rollback.quarantine.as_mut();
+                    let counts = quarantine.is_some_and(|it| it.note_log(&self.raft, from, log));
+                    self.count_answer(from, is_leader && counts);
                 }
             }
         }
@@ -145,25 +203,34 @@ impl<S: StateMachine> Replica<S> {
 
     /// Asks or tells the other members, if that is due.
     pub(super) fn tend_rollback_guard(&mut self) {
-        let (now, config) = (self.now, &self.raft.common.config);
-        self.rollback.quarantine.take_if(|it| it.ends_at <= now);
-        if let Some(quarantine) = self.rollback.quarantine.as_mut().filter(|it| it.ask_at <= now) {
-            quarantine.ask_at = now + config.election_timeout_min / 4;
-            let id = quarantine.question_id;
-            // The others may have started without this node's evidence.
-            self.notify_members(0, &self.table_notice());
-            self.notify_members(id, &Notice::Question);
+        let (now, guard) = (self.now, &mut self.rollback);
+        guard.may_ask =
+            guard.may_ask || guard.table.is_some() && self.state.shares_acknowledgements();
+        guard.replays_until.take_if(|last| self.raft.log().last().index.min(*last) <= self.applied);
+        guard.quarantine.take_if(|it| it.ends_at <= now);
+        if guard.ask_at <= now {
+            guard.ask_at = now + self.raft.common.config.election_timeout_min / 4;
+            guard.asked.clear();
+            if self.is_in_quarantine() {
+                self.other_members().into_iter().for_each(|member| self.ask(member));
+                // The others may have started without this node's evidence.
+                self.share_table();
+            }
         }
         if now < self.rollback.share_at {
             return;
         }
-        self.sample_acknowledged();
+        self.rollback.share_at = now + self.raft.common.config.heartbeat_interval;
+        if !self.sample_acknowledged() {
+            return;
+        }
         let guard = &mut self.rollback;
-        guard.share_at = now + self.raft.common.config.heartbeat_interval;
-        if 0 < guard.shares_left {
-            guard.shares_left -= 1;
-            guard.share_at = now + SHARE_INTERVAL;
-            self.notify_members(0, &self.table_notice());
+        if mem::take(&mut guard.is_unshared) {
+            (guard.share_at, guard.repeat_at) = (now + SHARE_INTERVAL, now);
+        }
+        if guard.repeat_at <= now {
+            guard.repeat_at = now + SHARE_INTERVAL;
+            self.share_table();
         }
     }
 
@@ -172,52 +239,91 @@ impl<S: StateMachine> Replica<S> {
         self.rollback.notices.push(Message { from, to, term, id, body: notice.encode() });
     }
 
-    fn notify_members(&mut self, id: u64, notice: &Notice) {
-        let (me, membership) = (self.raft.common.config.id, self.raft.log().membership().clone());
-        for (member, _) in membership.members().filter(|(member, _)| *member != me) {
-            self.send_notice(member, id, notice);
+    /// Whether, for all that this node knows, this peer cannot be the leader of this term.
+    fn is_rival(&self, peer: NodeId, term: Term) -> bool {
+        match term == self.raft.term() {
+            true => self.raft.leader().is_some_and(|leader| leader != peer),
+            false => self.raft.term() < term && self.raft.common.is_only_voter(),
         }
+    }
+
+    fn avoids(&self, peer: NodeId) -> bool {
+        let guard = &self.rollback;
+        self.raft.common.is_only_voter()
+            && (guard.may_ask || guard.replays_until.is_some())
+            && !guard.answered.contains(&peer)
+    }
+
+    fn ask(&mut self, peer: NodeId) {
+        let guard = &mut self.rollback;
+        let is_open = !guard.answered.contains(&peer) || !guard.is_table_whole();
+        if guard.may_ask && is_open && guard.asked.insert(peer) {
+            self.send_notice(peer, self.rollback.question_id, &Notice::Question);
+        }
+    }
+
+    fn count_answer(&mut self, from: NodeId, leads: bool) {
+        let RollbackGuard { answered, quarantine, .. } = &mut self.rollback;
+        let membership = self.raft.log().membership();
+        if 4 * MEMBERS_MAX <= answered.len() {
+            answered.retain(|id| membership.contains(*id));
+        }
+        answered.insert(from);
+        quarantine.take_if(|_| membership.members().all(|(id, _)| answered.contains(&id)));
+        quarantine.iter_mut().for_each(|it| it.count(self.now, &self.raft, answered, leads));
+    }
+
+    fn other_members(&self) -> Vec<NodeId> {
+        let members = self.raft.log().membership().members().map(|(id, _)| id);
+        members.filter(|id| *id != self.raft.common.config.id).collect()
+    }
+
+    fn share_table(&mut self) {
+        let notice = self.table_notice();
+        self.other_members().into_iter().for_each(|member| self.send_notice(member, 0, &notice));
     }
 
     fn table_notice(&self) -> Notice {
+        let log = self.raft.log();
         Notice::Table {
             acknowledged: self.rollback.table.clone().unwrap_or_default(),
             is_leader: self.raft.term_if_ready_leader().is_some(),
-            log: (!self.is_in_quarantine())
-                .then(|| (self.raft.log().last(), self.raft.all_voters())),
+            log: self.rollback.is_table_whole().then(|| (log.last(), voter_list(log.membership()))),
         }
     }
 
-    fn sample_acknowledged(&mut self) {
-        let (guard, raft) = (&mut self.rollback, &self.raft);
-        let (Some(table), Some(term)) = (&mut guard.table, raft.term_if_ready_leader()) else {
-            return;
-        };
-        let is_alone = raft.log().membership().members().len() < 2;
-        if is_alone || !self.state.shares_acknowledgements() {
-            return;
-        }
-        for (id, durable) in raft.durable_indexes().filter(|(_, index)| Index::ZERO < *index) {
+    /// Returns whether this node leads, and shares a table.
+    fn sample_acknowledged(&mut self) -> bool {
+        let (guard, raft, me) = (&mut self.rollback, &self.raft, self.raft.common.config.id);
+        let term = raft.term_if_ready_leader().filter(|_| guard.may_ask);
+        let (Some(table), Some(term)) = (&mut guard.table, term) else { return false };
+        // What a sole voter commits may be made up, and must not hide the evidence against it.
+        let is_recorded = |(id, _): &(NodeId, Index)| *id != me || !raft.common.is_only_voter();
+        for (id, durable) in raft.durable_indexes().filter(is_recorded) {
             // What is not committed may rightly be truncated.
-            if table.raise(id, (durable.min(raft.log().committed()), term)) {
-                (guard.shares_left, guard.is_unstored) = (2, true);
+            let index = durable.min(raft.log().committed());
+            if Index::ZERO < index && table.raise(id, (index, term)) {
+                (guard.is_unshared, guard.is_unstored) = (true, true);
             }
         }
-        guard.note_term(term);
+        true
     }
 
-    fn check_not_behind(&mut self, witness: NodeId, (index, term): (Index, Term)) {
-        let found = {
-            let guard = &self.rollback;
-            let is_older = Term(0) < term && guard.first_term.is_none_or(|first| term < first);
-            (is_older && guard.table.is_some()).then_some(guard.found)
-        };
-        let (last, own_term) = found.unwrap_or((self.raft.log().last().index, self.raft.term()));
-        let lost = match (last < index, own_term < term) {
-            (true, _) => format!("entry {index}, but its log ends at {last}"),
-            (_, true) => format!("entries in term {term}, but it is in term {own_term}"),
-            _ => return,
-        };
+    fn as_sole_voter(&self) -> Option<SoleVoter> {
+        let (id, since) = (self.raft.common.config.id, self.raft.log().membership_position());
+        let table = self.rollback.table.as_ref().filter(|_| self.raft.common.is_only_voter())?;
+        Some(SoleVoter { id, since, acknowledged: table.of(id) })
+    }
+
+    fn check_not_behind(&mut self, witness: NodeId, acknowledged: (Index, Term)) {
+        let log = self.raft.log();
+        let (end, term_there) = ((log.last().index, self.raft.term()), log.term_at(acknowledged.0));
+        if let Some(lost) = lost_entries(acknowledged, end, term_there) {
+            self.end_as_old_copy(witness, &lost);
+        }
+    }
+
+    fn end_as_old_copy(&mut self, witness: NodeId, lost: &str) {
         let member = self.raft.log().membership().member(witness);
         let witness = member.map_or_else(|| witness.to_string(), |it| it.name.clone());
         self.rollback.evidence = Some(format!(

@@ -145,6 +145,35 @@ impl Mismatch {
     }
 }
 
+/// What the head of a record says about its payload.
+#[derive(Clone, Copy)]
+pub(crate) struct PayloadProof {
+    sub_kind: u8,
+    length: usize,
+    crc_before: u32,
+    crc: u32,
+}
+
+impl PayloadProof {
+    /// For a record whose head is valid.
+    pub(super) fn of(
+        checksum: &SegmentChecksum,
+        sequence: u64,
+        batch: &[u8],
+        offset: usize,
+    ) -> Self {
+        let (head, crc_before) = (&batch[offset..], checksum.crc([sequence, offset as u64], &[]));
+        let (length, crc) = (u32_at(head, 24) as usize, u32_at(head, 28));
+        PayloadProof { sub_kind: head[1], length, crc_before, crc }
+    }
+
+    pub fn admits(&self, sub_kind: u8, payload: &[u8]) -> bool {
+        let mut hasher = Hasher::new_with_initial(self.crc_before);
+        hasher.update(payload);
+        (sub_kind, payload.len(), hasher.finalize()) == (self.sub_kind, self.length, self.crc)
+    }
+}
+
 impl SegmentChecksum {
     /// Prepares to compute the checksums of a segment with this salt.
     pub fn new(salt: u64) -> SegmentChecksum {

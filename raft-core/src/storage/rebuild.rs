@@ -15,7 +15,7 @@ use super::wal::BatchEncoder;
 use super::{StorageOptions, apply_and_encode, packs, salvage};
 use crate::write::RecoveredState;
 
-/// Ends the names of the files that the last repair has replaced. Nothing reads them.
+/// Ends the names of the files that the last repair has replaced. Only lost values are read from them.
 pub(crate) const KEPT_SUFFIX: &str = ".damaged";
 
 /// Old files are kept only if this many times their size is free.

@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
+use super::KEPT_SUFFIX;
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{
-    BATCH_HEADER_BYTES, BatchHeader, HeaderError, PAGE, Record, RecordKind, SECTOR,
+    BATCH_HEADER_BYTES, BatchHeader, HeaderError, PAGE, PayloadProof, Record, RecordKind, SECTOR,
     SegmentChecksum, SegmentHeader, count_zero_sectors, is_zero, read_batch_header,
     read_record_head, read_records, round_up_to_sector,
 };
@@ -18,6 +19,7 @@ use super::segment::{WAL_DIR, segment_path, sequence_of};
 use super::snapshot::{FileOwner, SnapshotStore};
 use crate::membership::Membership;
 use crate::types::{ClusterId, HardState, Index, LogPosition, NodeId, Payload, Term};
+use crate::values::{ValueId, ValueStore};
 
 /// A longer file is no segment.
 const SEGMENT_BYTES_MAX: u64 = 16 << 30;
@@ -37,8 +39,10 @@ pub(crate) struct EntryCopy {
 pub(crate) struct Salvage {
     /// The entries in the order of their records, also those that were truncated later.
     pub copies: Vec<EntryCopy>,
+    /// For the entries whose payload is damaged.
+    pub proofs: Vec<(LogPosition, PayloadProof)>,
     /// That of the newest snapshot mark, in case the snapshot is lost.
-    pub membership: Option<Membership>,
+    pub membership: Option<(LogPosition, Membership)>,
     hard_state: Option<HardState>,
     pub last_entry: Option<LogPosition>,
     last_batch: Option<BatchHeader>,
@@ -78,6 +82,26 @@ pub(crate) fn owner_of(disk: &Arc<dyn Disk>) -> Option<FileOwner> {
     })
 }
 
+/// Gives the store the values that it wants and the log still has, also in the files that a repair has
+/// kept.
+pub(crate) fn supply_values(disk: &dyn Disk, owner: FileOwner, store: &ValueStore) {
+    let Some(values_of) = store.sources().values_of_command.clone() else { return };
+    let names = disk.list(WAL_DIR).unwrap_or_default();
+    for name in names.iter().take_while(|_| !store.table().wanted.is_empty()) {
+        let Some(sequence) = sequence_of(name.trim_end_matches(KEPT_SUFFIX)) else { continue };
+        let mut salvage = Salvage::default();
+        // A running node may have removed the file meanwhile.
+        let _ = salvage.read_file(disk, owner, sequence, format!("{WAL_DIR}/{name}"));
+        for copy in salvage.copies {
+            let Some(Payload::Command(command)) = copy.payload else { continue };
+            for value in values_of(&command) {
+                let id = ValueId::of(&value);
+                store.table().supply(id, &value);
+            }
+        }
+    }
+}
+
 impl Salvage {
     /// Reads the whole log.
     pub fn of_log(disk: &dyn Disk, owner: FileOwner) -> Result<Salvage, StorageError> {
@@ -100,7 +124,16 @@ impl Salvage {
         owner: FileOwner,
         sequence: u64,
     ) -> Result<(), StorageError> {
-        let path = segment_path(sequence);
+        self.read_file(disk, owner, sequence, segment_path(sequence))
+    }
+
+    fn read_file(
+        &mut self,
+        disk: &dyn Disk,
+        owner: FileOwner,
+        sequence: u64,
+        path: String,
+    ) -> Result<(), StorageError> {
         let file = disk.open(&path).map_err(disk.error_mapper("open", &path))?;
         let length = file.len().map_err(disk.error_mapper("read", &path))?;
         let length = if length <= SEGMENT_BYTES_MAX { length as usize } else { 0 };
@@ -204,6 +237,11 @@ impl Salvage {
             match may_be_head.then(|| read_record_head(checksum, sequence, batch, offset)) {
                 Some(Ok((record, damage))) => {
                     self.add_record(&record, damage.is_none(), segment);
+                    if damage.is_some() && record.kind == RecordKind::Entry {
+                        let position = LogPosition::new(Index(record.index), Term(record.term));
+                        self.proofs
+                            .push((position, PayloadProof::of(checksum, sequence, batch, offset)));
+                    }
                     offset += record.length() as usize;
                 }
                 _ => {
@@ -223,7 +261,7 @@ impl Salvage {
             Some(Ok(LogRecord::State { marked_snapshots, .. })) => marked_snapshots.last(),
             _ => None,
         };
-        mark.inspect(|meta| self.membership = Some(meta.membership.clone()));
+        mark.inspect(|meta| self.membership = Some((meta.position, meta.membership.clone())));
         match (record.kind, decoded.and_then(Result::ok)) {
             (_, Some(LogRecord::HardState(new))) => {
                 self.has_contradiction |= self.hard_state.is_some_and(|old| {

@@ -18,16 +18,16 @@ pub const DISTRUSTED_FILE: &str = "DISTRUSTED";
 
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-/// `None` if the node has never had a table. A damaged one counts as empty.
+/// `None` if the node has never had a table.
 pub fn load_acknowledged(disk: &dyn Disk) -> Result<Option<Acknowledged>, StorageError> {
     let decode = |bytes: Vec<u8>| {
         let (table, crc) = bytes.split_last_chunk()?;
         (crc32fast::hash(table).to_le_bytes() == *crc).then(|| decode_value(table, "").ok())?
     };
-    match disk.read_small(ACKED_FILE, FILE_BYTES_MAX) {
-        Err(error) if error.is_damage() => Ok(Some(Acknowledged::default())),
-        result => Ok(result?.map(|bytes| decode(bytes).unwrap_or_default())),
-    }
+    let damage =
+        || StorageError::damage(disk.display_path(ACKED_FILE), 0, "a table", "a wrong checksum");
+    let bytes = disk.read_small(ACKED_FILE, FILE_BYTES_MAX)?;
+    bytes.map(|bytes| decode(bytes).ok_or_else(damage)).transpose()
 }
 
 /// Stores the table. After a failure, the file has the previous one.

@@ -106,9 +106,19 @@ struct Shared {
     /// Whether the replica should look at the table in its next pass.
     has_news: AtomicBool,
     waker: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
-    last_resort: Mutex<Option<Box<ReadValue>>>,
+    sources: Mutex<OtherSources>,
 }
 
+/// Where to look for a value that neither a pack nor a peer has.
+#[derive(Default)]
+pub(crate) struct OtherSources {
+    last_resort: Option<Arc<ReadValue>>,
+    pub values_of_command: Option<Arc<ValuesOfCommand>>,
+    pub search_other_log: Option<Arc<SearchLog>>,
+}
+
+type ValuesOfCommand = dyn Fn(&Bytes) -> Vec<Bytes> + Send + Sync;
+type SearchLog = dyn Fn(&ValueStore) + Send + Sync;
 type ReadValue = dyn Fn(ValueId) -> Option<Bytes> + Send + Sync;
 
 /// Why a value cannot be read.
@@ -235,12 +245,17 @@ impl ValueStore {
     /// Sets where to look for a value that no peer has: in the directory that this node replaces.
     #[doc(hidden)]
     pub fn set_last_resort(&self, read: impl Fn(ValueId) -> Option<Bytes> + Send + Sync + 'static) {
-        *lock(&self.0.last_resort) = Some(Box::new(read));
+        self.sources().last_resort = Some(Arc::new(read));
+    }
+
+    pub(crate) fn sources(&self) -> MutexGuard<'_, OtherSources> {
+        lock(&self.0.sources)
     }
 
     /// Tries this node's own disk for a wanted value.
     pub(crate) fn reread(&self, id: ValueId) {
-        let value = self.read_once(id).ok().or_else(|| lock(&self.0.last_resort).as_ref()?(id));
+        let last_resort = self.sources().last_resort.clone();
+        let value = self.read_once(id).ok().or_else(|| last_resort?(id));
         value.inspect(|value| _ = self.table().supply(id, value));
     }
 

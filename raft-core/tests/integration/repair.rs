@@ -12,7 +12,7 @@ use raft_core::storage::error::StorageError;
 use raft_core::storage::format::{PAGE, SECTOR};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::{Crash, SimulatedDisk};
-use raft_core::types::{Index, NodeId, Term, Time};
+use raft_core::types::{Index, NodeId, Payload, Term, Time};
 use raft_core::write::{RecoveredState, Write};
 
 use crate::node_support::CommandList;
@@ -144,4 +144,26 @@ fn late_evidence_counts_although_the_old_copy_has_led_since() {
         );
         assert_eq!(replica.rollback_evidence().is_some(), is_lost);
     }
+}
+
+#[test]
+fn a_copy_must_match_the_checksum_of_the_damaged_record() {
+    // The logs differ in entry 2 alone.
+    let [intact, other] = [b"the true command", b"a forged command"].map(|command| {
+        let (disk, mut write) = (formed_disk(), append_write(1, 1, 2, 2, 1));
+        meta().store(&*disk.start_process()).unwrap();
+        write.entries[0].payload = Payload::Command(command[..].into());
+        let (mut storage, _) = open_storage(&disk).unwrap();
+        for write in [write, append_write(2, 1, 3, 3, 30)] {
+            storage.write(&[write]).unwrap();
+        }
+        disk.durable_image()
+    });
+    let disk = intact.durable_image();
+    for (path, bytes) in all_files(&disk) {
+        let offset = bytes.windows(8).position(|it| it == b"the true");
+        offset.inspect(|offset| disk.flip_bit(&path, 8 * *offset as u64));
+    }
+    assert_eq!(open_or_repair(&disk, &other).unwrap(), None);
+    assert_eq!(open_or_repair(&disk, &intact).unwrap(), Some(open_storage(&intact).unwrap().1));
 }

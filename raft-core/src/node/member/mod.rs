@@ -40,6 +40,7 @@ use crate::consensus::event::ProposalRefusal;
 use crate::level::LevelReport;
 use crate::message::Message;
 use crate::repair::Source;
+use crate::repair::witness::Witness;
 use crate::state_machine::StateMachine;
 use crate::storage::LevelMark;
 use crate::storage::disk::Disk;
@@ -72,6 +73,8 @@ struct MemberNode<S: StateMachine, T> {
     transport: T,
     disk: Arc<dyn Disk>,
     source: Source,
+    /// Answers until the node runs.
+    witness: Option<Witness>,
     election_timeout: Duration,
     /// The clock of `driver`.
     clock: Clock,
@@ -266,13 +269,17 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
     }
 
     fn address_of(&self, peer: NodeId) -> Option<String> {
-        let status = self.node.get()?.status();
-        lock(&self.driver).address_of(peer, &status.core.membership)
+        let status = self.node.get().map(Handle::status);
+        let membership = status.map(|it| it.core.membership.clone()).unwrap_or_default();
+        lock(&self.driver).address_of(peer, &membership)
     }
 
     fn receive(&self, messages: Vec<Message>) {
         if let Some(node) = self.node.get() {
             node.receive(messages);
+        } else if let Some((witness, cluster)) = self.witness.as_ref().zip(self.cluster()) {
+            let answers = messages.iter().filter_map(|it| witness.answer(cluster, it));
+            self.transport.clone().send(answers.collect());
         }
     }
 

@@ -15,6 +15,7 @@ use crate::node::{
     Handle, Node, OpenError, OpenedNode, lock, persist_decision, random_bits, worker,
 };
 use crate::repair::Source;
+use crate::repair::witness::Witness;
 use crate::state_machine::StateMachine;
 use crate::storage::Founding;
 use crate::storage::disk::Disk;
@@ -95,6 +96,7 @@ impl<S: StateMachine> Node<S> {
             driver: Mutex::new(Driver::new(me.clone(), settings, clock.now())),
             me,
             source: Source::new(Arc::clone(&disk)),
+            witness: Witness::load(&disk),
             disk,
             level_mark: dir.level_mark().clone(),
             transport,

@@ -31,6 +31,8 @@ pub(super) struct Fetcher {
     /// The requests of the last timeout. An answer to one of them shows that it was too short.
     expired: Vec<u64>,
     timeout_doublings: u32,
+    /// How many values were wanted when the logs were last searched, and the first of them.
+    searched_for: (usize, Vec<ValueId>),
 }
 
 struct Round {
@@ -140,7 +142,10 @@ impl Values {
         fetcher.paused_until = now + FIRST_PAUSE * (1 << fetcher.failure_count.min(DOUBLINGS_MAX));
         (fetcher.peer_number, fetcher.failure_count) = (0, fetcher.failure_count.saturating_add(1));
         if self.accepting_count == 0 {
-            self.start(Task::Reread(ids));
+            let wanted = (count, ids.clone());
+            let searches_logs =
+                mem::replace(&mut fetcher.searched_for, wanted) != fetcher.searched_for;
+            self.start(Task::Reread { ids, searches_logs });
         }
     }
 

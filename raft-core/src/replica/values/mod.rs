@@ -77,7 +77,7 @@ impl<S: StateMachine> Replica<S> {
         if let Some(data) = message.body.value_message() {
             let is_for_us = message.to == self.raft.common.config.id && message.from != message.to;
             if is_for_us && let Some(Ok(notice)) = Notice::decode(data) {
-                return self.receive_notice(message.from, message.id, notice);
+                return self.receive_notice(&message, notice);
             }
             match (&mut self.values, ValueMessage::decode(data)) {
                 (Some(values), Ok(contents)) if is_for_us => {
@@ -177,7 +177,7 @@ impl Values {
     fn start(&mut self, task: Task) {
         match task {
             Task::Serve(..) => self.serving_count += 1,
-            Task::Accept(_) | Task::Reread(_) => self.accepting_count += 1,
+            Task::Accept(_) | Task::Reread { .. } => self.accepting_count += 1,
             Task::Upkeep(_) => self.collector.is_busy = true,
         }
         self.jobs.push(ValueJob { task, reports: Arc::clone(&self.reports) });

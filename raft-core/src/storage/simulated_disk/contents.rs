@@ -42,6 +42,9 @@ pub(super) struct File {
     /// What each sector contained before its last synced write, so that simulated bit rot can bring
     /// the old bytes back. Sectors that were all zero are left out.
     pub(super) overwritten_sectors: BTreeMap<u64, Box<Sector>>,
+    /// A process that has written past the cache, and from which offset on. Later processes read zeroes
+    /// there, until they make the cache forget the file.
+    pub(super) stale_from: Option<(u64, u64)>,
     /// Whether simulated bit rot (`bit_rot.rs`) has damaged the file.
     pub(super) is_damaged: bool,
     /// The number of handles to this file that running processes hold.
@@ -135,6 +138,19 @@ impl File {
         }
     }
 
+    /// Whether the file has only synced zeroes from here on.
+    pub(super) fn is_unwritten_from(&self, offset: u64) -> bool {
+        (self.live.end_of_stored()..self.durable_len).contains(&offset)
+    }
+
+    /// Drops the clean pages of the cache. Those whose sync has failed count as clean.
+    pub(super) fn forget_cached(&mut self) {
+        self.stale_from = None;
+        for (sector, durable) in self.sync_failed.drain() {
+            self.live.set_sector(sector, durable.as_deref());
+        }
+    }
+
     pub(super) fn is_durable(&self) -> bool {
         self.durable_len == self.live.len && self.dirty.is_empty() && self.sync_failed.is_empty()
     }
@@ -205,6 +221,7 @@ impl File {
             dirty: UnsyncedSectors::default(),
             sync_failed: UnsyncedSectors::default(),
             overwritten_sectors: BTreeMap::new(),
+            stale_from: None,
             is_damaged: false,
             open_handle_count: 0,
         }

@@ -16,6 +16,7 @@ struct OpenFile {
     disk: SimulatedDisk,
     process: u64,
     inode: u64,
+    bypasses_cache: bool,
 }
 
 struct Lock {
@@ -37,7 +38,7 @@ impl SimulatedDisk {
 
     fn open_inode(&self, state: &mut State, process: u64, inode: u64) -> Box<dyn DiskFile> {
         state.file(inode).open_handle_count += 1;
-        Box::new(OpenFile { disk: self.clone(), process, inode })
+        Box::new(OpenFile { disk: self.clone(), process, inode, bypasses_cache: false })
     }
 }
 
@@ -149,19 +150,27 @@ impl DiskFile for OpenFile {
         let mut state = self.disk.state();
         state.check_running(self.process)?;
         state.check_planned_faults(OpKind::Read)?;
-        let live = &state.file(self.inode).live;
+        let File { live, stale_from, .. } = state.file(self.inode);
         let end = offset.checked_add(buf.len() as u64);
         if end.is_none_or(|end| live.len < end) {
             let text = "the file ends before the end of the read";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         }
         live.read(offset, buf);
+        if let Some((_, from)) = stale_from.filter(|(writer, _)| *writer != self.process) {
+            buf.iter_mut().skip(from.saturating_sub(offset) as usize).for_each(|it| *it = 0);
+        }
         Ok(())
     }
 
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let write =
-            |file: &mut File, byte_count: u64| file.write(offset, &data[..byte_count as usize]);
+        let write = |file: &mut File, byte_count: u64| {
+            // A read-ahead may race with this write, and cache the zeroes that it replaces.
+            if self.bypasses_cache && file.is_unwritten_from(offset) {
+                file.stale_from.get_or_insert((self.process, offset));
+            }
+            file.write(offset, &data[..byte_count as usize])
+        };
         self.write_with_faults(offset, data.len() as u64, write)
     }
 
@@ -196,6 +205,24 @@ impl DiskFile for OpenFile {
             file.fail_sync()
         }
         result
+    }
+
+    fn bypass_cache(&mut self) -> bool {
+        self.bypasses_cache = self.disk.state().has_direct_io;
+        self.bypasses_cache
+    }
+
+    fn forget_cached(&self) {
+        let mut state = self.disk.state();
+        if state.has_direct_io && state.is_running(self.process) {
+            state.file(self.inode).forget_cached();
+        }
+    }
+
+    fn try_allocate(&mut self, bytes: u64) -> bool {
+        let has_direct_io = self.disk.state().has_direct_io;
+        has_direct_io
+            && self.len().and_then(|len| self.write_zeroes(len, bytes.saturating_sub(len))).is_ok()
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -281,6 +281,10 @@ impl SimulatedDisk {
         self.state().file_encoding = encoding;
     }
 
+    pub(crate) fn enable_direct_io(&self) {
+        self.state().has_direct_io = true;
+    }
+
     /// Creates a durable file, replacing any file with this name.
     pub fn put_file(&self, path: &str, contents: &[u8]) {
         self.state().put_durable_file(path, contents);

@@ -50,6 +50,8 @@ pub(super) struct State {
     pub(super) is_holding_syncs: bool,
     /// The files whose syncs wait because of `is_holding_syncs`.
     pub(super) held_syncs: Vec<Arc<str>>,
+    /// Whether `bypass_cache` and `try_allocate` work.
+    pub(super) has_direct_io: bool,
     pub(super) file_encoding: FileEncoding,
     pub(super) rngs: RandomStreams,
     /// How many operations that change the disk were started.
@@ -108,6 +110,7 @@ impl State {
             capacity_bytes: None,
             exempt_kind: None,
             is_holding_syncs: false,
+            has_direct_io: false,
             held_syncs: Vec::new(),
             file_encoding: FileEncoding::default(),
             rngs: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },

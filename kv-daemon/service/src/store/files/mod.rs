@@ -15,6 +15,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use carp::moves::MoveId;
+use raft_core::internal::set_values_of_command;
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 
@@ -80,6 +81,7 @@ impl Filed {
 
 impl Files {
     pub fn new(values: ValueStore, layout: Layout) -> Files {
+        set_values_of_command(&values, move |command| layout.chunks_in(command));
         let (conversion, staged) = (Conversion::Done, OrderedMap::default());
         Files { values, layout, conversion, staged, staged_bytes: 0 }
     }

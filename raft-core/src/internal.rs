@@ -1,0 +1,48 @@
+//! For the other crates of this workspace. Nothing here is offered to programs, and any release may
+//! change or remove it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+pub use crate::node::sources::{Exclusion, Sources};
+use crate::repair::Source;
+pub use crate::repair::witness::Witness;
+use crate::replica::Replica;
+use crate::state_machine::StateMachine;
+use crate::storage::disk::Disk;
+use crate::storage::error::StorageError;
+use crate::storage::salvage;
+use crate::storage::simulated_disk::SimulatedDisk;
+use crate::storage::snapshot::SnapshotStore;
+use crate::values::ValueStore;
+
+/// Makes a new replica watch out for damage in its directory, and for being an old copy.
+pub fn guard_disk<S: StateMachine>(
+    replica: &mut Replica<S>,
+    snapshots: &SnapshotStore,
+) -> Result<(), StorageError> {
+    replica.guard_disk(snapshots)
+}
+
+/// Tells a store which values a command may add, so that the log can replace a damaged one.
+pub fn set_values_of_command(
+    store: &ValueStore,
+    values_of: impl Fn(&Bytes) -> Vec<Bytes> + Send + Sync + 'static,
+) {
+    store.sources().values_of_command = Some(Arc::new(values_of));
+}
+
+/// Lets a store take the values that no peer has from the directory that its node replaces.
+pub fn set_replaced_dir(store: &ValueStore, disk: Arc<dyn Disk>) {
+    let packs = Source::new(Arc::clone(&disk));
+    store.set_last_resort(move |id| packs.value(id));
+    store.sources().search_other_log = Some(Arc::new(move |store| {
+        salvage::owner_of(&disk).inspect(|owner| salvage::supply_values(&*disk, *owner, store));
+    }));
+}
+
+/// Makes a simulated disk bypass its cache and allocate space when it is asked to, as on Linux.
+pub fn enable_direct_io(disk: &SimulatedDisk) {
+    disk.enable_direct_io();
+}
