@@ -33,6 +33,12 @@ pub trait StoppedCluster {
         &[]
     }
 
+    /// Says whether distrusted directories may supply what the others lack. Fails if they may not, and
+    /// there are no others.
+    fn allow_distrusted(&mut self, _is_allowed: bool) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Contacts the address of each member, and fails if any member might still be running. The
     /// addresses in `ignored_addresses` are skipped.
     fn check_all_members_stopped<'a>(
@@ -82,7 +88,8 @@ pub async fn run(
     args: RecoverArgs,
     read_stopped_cluster: ReadStoppedCluster,
 ) -> Result<(), CliError> {
-    let cluster = read_stopped_cluster(&args.dirs, args.key.path()).map_err(CliError::other)?;
+    let mut cluster = read_stopped_cluster(&args.dirs, args.key.path()).map_err(CliError::other)?;
+    cluster.allow_distrusted(args.use_distrusted).map_err(CliError::other)?;
     print_directories(session, &*cluster)?;
     let newest = cluster.newest_directory();
     session.print_note(explain_choice(cluster.directories(), newest));

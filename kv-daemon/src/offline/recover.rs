@@ -2,6 +2,7 @@
 //! that still run, and writes the directory of a new cluster. The command line (`kv_cli::recover`)
 //! calls these steps in order, and explains each step to the user.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
+use raft_core::internal::Sources;
 use raft_core::membership::Member;
 use raft_core::node::{
     LogSummary, RecoverError, Remains, StoppedNode, create_recovered_node, random_bits,
@@ -39,9 +41,16 @@ struct StoppedNodes {
     cluster: ClusterId,
     nodes: Vec<(StoppedNode, LogSummary)>,
     directories: Vec<DirectorySummary>,
-    /// The index in `nodes` of the node with the newest log.
+    /// What is damaged in each directory.
+    damage: Vec<String>,
+    merged: Merged,
+}
+
+/// What the directories hold together, and what that lacks.
+struct Merged {
+    /// The index in `nodes` of the node with the newest log, a trusted one if possible.
     newest_node_index: usize,
-    /// What the directories hold together, and what that lacks.
+    distrusted_count: usize,
     store: SharedStore,
     log: LogSummary,
     losses: Vec<String>,
@@ -75,86 +84,78 @@ pub fn read_stopped_cluster(
             opened_nodes[foreign_index].cluster()
         ));
     }
-    let (mut nodes, mut directories, mut findings) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut nodes, mut directories, mut damage) = (Vec::new(), Vec::new(), Vec::new());
     for (node, dir) in opened_nodes.into_iter().zip(dirs) {
         // Load one store at a time, because a single store may fill most of the memory.
-        let (store, log, _) = combine([&node]).map_err(|error| error_message(dir, &error))?;
+        let (store, log, _) =
+            Remains::of([&node]).and_then(restore).map_err(|error| error_message(dir, &error))?;
         if !dir_opener
             .open_read_only(dir)
             .and_then(|it| load_meta(&*it))
             .is_ok_and(|it| it.is_some())
         {
-            findings.push(format!("{} has no readable META", dir.display()));
+            damage.push(format!("{} has no readable META", dir.display()));
         }
-        if let Err(RecoverError::Storage(damage)) = node.read_log() {
-            findings.push(damage.message_without_advice());
+        if let Err(RecoverError::Storage(error)) = node.read_log() {
+            damage.push(error.message_without_advice());
         }
         directories.push(describe_directory(dir, &node, &log, &store));
         nodes.push((node, log));
     }
-    let mut newest_node_index = 0;
-    for (index, (_, log)) in nodes.iter().enumerate() {
-        if nodes[newest_node_index].1.last_entry < log.last_entry {
-            newest_node_index = index;
-        }
-    }
+    let merged = merge(&nodes, &mut directories, &damage, false)?;
+    let key_file = key_file.map(Path::to_owned);
+    Ok(Box::new(StoppedNodes { dir_opener, key_file, cluster, nodes, directories, damage, merged }))
+}
+
+fn merge(
+    nodes: &[(StoppedNode, LogSummary)],
+    directories: &mut [DirectorySummary],
+    damage: &[String],
+    uses_distrusted: bool,
+) -> Result<Merged, String> {
+    let sources = Sources::of(nodes.iter().map(|it| &it.0)).map_err(|it| it.to_string())?;
     let (store, log, mut losses) =
-        combine(nodes.iter().map(|it| &it.0)).map_err(|it| it.to_string())?;
+        sources.remains(uses_distrusted).and_then(restore).map_err(|it| it.to_string())?;
+    let (mut findings, exclusions) = (damage.to_vec(), sources.exclusions());
+    let distrusted_count = exclusions.iter().flatten().count();
+    let usage = match uses_distrusted || distrusted_count == nodes.len() {
+        true => "and is used for what no other directory has: check the data",
+        false => "and is not used without --use-distrusted",
+    };
+    for (directory, exclusion) in directories.iter().zip(&exclusions) {
+        findings
+            .extend(exclusion.map(|why| format!("{} {why}, {usage}", directory.path.display())));
+    }
     if log.last_entry == LogPosition::ORIGIN {
-        findings.push(error_message(&dirs[0], &RecoverError::NoData));
+        findings.push(error_message(&directories[0].path, &RecoverError::NoData));
         return Err(findings.join("; "));
     }
-    losses.extend(replace_damaged_values(&store, &nodes));
-    findings.extend(match (losses.is_empty(), findings.is_empty()) {
+    sources.replace_damaged_values(&store);
+    let keys = Vec::from_iter(
+        store.view().damaged_keys().iter().map(|key| key.escape_ascii().to_string()),
+    );
+    if !keys.is_empty() {
+        losses.push(format!("the damaged values of these keys: {}", keys.join(", ")));
+    }
+    findings.extend(match (losses.is_empty(), damage.is_empty()) {
         (true, true) => None,
         (true, false) => Some("Everything that is needed has a good copy.".to_owned()),
         (false, _) => Some(format!("No directory has {}.", losses.join("; "))),
     });
+    let rank = |index: &usize| {
+        let DirectorySummary { node, path, .. } = &directories[*index];
+        (exclusions[*index].is_none(), nodes[*index].1.last_entry, Reverse((node, path)))
+    };
+    let newest_node_index = (0..nodes.len()).max_by_key(rank).expect("a directory was named");
     directories[newest_node_index].keys = store.view().key_count();
-    let key_file = key_file.map(Path::to_owned);
-    Ok(Box::new(StoppedNodes {
-        dir_opener,
-        key_file,
-        cluster,
-        nodes,
-        directories,
-        newest_node_index,
-        store,
-        log,
-        losses,
-        findings,
-    }))
+    Ok(Merged { newest_node_index, distrusted_count, store, log, losses, findings })
 }
 
-/// The newest state that these directories hold together, and what it lacks.
-fn combine<'a>(
-    nodes: impl IntoIterator<Item = &'a StoppedNode>,
-) -> Result<(SharedStore, LogSummary, Vec<String>), RecoverError> {
-    let (remains, mut store) = (Remains::of(nodes)?, SharedStore::new());
-    let log = remains.summary();
+/// The newest state in these remains, and what it lacks.
+fn restore(remains: Remains<'_>) -> Result<(SharedStore, LogSummary, Vec<String>), RecoverError> {
+    let (log, mut store) = (remains.summary(), SharedStore::new());
     let losses = remains.restore(&mut store, SharedStore::continue_after_loss)?;
     Ok((store, log, losses))
-}
-
-/// Takes values from the packs and logs of all directories. Returns the keys that stay damaged.
-fn replace_damaged_values(
-    store: &SharedStore,
-    nodes: &[(StoppedNode, LogSummary)],
-) -> Option<String> {
-    let mut lacking = store.view().value_ids();
-    for (node, _) in nodes {
-        lacking.retain(|id| store.values().read_once(*id).is_err());
-        if lacking.is_empty() {
-            return None;
-        }
-        let (packs, state) = (node.source(), combine([node]).ok());
-        let read = |id| packs.value(id).or_else(|| state.as_ref()?.0.values().read_once(id).ok());
-        store.values().add(lacking.iter().copied().filter_map(read));
-    }
-    let keys = Vec::from_iter(
-        store.view().damaged_keys().iter().map(|key| key.escape_ascii().to_string()),
-    );
-    (!keys.is_empty()).then(|| format!("the damaged values of these keys: {}", keys.join(", ")))
 }
 
 impl StoppedCluster for StoppedNodes {
@@ -163,11 +164,33 @@ impl StoppedCluster for StoppedNodes {
     }
 
     fn newest_directory(&self) -> &DirectorySummary {
-        &self.directories[self.newest_node_index]
+        &self.directories[self.merged.newest_node_index]
     }
 
     fn findings(&self) -> &[String] {
-        &self.findings
+        &self.merged.findings
+    }
+
+    fn allow_distrusted(&mut self, is_allowed: bool) -> Result<(), String> {
+        let distrusted_count = self.merged.distrusted_count;
+        if !is_allowed && distrusted_count == self.nodes.len() {
+            return Err(
+                "every directory is DISTRUSTED: it is an old copy, or differs from the other \
+                        replicas. Name those of the other members, or add --use-distrusted"
+                    .to_owned(),
+            );
+        }
+        let has_both = (1..self.nodes.len()).contains(&distrusted_count);
+        if is_allowed && has_both && !self.merged.losses.is_empty() {
+            // A single store may fill most of the memory.
+            self.merged.store = SharedStore::new();
+            self.merged = merge(&self.nodes, &mut self.directories, &self.damage, true)?;
+        } else if is_allowed && has_both {
+            let finding = "The others have no gap to fill. To get the later entries of a distrusted \
+                           directory, name it alone.";
+            self.merged.findings.push(finding.to_owned());
+        }
+        Ok(())
     }
 
     fn check_all_members_stopped<'a>(
@@ -177,7 +200,7 @@ impl StoppedCluster for StoppedNodes {
         let members = self.nodes.iter().flat_map(|(_, log)| &log.known_members);
         let mut addresses: BTreeSet<&str> = members.map(|member| member.address.as_str()).collect();
         addresses.retain(|address| ignored_addresses.iter().all(|other| other != address));
-        let newest_membership = &self.log.membership;
+        let newest_membership = &self.merged.log.membership;
         // A removed member may keep running, because it cannot be part of a majority. A node counts
         // as removed only if the newest membership has neither its id nor its address. The address
         // matters because a node with an unknown id at a member's address might have replaced that
@@ -218,8 +241,8 @@ impl StoppedCluster for StoppedNodes {
                 existing.display()
             ));
         }
-        let (node, log) = (&self.nodes[self.newest_node_index].0, &self.log);
-        let mut store = self.store.clone();
+        let (node, log) = (&self.nodes[self.merged.newest_node_index].0, &self.merged.log);
+        let mut store = self.merged.store.clone();
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
         store.move_lease_ids(random_bits());
@@ -231,14 +254,14 @@ impl StoppedCluster for StoppedNodes {
             format!("the new directory could not be written: {error}")
         })?;
         let commands = start_commands(node, log, &new_dir, self.key_file.as_deref());
-        if self.losses.is_empty() {
+        if self.merged.losses.is_empty() {
             return Ok(commands);
         }
         Err(format!(
             "{} was written, but lacks {}. Name more directories, or check the data (a condition may have \
              had another result), and write or delete damaged keys before you add nodes, after: {}",
             new_dir.display(),
-            self.losses.join("; "),
+            self.merged.losses.join("; "),
             commands.first
         ))
     }

@@ -5,8 +5,8 @@ use std::sync::{Arc, PoisonError};
 use kv_service::store::legacy::MapState;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
+use raft_core::internal::set_replaced_dir;
 use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
-use raft_core::repair::Source;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
 
@@ -87,15 +87,15 @@ impl NodeTask {
         };
         let peers = Peers::new(peers_config, self.peer_threads.clone());
         peers.set_program(program);
+        peers.set_own_address(self.node.me.address.clone());
         if self.node.driver().is_fenced(self.node.now()) {
             peers.stop();
         }
         let store = SharedStore::new();
         store.pins().limit(shares.store, shares.pinned);
         store.values().set_cache_bytes(shares.values);
-        if let Some(kept) = open_kept_dir(&self.config.data_dir, &self.dir_opener).map(Source::new)
-        {
-            store.values().set_last_resort(move |id| kept.value(id));
+        if let Some(kept) = open_kept_dir(&self.config.data_dir, &self.dir_opener) {
+            set_replaced_dir(store.values(), kept);
         }
         let (state_machine, transport) = (store.clone(), peers.transport());
         let start_result =

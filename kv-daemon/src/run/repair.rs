@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode};
 use raft_core::cluster::Settings;
+use raft_core::internal::Witness;
 use raft_core::node::RepairPeers;
 use raft_core::repair::{Answer, Repair, Source};
 use raft_core::storage::disk::Disk;
@@ -64,8 +65,9 @@ impl RepairPeers for Peers {
 }
 
 impl NodeTask {
-    /// Lets damaged nodes read from this directory.
+    /// Lets damaged nodes read from this directory, and starting ones get its table.
     pub fn offer_copies(&self, disk: Arc<dyn Disk>) {
+        self.peer_server.set_witness(Witness::load(&disk));
         let (source, node) = (Source::new(disk), Arc::clone(&self.node));
         self.peer_server.set_repair_source(Arc::new(move |query| {
             let status = node.raft().map(|raft| raft.handle.status());

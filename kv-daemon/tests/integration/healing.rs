@@ -28,12 +28,12 @@ fn tag(key: usize) -> String {
 }
 
 /// The values of the first ten keys go into packs.
-fn value(key: usize) -> Vec<u8> {
+pub fn value(key: usize) -> Vec<u8> {
     (tag(key) + &"x".repeat(if key < 10 { 3000 } else { 10 })).into()
 }
 
 /// Gives each key a batch of its own in every log.
-fn write(cluster: &Cluster, keys: impl IntoIterator<Item = usize>) {
+pub fn write(cluster: &Cluster, keys: impl IntoIterator<Item = usize>) {
     for key in keys {
         cluster.put(0, &format!("/kv/{key}"), &value(key));
         (0..cluster.ports().len()).for_each(|i| cluster.wait_synced(i));
@@ -57,7 +57,7 @@ fn fill(cluster: &Cluster) {
     write(cluster, 30..40);
 }
 
-fn dir_of(cluster: &mut Cluster, i: usize) -> PathBuf {
+pub fn dir_of(cluster: &mut Cluster, i: usize) -> PathBuf {
     cluster.node_setup_mut(i).data_dir.clone()
 }
 
@@ -80,7 +80,7 @@ fn find(dir: &Path, folder: &str, key: usize) -> Vec<FilePosition> {
     places
 }
 
-fn flip(dir: &Path, folder: &str, key: usize) {
+pub fn flip(dir: &Path, folder: &str, key: usize) {
     find(dir, folder, key).iter().for_each(FilePosition::flip_bit);
 }
 
@@ -89,13 +89,13 @@ fn metric(cluster: &Cluster, i: usize, name: &str) -> u64 {
 }
 
 /// Waits until a field of `/health` contains this text, and returns the field.
-fn reported(cluster: &mut Cluster, i: usize, field: &str, text: &str) -> String {
+pub fn reported(cluster: &mut Cluster, i: usize, field: &str, text: &str) -> String {
     wait_for(text, || {
         Some(cluster.daemon(i).health()?[field].as_str().filter(|it| it.contains(text))?.to_owned())
     })
 }
 
-fn assert_all_have(cluster: &mut Cluster, key_count: usize) {
+pub fn assert_all_have(cluster: &mut Cluster, key_count: usize) {
     for i in 0..cluster.ports().len() {
         cluster.daemon(i).wait_ready();
         cluster.wait_caught_up(i);
@@ -116,12 +116,21 @@ fn assert_all_have(cluster: &mut Cluster, key_count: usize) {
 }
 
 fn recover(cluster: &mut Cluster, to: &str) -> (KvOutput, Vec<usize>) {
-    let dirs = Vec::from_iter(
-        (0..cluster.ports().len()).map(|i| dir_of(cluster, i).display().to_string()),
-    );
+    let dirs = Vec::from_iter((0..cluster.ports().len()).map(|i| dir_of(cluster, i)));
+    recover_from(cluster, &dirs, to, &[])
+}
+
+/// Also returns which of the first 40 keys the new cluster lacks.
+pub fn recover_from(
+    cluster: &Cluster,
+    dirs: &[PathBuf],
+    to: &str,
+    flags: &[&str],
+) -> (KvOutput, Vec<usize>) {
     let data_dir = cluster.sandbox.path(to);
-    let flags = ["recover", "--yes", "--to", data_dir.to_str().unwrap()];
-    let output = kv(&Vec::from_iter(flags.into_iter().chain(dirs.iter().map(String::as_str))));
+    let dirs = Vec::from_iter(dirs.iter().map(|it| it.to_str().unwrap()));
+    let output =
+        kv(&[&["recover", "--yes", "--to", data_dir.to_str().unwrap()], flags, &dirs].concat());
     let name =
         output.stderr.split_once("--id ").expect(&output.stderr).1.split(' ').next().unwrap();
     let mut daemon = Setup {
@@ -273,6 +282,24 @@ fn a_single_node_starts_if_a_snapshot_covers_its_damage() {
     flip(&dir_of(&mut cluster, 0), "wal", 27);
     cluster.start_all();
     assert_all_have(&mut cluster, 40);
+}
+
+#[test]
+fn a_damaged_value_is_taken_from_the_log() {
+    let mut cluster = Cluster::start(1, &[]);
+    assert_all_have(&mut cluster, 0);
+    write(&cluster, 0..40);
+    let chunked = [vec![b'y'; 600 << 10], tag(40).into()].concat();
+    cluster.put(0, "/kv/chunked", &chunked);
+    snapshot_all(&cluster);
+    cluster.kill_all();
+    [3, 40].into_iter().for_each(|key| flip(&dir_of(&mut cluster, 0), "values", key));
+    let (output, lost) = recover(&mut cluster, "whole");
+    assert!(output.code == Some(0) && lost.is_empty(), "{output:?} {lost:?}");
+    cluster.start_all();
+    cluster.daemon(0).wait_ready();
+    assert!(cluster.daemon(0).get("/kv/3").unwrap().body == value(3));
+    assert!(cluster.get(0, "/kv/chunked") == chunked);
 }
 
 #[test]

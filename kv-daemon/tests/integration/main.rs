@@ -70,6 +70,7 @@ mod mirror;
 #[cfg(target_os = "linux")]
 mod names;
 mod no_space;
+mod old_copies;
 mod openapi;
 #[cfg(target_os = "linux")]
 mod partial_partition;

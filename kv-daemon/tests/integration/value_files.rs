@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::{GrpcClient, base64, post_json};
-use crate::support::files::{FilePosition, read_all};
+use crate::support::files::{FilePosition, find_in_log, read_all};
 use crate::support::http::{Connection, Request};
 use crate::support::kv::kv;
 use crate::support::random::Random;
@@ -200,6 +200,10 @@ fn without_a_good_copy_only_that_key_fails() {
     cluster.put(0, "/kv/good", &good);
     snapshot_and_kill(&mut cluster, 0);
     damage(&mut cluster, 0, &bad);
+    find_in_log(&cluster.node_setup_mut(0).data_dir, &bad).flip_bit();
+    // The repair cuts the log at the snapshot.
+    restart(&mut cluster, 0);
+    cluster.kill(0);
     let dir = cluster.node_setup_mut(0).data_dir.display().to_string();
     for args in [["debug", "keys", &dir], ["recover", "--yes", &dir]] {
         let output = kv(&args);

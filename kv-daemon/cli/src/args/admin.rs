@@ -284,6 +284,9 @@ pub struct RecoverArgs {
     /// program now listens at such an address
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub ignore: Vec<String>,
+    /// Also use distrusted directories, for what no other one has. Their data may be wrong
+    #[arg(long)]
+    pub use_distrusted: bool,
     /// The encryption key of the old directories, which is also used for the new directory.
     #[command(flatten)]
     pub key: KeyFileArg,

@@ -18,6 +18,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
 use raft_core::cluster::Contact;
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
+use raft_core::internal::Witness;
 use raft_core::message::{Body, Message};
 use raft_core::space::DiskReport;
 use raft_core::storage::LevelMark;
@@ -59,6 +60,7 @@ struct Inner {
     make_hello: Box<dyn Fn() -> Hello + Send + Sync>,
     level_mark: Mutex<Option<LevelMark>>,
     answer_repair: Mutex<Option<Arc<AnswerRepair>>>,
+    witness: Mutex<Option<Witness>>,
     fingerprint: Mutex<Bytes>,
     peers: OnceLock<Peers>,
     on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
@@ -110,6 +112,7 @@ impl PeerServer {
             make_hello: Box::new(make_hello),
             level_mark: Mutex::default(),
             answer_repair: Mutex::default(),
+            witness: Mutex::default(),
             fingerprint: Mutex::default(),
             peers: OnceLock::new(),
             on_disk_report: OnceLock::new(),
@@ -127,6 +130,11 @@ impl PeerServer {
     /// Sets what answers `/raft/repair`. It may wait for the disk.
     pub(crate) fn set_repair_source(&self, answer: Arc<AnswerRepair>) {
         *lock(&self.inner.answer_repair) = Some(answer);
+    }
+
+    /// Sets what answers `/raft/values` until the Raft node runs.
+    pub(crate) fn set_witness(&self, witness: Option<Witness>) {
+        *lock(&self.inner.witness) = witness;
     }
 
     /// Sets the answer to `/raft/fingerprint`.
@@ -234,6 +242,11 @@ impl PeerServer {
             if let Some(sender) = sender {
                 self.inner.peer_that_expects_us.send_replace(Some(sender));
             }
+            if endpoint_name == "values"
+                && let Some(response) = self.answer_as_witness(body).await
+            {
+                return Ok(response);
+            }
             return Err(RequestRefused::unavailable("this node has not joined a cluster yet"));
         };
         if *shared.stopping.borrow() {
@@ -241,8 +254,10 @@ impl PeerServer {
         }
         let peer_headers = peer_headers?;
         shared.check_headers(&peer_headers)?;
-        if let (Endpoint::Message, Some(from), Some(sender)) =
-            (&endpoint, peer_headers.from, sender)
+        // The core asks a sender that it does not know what it knows about this node.
+        let is_known = |id| shared.local_node.get().is_some_and(|it| it.membership().contains(id));
+        if let Some((from, sender)) = peer_headers.from.zip(sender)
+            && (endpoint == Endpoint::Message || !is_known(from))
         {
             *lock(&shared.peer(from).address_hint) = Some(sender.address);
         }
@@ -276,6 +291,13 @@ impl PeerServer {
                 Ok(shared.accept_forwarded(peer_headers.require_sender()?, is_large, body))
             }
         }
+    }
+
+    async fn answer_as_witness(&self, body: BodyChunks) -> Option<Response> {
+        let mut bytes = collect_body(body, CONTROL_BYTES_MAX).await.ok()?;
+        let (cluster, message) = FrameDecoder::new(CONTROL_BYTES_MAX).decode(&mut bytes).ok()??;
+        let answer = lock(&self.inner.witness).as_ref()?.answer(cluster, &message)?;
+        Some(frame_response(cluster, Some(answer)))
     }
 
     async fn serve_repair(&self, body: BodyChunks) -> Result<Response, RequestRefused> {
@@ -444,14 +466,7 @@ impl Shared {
                 "/raft/{endpoint_name} takes exactly one frame"
             )));
         };
-        match self.ask_core(endpoint_name, cluster, message).await? {
-            None => Ok(no_content()),
-            Some(answer) => {
-                let mut frame = BytesMut::new();
-                encode_frame(self.config.cluster, &answer, &mut frame);
-                Ok(with_content_type(FRAMES_CONTENT_TYPE, Response::new(frame.freeze().into())))
-            }
-        }
+        Ok(frame_response(cluster, self.ask_core(endpoint_name, cluster, message).await?))
     }
 
     /// Like [`answer_frame`](Shared::answer_frame), for a message in JSON.
@@ -534,6 +549,14 @@ async fn collect_body(mut body: BodyChunks, bytes_max: usize) -> Result<BytesMut
         }
     }
     Ok(bytes)
+}
+
+fn frame_response(cluster: ClusterId, answer: Option<Message>) -> Response {
+    answer.map_or_else(no_content, |answer| {
+        let mut frame = BytesMut::new();
+        encode_frame(cluster, &answer, &mut frame);
+        with_content_type(FRAMES_CONTENT_TYPE, Response::new(frame.freeze().into()))
+    })
 }
 
 fn is_json(headers: &HeaderMap) -> bool {

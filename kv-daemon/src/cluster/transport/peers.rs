@@ -83,6 +83,11 @@ impl Peers {
         let _ = self.shared.program.set(program);
     }
 
+    /// Sets where peers send their answers to value messages.
+    pub(crate) fn set_own_address(&self, address: String) {
+        let _ = self.shared.own_address.set(address);
+    }
+
     /// The program that a peer ran when it last opened or accepted a stream.
     pub(crate) fn program_of(&self, id: NodeId) -> Option<Program> {
         let peer = lock(&self.shared.peers).get(&id).cloned()?;

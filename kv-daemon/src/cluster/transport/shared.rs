@@ -39,6 +39,8 @@ pub(super) struct Shared {
     /// How this node introduces itself on a stream.
     pub(super) program: OnceLock<Program>,
     pub(super) pending_responses: PendingResponses,
+    /// The membership may list an old address of this node, or none.
+    pub(super) own_address: OnceLock<String>,
     pub(super) peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// The last cluster that mistook this node for one of its own members, and the time of that.
     pub(super) foreign_cluster: Mutex<Option<(ClusterId, Instant)>>,
@@ -61,6 +63,7 @@ impl Shared {
             local_node: OnceLock::new(),
             service: OnceLock::new(),
             program: OnceLock::new(),
+            own_address: OnceLock::new(),
             pending_responses: PendingResponses::default(),
             peers: Mutex::default(),
             foreign_cluster: Mutex::default(),
@@ -197,7 +200,8 @@ impl Shared {
     /// The address at which other nodes reach this one.
     pub(super) fn own_address_header(&self) -> Option<HeaderValue> {
         let membership = self.local_node.get()?.membership();
-        HeaderValue::from_str(&membership.member(self.config.node_id)?.address).ok()
+        let listed = membership.member(self.config.node_id).map(|it| &it.address);
+        HeaderValue::from_str(self.own_address.get().or(listed)?).ok()
     }
 
     pub(super) fn deliver(&self, messages: Vec<Message>) {
