@@ -9,7 +9,7 @@
 //! damage affect the encrypted bytes.
 
 use std::collections::BTreeSet;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -44,10 +44,11 @@ struct DiskExtras {
     /// The random stream for the salts of encrypted files; `None` if the disk is not encrypted.
     salt_rng: Option<Rng>,
     replaced_file: Option<ReplacedFile>,
-    /// The values of the packs that were damaged.
+    /// The values that damage may have hit, until they are healed.
     rotted_values: BTreeSet<ValueId>,
+    rotted_packs: BTreeSet<String>,
     had_read_error: bool,
-    is_old_copy: bool,
+    was_full: bool,
 }
 
 /// A file that was replaced by a wrong one.
@@ -75,6 +76,10 @@ pub struct WrongFile {
 /// Larger files are never replaced: copying them would take most of the time of a run.
 const REPLACED_FILE_BYTES_MAX: u64 = 512 * PAGE as u64;
 
+const CIPHER_BLOCK_BYTES: u64 = 16;
+const PACK_HEADER_BYTES: u64 = 32;
+const RECORD_HEAD_BYTES: u64 = 8;
+
 /// The secret of all encrypted disks.
 const SECRET: &[u8] = b"the secret of all simulated disks";
 
@@ -89,7 +94,8 @@ impl MachineDisk {
             replaced_file: None,
             rotted_values: BTreeSet::new(),
             had_read_error: false,
-            is_old_copy: false,
+            rotted_packs: BTreeSet::new(),
+            was_full: false,
         };
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
@@ -183,15 +189,16 @@ impl MachineDisk {
         self.disk.wipe();
         self.extras().rotted_values.clear();
         self.extras().replaced_file = None;
-        self.set_old_copy(false);
+        self.extras().rotted_packs.clear();
     }
 
-    pub(crate) fn set_old_copy(&self, is_old_copy: bool) {
-        self.extras().is_old_copy = is_old_copy;
+    pub(crate) fn note_full(&self) {
+        self.extras().was_full = true;
     }
 
-    pub(crate) fn is_old_copy(&self) -> bool {
-        self.extras().is_old_copy
+    /// Whether a node has reported that this disk lacks room.
+    pub(crate) fn was_full(&self) -> bool {
+        self.extras().was_full
     }
 
     /// Where the contents of a file begin.
@@ -205,7 +212,7 @@ impl MachineDisk {
     pub fn inject_rot(&self, rot: BitRot, kind: FileKind) -> Option<DamagedFile> {
         if rot == BitRot::Misdirected {
             // The write may have been meant for a pack.
-            self.pack_paths().iter().for_each(|path| self.note_rot_in_pack(path));
+            self.pack_paths().iter().for_each(|path| self.note_rot_in_pack(path, 0..u64::MAX));
         }
         if self.wrong_file().is_some() { None } else { self.disk.damage_random_file(rot, kind) }
     }
@@ -218,10 +225,11 @@ impl MachineDisk {
             return false;
         }
         let path = rng.pick(&paths);
-        self.note_rot_in_pack(path);
         let length = self.disk.contents(path).map_or(0, |it| it.len() as u64);
         let offset = rng.below(length.max(1));
-        match rng.below(4) {
+        let (kind, start) = (rng.below(4), offset.saturating_sub(self.header_bytes()));
+        self.note_rot_in_pack(path, start..start + [length, 512, 1, 1][kind as usize]);
+        match kind {
             _ if length == 0 => {}
             0 => self.disk.truncate(path, offset),
             1 => self.disk.overwrite(path, offset, &vec![0; (length - offset).min(512) as usize]),
@@ -230,9 +238,47 @@ impl MachineDisk {
         true
     }
 
-    fn note_rot_in_pack(&self, path: &str) {
-        let ids = self.values_in_pack(path);
-        self.extras().rotted_values.extend(ids);
+    /// Call this before these bytes are damaged. Damage in the header or the index may hit any value.
+    pub(crate) fn note_rot_in_pack(&self, path: &str, bytes: Range<u64>) {
+        // Encryption spreads the damage over its block.
+        let spread = if self.header_bytes() == 0 { 0 } else { CIPHER_BLOCK_BYTES };
+        let bytes = bytes.start.saturating_sub(spread)..bytes.end.saturating_add(spread);
+        let mut records = self.records_in_pack(path);
+        if PACK_HEADER_BYTES <= bytes.start
+            && records.last().is_some_and(|it| bytes.end <= it.1.end)
+        {
+            records.retain(|(_, record)| record.start < bytes.end && bytes.start < record.end);
+        }
+        self.extras().rotted_values.extend(records.into_iter().map(|(id, _)| id));
+        self.extras().rotted_packs.insert(path.trim_end_matches(".tmp").to_owned());
+    }
+
+    /// A value is no longer excused once the damaged packs are gone, and another one has it.
+    pub(crate) fn forget_healed_values(&self) {
+        if self.extras().rotted_values.is_empty() || !self.disk.unsynced().is_empty() {
+            return;
+        }
+        let (paths, rotted_packs) = (self.pack_paths(), self.extras().rotted_packs.clone());
+        if paths.iter().all(|it| !rotted_packs.contains(it.trim_end_matches(".tmp"))) {
+            let packed = self.packed_values();
+            self.extras().rotted_values.retain(|id| !packed.contains(id));
+        }
+    }
+
+    /// The packs that have this value, each with the offset of its last byte.
+    pub(crate) fn places_of(&self, id: ValueId) -> Vec<(String, u64)> {
+        let paths = self.pack_paths().into_iter().filter(|it| it.ends_with(".pack"));
+        let end_in =
+            |path: &str| Some(self.records_in_pack(path).iter().find(|it| it.0 == id)?.1.end);
+        paths.filter_map(|path| end_in(&path).map(|end| (path, end - 1))).collect()
+    }
+
+    fn records_in_pack(&self, path: &str) -> Vec<(ValueId, Range<u64>)> {
+        let records = self.values_in_pack(path).into_iter().scan(PACK_HEADER_BYTES, |end, id| {
+            let start = std::mem::replace(end, *end + RECORD_HEAD_BYTES + id.length() as u64);
+            Some((id, start..*end))
+        });
+        records.collect()
     }
 
     fn packed_values(&self) -> BTreeSet<ValueId> {
@@ -257,7 +303,7 @@ impl MachineDisk {
     /// Whether no fault can have made the read of a value fail.
     pub(crate) fn has_reliable_packs(&self) -> bool {
         let extras = self.extras();
-        extras.rotted_values.is_empty() && !extras.had_read_error
+        extras.rotted_values.is_empty() && extras.rotted_packs.is_empty() && !extras.had_read_error
     }
 
     pub(crate) fn may_have_rotted(&self, id: ValueId) -> bool {

@@ -58,7 +58,7 @@ described_enum! {
     /// a snapshot is marked only when its values are durable
     I9,
     /// one membership change at a time, after a commit in the leader's own term; quorums of
-    /// consecutive memberships overlap
+    /// consecutive memberships overlap; nodes report only committed members and removals
     I10,
     /// only entries of the leader's own term are committed by counting replicas
     I11,
@@ -67,7 +67,8 @@ described_enum! {
     I12,
     /// a reference state machine that never crashes or restores agrees with all nodes
     I13,
-    /// a start finds all synced data; reading the disk again gives the same (checked at one start
+    /// a start finds all synced data, and waits for its peers to confirm it;
+    /// reading the disk again gives the same (checked at one start
     /// in six); a start refuses a wrong file, or a directory that is too new, and does not change
     /// it; a restored state equals the one from which the snapshot was taken; a value that the
     /// state, an old view or a kept snapshot names can be read, unless it has rotted

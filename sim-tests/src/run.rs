@@ -76,7 +76,7 @@ impl Script {
 /// Builds the simulation of the plan, including the checkers of the application.
 fn build_world<A: CheckedApp>(script: Script) -> World<A> {
     let mut world = World::new(script);
-    A::checkers().into_iter().for_each(|checker| world.add_observer(checker));
+    A::checkers().into_iter().for_each(|checker| world.add_checker(checker));
     world
 }
 

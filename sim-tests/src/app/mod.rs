@@ -3,7 +3,7 @@
 //!
 //! To simulate your own state machine, implement [`simple::SimpleApp`]; it takes only a few lines.
 
-#[doc(hidden)]
+pub(crate) mod comparison;
 #[doc(hidden)]
 pub mod limits;
 pub mod observed;
@@ -129,6 +129,11 @@ pub trait App: Sized + fmt::Debug + 'static {
         _plan: &Plan,
         _settings: ValueSettings,
     ) -> Option<Box<dyn uploads::Uploader<Self>>> {
+        None
+    }
+    /// Compares replicas, if the application does.
+    #[doc(hidden)]
+    fn comparer() -> Option<Box<dyn comparison::Comparer<Self>>> {
         None
     }
     /// What the answer says about the outcome of the request.

@@ -100,6 +100,11 @@ impl Liveness {
         }
     }
 
+    /// No election was possible for this long.
+    pub fn postpone_election(&mut self, time: Duration) {
+        self.limits.elect_within += time;
+    }
+
     /// The probe (test request) to send next: a write until one has succeeded, then a read.
     pub fn next_probe(&self) -> OpKind {
         if self.has_written { OpKind::Get } else { OpKind::Put }

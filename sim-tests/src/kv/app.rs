@@ -24,11 +24,13 @@ use raft_core::types::{Index, Term, Time};
 use twox_hash::XxHash64;
 
 use super::call::KvCall;
+use super::comparison::KvComparer;
 use super::history::revision_of;
 use super::limits::KvLimiter;
 use super::sharding::{self, initial_shard_map, to_cluster_name};
 use super::uploads::KvUploader;
 use super::{random_transactions, tasks};
+use crate::app::comparison::Comparer;
 use crate::app::limits::Limiter;
 use crate::app::task::Task;
 use crate::app::uploads::Uploader;
@@ -55,6 +57,10 @@ impl App for Kv {
 
     fn empty_state() -> SharedStore {
         SharedStore::new()
+    }
+
+    fn comparer() -> Option<Box<dyn Comparer<Kv>>> {
+        Some(Box::new(KvComparer))
     }
 
     fn empty_state_up_to_level(level_max: u32) -> SharedStore {

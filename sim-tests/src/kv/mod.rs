@@ -28,6 +28,7 @@ mod app;
 pub mod black_box;
 pub mod brute_force;
 mod call;
+mod comparison;
 pub mod history;
 mod history_recorder;
 mod limits;

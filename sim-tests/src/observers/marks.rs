@@ -407,6 +407,20 @@ described_enum! {
     RollbackNoticedByHeartbeat,
     /// the table of a peer revealed an old copy of a disk
     RollbackNoticedByTable,
+    /// an old copy of a sole voter took writes
+    OldCopyTookWrites,
+    /// a damaged node revealed an old copy of a disk
+    DamagedWitnessAnswered,
+    /// the only witness against an old copy had lost its table
+    WitnessLostTable,
+    /// an old copy was named in a recovery
+    RecoveredBesideOldCopy,
+    /// a second cluster with a log stayed fenced after a restart
+    FencedAfterRestart,
+    /// a replica was outvoted
+    ReplicaOutvoted,
+    /// all members healed from the last copy of a value
+    HealedFromLastCopy,
 }
 
 /// A bit set of the marks that one or more runs have hit.

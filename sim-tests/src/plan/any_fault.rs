@@ -48,7 +48,9 @@ pub enum AddedFault {
     /// When the cluster has recovered from all other faults, it stops, and every disk is damaged.
     /// Everything keeps one good copy, so the cluster has to recover again.
     RotEverywhere {},
-    /// A disk is copied. When the fault ends, the copy takes its place.
+    /// Runs after the final checks, in a single cluster that has to recover.
+    Drill { drill: Drill },
+    /// A disk is copied. The copy takes its place in a drill, once the fault has ended.
     RollBack {
         target: Target,
         #[serde(with = "duration")]
@@ -70,6 +72,22 @@ pub enum AddedFault {
         lasts: Duration,
         effect: ChangeFault,
     },
+}
+
+/// A story of `world/events/drills`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Drill {
+    /// An old copy from a time when its node was the only voter.
+    LoneCopy,
+    /// An old copy that lacks only the last few entries.
+    RecentCopy,
+    /// A member forms a cluster of its own by mistake.
+    SecondCluster,
+    /// A value has one good copy left.
+    LastCopy,
+    /// Replicas differ. No drill follows this one.
+    Comparison,
 }
 
 /// One of the two entries that change the voters.

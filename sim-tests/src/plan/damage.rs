@@ -1,4 +1,4 @@
-//! Adds damage to all disks at once, restarts after damage, and old copies of disks.
+//! Adds damage to all disks at once, restarts after damage, old copies of disks, and drills.
 
 use std::time::Duration;
 
@@ -26,6 +26,14 @@ pub(super) fn add_damage(script: &mut Script) {
             add(script, at, Fault::Rot { target, rot, file });
         }
         add(script, at + Duration::from_millis(1), Fault::Stop { target, down: time });
+    }
+    use Drill::*;
+    for (order, drill) in
+        [(5, LastCopy), (4, RecentCopy), (3, SecondCluster), (2, LoneCopy), (1, Comparison)]
+    {
+        if rng.below(3) == 0 {
+            add(script, end - Duration::from_millis(order), AddedFault::Drill { drill });
+        }
     }
     script.faults.sort_by_key(|fault| fault.at);
 }

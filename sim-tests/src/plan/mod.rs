@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use any_fault::{AddedFault, AddedMoment, AnyFault, ChangeEntry, ChangeFault};
+pub(crate) use any_fault::{AddedFault, AddedMoment, AnyFault, ChangeEntry, ChangeFault, Drill};
 pub use fault::*;
 pub use generate::generate;
 pub(crate) use levels::{LevelSettings, Program};

@@ -26,7 +26,7 @@ use raft_core::repair::{Repair, Step};
 use raft_core::replica::{Input, PieceRequest, Replica, Work};
 use raft_core::state_machine::{SnapshotSource, StateMachine};
 use raft_core::storage::error::StorageError;
-use raft_core::storage::meta::DataDir;
+use raft_core::storage::meta::{DataDir, Meta};
 use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
 use raft_core::storage::{
@@ -50,6 +50,7 @@ use crate::app::limits::Limiter;
 use crate::app::observed::ObservedState;
 use crate::app::uploads::{Upload, Uploader};
 use crate::app::{App, NodeView};
+use crate::checkers::invariants::quarantine::Quarantine;
 use crate::disk::MachineDisk;
 use crate::observers::trace::DeliveryId;
 use crate::plan::{FileKind, Machine, PeerListError};
@@ -87,8 +88,9 @@ pub(super) struct Host<A: App> {
     pub(super) is_disk_damaged: bool,
     /// Whether the damage is of a kind that the node has to repair.
     pub(super) must_repair: bool,
-    /// A copy of the disk, and the `wipe_count` when it was made.
-    pub(super) old_copy: Option<(SimulatedDisk, u64)>,
+    pub(super) old_copy: Option<OldCopy>,
+    /// Whether a drill runs this machine on wrong data, so that the invariants ignore it.
+    pub(super) is_astray: bool,
     /// How the process is started.
     pub(super) start_flags: StartFlags,
     /// Whether the process is started with an alias (a second host name) as its address.
@@ -148,8 +150,6 @@ pub(super) enum Process<A: App> {
     Running(Box<RunningNode<A>>),
     /// A process that has found its files damaged.
     Repairing(Box<RepairingProcess>),
-    /// A node on an old copy of its disk.
-    RolledBack(Box<RolledBackNode<A>>),
 }
 
 pub(super) struct RepairingProcess {
@@ -168,11 +168,11 @@ impl RepairingProcess {
     }
 }
 
-pub(super) struct RolledBackNode<A: App> {
-    pub(super) dir: DataDir,
-    pub(super) replica: Replica<ObservedState<A>>,
-    /// Who has answered its question; `None` once it may take part in Raft.
-    pub(super) answered: Option<Vec<NodeId>>,
+pub(super) struct OldCopy {
+    pub(super) image: SimulatedDisk,
+    pub(super) wipe_count: u64,
+    /// Whether the cluster shared acknowledgements when the copy was made.
+    pub(super) was_sharing: bool,
 }
 
 /// A process that has no cluster yet.
@@ -247,6 +247,8 @@ pub(super) struct RunningNode<A: App> {
     pub(super) value_writer: ValueThread,
     /// An old state, as a slow reader would hold it.
     pub(super) held_view: Option<Box<dyn SnapshotSource>>,
+    /// Until enough peers have vouched for the disk.
+    pub(super) quarantine: Option<Quarantine>,
     pub(super) scrubber: Option<Scrubber>,
     pub(super) file_remover: FileRemover,
     pub(super) snapshot_store: SnapshotStore,
@@ -258,6 +260,8 @@ pub(super) struct RunningNode<A: App> {
     pub(super) last_request_id: u64,
     pub(super) proposals: BTreeMap<ProposalId, CallId>,
     pub(super) late_proposals: Vec<LateProposal>,
+    /// What the tasks of this process have proposed, the newest first.
+    pub(super) past_steps: Vec<Bytes>,
     pub(super) reads: BTreeMap<ReadId, CallId>,
     pub(super) changes_at_barrier: BTreeMap<ReadId, Box<PendingChange>>,
     pub(super) surveys: BTreeMap<CallId, Survey>,
@@ -353,6 +357,7 @@ impl<A: App> Host<A> {
             is_disk_damaged: false,
             must_repair: false,
             old_copy: None,
+            is_astray: false,
             start_flags: StartFlags::Peers,
             has_alias: false,
             wipe_count: 0,
@@ -377,6 +382,25 @@ impl<A: App> Host<A> {
         self.level_max < A::LEVEL_MAX
     }
 
+    /// Whether the program is of version 0.1.0, which knows no notices, value files or repairs.
+    pub(super) fn has_first_program(&self) -> bool {
+        let level_max = self.level_mark().map_or(self.level_max, |it| it.report().level_max());
+        level_max == 0 && A::LEVEL_MAX != 0
+    }
+
+    /// Whether META has a level that the program does not support.
+    pub(super) fn has_too_new_dir(&self) -> bool {
+        let disk = self.disk.handle_for_copy(&self.disk.image_with_all_changes());
+        let meta = disk.and_then(|disk| Meta::load_up_to_level(&*disk, u32::MAX));
+        meta.ok().flatten().is_some_and(|it| self.level_max < it.prepared_level())
+    }
+
+    /// Whether a disk that has a size is full, or has no room for the leader's entries.
+    pub(super) fn lacks_room(&self) -> bool {
+        let report = self.running().and_then(|it| Some(it.replica.disk_usage()?.report()));
+        self.filler.is_some() || report.is_some_and(|it| it.is_full() || it.needs_snapshot)
+    }
+
     /// The prepared level of the data directory, if a process has it open.
     pub(super) fn level_mark(&self) -> Option<&LevelMark> {
         self.dir().map(DataDir::level_mark)
@@ -384,7 +408,7 @@ impl<A: App> Host<A> {
 
     pub(super) fn dir(&self) -> Option<&DataDir> {
         match &self.process {
-            Process::Down | Process::Opening | Process::RolledBack(_) => None,
+            Process::Down | Process::Opening => None,
             Process::Forming(process) => Some(&process.dir),
             Process::Repairing(process) => Some(&process.dir),
             Process::Running(running) => Some(&running.dir),

@@ -32,6 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use raft_core::internal::enable_direct_io;
 use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::node::form;
 use raft_core::state_machine::StateMachine;
@@ -115,6 +116,8 @@ pub struct World<A: App> {
     phase: Phase,
     /// The index of that fault, until it strikes.
     rot_everywhere: Option<usize>,
+    /// The faults that wait for the end of the final checks, with their targets.
+    drills: Vec<(usize, Machine)>,
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
     rng: Rng,
@@ -124,6 +127,8 @@ pub struct World<A: App> {
     /// This field and the next are the built-in observers. They see each event before `observers`.
     invariants: Invariants<A>,
     mark_detector: MarkDetector,
+    /// Those of the application. They end before the drills.
+    checkers: Vec<Box<dyn Observer<A>>>,
     observers: Vec<Box<dyn Observer<A>>>,
     violation: Option<Violation>,
     counts: Counts,
@@ -177,6 +182,9 @@ impl<A: App> World<A> {
         let hosts = plan.machines().map(|machine @ Machine(number)| {
             let disk = MachineDisk::new(rng_stream("disk", number.into()).bits(), plan.encrypted);
             disk.set_latency(plan.disk);
+            if rng_stream("direct", number.into()).below(4) != 0 {
+                enable_direct_io(&disk);
+            }
             space.disk_bytes.get(usize::from(number)).inspect(|bytes| disk.resize(**bytes));
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);
             let level_max = levels.first_program_of(machine).level_max(A::LEVEL_MAX);
@@ -213,11 +221,13 @@ impl<A: App> World<A> {
             calm_periods: plan.clusters().map(|_| None).collect(),
             phase: Phase::Faults,
             rot_everywhere: None,
+            drills: Vec::new(),
             rng: rng_stream("world", 0),
             spare_work_buffer: None,
             spare_frame_buffers: Vec::new(),
             invariants: Invariants::new(&plan),
             mark_detector: MarkDetector::default(),
+            checkers: Vec::new(),
             observers: Vec::new(),
             violation: None,
             counts: Counts::default(),
@@ -225,6 +235,10 @@ impl<A: App> World<A> {
             hash: RunHash::default(),
             plan,
         }
+    }
+
+    pub fn add_checker(&mut self, checker: Box<dyn Observer<A>>) {
+        self.checkers.push(checker);
     }
 
     /// Adds an observer. Observers are called in the order in which they were added.
@@ -262,24 +276,37 @@ impl<A: App> World<A> {
 
     fn run_events(&mut self) {
         self.schedule_initial_events();
-        while self.violation.is_none() && !matches!(self.phase, Phase::Done) {
-            let Some((now, event)) = self.queue.pop() else {
-                return self.record_violation(Rule::World, "the event queue is empty".to_owned());
-            };
-            self.now = now;
-            self.counts.events += 1;
-            self.hash.add(now.0, event.code());
-            if EVENTS_MAX < self.counts.events {
-                return self
-                    .record_violation(Rule::World, "the run has too many events".to_owned());
-            }
-            self.handle(event);
-            if !self.waiting_triggers.is_empty() {
-                self.fire_triggers();
-            }
+        while !matches!(self.phase, Phase::Done) && self.run_next_event().is_some() {}
+        let view = WorldView { plan: &self.plan, hosts: &self.hosts };
+        for mut checker in self.checkers.drain(..) {
+            let result = checker.observe(self.now, &TraceEvent::End, &view);
+            self.violation = self.violation.take().or(result.err());
+            self.marks.merge(checker.marks());
+        }
+        if self.violation.is_none() {
+            self.run_drills();
         }
         self.emit(TraceEvent::End);
         self.hash_final_states();
+    }
+
+    /// `None` once a rule is broken.
+    fn run_next_event(&mut self) -> Option<()> {
+        let Some((now, event)) = self.queue.pop() else {
+            self.record_violation(Rule::World, "the event queue is empty".to_owned());
+            return None;
+        };
+        self.now = now;
+        self.counts.events += 1;
+        self.hash.add(now.0, event.code());
+        if EVENTS_MAX < self.counts.events {
+            self.record_violation(Rule::World, "the run has too many events".to_owned());
+        }
+        self.handle(event);
+        if !self.waiting_triggers.is_empty() {
+            self.fire_triggers();
+        }
+        self.violation.is_none().then_some(())
     }
 
     /// Schedules the first start of each machine, the faults and client operations of the plan, and
@@ -452,12 +479,13 @@ impl<A: App> World<A> {
                 self.violation.get_or_insert(violation);
             }
         };
-        if !event.is_about_values() {
+        let is_astray = matches!(event, TraceEvent::OnMachine(it, _) if self.hosts[it].is_astray);
+        if !event.is_about_values() && !is_astray {
             record_violation(self.invariants.observe(self.now, &event, &view));
             record_violation(self.mark_detector.observe(self.now, &event, &view));
         }
         if self.is_traced || !event.is_replication_detail() {
-            for observer in &mut self.observers {
+            for observer in self.checkers.iter_mut().chain(&mut self.observers) {
                 record_violation(observer.observe(self.now, &event, &view));
             }
         }

@@ -240,6 +240,18 @@ impl LogHistory {
         })
     }
 
+    /// I10: a node is told of its removal only once that is committed.
+    pub fn check_removed(&self, node: NodeId, position: LogPosition) -> CheckResult {
+        let earlier = self.memberships.range(..=(position.index, position.term)).rev();
+        let mut committed = earlier.filter(|((index, term), _)| {
+            self.committed_entry_terms.get(index.0 as usize - 1) == Some(term)
+        });
+        let is_removed = committed.next().is_none_or(|(_, it)| !it.contains(node));
+        ensure(is_removed && self.check_committed(position).is_ok(), Rule::I10, || {
+            format!("{node} is told that it is no member at {position}, which is not committed")
+        })
+    }
+
     /// Checks that the entry at this position is committed (I4). Called for entries that a node has
     /// applied or has in a snapshot.
     pub fn check_committed(&self, position: LogPosition) -> CheckResult {

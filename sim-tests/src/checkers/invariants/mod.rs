@@ -9,6 +9,7 @@
 //! - [`log_history`]: leaders, log entries and commits (I1 to I4, I6, I10, I11)
 //! - [`raft_state`]: terms, votes and log indexes (I7, I8)
 //! - [`durability`]: acknowledged data is synced, and is recovered after a restart (I9, I14)
+//! - [`quarantine`]: a node that starts waits for its peers (I14)
 //! - [`freshness`]: linearizable reads (I12)
 //! - [`state_checker`]: state machines (I5, I13, I14)
 //! - [`snapshots`]: how snapshots are sent (I22)
@@ -25,28 +26,47 @@ pub mod freshness;
 pub mod levels;
 pub mod log_history;
 pub mod process;
+pub mod quarantine;
 pub mod raft_state;
 pub mod snapshots;
 pub mod state_checker;
 
-use raft_core::types::Time;
+use raft_core::types::{Term, Time};
 
 use self::cluster::ClusterRules;
 use crate::app::App;
 use crate::observers::trace::{OpEnd, TraceEvent};
 use crate::observers::{Observer, View};
-use crate::plan::{OpKind, Plan};
+use crate::plan::{Machine, OpKind, Plan};
 use crate::rules::CheckResult;
 
 /// Checks all invariants of all clusters.
 pub struct Invariants<A: App> {
     /// One for each cluster of the plan.
     clusters: Vec<ClusterRules<A>>,
+    checks_clients: bool,
 }
 
 impl<A: App> Invariants<A> {
     pub fn new(plan: &Plan) -> Invariants<A> {
-        Invariants { clusters: plan.clusters().map(|_| ClusterRules::default()).collect() }
+        Invariants {
+            clusters: plan.clusters().map(|_| ClusterRules::default()).collect(),
+            checks_clients: true,
+        }
+    }
+
+    pub fn ignore_clients(&mut self) {
+        self.checks_clients = false;
+    }
+
+    /// A drill has damaged this machine's disk.
+    pub fn note_damage(&mut self, machine: Machine) {
+        self.clusters[0].damaged_disks.insert(machine);
+    }
+
+    /// A node that is not checked has sent a message in this term.
+    pub fn note_term(&mut self, term: Term) {
+        self.clusters[0].highest_term = self.clusters[0].highest_term.max(term);
     }
 }
 
@@ -60,7 +80,9 @@ impl<A: App> Observer<A> for Invariants<A> {
                 self.clusters.iter_mut().for_each(|it| it.freshness.begin_op(*op, is_linearizable));
                 Ok(())
             }
-            TraceEvent::OpEnded { op, end: OpEnd::Answered { at, .. }, .. } => {
+            TraceEvent::OpEnded { op, end: OpEnd::Answered { at, .. }, .. }
+                if self.checks_clients =>
+            {
                 self.clusters[usize::from(at.cluster.0)].check_answer(*op, at.index)
             }
             TraceEvent::Fault { fault, target, .. } => {

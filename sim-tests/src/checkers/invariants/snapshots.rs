@@ -82,7 +82,7 @@ pub fn check_needed_entries_kept(
     old_log_start: Index,
     transfers: &BTreeMap<NodeId, TransferStats>,
     settings: &Settings,
-    has_sized_disk: bool,
+    has_lacked_room: impl Fn(NodeId) -> bool,
 ) -> CheckResult {
     let log = raft.log();
     let kept_bytes = log.size_between(log.start().index, log.snapshot().position.index);
@@ -105,7 +105,7 @@ pub fn check_needed_entries_kept(
             .is_some_and(|(peer_contact, now)| now < peer_contact + timeout);
         let needs_entries_after = match (peer.replication_state, transfers.get(&peer.id)) {
             // A follower without room for the log is switched to the new snapshot at once.
-            ("snapshot", _) if has_sized_disk => continue,
+            ("snapshot", _) if has_lacked_room(peer.id) => continue,
             // The leader may have turned to a newer snapshot, and sent no chunk of it yet.
             ("snapshot", Some(transfer)) => {
                 let current = raft.snapshot_transfers().find(|(id, _)| *id == peer.id);

@@ -120,8 +120,11 @@ impl<A: App> World<A> {
                 // If this fails, the next process tries again.
                 let _ = host.running().map(|it| Founding::Deliberate.store(&**it.dir.disk()));
             }
-            // A machine answers at both of its addresses, and a fenced node is not restarted as it is.
-            Action::Announce(_) | Action::Route(..) | Action::Fence(_) => {}
+            Action::Fence(by) => {
+                let _ = host.running().map(|it| Founding::Fenced(by).store(&**it.dir.disk()));
+            }
+            // A machine answers at both of its addresses.
+            Action::Announce(_) | Action::Route(..) => {}
         }
     }
 
@@ -300,7 +303,7 @@ impl<A: App> World<A> {
         });
     }
 
-    fn is_certainly_member(&self, machine: Machine, id: NodeId) -> bool {
+    pub(super) fn is_certainly_member(&self, machine: Machine, id: NodeId) -> bool {
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         self.plan.recoverable
             && memberships.only_possible_membership().is_some_and(|it| it.contains(id))
@@ -310,6 +313,12 @@ impl<A: App> World<A> {
         let host = &self.hosts[machine];
         let status = host.running().map(|running| running.replica.raft().status());
         let hello = host.driver.as_ref()?.hello(status.as_ref());
+        if let Some(log) = host.running().map(|it| it.replica.raft().log()) {
+            let committed = log.committed_membership().members().map(|(id, _)| id);
+            if !hello.known_nodes.iter().map(|it| it.node_id).eq(committed) {
+                self.record_violation(Rule::I10, format!("{machine} lists uncommitted members"));
+            }
+        }
         if let NodeState::Fresh { proposed_cluster: Some(cluster) } = hello.state {
             self.agreed_to_form_at.insert((hello.identity.node_id, cluster), self.now);
         }

@@ -56,7 +56,7 @@ impl<A: App> World<A> {
 
     /// The leader of the highest term among these machines.
     pub(super) fn leader_among(&self, machines: impl Iterator<Item = Machine>) -> Option<Machine> {
-        let leaders = machines.filter_map(|machine| {
+        let leaders = machines.filter(|it| !self.hosts[*it].is_astray).filter_map(|machine| {
             let raft = self.hosts[machine].running()?.replica.raft();
             (raft.role_name() == RoleName::Leader).then(|| (raft.term(), machine))
         });
@@ -151,7 +151,8 @@ impl<A: App> World<A> {
                     }
                     AddedFault::RotEverywhere {} => self.rot_everywhere = Some(fault_index),
                     AddedFault::RollBack { .. } if is_beginning => self.copy_disk(machine),
-                    AddedFault::RollBack { .. } => self.roll_back(machine),
+                    AddedFault::RollBack { .. } => self.drills.insert(0, (fault_index, machine)),
+                    AddedFault::Drill { .. } => self.drills.push((fault_index, machine)),
                     AddedFault::RotPack { .. } => self.rot_pack(machine),
                     AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
                     AddedFault::DuringChange { .. } => {

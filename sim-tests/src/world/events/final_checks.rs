@@ -2,7 +2,7 @@
 //! faults are reverted, and then each cluster is checked twice:
 //!
 //! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
-//!    if the voters are changing, or the disks are small.
+//!    if the voters are changing, and given up once a disk is full.
 //! 2. The other nodes are started again, damaged disks are replaced by empty ones, and older
 //!    programs by the newest. Every change of the membership and the upgrade have to end, every
 //!    member has to catch up, and removed nodes must not disrupt the cluster.
@@ -25,6 +25,7 @@ use crate::plan::{
     Target,
 };
 use crate::rules::Rule;
+use crate::world::host::Host;
 use crate::world::network::LinkEffect;
 use crate::world::node_config::identity;
 use crate::world::queue::Event;
@@ -46,14 +47,10 @@ const BANDWIDTH_MIN: u64 = 50_000;
 /// old node has been silent for a while, and the new node completes two catch-up rounds.
 const SECOND_CHECK_EXTRA_TIME: Duration = Duration::from_secs(120);
 
-/// A damaged node follows no leader until it is repaired, or has given up and is replaced. Its last
-/// request during the faults may have got the longest timeout.
-const REPAIR_TIME: Duration = Duration::from_secs(90);
-
 /// The number of the link fault with which `maybe_slow_down_network` slows down all links. The
 /// network identifies each fault by a number. The faults of a plan have small numbers, so the
 /// faults of the final checks use the largest ones.
-const LINK_QUALITY_FAULT_NUMBER: usize = usize::MAX;
+pub(super) const LINK_QUALITY_FAULT_NUMBER: usize = usize::MAX;
 
 /// The first check may cut links, which also counts as a link fault. In cluster `n`, that fault has
 /// the number `FIRST_CUT_FAULT_NUMBER + n`.
@@ -105,11 +102,8 @@ impl<A: App> World<A> {
         for cluster in self.plan.clusters() {
             let memberships = &self.memberships[usize::from(cluster.0)];
             let is_changing = !memberships.is_empty() && memberships.are_changing();
-            if (is_changing || self.space.is_limited() && !memberships.is_empty())
-                && self.plan.recoverable
-            {
+            if is_changing && self.plan.recoverable {
                 // Skip the first check: the current quorum may not be a quorum after the change.
-                // And on small disks, only some quorums have room for the data.
                 recoveries.push(self.begin_second_check(cluster));
             } else if let Some(quorum) = self.isolate_random_quorum(cluster) {
                 self.emit(TraceEvent::LivenessPhase { quorum });
@@ -155,7 +149,7 @@ impl<A: App> World<A> {
     }
 
     /// The time limits for the recovery of the cluster.
-    fn time_limits(&self, cluster: Cluster) -> TimeLimits {
+    pub(super) fn time_limits(&self, cluster: Cluster) -> TimeLimits {
         let timeout_max = self.plan.settings.election_timeout_min * 2;
         // A process that has just failed is restarted within 2 s. Add 1 s as a margin.
         let restart_time = Duration::from_secs(3);
@@ -291,10 +285,7 @@ impl<A: App> World<A> {
                 self.schedule_start(machine, Duration::from_millis(10));
             }
         }
-        let mut limits = self.time_limits(cluster);
-        if machines.iter().any(|it| self.hosts[it].is_disk_damaged || self.hosts[it].must_repair) {
-            limits.elect_within += REPAIR_TIME;
-        }
+        let limits = self.time_limits(cluster);
         let [serve_within, settle_within] =
             [limits.serve_within, limits.settle_within].map(|it| it + SECOND_CHECK_EXTRA_TIME);
         let liveness = Liveness::begin(
@@ -346,7 +337,17 @@ impl<A: App> World<A> {
         let now = self.now;
         let (mut due_probes, mut recovered_clusters) = (Vec::new(), Vec::new());
         let mut failure = None;
+        let check_interval = self.plan.settings.heartbeat.max(Duration::from_millis(20));
         recoveries.retain_mut(|recovery| {
+            let hosts = || recovery.machines.iter().map(|it| &self.hosts[it]);
+            // Only some quorums may have room for the data.
+            if !recovery.is_second_check && self.plan.recoverable && hosts().any(Host::lacks_room) {
+                recovered_clusters.push(recovery.cluster);
+                return false;
+            }
+            if hosts().any(|it| it.must_repair && it.running().is_none()) {
+                recovery.liveness.postpone_election(check_interval);
+            }
             let status = self.cluster_status(recovery);
             let has_served = recovery.liveness.have_probes_succeeded();
             match recovery.liveness.check(now, status) {
@@ -416,7 +417,6 @@ impl<A: App> World<A> {
         for (cluster, client, machines, request) in due_probes {
             self.send_probe(cluster, client, machines, request);
         }
-        let check_interval = self.plan.settings.heartbeat.max(Duration::from_millis(20));
         self.schedule(check_interval, Event::CheckLiveness);
     }
 
@@ -462,15 +462,16 @@ impl<A: App> World<A> {
         let machines = self.member_machines(recovery);
         let is_settled = !recovery.is_second_check
             || self.is_membership_settled(recovery.cluster) && self.is_upgrade_finished(machines);
-        // A member that was cut off learns what is acknowledged with the next write, and a cluster
-        // without keys gets none.
-        let committed = self.key_to_probe(recovery.cluster).map_or(0, |_| recovery.committed);
+        // A damaged node follows no leader until it is repaired or replaced.
+        let can_follow =
+            |it: &Machine| self.hosts[*it].running().is_some() || !self.hosts[*it].is_disk_damaged;
         ClusterStatus {
-            has_leader: self.have_common_leader(machines),
+            has_leader: self.have_common_leader(machines.iter().filter(can_follow).collect()),
             is_idle: self.clients.iter().all(|client| client.is_idle()),
             has_converged: is_settled
                 && self.have_applied_same_log(machines)
-                && (!recovery.is_second_check || self.are_files_in_order(machines, committed)),
+                && (!recovery.is_second_check
+                    || self.are_files_in_order(machines, recovery.committed)),
             election_count: self.cluster_progress[usize::from(recovery.cluster.0)].election_count,
         }
     }
@@ -486,7 +487,7 @@ impl<A: App> World<A> {
 
     /// Whether every change of the membership has ended, and every member runs at its listed
     /// address and knows its role.
-    fn is_membership_settled(&self, cluster: Cluster) -> bool {
+    pub(super) fn is_membership_settled(&self, cluster: Cluster) -> bool {
         let Some(membership) = self.memberships[usize::from(cluster.0)].only_possible_membership()
         else {
             return false;
@@ -532,7 +533,7 @@ impl<A: App> World<A> {
     }
 
     /// Whether all these machines hold the same log and have applied all of it.
-    fn have_applied_same_log(&self, machines: MachineSet) -> bool {
+    pub(super) fn have_applied_same_log(&self, machines: MachineSet) -> bool {
         let mut applied_positions = machines.iter().map(|machine| {
             let running = self.hosts[machine].running()?;
             let log = running.replica.raft().log();

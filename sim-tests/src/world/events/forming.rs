@@ -46,8 +46,8 @@ impl<A: App> World<A> {
                 let what = format!("{machine} forms a cluster in place of its damaged data");
                 return self.record_violation(Rule::I21, what);
             }
-            // The checkers follow one cluster for each machine, so of this one only the driver runs.
-            if host.start_flags == StartFlags::Alone {
+            // Outside a drill, clients must not reach this cluster, so only its driver runs.
+            if host.start_flags == StartFlags::Alone && !host.is_astray {
                 process.stray = Some(Stray::Unnoticed);
                 return driver.set_cluster(local_now, formation.cluster, driver.founding());
             }

@@ -18,6 +18,7 @@
 //! faults, triggers, change_faults                  injects the faults planned for the run
 //! checks_between_faults                            checks that clusters recover between faults
 //! final_checks                                     the end of the faults, and the checks after it
+//! drills                                           machines that run on wrong data, at the very end
 //! ```
 
 mod calls;
@@ -25,6 +26,7 @@ mod change_faults;
 mod checks_between_faults;
 mod clients;
 mod cluster;
+mod drills;
 mod faults;
 mod final_checks;
 mod forming;

@@ -65,7 +65,7 @@ impl<A: App> World<A> {
         }
     }
 
-    fn propose_entry(
+    pub(super) fn propose_entry(
         &mut self,
         machine: Machine,
         waiter: Option<CallId>,

@@ -14,7 +14,7 @@ use raft_core::message::{Body, Message};
 use raft_core::node::InboxLimits;
 use raft_core::replica::Input;
 use raft_core::transport::stream::StreamKind;
-use raft_core::types::{Payload, Time};
+use raft_core::types::{ClusterId, Payload, Time};
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::observed::StateEvent;
@@ -53,21 +53,22 @@ impl<A: App> World<A> {
                         self.enqueue_message(copy_id, from, to, message);
                         return self.wake_raft_thread(to);
                     }
-                    Ok(Some(_)) => LossReason::Foreign,
+                    Ok(Some((cluster, _))) => {
+                        if host.is_astray && cluster != running.cluster {
+                            self.note_contact(cluster, from, to);
+                        }
+                        LossReason::Foreign
+                    }
                     Ok(None) => LossReason::ConnectionReset,
                     Err(_) => LossReason::Malformed,
                 }
             }
             Process::Running(_) => LossReason::QueueFull,
             // The receiver has no cluster, but the sender treats it as a member.
-            Process::RolledBack(_) => return self.on_frame_for_old_copy(to, frame),
             Process::Forming(_) | Process::Repairing(_) => {
-                if !self.calls_name_the_caller()
-                    && let Ok(Some((cluster, _))) = FrameDecoder::new(FRAME_BYTES_MAX).decode(frame)
-                {
-                    let address = Some(from.address());
-                    let contact = Contact { cluster, address, id: None, expects_member: true };
-                    self.step_driver(to, cluster::Input::Contact(contact));
+                self.answer_as_witness(to, frame.clone());
+                if let Ok(Some((cluster, _))) = FrameDecoder::new(FRAME_BYTES_MAX).decode(frame) {
+                    self.note_contact(cluster, from, to);
                 }
                 LossReason::NodeDown
             }
@@ -79,6 +80,14 @@ impl<A: App> World<A> {
             _ => {}
         }
         self.emit(TraceEvent::Lost { copy: Some(copy_id), from, to, why });
+    }
+
+    fn note_contact(&mut self, cluster: ClusterId, from: Machine, to: Machine) {
+        if !self.calls_name_the_caller() {
+            let address = Some(from.address());
+            let contact = Contact { cluster, address, id: None, expects_member: true };
+            self.step_driver(to, cluster::Input::Contact(contact));
+        }
     }
 
     /// Records the coverage marks for a message that has just arrived.
@@ -120,6 +129,13 @@ impl<A: App> World<A> {
         to: Machine,
         message: Message,
     ) {
+        if message.body.is_from_leader() && self.hosts[from].is_astray && !self.hosts[to].is_astray
+        {
+            self.record_violation(Rule::I14, format!("{from} leads {to} with wrong data"));
+        }
+        if message.body.value_message().is_some() && self.hosts[to].has_first_program() {
+            return self.on_unknown_message(from, to);
+        }
         let host = &mut self.hosts[to];
         if host.faults.has_foreign_peer || host.faults.has_byzantine_peer {
             return self.enqueue_with_extra_message(copy_id, from, to, message);
@@ -230,6 +246,7 @@ impl<A: App> World<A> {
             let Some((copy_id, from, message)) = running.inbox.messages.pop_front() else {
                 break running;
             };
+            running.quarantine.iter_mut().for_each(|it| it.record_received(&message));
             let is_dropped = running.replica.is_in_quarantine();
             if !is_dropped {
                 self.emit_on_machine(
@@ -271,12 +288,18 @@ impl<A: App> World<A> {
         if let Some(write) = work.write.take() {
             self.queue_write(machine, write);
         }
-        self.record_membership(machine);
+        let is_astray = self.hosts[machine].is_astray;
+        if !is_astray {
+            self.record_membership(machine);
+        }
         if !self.check_level(machine) {
             return;
         }
         self.report_applied(machine);
-        self.record_role_and_commit(machine);
+        match is_astray {
+            true => work.send.iter().for_each(|it| self.invariants.note_term(it.term)),
+            false => self.record_role_and_commit(machine),
+        }
         for message in &work.send {
             self.send(machine, message);
         }
@@ -287,7 +310,7 @@ impl<A: App> World<A> {
             self.begin_snapshot_jobs(machine, work);
         }
         self.begin_value_jobs(machine);
-        self.store_acknowledged(machine);
+        self.tend_trust(machine, &work.send);
         if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::repair::{Query, Repair, Source, Step};
+use raft_core::repair::{Answer, Query, Repair, Source, Step};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, Meta};
@@ -28,7 +28,7 @@ impl<A: App> World<A> {
     pub(super) fn repair_or_exit(&mut self, machine: Machine, dir: DataDir, damage: StorageError) {
         let (now, host) = (self.local_time(machine), &mut self.hosts[machine]);
         let is_repairable =
-            damage.is_damage() && host.disk.wrong_file().is_none() && !host.disk.is_old_copy();
+            damage.is_damage() && host.disk.wrong_file().is_none() && !host.has_first_program();
         // The checkers judge an exit for which there is no reason.
         if !is_repairable || !host.is_disk_damaged && !host.must_repair {
             return self.exit_process(machine, Exit::from_storage_error(&damage));
@@ -81,7 +81,7 @@ impl<A: App> World<A> {
                 });
                 return self.run_node(machine, process.dir);
             }
-            Ok(Step::Replace(why)) if host.must_repair => {
+            Ok(Step::Replace(why)) if host.must_repair && !host.is_astray => {
                 return self.record_violation(
                     Rule::Liveness,
                     format!("{machine} gives up its repair: {why}"),
@@ -110,6 +110,9 @@ impl<A: App> World<A> {
         let Some(dir) = peer.dir().filter(|_| peer.disk.wrong_file().is_none()) else {
             return Some((delay, Err("connection refused".to_owned())));
         };
+        if peer.has_first_program() {
+            return Some((delay, Ok(Answer::of_older_program().encode())));
+        }
         if let Process::Repairing(_) = peer.process {
             self.marks.hit_added(AddedMark::DamagedNodeAnswered);
         }
@@ -121,7 +124,17 @@ impl<A: App> World<A> {
         let (source, replica) =
             (Source::new(Arc::clone(dir.disk())), peer.running().map(|it| &it.replica));
         replica.and_then(|it| it.state().value_store()).inspect(|it| source.read_values_from(it));
-        Some((delay, source.answer(query, replica.map(|it| it.raft().status()).as_ref())))
+        let answer = source.answer(query, replica.map(|it| it.raft().status()).as_ref());
+        if peer.disk.contents(trust::DISTRUSTED_FILE).is_some()
+            && !matches!(Query::decode(query), Ok((_, Query::Values(_))))
+            && answer.as_ref().is_ok_and(|it| *it != Answer::default().encode())
+        {
+            self.record_violation(
+                Rule::I14,
+                format!("{from} gets copies from the distrusted {to}"),
+            );
+        }
+        Some((delay, answer))
     }
 
     /// Only a third of the runs scrub, so that in the others a start finds the damage.
@@ -156,7 +169,7 @@ impl<A: App> World<A> {
     /// Whether scrubbing has healed all damage, and each member has stored that all have acknowledged
     /// `committed`. Both need room on the disks.
     pub(super) fn are_files_in_order(&self, machines: MachineSet, committed: u64) -> bool {
-        self.space.is_limited()
+        machines.iter().any(|it| self.hosts[it].lacks_room())
             || machines.iter().all(|machine| {
                 let host = &self.hosts[machine];
                 let Some(running) =
@@ -173,8 +186,10 @@ impl<A: App> World<A> {
                     meta.and_then(|meta| Storage::read(Arc::clone(disk), &meta))
                         .is_ok_and(|(_, it)| it.snapshot.unwrap_or_default().position == newest)
                 };
+                let voters = running.replica.raft().log().membership().voters();
                 machines
                     .iter()
+                    .filter(|it| !voters.iter().eq([&self.hosts[*it].id]))
                     .all(|it| it == machine || committed <= table.of(self.hosts[it].id).0.0)
                     && (!host.is_disk_damaged
                         || running.scrubber.is_none()

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use raft_core::storage::disk::Disk;
 use raft_core::storage::format::{
     PAGE, RecordKind, SECTOR, SegmentChecksum, SegmentHeader, read_batch_header, read_records,
 };
@@ -16,11 +17,11 @@ use crate::plan::{CrashLoss, Machine};
 use crate::world::World;
 use crate::world::host::StartFlags;
 
-struct Batch {
-    path: String,
-    bytes: Range<u64>,
+pub(super) struct Batch {
+    pub path: String,
+    pub bytes: Range<u64>,
     /// Index and term of its entries.
-    entries: Vec<(u64, u64)>,
+    pub entries: Vec<(u64, u64)>,
 }
 
 impl<A: App> World<A> {
@@ -29,9 +30,13 @@ impl<A: App> World<A> {
         let is_member =
             |it: &Machine| self.has_member_data(*it) && self.hosts[*it].running().is_some();
         let machines = Vec::from_iter(self.plan.machines().filter(is_member));
+        let has_room_for_repair = |it: &Machine| {
+            let disk = &self.hosts[*it].disk;
+            disk.free_bytes().is_none_or(|free| disk.file_count_and_bytes().1 < free)
+        };
         let is_possible = self.plan.recoverable
             && self.plan.clusters == 1
-            && !self.space.is_limited()
+            && machines.iter().all(has_room_for_repair)
             && 1 < machines.len()
             && machines.iter().all(|it| !self.hosts[*it].is_disk_damaged);
         let Some(fault_index) = self.rot_everywhere.take().filter(|_| is_possible) else {
@@ -92,7 +97,7 @@ impl<A: App> World<A> {
     }
 }
 
-fn batches_with_data(disk: &MachineDisk) -> Vec<Batch> {
+pub(super) fn batches_with_data(disk: &MachineDisk) -> Vec<Batch> {
     let mut batches = Vec::new();
     for path in disk.paths().into_iter().filter(|it| it.ends_with(".log")) {
         let file = disk.contents(&path).expect("the file is listed");

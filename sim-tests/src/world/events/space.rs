@@ -79,6 +79,9 @@ impl<A: App> World<A> {
 
     fn report_disk(&mut self, machine: Machine) {
         let (now, host) = (self.local_time(machine), &mut self.hosts[machine]);
+        if host.lacks_room() {
+            host.disk.note_full();
+        }
         let (node, is_filled) = (host.id, host.filler.is_some());
         let Some(running) = host.running_mut() else { return };
         let Some(limiter) = &mut running.limiter else { return };

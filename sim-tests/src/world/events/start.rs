@@ -9,6 +9,7 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
+use raft_core::internal::guard_disk;
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::replica::Replica;
 use raft_core::state_machine::StateMachine;
@@ -21,6 +22,7 @@ use raft_core::write::RecoveredState;
 use crate::app::App;
 use crate::app::observed::ObservedState;
 use crate::checkers::invariants::durability;
+use crate::checkers::invariants::quarantine::Quarantine;
 use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Machine, PeerListError};
@@ -115,10 +117,10 @@ impl<A: App> World<A> {
         );
         let driver = self.hosts[machine].driver.as_mut().expect("the directory is open");
         driver.set_cluster(local_time, cluster, founding);
-        let opened = self
-            .recover(machine, &dir)
-            .and_then(|it| Ok((it, trust::load_acknowledged(&**dir.disk())?)));
-        let ((storage, recovered), acknowledged) = match opened {
+        if self.hosts[machine].has_first_program() {
+            self.check_files_of_first_program(machine);
+        }
+        let (storage, recovered) = match self.recover(machine, &dir) {
             Ok(opened) => opened,
             Err(error) => return self.repair_or_exit(machine, dir, error),
         };
@@ -147,11 +149,14 @@ impl<A: App> World<A> {
         });
         let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
         let mut replica = Replica::new(config, recovered, state, pending_requests_max, local_time);
-        let has_table = acknowledged.is_some();
-        replica.keep_acknowledged(acknowledged);
-        replica.watch_findings(snapshot_store.findings().clone());
-        if self.hosts[machine].disk.is_old_copy() {
-            return self.run_old_copy(machine, dir, replica, has_table);
+        let host = &self.hosts[machine];
+        let has_table =
+            !host.has_first_program() && host.disk.contents(trust::ACKED_FILE).is_some();
+        let quarantine = has_table.then(|| Quarantine::begin(id, replica.raft()));
+        if !host.has_first_program()
+            && let Err(error) = guard_disk(&mut replica, &snapshot_store)
+        {
+            return self.exit_process(machine, Exit::from_storage_error(&error));
         }
         match found_values {
             Some(Ok(found)) => replica.keep_values(found),
@@ -178,12 +183,14 @@ impl<A: App> World<A> {
         let running = RunningNode {
             replica,
             cluster,
+            quarantine,
             scrubber: self.new_scrubber(machine, &snapshot_store, &dir),
             dir,
             log_writer,
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             inbox: Inbox::default(),
             late_proposals: Vec::new(),
+            past_steps: Vec::new(),
             started_at: self.now,
             busy_until: self.now,
             is_pass_scheduled: false,

@@ -18,6 +18,7 @@ use crate::disk::Crash;
 use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{CrashLoss, Machine, WrongFileOrigin};
+use crate::rules::Rule;
 use crate::world::World;
 use crate::world::host::Process;
 use crate::world::node_config::{node_id_for, storage_options};
@@ -136,6 +137,9 @@ impl<A: App> World<A> {
             }
             (Exit::Foreign(_), Some(_)) => self.marks.hit(CoverageMark::OtherClustersFileRefused),
             (Exit::NewerFormat(_), Some(_)) => self.marks.hit(CoverageMark::NewerFileRefused),
+            (Exit::NewerFormat(why), None) if !host.has_too_new_dir() => {
+                self.record_violation(Rule::I20, format!("{machine} refuses its own level: {why}"));
+            }
             _ => {}
         }
         if matches!(exit, Exit::Stopped) {
@@ -234,7 +238,7 @@ impl<A: App> World<A> {
             }
         }
         match &mut host.process {
-            Process::Down | Process::RolledBack(_) => {}
+            Process::Down => {}
             Process::Repairing(process) => _ = process.step(local_time),
             Process::Opening => {
                 if let Ok(dir) = host.open_dir(machine, node_id_for(machine, host.wipe_count))
@@ -325,7 +329,7 @@ impl<A: App> World<A> {
                 }
             }
             Process::Repairing(_) => self.marks.hit_added(AddedMark::CrashInRepair),
-            Process::Forming(_) | Process::RolledBack(_) | Process::Down => {}
+            Process::Forming(_) | Process::Down => {}
         }
     }
 

@@ -9,6 +9,7 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use raft_core::replica::Input;
+use raft_core::storage::disk::Disk;
 use raft_core::types::Time;
 
 use crate::app::App;
@@ -97,10 +98,14 @@ impl<A: App> World<A> {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local_time = host.clock.read(now);
+        let segment_bytes = self.plan.settings.segment_bytes_max;
+        if host.lacks_room() || host.disk.free_bytes().is_some_and(|free| free < 2 * segment_bytes)
+        {
+            host.log_last_full_at = Some(now);
+        }
         // After a full disk, the log writer may wait before it tries again. So expect a write to
         // succeed only if the log has had room for longer than the longest such wait.
-        let log_has_room = self.space.disk_bytes.is_empty()
-            && !host.faults.is_log_full()
+        let log_has_room = !host.faults.is_log_full()
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
         let Some(running) = host.running_mut() else { return };

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
 
@@ -25,6 +26,9 @@ use crate::world::task::{ActiveTask, Leadership};
 
 /// A move needs many proposals, so only a few may be late.
 const LATE_PROPOSALS_PPM: u32 = 60_000;
+const REFUSED_PROPOSALS_PPM: u32 = 20_000;
+/// How many steps of a leader may still be repeated. They reach back into earlier moves.
+const PAST_STEPS_MAX: usize = 32;
 
 impl<A: App> World<A> {
     /// Starts the tasks of the node on this machine if it has become the leader.
@@ -76,6 +80,7 @@ impl<A: App> World<A> {
             (None, _) => {}
         }
         let now = machine.map_or(self.now, |machine| self.local_time(machine));
+        let was_refused = matches!(input, TaskInput::Refused(_));
         let step = active_task.task.step(now, input);
         self.emit(TraceEvent::TaskStep { machine, step: &step });
         let timeout = self.task_timeout();
@@ -89,10 +94,20 @@ impl<A: App> World<A> {
                     let refused = Outcome::Refused(ProposalRefusal::NoSpace);
                     return self.record_task_result(id, CallInput::Proposed(refused));
                 }
+                // A disk is full for a moment, and what the task does about that is late.
+                if self.has_late_proposals() && self.rng.chance_ppm(REFUSED_PROPOSALS_PPM) {
+                    let refused = Outcome::Refused(ProposalRefusal::NoSpace);
+                    return self.record_task_result(id, CallInput::Proposed(refused));
+                }
+                if self.has_late_proposals() && was_refused {
+                    self.repeat_past_step(machine, command);
+                    return self.record_task_result(id, CallInput::DeadlinePassed);
+                }
                 if self.hold_back(machine, &command, LATE_PROPOSALS_PPM) {
                     return self.record_task_result(id, CallInput::DeadlinePassed);
                 }
-                self.propose(machine, id, command, now + timeout);
+                self.propose(machine, id, command.clone(), now + timeout);
+                self.repeat_past_step(machine, command);
             }
             TaskStep::SendRequest(cluster, request) => {
                 let to = self.machine_to_ask(cluster, active_task.responsive_machines);
@@ -109,6 +124,19 @@ impl<A: App> World<A> {
             }
             TaskStep::End => {}
         }
+    }
+
+    /// An attempt that was given up lands right after this step, whichever move it was meant for.
+    fn repeat_past_step(&mut self, machine: Machine, step: Bytes) {
+        let is_enabled = self.has_late_proposals();
+        let Some(running) = self.hosts[machine].running_mut().filter(|_| is_enabled) else {
+            return;
+        };
+        running.past_steps.insert(0, step);
+        running.past_steps.truncate(PAST_STEPS_MAX);
+        let age = self.rng.log_uniform(1, PAST_STEPS_MAX as u64) as usize;
+        let Some(command) = running.past_steps.get(age).cloned() else { return };
+        self.propose_entry(machine, None, command, self.local_time(machine) + self.task_timeout());
     }
 
     pub(super) fn task_timeout(&self) -> Duration {

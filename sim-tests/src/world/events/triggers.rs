@@ -161,7 +161,7 @@ impl<A: App> Host<A> {
     fn is_at_moment(&self, moment: Moment) -> bool {
         match &self.process {
             Process::Opening => moment == Moment::Recovering,
-            Process::Repairing(_) | Process::RolledBack(_) => false,
+            Process::Repairing(_) => false,
             Process::Forming(process) => moment == Moment::Forming && process.decision.is_some(),
             Process::Running(running) => running.is_at_moment(moment),
             Process::Down => false,

@@ -92,11 +92,15 @@ impl<A: App> World<A> {
         self.schedule(UPKEEP_INTERVAL, Event::Upkeep);
     }
 
+    /// This is a fault of three seeds in five.
+    pub(super) fn has_late_proposals(&self) -> bool {
+        matches!(self.phase, Phase::Faults) && 2 <= self.plan.seed % 5
+    }
+
     /// Keeps a leader's command for later, with a chance of `ppm` in a million, and returns whether it
-    /// did. This is a fault of three seeds in five.
+    /// did.
     pub(super) fn hold_back(&mut self, machine: Machine, command: &Bytes, ppm: u32) -> bool {
-        let is_enabled = matches!(self.phase, Phase::Faults) && 2 <= self.plan.seed % 5;
-        if !is_enabled || !self.rng.chance_ppm(ppm) {
+        if !self.has_late_proposals() || !self.rng.chance_ppm(ppm) {
             return false;
         }
         let term = self.leadership(machine).expect("only a leader proposes").term;

@@ -34,6 +34,7 @@ impl<A: App> World<A> {
         let result = match self.phase {
             Phase::Faults if self.rng.below(ROUNDS_PER_CHECK) == 0 => {
                 let machine = Machine(self.rng.below(self.plan.machine_count().into()) as u8);
+                self.hosts[machine].disk.forget_healed_values();
                 self.check_views(machine).and(self.check_kept_snapshots(machine, Rule::I14))
             }
             Phase::Faults => self.plan.machines().try_for_each(|it| self.check_nothing_missing(it)),

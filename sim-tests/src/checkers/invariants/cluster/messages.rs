@@ -23,20 +23,21 @@ pub(super) struct Campaign {
     asked_nodes: Vec<NodeId>,
     /// The first and the last request id.
     id_range: (u64, u64),
+    began_at: Time,
 }
 
 impl Campaign {
-    fn record_request(&mut self, Message { to, term, id, body, .. }: &Message) {
+    fn record_request(&mut self, now: Time, Message { to, term, id, body, .. }: &Message) {
         let is_vote = matches!(body, Body::RequestVote { .. });
         // All vote requests of a term belong to one campaign. Pre-vote requests belong to the same
-        // campaign only if their ids are consecutive, and no node is asked twice.
-        let is_new_pre_vote =
-            !is_vote && (*id != self.id_range.1 + 1 || self.asked_nodes.contains(to));
+        // campaign only if they are sent together, and no node is asked twice.
+        let is_new_pre_vote = !is_vote && (now != self.began_at || self.asked_nodes.contains(to));
         if self.term_and_is_vote != (*term, is_vote) || is_new_pre_vote {
             *self = Campaign {
                 term_and_is_vote: (*term, is_vote),
                 asked_nodes: Vec::new(),
                 id_range: (*id, *id),
+                began_at: now,
             };
         }
         self.asked_nodes.push(*to);
@@ -147,7 +148,10 @@ impl<A: App> ClusterRules<A> {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         match &message.body {
             Body::PreVote { .. } | Body::RequestVote { .. } => {
-                process.campaign.record_request(message)
+                process.campaign.record_request(now, message)
+            }
+            Body::PreVoteReply { removal_position: Some(position), .. } => {
+                self.log_history.check_removed(message.to, *position)?
             }
             // If this step has changed the membership, an earlier one may have confirmed the read.
             Body::ReadIndexReply { index: Some(_) } if process.membership_changed_at < now => {

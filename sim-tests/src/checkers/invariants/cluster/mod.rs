@@ -50,13 +50,13 @@ pub struct ClusterRules<A: App> {
     node_ids: PerMachine<NodeId>,
     processes: PerMachine<Option<ProcessRecord>>,
     /// Machines whose disks the plan has damaged.
-    damaged_disks: MachineSet,
+    pub(super) damaged_disks: MachineSet,
     /// Machines whose disks have failed or been full because of the plan.
     failing_disks: MachineSet,
     /// Until then, forged chunks of snapshots make a receiver ask for the real ones again.
     forgeries_end_at: Time,
     /// The highest term that any node has reached.
-    highest_term: Term,
+    pub(super) highest_term: Term,
     /// The id of the cluster; `None` until the nodes have formed it.
     cluster_id: Option<ClusterId>,
     /// Whether the plan has destroyed the data of the whole cluster, and the nodes have formed a
@@ -120,6 +120,8 @@ struct ProcessRecord {
     /// The time at which a snapshot became due. Cleared when the process begins to write it.
     snapshot_due_since: Option<Time>,
     is_writing_snapshot: bool,
+    /// The memory of the log after the previous step, if it is limited.
+    log_bytes: u64,
 }
 
 /// Whether a node has begun or ended writing its own snapshot.
@@ -300,7 +302,7 @@ impl<A: App> ClusterRules<A> {
     pub(super) fn record_disk_fault(&mut self, fault: &AnyFault, hit_machine: Option<Machine>) {
         use AnyFault::{Added, Basic};
         match (fault, hit_machine) {
-            (Added(AddedFault::RollBack { .. } | AddedFault::RotEverywhere {}), Some(machine)) => {
+            (Added(AddedFault::RotEverywhere {}), Some(machine)) => {
                 self.damaged_disks.insert(machine)
             }
             (Basic(Fault::Swap { one, other, .. }), _) => {
@@ -379,6 +381,7 @@ impl<A: App> ClusterRules<A> {
             last_contact_before_late_message: None,
             snapshot_due_since: None,
             is_writing_snapshot: false,
+            log_bytes: 0,
         });
         Ok(())
     }

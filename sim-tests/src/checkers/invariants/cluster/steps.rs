@@ -32,6 +32,9 @@ const FILES_MAX: usize = 2_048;
 /// the replica waits after a failed snapshot.
 const SNAPSHOT_DELAY_MAX: Duration = Duration::from_secs(15);
 
+/// What an entry takes in memory beyond its size.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
+
 impl<A: App> ClusterRules<A> {
     /// I23: once a former leader has applied an entry of a later term, it must have answered all
     /// its proposals. Any proposal that has not been applied by then can never be committed.
@@ -90,6 +93,13 @@ impl<A: App> ClusterRules<A> {
         if previous_state.last.index < log.membership_position().index {
             process.membership_changed_at = time;
         }
+        let limited = view.plan().log_bytes_max().zip(view.replica(machine));
+        let was_log_too_large = limited.is_some_and(|(bytes_max, replica)| {
+            let old_last = previous_state.last.index.clamp(log.start().index, log.last().index);
+            let added_bytes = log.size_between(old_last, log.last().index)
+                + ENTRY_OVERHEAD_BYTES * (log.last().index.0 - old_last.0);
+            bytes_max < std::mem::replace(&mut process.log_bytes, replica.log_bytes()) + added_bytes
+        });
         if state.role == RoleName::Leader {
             if process.last_term_led < state.hard_state.term {
                 // A leader does not resume the snapshot transfers that it began in an earlier term.
@@ -98,7 +108,7 @@ impl<A: App> ClusterRules<A> {
             process.last_term_led = state.hard_state.term;
             // A leader that compacts its log must keep the entries that its followers need. The
             // check is skipped in three cases:
-            // - The log has a memory limit, which comes before the needs of followers.
+            // - The log has exceeded its memory limit, which comes before the needs of followers.
             // - The node was elected in this step, so it may have compacted before it was leader.
             // - No follower has replied recently, so the leader does not know what they need.
             let has_follower_contact =
@@ -106,7 +116,7 @@ impl<A: App> ClusterRules<A> {
             if previous_state.role == RoleName::Leader
                 && previous_state.log_start < state.log_start
                 && has_follower_contact()
-                && view.plan().log_bytes_max().is_none()
+                && !was_log_too_large
             {
                 let settings = view.plan().settings_of(machine);
                 snapshots::check_needed_entries_kept(
@@ -115,7 +125,7 @@ impl<A: App> ClusterRules<A> {
                     previous_state.log_start,
                     &process.snapshot_transfers,
                     &settings,
-                    view.replica(machine).is_some_and(|it| it.disk_usage().is_some()),
+                    |peer| view.machine_of(peer).is_some_and(|it| view.disk(it).was_full()),
                 )?;
             }
             self.log_history
