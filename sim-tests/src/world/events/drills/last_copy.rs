@@ -63,6 +63,11 @@ impl<A: App> World<A> {
             let disk = &self.hosts[keeper].disk;
             flipped.retain(|(contents, path, _)| disk.contents(path) == *contents);
             flipped.iter().for_each(|(_, path, bit)| disk.flip_bit(path, *bit));
+            // The block of the cipher may have reached into the index, which only a start reads again.
+            if self.plan.encrypted && !self.run_until(self.a_while() * 4, is_healed)? {
+                self.restart(keeper)?;
+                self.settle()?;
+            }
         }
         self.marks.hit_added(AddedMark::HealedFromLastCopy);
         self.expect("all have healed from the last copy of a value", is_healed)?;
