@@ -124,11 +124,17 @@ fn clients_outlive_the_only_server_that_they_were_given() {
     let (watch, keepalive) = (start_kv(ports, "watch --from 1"), start_keepalive(ports));
     cluster.start_all();
     cluster.wait_voters(&[0, 1, 2]);
-    wait_until("each of the four clients has checked a new member", || {
-        let metrics = cluster.call(1, &Request::get("/metrics"));
+    let status_count_of = |i| {
+        let metrics = cluster.call(i, &Request::get("/metrics"));
         let is_count = |line: &&str| line.contains("_count{") && line.contains("/cluster/status");
         let line = metrics.text().lines().find(is_count);
-        Some(4) <= line.and_then(|it| it.rsplit(' ').next()?.parse::<u64>().ok())
+        line.and_then(|it| it.rsplit(' ').next()?.parse::<u64>().ok()).unwrap_or(0)
+    };
+    // An earlier check may have come before the new members served. A round takes up to three requests.
+    let status_count = || (0..3).map(status_count_of).sum::<u64>();
+    let count_before = status_count();
+    wait_until("each of the four clients has checked the new members", || {
+        count_before + 4 * (3 + 1) <= status_count()
     });
 
     // The removed node keeps running.

@@ -71,7 +71,8 @@ fn start_transport(node: Arc<dyn Endpoint>) -> (String, DaemonTransport) {
     let peer_server = PeerServer::new(move || hello.clone());
     peer_server.accept_peer_messages(peers.clone());
     serve(&main_runtime, listener, peer_server);
-    (address, DaemonTransport { peers, _runtimes: [log_runtime, main_runtime] })
+    // The listener closes first: a peer looks for it only briefly after a connection has broken.
+    (address, DaemonTransport { peers, _runtimes: [main_runtime, log_runtime] })
 }
 
 #[test]
