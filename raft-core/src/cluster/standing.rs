@@ -29,6 +29,8 @@ pub enum Standing {
     Fenced(ClusterId),
     /// The node's files are damaged, and it asks its peers for copies. The text says what is missing.
     Repairing(String),
+    /// The node was stopped, or has failed.
+    Ended,
 }
 
 impl Standing {
@@ -62,6 +64,7 @@ impl fmt::Display for Standing {
                  voters stops when either fails",
             ),
             Standing::ReadReplica => f.write_str("this node is a read replica, and never votes"),
+            Standing::Ended => f.write_str("this node has stopped or failed"),
             Standing::Voter => f.write_str("this node votes"),
             Standing::Removed => f.write_str(
                 "this node was removed from its cluster: to add it again, let it join with an \

@@ -13,7 +13,7 @@ use crate::state_machine::Malformed;
 use crate::storage::error::StorageError;
 use crate::types::ClusterId;
 
-const STOPPED: &str = "the node has stopped or failed; `status().failed` says why";
+pub(super) const STOPPED: &str = "the node has stopped or failed; `status().failure` says why";
 const BUSY: &str = "too many requests are in progress; try again in a moment";
 const NOT_LEADER: &str = "this node is not the leader; ask the leader, which `status()` names";
 const CHECK_MAJORITY_ADVICE: &str =
@@ -223,9 +223,13 @@ impl fmt::Display for ReadRefusal {
             }
             ReadRefusal::Busy => f.write_str(BUSY),
             ReadRefusal::Deadline => {
-                write!(f, "the read was not confirmed in time; {CHECK_MAJORITY_ADVICE}")
+                write!(
+                    f,
+                    "the read was not confirmed in time, or the state machine is busy; \
+                     {CHECK_MAJORITY_ADVICE}"
+                )
             }
-            ReadRefusal::Stopped => f.write_str(STOPPED),
+            ReadRefusal::Stopped => write!(f, "the read has panicked, or {STOPPED}"),
         }
     }
 }

@@ -21,7 +21,7 @@ const QUEUED_EVENTS_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub enum NodeEvent {
     /// The leader, the term or the role has changed. Also sent when this node, as the leader,
-    /// becomes ready to serve reads.
+    /// becomes ready to serve reads, and when a node that knew a leader stops or fails.
     LeadershipChanged {
         /// This node's term.
         term: Term,

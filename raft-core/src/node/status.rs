@@ -1,6 +1,10 @@
-//! The status of a running node.
+//! The status of a node, and the events that announce its changes.
 
-use super::events::NodeFailure;
+use std::sync::Arc;
+
+use super::events::{NodeEvent, NodeFailure};
+use super::handle::NodeShared;
+use super::lock;
 use crate::consensus::event::{RoleName, Status};
 use crate::replica::Replica;
 use crate::state_machine::StateMachine;
@@ -12,10 +16,10 @@ use crate::types::{NodeId, Time};
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
     /// The status of the consensus core: role, term, leader, positions in the log, membership,
-    /// peers.
+    /// peers. A node that has stopped or failed is a follower without a leader.
     pub core: Status,
     /// Whether the state machine is being restored from a snapshot. During that time, there is no
-    /// state to read.
+    /// state to read. It stays set if the node ends before the state is complete.
     pub is_restoring: bool,
     /// Whether the disk has room. If not, proposals are refused, and reads still work.
     pub disk_has_room: bool,
@@ -30,14 +34,27 @@ pub struct NodeStatus {
 impl NodeStatus {
     /// The status of `replica`, assuming that the node has neither failed nor been stopped.
     pub(super) fn of<S: StateMachine>(replica: &Replica<S>) -> NodeStatus {
+        // The core counts the entries of a snapshot as applied before the state has them.
+        let (core, applied) = (replica.raft().status(), replica.applied());
         NodeStatus {
-            core: replica.raft().status(),
-            is_restoring: replica.is_restoring(),
+            is_restoring: applied < core.applied,
+            core: Status { applied, ..core },
             disk_has_room: replica.disk_has_room(),
             proposals_pending: replica.pending_counts().0,
             failure: None,
             is_stop_requested: false,
         }
+    }
+
+    /// This status for a node that has stopped or failed: it neither leads nor follows.
+    pub(super) fn ended(self) -> NodeStatus {
+        let (role, peers) = (RoleName::Follower, Vec::new());
+        let core = Status { role, leader: None, is_ready_leader: false, peers, ..self.core };
+        NodeStatus { core, proposals_pending: 0, ..self }
+    }
+
+    pub(super) fn is_ending(&self) -> bool {
+        self.is_stop_requested || self.failure.is_some()
     }
 
     /// Whether this node is the leader, as far as it knows.
@@ -58,5 +75,44 @@ impl NodeStatus {
             || peer
                 .and_then(|peer| peer.last_contact)
                 .is_some_and(|last_contact| time <= last_contact)
+    }
+}
+
+impl<S: StateMachine> NodeShared<S> {
+    pub(super) fn publish(&self, status: NodeStatus) {
+        let status = Arc::new(status);
+        self.counters.proposals_pending.set(status.proposals_pending as u64);
+        let before = std::mem::replace(&mut *lock(&self.status), Arc::clone(&status));
+        self.notify_changes(&before, &status);
+    }
+
+    fn notify_changes(&self, before: &NodeStatus, after: &NodeStatus) {
+        let (old, new) = (&before.core, &after.core);
+        let leadership_of = |status: &NodeStatus| {
+            (status.core.term, status.core.role, status.core.leader, status.core.is_ready_leader)
+        };
+        if leadership_of(before) != leadership_of(after) {
+            if new.leader.is_some() && (old.term, old.leader) != (new.term, new.leader) {
+                self.counters.leader_changes.add(1);
+            }
+            if new.role == RoleName::Candidate && (old.role, old.term) != (new.role, new.term) {
+                self.counters.elections.add(1);
+            }
+            self.listeners.notify(&NodeEvent::LeadershipChanged {
+                term: new.term,
+                role: new.role,
+                leader: new.leader,
+                ready: new.is_ready_leader,
+            });
+        }
+        if old.membership != new.membership {
+            self.listeners.notify(&NodeEvent::MembershipChanged(new.membership.clone()));
+        }
+        if before.is_restoring != after.is_restoring {
+            self.listeners.notify(&match after.is_restoring {
+                true => NodeEvent::Restoring(new.snapshot),
+                false => NodeEvent::Restored(old.snapshot),
+            });
+        }
     }
 }

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::errors::UpgradeError;
+use super::errors::{STOPPED, UpgradeError};
 use super::handle::Handle;
 use super::open::Node;
 use crate::level::{LevelReport, LevelReports, UpgradeStep, next_step};
@@ -23,6 +23,9 @@ impl<S: StateMachine> Node<S> {
     ///
     /// A new cluster rises by itself, unless one of the nodes that form it is older.
     pub fn finish_upgrade(&self) -> Result<u32, UpgradeError> {
+        if self.status().is_ending() {
+            return Err(UpgradeError::Refused(STOPPED.to_owned()));
+        }
         let started_at = Instant::now();
         loop {
             let result = match (&self.member, self.status().leader()) {
@@ -34,7 +37,8 @@ impl<S: StateMachine> Node<S> {
             };
             match result {
                 Err(UpgradeError::Unknown(_))
-                    if started_at.elapsed() < self.shared.request_timeout =>
+                    if started_at.elapsed() < self.shared.request_timeout
+                        && !self.status().is_ending() =>
                 {
                     thread::sleep(RETRY_INTERVAL);
                 }

@@ -12,6 +12,7 @@ mod core_props;
 mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;
+mod ended_node;
 mod full_disk;
 mod golden;
 mod levels;

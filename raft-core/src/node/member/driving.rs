@@ -51,7 +51,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     pub(super) fn stay_in_touch(&self, node: &Handle<S>) {
         let events = node.events();
         thread::scope(|scope| {
-            while !node.status().is_stop_requested && node.status().failure.is_none() {
+            while !node.status().is_ending() {
                 for action in self.step(Input::Wake) {
                     let copy = action.clone();
                     if new_thread().spawn_scoped(scope, || self.carry_out(copy)).is_err() {

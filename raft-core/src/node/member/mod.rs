@@ -29,7 +29,7 @@ pub use options::{Discovery, MemberOptions};
 
 use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
-use super::errors::{RemoveError, UpgradeError};
+use super::errors::{RemoveError, STOPPED, UpgradeError};
 use super::handle::Handle;
 use super::open::Node;
 use super::submit::BatchAnswer;
@@ -98,7 +98,12 @@ pub(super) trait RunningMember: Send + Sync {
 impl<S: StateMachine> Node<S> {
     /// What this node is to its cluster: for example, whether it votes yet.
     pub fn standing(&self) -> Standing {
-        self.member.as_ref().map_or_else(|| Standing::of(&self.status().core), |it| it.standing())
+        let status = self.status();
+        match self.member.as_ref().map_or_else(|| Standing::of(&status.core), |it| it.standing()) {
+            standing @ (Standing::Fenced(_) | Standing::Removed) => standing,
+            _ if status.is_ending() => Standing::Ended,
+            standing => standing,
+        }
     }
 
     /// Waits until this node votes, so that the cluster can spare another node. The error is the
@@ -106,10 +111,7 @@ impl<S: StateMachine> Node<S> {
     pub fn wait_until_voter(&self, timeout: Duration) -> Result<(), Standing> {
         let started_at = Instant::now();
         loop {
-            let status = self.status();
-            let may_wait = started_at.elapsed() < timeout
-                && status.failure.is_none()
-                && !status.is_stop_requested;
+            let may_wait = started_at.elapsed() < timeout;
             match self.standing() {
                 Standing::Voter => return Ok(()),
                 Standing::CatchingUp | Standing::WaitingForThirdNode if may_wait => {
@@ -127,6 +129,9 @@ impl<S: StateMachine> Node<S> {
     ///
     /// To add a member, start it with [`MemberOptions::join`].
     pub fn remove_member(&self, id: NodeId) -> Result<(), RemoveError> {
+        if self.status().is_ending() {
+            return Err(RemoveError::Refused(STOPPED.to_owned()));
+        }
         let Some(member) = &self.member else {
             return Err(RemoveError::Refused("start this node with Node::open_member".to_owned()));
         };
@@ -136,7 +141,8 @@ impl<S: StateMachine> Node<S> {
                 Some(leader) => member.request_removal(leader, id),
                 None => Err(RemoveError::Unknown("there is no leader".to_owned())),
             };
-            let has_timed_out = self.shared.request_timeout <= started_at.elapsed();
+            let has_timed_out =
+                self.shared.request_timeout <= started_at.elapsed() || self.status().is_ending();
             match result {
                 // A node that has removed itself no longer finds a leader to confirm the removal.
                 Err(_) if id == self.id() && self.status().core.is_removed => return Ok(()),

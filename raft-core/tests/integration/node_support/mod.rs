@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::membership::{Member, Membership};
-use raft_core::node::{Handle, Node, NodeOptions, NodeStatus, OpenedNode, form};
+use raft_core::node::{Handle, MemberOptions, Node, NodeOptions, NodeStatus, OpenedNode, form};
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::transport::Transport;
+use raft_core::transport::{InMemoryNetwork, Transport};
 use raft_core::types::{LogPosition, NodeId};
 
 /// A test that waits longer than this has failed.
@@ -97,8 +97,33 @@ pub fn start_with<S: StateMachine>(
     Node::start(OpenedNode::read(options, dir).unwrap(), state, transport).unwrap()
 }
 
+pub const ADDRESSES: [&str; 3] = ["a:1", "b:1", "c:1"];
+
+/// The options of a member of the cluster at [`ADDRESSES`].
+pub fn member_options(node: NodeOptions) -> MemberOptions {
+    MemberOptions { form_after: Some(Duration::ZERO), node, ..MemberOptions::form(ADDRESSES) }
+}
+
+/// Forms a cluster of three on new disks. The leader is first in the returned list.
+pub fn start_members<S: StateMachine>(
+    network: &InMemoryNetwork,
+    options: &NodeOptions,
+    new_state: impl Fn() -> S + Sync,
+) -> Vec<Node<S>> {
+    let start = |address| {
+        let (disk, options) = (Arc::new(SimulatedDisk::default()), member_options(options.clone()));
+        Node::open_member_on(disk, options, new_state(), network.bind(address)).unwrap()
+    };
+    let mut nodes = Vec::from(thread::scope(|scope| {
+        ADDRESSES.map(|address| scope.spawn(move || start(address))).map(|it| it.join().unwrap())
+    }));
+    nodes.iter().for_each(|node| node.read(|_| ()).wait().unwrap());
+    nodes.sort_by_key(|node| !node.status().is_leader());
+    nodes
+}
+
 /// Waits until the status of the node fulfils the condition.
-pub fn wait_until(node: &Handle<CommandList>, condition: impl Fn(&NodeStatus) -> bool) {
+pub fn wait_until<S: StateMachine>(node: &Handle<S>, condition: impl Fn(&NodeStatus) -> bool) {
     let events = node.events();
     let deadline = Instant::now() + TIMEOUT;
     while !condition(&node.status()) {
