@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::node::OpenedNode;
 pub use crate::node::sources::{Exclusion, Sources};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
@@ -23,6 +24,12 @@ pub fn guard_disk<S: StateMachine>(
     snapshots: &SnapshotStore,
 ) -> Result<(), StorageError> {
     replica.guard_disk(snapshots)
+}
+
+/// Lets the passes of the node call its state machine, which must never block. That spares each
+/// request a change of threads.
+pub fn call_state_in_passes(node: &mut OpenedNode) {
+    node.is_state_called_in_passes = true;
 }
 
 /// Tells a store which values a command may add, so that the log can replace a damaged one.

@@ -35,6 +35,17 @@ pub enum Outcome<R> {
     Unknown(UnknownOutcomeCause),
 }
 
+impl<R> Outcome<R> {
+    pub(crate) fn without_reply(self) -> Outcome<()> {
+        match self {
+            Outcome::Applied { at, .. } => Outcome::Applied { at, reply: () },
+            Outcome::Refused(refusal) => Outcome::Refused(refusal),
+            Outcome::NotApplied => Outcome::NotApplied,
+            Outcome::Unknown(cause) => Outcome::Unknown(cause),
+        }
+    }
+}
+
 /// Why the outcome of a proposal is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnknownOutcomeCause {

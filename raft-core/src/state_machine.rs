@@ -11,6 +11,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
@@ -64,9 +65,9 @@ pub trait StateMachine: Send + 'static {
     /// higher position than the previous call.
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply;
 
-    /// Returns an immutable view of everything applied so far. The node processes no events during
-    /// this call, so the call must return at once: share the data, do not copy it. The pieces of
-    /// the snapshot are read later, on another thread.
+    /// Returns an immutable view of everything applied so far. Commands and reads wait during this
+    /// call, so share the data instead of copying it. The pieces of the snapshot are read later, on
+    /// another thread. A panic, here or in the source, fails only this snapshot.
     fn snapshot(&self) -> Box<dyn SnapshotSource>;
 
     /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
@@ -79,8 +80,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns an error if this state machine cannot continue, for example after a command that
     /// only a newer version of the program understands. A [`Node`](crate::node::Node) calls
-    /// `failure` after calling the other methods. If the result is `Some`, the node fails: it no
-    /// longer uses this state to answer requests or to write snapshots.
+    /// `failure` after calling the other methods, and after the last piece of a snapshot. If the
+    /// result is `Some`, the node fails: it no longer uses this state to answer requests or to write
+    /// snapshots.
     fn failure(&self) -> Option<&Malformed> {
         None
     }
@@ -158,6 +160,13 @@ pub trait SnapshotSource: Send {
     /// The next piece, or `None` at the end of the snapshot.
     fn next_piece(&mut self) -> Option<Bytes>;
 
+    /// Like [`next_piece`](SnapshotSource::next_piece), for a source that can fail. A node calls
+    /// this method. After an error it discards the snapshot, keeps its log, and tries again later.
+    /// [`fallible_source`] makes such a source from an iterator.
+    fn try_next_piece(&mut self) -> Result<Option<Bytes>, Malformed> {
+        Ok(self.next_piece())
+    }
+
     /// The [values](crate::values) that the snapshot names, in any order, repeated or not. Called
     /// before the first piece. The source must hold references to them until that piece is taken.
     fn value_ids(&self) -> Vec<ValueId> {
@@ -170,6 +179,52 @@ impl<I: Iterator<Item = Bytes> + Send> SnapshotSource for I {
     fn next_piece(&mut self) -> Option<Bytes> {
         self.next()
     }
+}
+
+/// A source of these pieces, whose first error fails the snapshot. Its `next_piece` panics at an
+/// error, so that a part is never taken for the whole.
+pub fn fallible_source<E: fmt::Display>(
+    pieces: impl Iterator<Item = Result<Bytes, E>> + Send + 'static,
+) -> Box<dyn SnapshotSource> {
+    struct Fallible<I>(I);
+
+    impl<E: fmt::Display, I: Iterator<Item = Result<Bytes, E>> + Send> SnapshotSource for Fallible<I> {
+        fn next_piece(&mut self) -> Option<Bytes> {
+            self.try_next_piece().unwrap_or_else(|why| panic!("the snapshot has failed: {why}"))
+        }
+
+        fn try_next_piece(&mut self) -> Result<Option<Bytes>, Malformed> {
+            self.0.next().transpose().map_err(|why| Malformed(why.to_string()))
+        }
+    }
+
+    Box::new(Fallible(pieces))
+}
+
+/// Calls `snapshot`. A panic cannot have changed the state, so it only makes the source fail.
+pub(crate) fn snapshot_or_error(state: &impl StateMachine) -> Box<dyn SnapshotSource> {
+    catch_panic(|| state.snapshot()).unwrap_or_else(|why| fallible_source([Err(why)].into_iter()))
+}
+
+/// The next piece, or whatever is wrong with the source.
+pub(crate) fn next_valid_piece(
+    source: &mut dyn SnapshotSource,
+) -> Result<Option<Bytes>, Malformed> {
+    match catch_panic(|| source.try_next_piece())?? {
+        Some(piece) if !(1..=PIECE_BYTES_MAX).contains(&piece.len()) => Err(Malformed(format!(
+            "the source returned a piece of {} bytes; cut pieces of 1 to {PIECE_BYTES_MAX}",
+            piece.len()
+        ))),
+        piece => Ok(piece),
+    }
+}
+
+pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, Malformed> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        Malformed(format!("the state machine's code panicked: {text}"))
+    })
 }
 
 /// A step in restoring a snapshot.

@@ -12,7 +12,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::user_value;
-use crate::state_machine::{Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine};
+use crate::state_machine::{
+    Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine, fallible_source,
+};
 use crate::types::LogPosition;
 
 /// The first bytes of every typed command. They tell apart two kinds of undecodable entries:
@@ -58,10 +60,9 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 ///
 /// # Size
 ///
-/// The node pauses while it takes a snapshot: the node saves the state, and loads it once to check
-/// that the saved bytes are readable. The pause must be much shorter than the election timeout (400
-/// ms). That limits the state to some tens of megabytes. For a larger state, implement
-/// [`StateMachine`], whose snapshots are streamed.
+/// Commands and reads wait while the node takes a snapshot: it saves the state, and loads it once to
+/// check that the saved bytes are readable. That suits some tens of megabytes. For a larger state,
+/// implement [`StateMachine`], whose snapshots are streamed.
 ///
 /// # Changing the types later
 ///
@@ -127,9 +128,9 @@ impl<T: TypedState> Typed<T> {
     /// every start. The node starts only if `initial` can be saved and loaded.
     pub fn new(initial: T) -> Typed<T> {
         let typed = Typed { state: initial, restore_buffer: Vec::new(), failure: OnceCell::new() };
-        // The returned bytes are not needed. The call only records a failure if the state cannot be
-        // saved and loaded.
-        typed.save_and_verify();
+        if let Err(why) = typed.save_and_verify() {
+            typed.record_failure(why.0);
+        }
         typed
     }
 
@@ -141,19 +142,13 @@ impl<T: TypedState> Typed<T> {
         Ok(bytes.into_boxed_slice().into())
     }
 
-    /// Saves the state and checks that it loads again. If not, marks the state machine as failed.
-    /// Log entries are deleted once a snapshot covers them, so an unreadable snapshot would lose
-    /// all data.
-    fn save_and_verify(&self) -> Bytes {
-        match self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes)) {
-            Ok(bytes) => bytes.into(),
-            Err(why) => {
-                self.record_failure(format!(
-                    "{why}; correct `save` and `load`, or the serde attributes"
-                ));
-                Bytes::new()
-            }
-        }
+    /// Saves the state and checks that it loads again. Log entries are deleted once a snapshot covers
+    /// them, so an unreadable snapshot would lose all data.
+    fn save_and_verify(&self) -> Result<Bytes, Malformed> {
+        let saved = self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes.into()));
+        saved.map_err(|why| {
+            Malformed(format!("{why}; correct `save` and `load`, or the serde attributes"))
+        })
     }
 
     fn record_failure(&self, why: String) -> Malformed {
@@ -181,10 +176,11 @@ impl<T: TypedState> StateMachine for Typed<T> {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
-        let mut unsent_bytes = self.save_and_verify();
-        Box::new(std::iter::from_fn(move || {
-            (!unsent_bytes.is_empty())
-                .then(|| unsent_bytes.split_to(unsent_bytes.len().min(PIECE_BYTES_MAX)))
+        let mut unsent = self.save_and_verify();
+        fallible_source(std::iter::from_fn(move || match &mut unsent {
+            Ok(bytes) if bytes.is_empty() => None,
+            Ok(bytes) => Some(Ok(bytes.split_to(bytes.len().min(PIECE_BYTES_MAX)))),
+            Err(why) => Some(Err(why.clone())),
         }))
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 use kv_service::store::legacy::MapState;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::set_replaced_dir;
+use raft_core::internal::{call_state_in_passes, set_replaced_dir};
 use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
@@ -76,6 +76,7 @@ impl NodeTask {
         let mut opened_node = self.read_log(dir).await?;
         let shares = self.node.shares;
         opened_node.limit_log(shares.log);
+        call_state_in_passes(&mut opened_node);
         opened_node.set_scrub_interval(self.added.scrub_interval());
 
         let membership = opened_node.membership();

@@ -150,7 +150,13 @@ impl Log {
     }
 
     /// Like [`Log::entries`], but puts the entries into `entries`, which must be empty.
-    fn copy_entries(&self, first: Index, last: Index, bytes_max: u64, entries: &mut Vec<Entry>) {
+    pub(crate) fn copy_entries(
+        &self,
+        first: Index,
+        last: Index,
+        bytes_max: u64,
+        entries: &mut Vec<Entry>,
+    ) {
         let mut bytes = 0;
         for slot in self.slots.range(self.offset(first)..self.offset(last.next())) {
             bytes += slot.entry.size();
@@ -323,6 +329,12 @@ impl Log {
             self.copy_entries(self.applied.next(), self.committed, bytes_max, entries);
             self.applied = entries.last().map_or(self.applied, Entry::index);
         }
+    }
+
+    /// Records that the state machine has applied everything up to `index`.
+    pub(crate) fn mark_applied(&mut self, index: Index) {
+        assert!(index <= self.committed, "applied {index}, which is not committed");
+        self.applied = self.applied.max(index);
     }
 
     /// Discards the entries that `snapshot` covers, except for the last `retained_bytes`. The

@@ -155,12 +155,17 @@ impl Raft {
     /// Takes the effects of the steps since the last call. It is safe to carry out all of them
     /// immediately; see [`Effects`].
     pub fn take_effects(&mut self) -> Effects {
-        mem::take(self.prepare_effects())
+        let mut effects = mem::take(self.prepare_effects());
+        let CommonState { log, config, snapshots, .. } = &mut self.common;
+        if !snapshots.is_restoring() {
+            log.take_committed(config.apply_bytes_max, &mut effects.apply);
+        }
+        effects
     }
 
-    /// Like [`Raft::take_effects`], but leaves the effects in the core. The caller must empty all
-    /// their fields before the next step. This way, the vectors in [`Effects`] keep their
-    /// allocations.
+    /// Like [`Raft::take_effects`], but leaves the effects in the core, and the committed entries
+    /// in the log. The caller must empty all their fields before the next step. This way, the vectors
+    /// in [`Effects`] keep their allocations.
     pub(crate) fn prepare_effects(&mut self) -> &mut Effects {
         // Requests to peers are created here and not in each step, so that all entries and reads
         // that have arrived since the last call are sent together.
@@ -172,11 +177,8 @@ impl Raft {
             Role::Follower(follower) => follower.request_read_index(&mut self.common),
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
-        let CommonState { log, outbox, config, snapshots, .. } = &mut self.common;
+        let CommonState { log, outbox, snapshots, .. } = &mut self.common;
         outbox.effects.write = outbox.take_write(log, snapshots.is_installing());
-        if !snapshots.is_restoring() {
-            log.take_committed(config.apply_bytes_max, &mut outbox.effects.apply);
-        }
         log.free_discarded(FREED_ENTRIES_MAX);
         &mut outbox.effects
     }
@@ -188,16 +190,21 @@ impl Raft {
 
     /// The time at which the caller should pass in the next [`Event::Wake`].
     pub fn deadline(&self) -> Time {
-        let CommonState { log, snapshots, now, transfer_deadline, .. } = &self.common;
+        let CommonState { log, snapshots, now, .. } = &self.common;
         if !snapshots.is_restoring() && log.applied() < log.committed() {
             return *now;
         }
+        self.next_timer()
+    }
+
+    /// Like [`Raft::deadline`], for a caller that takes the committed entries from the log itself.
+    pub(crate) fn next_timer(&self) -> Time {
         let role_deadline = match &self.role {
             Role::Follower(follower) => follower.deadline(&self.common),
             Role::PreCandidate(campaign) | Role::Candidate(campaign) => campaign.deadline,
             Role::Leader(leader) => leader.deadline(),
         };
-        transfer_deadline.map_or(role_deadline, |deadline| role_deadline.min(deadline))
+        self.common.transfer_deadline.map_or(role_deadline, |deadline| role_deadline.min(deadline))
     }
 
     /// Sets whether [`Effects::decision_notes`] contains every decision, or only role changes.

@@ -64,6 +64,22 @@ impl Raft {
         Ok(())
     }
 
+    /// Called while our state machine hangs. Hands over only to a voter whose own is ahead or has
+    /// nothing to apply, so that a command that hangs everywhere causes no elections.
+    pub(crate) fn hand_over_to_better_state(&mut self) {
+        let Raft { common, role: Role::Leader(leader) } = self else { return };
+        let applied_min = common.log.applied().next().min(common.log.committed());
+        let voters = leader.progress.iter().filter(|(id, progress)| {
+            common.membership().voters().contains(id)
+                && progress.is_responsive(common)
+                && applied_min <= progress.applied
+        });
+        if let Some((&to, _)) = voters.max_by_key(|(_, progress)| progress.applied) {
+            // A transfer that is in progress does just as well.
+            let _ = self.start_transfer(Some(to), false);
+        }
+    }
+
     /// If the target holds our whole log, tells it to start an election. The message might be lost,
     /// so the leader repeats it with every heartbeat.
     pub(crate) fn continue_transfer(&mut self) {

@@ -3,6 +3,7 @@
 //! | thread | what it does | when it ends |
 //! |---|---|---|
 //! | `raft` | wakes at deadlines, and runs the step loop (see below) when no other thread does | when the node stops or fails |
+//! | `apply` | makes all calls into the state machine, and runs the closures of reads | after the raft thread |
 //! | `wal` | writes and syncs the write-ahead log (WAL), with all waiting writes in one batch | after the raft thread |
 //! | `files` | creates the next log file in advance, removes old ones | after the WAL thread |
 //! | `snapshot-writer` | writes snapshots of this node's state | after the raft thread |
@@ -31,6 +32,7 @@
 //! [`Node`] starts and stops the threads, [`Handle`] is what the rest of the program uses, and a
 //! [`Ticket`] lets a caller wait for the answer to its request.
 
+mod apply_thread;
 mod batching;
 mod clock;
 mod errors;
@@ -45,7 +47,6 @@ mod options;
 mod recover;
 mod remains;
 mod repairing;
-mod replies;
 mod scrub_thread;
 mod snapshot_threads;
 pub(crate) mod sources;

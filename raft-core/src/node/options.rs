@@ -35,9 +35,9 @@ pub struct NodeOptions {
     /// Default `false`.
     ///
     /// This option makes a single client faster, but can cause a deadlock. A thread that calls
-    /// [`propose`](super::Handle::propose) or [`read`](super::Handle::read) may then run the state
-    /// machine, and the callbacks and wakers of other clients. So the thread must not hold a lock
-    /// that any of this code needs.
+    /// [`propose`](super::Handle::propose) or [`read`](super::Handle::read) may then run the
+    /// transport's `send`, and the wakers of other clients. So the thread must not hold a lock that
+    /// any of this code needs.
     pub step_on_caller: bool,
 }
 

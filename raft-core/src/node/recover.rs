@@ -22,7 +22,7 @@ use super::{NodeFailure, Remains, random_bits};
 use crate::bootstrap::cluster_id_of;
 use crate::membership::{Member, Membership};
 use crate::repair::Source;
-use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+use crate::state_machine::{Malformed, RestoreStep, StateMachine, next_valid_piece};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
@@ -212,14 +212,12 @@ pub fn create_recovered_node<S: StateMachine>(
         old_member.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
     let sole_membership = Membership::of_voters([(new_meta.node_id, Member { name, address })]);
 
-    let pieces = state.snapshot();
-    check_not_failed(state)?;
     write_snapshot_and_log(
         disk,
         &new_meta,
         (old_log.last_entry, old_log.term),
         &sole_membership,
-        (pieces, state.value_store()),
+        state,
         options,
     )?;
     new_meta.store(&**disk)?;
@@ -258,17 +256,12 @@ pub fn form_with_state<S: StateMachine>(
     let meta = dir.meta().clone();
     let cluster = cluster_id_of(sole_membership);
     let meta = Meta { cluster: Some(cluster), ..meta };
-    let pieces = state.snapshot();
-    check_not_failed(state)
-        .map_err(|why| OpenError::Failed(NodeFailure::StateMachine(why.to_string())))?;
-    write_snapshot_and_log(
-        dir.disk(),
-        &meta,
-        (last, last.term),
-        sole_membership,
-        (pieces, state.value_store()),
-        options,
-    )?;
+    write_snapshot_and_log(dir.disk(), &meta, (last, last.term), sole_membership, state, options)
+        .map_err(|error| match error {
+        RecoverError::Storage(error) => OpenError::Storage(error),
+        RecoverError::Restore(why) => OpenError::Failed(NodeFailure::StateMachine(why.0)),
+        RecoverError::NoData => unreachable!("no directory is read"),
+    })?;
     dir.set_cluster(cluster)?;
     Ok(cluster)
 }
@@ -292,7 +285,7 @@ pub(super) fn check_not_failed(state: &impl StateMachine) -> Result<(), Malforme
     state.failure().map_or(Ok(()), |why| Err(why.clone()))
 }
 
-/// Writes a snapshot from `pieces` (the blocks of the saved state), and a log that continues after
+/// Writes a snapshot of `state`, and a log that continues after
 /// the snapshot. `last` is the last entry that the snapshot covers, and `term` is the term in which
 /// the node starts.
 fn write_snapshot_and_log(
@@ -300,13 +293,15 @@ fn write_snapshot_and_log(
     meta: &Meta,
     (last, term): (LogPosition, Term),
     membership: &Membership,
-    (mut pieces, values): (Box<dyn SnapshotSource>, Option<&ValueStore>),
+    state: &impl StateMachine,
     options: &StorageOptions,
-) -> Result<(), StorageError> {
+) -> Result<(), RecoverError> {
+    let mut pieces = state.snapshot();
+    check_not_failed(state)?;
     let cluster = meta.cluster.expect("the caller must set the cluster id");
     let owner = FileOwner { cluster, node: meta.node_id };
     let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.new_writer(last, membership)?;
-    if let Some(values) = values {
+    if let Some(values) = state.value_store() {
         let mut ids = pieces.value_ids();
         ids.sort_unstable();
         ids.dedup();
@@ -320,11 +315,13 @@ fn write_snapshot_and_log(
         };
         packer.finish()?;
     }
-    while let Some(piece) = pieces.next_piece() {
+    while let Some(piece) = next_valid_piece(&mut *pieces)? {
         writer.write_piece(&piece)?;
     }
+    drop(pieces);
+    check_not_failed(state)?;
     let snapshot = writer.finish()?;
-    Storage::create_after_snapshot(Arc::clone(disk), meta, options, term, snapshot)
+    Ok(Storage::create_after_snapshot(Arc::clone(disk), meta, options, term, snapshot)?)
 }
 
 impl From<StorageError> for RecoverError {

@@ -2,14 +2,17 @@
 //! Raft) nor the log writer has to wait for that IO. One thread writes snapshots of this node's
 //! state. The other reads snapshots, to send them to followers or to restore the state machine.
 
+use std::error::Error;
 use std::sync::atomic::AtomicBool;
 
 use super::handle::NodeShared;
+use super::inbox::StateEvent;
 use super::throttle::Throttle;
+use super::ticket::ticket;
 use crate::consensus::event::ChunkRequest;
 use crate::log_writer::SnapshotFileReader;
 use crate::replica::{Input, PieceRequest, SnapshotJob};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, catch_panic, next_valid_piece};
 use crate::storage::error::StorageError;
 use crate::storage::snapshot::SnapshotStore;
 use crate::write::SnapshotMeta;
@@ -37,14 +40,16 @@ pub(crate) fn write<S: StateMachine>(
     if let Some(usage) = shared.space_gauge.usage() {
         throttle.set_disk_headroom(usage.headroom_bytes());
     }
-    match write_file(snapshots, throttle, job) {
+    match write_file(shared, snapshots, throttle, job) {
         Ok(Some(meta)) => {
             shared.counters.snapshots_taken.add(1);
             shared.report_results([Input::SnapshotWritten(meta)]);
         }
         Ok(None) => {}
         Err(error) => {
-            let reason = error.message_without_advice();
+            let reason = error
+                .downcast_ref()
+                .map_or_else(|| error.to_string(), StorageError::message_without_advice);
             log::warn!("snapshot {position} could not be written: {reason}");
             shared.counters.snapshots_failed.add(1);
             shared.report_results([Input::SnapshotFailed(reason)]);
@@ -55,19 +60,20 @@ pub(crate) fn write<S: StateMachine>(
 /// Writes the file piece by piece, verifies it by reading it back, and then gives it its final
 /// name. Pauses after each piece. Returns `None` if the node is stopping; the unfinished file is
 /// then removed.
-fn write_file(
+fn write_file<S: StateMachine>(
+    shared: &NodeShared<S>,
     snapshots: &SnapshotStore,
     mut throttle: Throttle<'_>,
     mut job: SnapshotJob,
-) -> Result<Option<SnapshotMeta>, StorageError> {
+) -> Result<Option<SnapshotMeta>, Box<dyn Error>> {
     let mut writer = snapshots.new_writer(job.position, &job.membership)?;
-    writer.name_values(job.source.value_ids())?;
+    writer.name_values(catch_panic(|| job.source.value_ids())?)?;
     while writer.pack_next_values()? {
         if !throttle.rest_unless_stopping() {
             return Ok(None);
         }
     }
-    while let Some(piece) = job.source.next_piece() {
+    while let Some(piece) = next_valid_piece(&mut *job.source)? {
         writer.write_piece(&piece)?;
         if !throttle.rest_unless_stopping() {
             return Ok(None);
@@ -75,14 +81,19 @@ fn write_file(
     }
     // Drop the job early. It shares data with the live state, and the state machine might have to
     // copy shared data before changing it (copy-on-write).
-    drop(job);
+    catch_panic(|| drop(job))?;
+    let (answer, is_confirmed) = ticket(|| false);
+    shared.inbox.hand_off(shared.inbox.add_state_event(StateEvent::ConfirmSnapshot(answer)));
+    if !is_confirmed.wait() {
+        return Ok(None);
+    }
     let mut sealed_file = writer.seal()?;
     while sealed_file.check_next_piece()? {
         if !throttle.rest_unless_stopping() {
             return Ok(None);
         }
     }
-    sealed_file.publish().map(Some)
+    Ok(Some(sealed_file.publish()?))
 }
 
 /// Reads from a snapshot file.

@@ -20,7 +20,6 @@ use bytes::Bytes;
 
 use super::errors::SubmitError;
 use super::handle::Handle;
-use super::replies::Replies;
 use super::submission::{SubmissionReporter, SubmissionStage};
 use super::{lock, wait_timeout};
 use crate::consensus::event::ProposalRefusal;
@@ -171,17 +170,17 @@ impl<R> Submissions<R> {
     /// Gives submitted commands their results after the node has processed a round of events.
     ///
     /// - `replies` are the state machine's replies from that round.
-    /// - `applied` is the last applied entry; `None` if the state machine is restoring or failed.
+    /// - `applied` is the last applied entry; `None` if the state machine is restoring.
     /// - `missed_through` is set while a snapshot is being restored, and is the snapshot's last
     ///   index. This node skips the entries that the snapshot covers, so they produce no replies.
     pub(super) fn record_applied(
         &self,
-        replies: Replies<R>,
+        replies: Vec<(LogPosition, R)>,
         applied: Option<LogPosition>,
         missed_through: Option<Index>,
     ) {
         self.update(|state| {
-            replies.into_unclaimed().for_each(|(at, reply)| state.record_reply(at, reply));
+            replies.into_iter().for_each(|(at, reply)| state.record_reply(at, reply));
             state.last_applied = applied.unwrap_or(state.last_applied);
             state.replies_missed_through =
                 state.replies_missed_through.max(missed_through.unwrap_or_default());

@@ -13,7 +13,6 @@ use super::{MembershipFailure, Replica};
 use crate::consensus::event::{Event, MembershipChange, MembershipRefusal, ProposalRefusal};
 use crate::level::{Confirmation, LevelReport};
 use crate::proposals::Outcome;
-use crate::replica::Input;
 use crate::state_machine::StateMachine;
 use crate::types::{AdminRequestId, ProposalId, Time};
 
@@ -24,7 +23,7 @@ impl<S: StateMachine> Replica<S> {
         self.prepared_level = self.prepared_level.max(level);
     }
 
-    /// Proposes the `command` that raises the level, like [`Input::Propose`]. If a member has joined
+    /// Proposes the `command` that raises the level, like [`Input::Propose`](super::Input::Propose). If a member has joined
     /// that the confirmation does not cover, the proposal is refused as busy.
     pub fn raise_level(
         &mut self,
@@ -39,15 +38,11 @@ impl<S: StateMachine> Replica<S> {
         }
         // A leader that is being removed is not among the members that were asked.
         self.set_prepared_level(confirmation.level());
-        if self.has_ended() {
-            return self.refuse_after_end(Input::Propose { id, command, deadline });
-        }
         // The command must not wait for room in the log: a member could join meanwhile.
-        self.now = self.now.max(now);
-        self.propose(id, command, deadline);
+        self.propose_now(now, id, command, deadline);
     }
 
-    /// Like [`Input::ChangeMembership`], with the `report` of the node that the change adds. If that
+    /// Like [`Input::ChangeMembership`](super::Input::ChangeMembership), with the `report` of the node that the change adds. If that
     /// node has not prepared this node's level, the change is refused as "not ready".
     pub fn admit(
         &mut self,

@@ -95,13 +95,14 @@ impl<S: StateMachine> Replica<S> {
 
     /// Proposes a command now if the log has room, and otherwise lets it wait.
     pub(super) fn propose_in_turn(&mut self, id: ProposalId, command: Bytes, deadline: Time) {
-        if self.log_limit.waiting.is_empty() && self.is_turn_of_proposal() {
+        if self.is_turn_of_proposal(&command) && self.log_limit.waiting.is_empty() {
             return self.propose_at_rate(id, command, deadline);
         }
         let limit = &mut self.log_limit;
         // The first is left out, so that one huge command does not make all others fail.
         let first_bytes = limit.waiting.front().map_or(0, |(_, command, _)| command.len() as u64);
-        if limit.bytes_max.is_some_and(|max| max / 2 < limit.waiting_bytes - first_bytes)
+        let bytes_max = limit.bytes_max.unwrap_or(self.raft.common.config.uncommitted_bytes_max);
+        if bytes_max / 2 < limit.waiting_bytes - first_bytes
             || self.waiting_max <= limit.waiting.len()
         {
             return self.work.proposal_outcomes.push((id, Outcome::Refused(ProposalRefusal::Busy)));
@@ -124,6 +125,15 @@ impl<S: StateMachine> Replica<S> {
         {
             return self.note_contact(&message);
         }
+        // Entries of earlier terms come before the leader's no-op, without which nobody can read.
+        if self.has_backlog(self.raft.log().committed())
+            && (message.term, Some(message.from)) == (self.raft.term(), self.raft.leader())
+            && entries.iter().find(|entry| !self.holds(entry.position)).is_some_and(|entry| {
+                entry.term() == message.term && matches!(entry.payload, Payload::Command(_))
+            })
+        {
+            return self.note_contact(&message);
+        }
         self.raft.step(self.now, Event::Receive(message));
         self.count_growth(last, rate);
     }
@@ -141,31 +151,37 @@ impl<S: StateMachine> Replica<S> {
 
     /// Appends the waiting proposals whose turn has come, and drops old entries that no longer fit.
     pub(super) fn enforce_log_limit(&mut self) {
-        let Some(allowed_bytes) = self.log_limit.allowed_bytes else { return };
+        let Some(allowed_bytes) = self.log_limit.allowed_bytes else {
+            return self.propose_waiting();
+        };
         let interval_bytes = self.raft.common.config.snapshot_bytes.max(self.state_bytes());
         let bytes_max = interval_bytes.saturating_mul(2).max(SMALL_LOG_BYTES).min(allowed_bytes);
         self.log_limit.bytes_max = Some(bytes_max);
         if self.log_limit.applied_since.0 != self.applied {
             self.log_limit.applied_since = (self.applied, self.now);
         }
-        if self.log_limit.deadline() <= self.now {
-            // Refused a little early, so that the caller still learns that nothing was applied.
-            self.log_limit.recheck_at = self.now + RECHECK_INTERVAL;
-            self.refuse_waiting(self.now + 2 * RECHECK_INTERVAL, ProposalRefusal::Busy);
-        }
-        while !self.log_limit.waiting.is_empty()
-            && self.is_turn_of_proposal()
-            && let Some((id, command, deadline)) = self.log_limit.waiting.pop_front()
-        {
-            self.log_limit.waiting_bytes -= command.len() as u64;
-            self.propose_at_rate(id, command, deadline);
-        }
+        self.propose_waiting();
         while bytes_max < self.log_bytes() {
             let log = &mut self.raft.common.log;
             match log.size_between(log.start().index, log.snapshot().position.index) {
                 0 => break,
                 retained => log.discard_before_snapshot(retained.saturating_sub(bytes_max / 8 + 1)),
             }
+        }
+    }
+
+    fn propose_waiting(&mut self) {
+        if self.log_limit.deadline() <= self.now {
+            // Refused a little early, so that the caller still learns that nothing was applied.
+            self.log_limit.recheck_at = self.now + RECHECK_INTERVAL;
+            self.refuse_waiting(self.now + 2 * RECHECK_INTERVAL, ProposalRefusal::Busy);
+        }
+        while let Some((id, command, deadline)) = self.log_limit.waiting.front().cloned()
+            && self.is_turn_of_proposal(&command)
+        {
+            self.log_limit.waiting.pop_front();
+            self.log_limit.waiting_bytes -= command.len() as u64;
+            self.propose_at_rate(id, command, deadline);
         }
     }
 
@@ -217,8 +233,10 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// A node that does not lead refuses a proposal at once.
-    fn is_turn_of_proposal(&self) -> bool {
-        self.raft.role_name() != RoleName::Leader || self.has_room_at(self.growth_rate())
+    fn is_turn_of_proposal(&mut self, command: &Bytes) -> bool {
+        self.raft.role_name() != RoleName::Leader
+            || self.has_room_at(self.growth_rate())
+                && (self.deferred.is_none() || self.has_room_for(command).is_some())
     }
 
     fn propose_at_rate(&mut self, id: ProposalId, command: Bytes, deadline: Time) {
@@ -252,7 +270,7 @@ impl<S: StateMachine> Replica<S> {
             let growth = self.bytes_between(self.log_limit.snapshot_index.max(snapshot_index), end);
             room = room.min((bytes_max / 2).saturating_sub(growth));
         }
-        let rate_of_state = self.state.is_short_of_memory().then_some(bytes_max / 16 + 1);
+        let rate_of_state = self.is_short_of_memory().then_some(bytes_max / 16 + 1);
         let (value_bytes, is_fetched) =
             self.values.as_ref().map_or((0, false), |it| it.outgoing(self.now));
         let is_transfer_long = bytes_max < log.snapshot().body_bytes + value_bytes
@@ -266,7 +284,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// The memory of the entries with `low < index <= high`.
-    fn bytes_between(&self, low: Index, high: Index) -> u64 {
+    pub(super) fn bytes_between(&self, low: Index, high: Index) -> u64 {
         match high.0.saturating_sub(low.0) {
             0 => 0,
             count => self.raft.log().size_between(low, high) + count * ENTRY_OVERHEAD_BYTES,

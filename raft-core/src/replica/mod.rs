@@ -22,6 +22,8 @@ mod membership_changes;
 mod quarantine;
 mod rollback;
 mod space;
+mod state_calls;
+mod state_job;
 mod values;
 mod work;
 
@@ -34,17 +36,21 @@ use bytes::Bytes;
 use log_limit::LogLimit;
 use membership_changes::MembershipChanges;
 use space::SpaceWatch;
+use state_calls::DeferredCalls;
+pub(crate) use state_calls::STALL_TIMEOUT;
+use state_job::Task;
+pub(crate) use state_job::{StateJob, StateReport};
 pub use work::{Input, MembershipFailure, PieceRequest, SnapshotFailure, SnapshotJob, Work};
 
 use crate::config::Config;
 use crate::consensus::Raft;
 use crate::consensus::event::{
-    Effects, Event, MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
+    Effects, Event, MembershipRefusal, ProposalRefusal, ReadRefusal, RoleName, TransferFailure,
 };
 use crate::level::LevelReport;
 use crate::proposals::{Outcome, UnknownOutcomeCause, WaitingProposals, WaitingReads};
-use crate::state_machine::{RestoreStep, StateMachine};
-use crate::types::{AdminRequestId, Entry, Index, LogPosition, Payload, ProposalId, ReadId, Time};
+use crate::state_machine::{Malformed, RestoreStep, StateMachine};
+use crate::types::{AdminRequestId, Index, LogPosition, ProposalId, ReadId, Time};
 use crate::write::{RecoveredState, SnapshotMeta};
 
 /// How long to wait after a failed snapshot before the next one.
@@ -55,7 +61,12 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// ([`deadline`](Replica::deadline)).
 pub struct Replica<S: StateMachine> {
     raft: Raft,
-    state: S,
+    /// `None` if another thread has it.
+    state: Option<S>,
+    deferred: Option<Box<DeferredCalls>>,
+    state_failure: Option<Malformed>,
+    /// The replies that no proposal has waited for; `None` if they are dropped.
+    unclaimed_replies: Option<Vec<(LogPosition, S::Reply)>>,
     now: Time,
     /// The last applied index. Out of date while the state is being restored.
     applied: Index,
@@ -72,6 +83,9 @@ pub struct Replica<S: StateMachine> {
     is_writing_snapshot: bool,
     /// No automatic snapshot starts before this time. It is set after a snapshot has failed.
     snapshot_retry_at: Time,
+    /// The newest snapshot at the time when the next one failed.
+    failed_after_snapshot: Option<LogPosition>,
+    is_snapshot_confirmed: bool,
     /// An operator's snapshot request, until the snapshot file has been written.
     snapshot_request: Option<AdminRequestId>,
     /// An operator's snapshot request after the file has been written. The request waits until the
@@ -121,7 +135,10 @@ impl<S: StateMachine> Replica<S> {
         );
         Replica {
             raft: Raft::new(config, recovered, now),
-            state,
+            state: Some(state),
+            deferred: None,
+            state_failure: None,
+            unclaimed_replies: None,
             now,
             applied: Index::ZERO,
             waiting_max,
@@ -132,6 +149,8 @@ impl<S: StateMachine> Replica<S> {
             restore_progress: None,
             is_writing_snapshot: false,
             snapshot_retry_at: Time(0),
+            failed_after_snapshot: None,
+            is_snapshot_confirmed: false,
             snapshot_request: None,
             snapshot_awaiting_log_record: None,
             transfer_request: None,
@@ -217,6 +236,7 @@ impl<S: StateMachine> Replica<S> {
     /// Takes the effects of the core. Handles some of them here, and moves the others to
     /// `self.work` for the caller.
     fn collect_work(&mut self) {
+        self.check_state();
         if self.end_cause.is_some() {
             return;
         }
@@ -228,7 +248,7 @@ impl<S: StateMachine> Replica<S> {
             write,
             send,
             restore,
-            apply,
+            apply: _,
             follower_chunk_requests,
             proposals,
             reads,
@@ -269,21 +289,24 @@ impl<S: StateMachine> Replica<S> {
                 Err(_) => {}
             }
         }
-        let has_more = !apply.is_empty() || !membership_changes.is_empty() || restore.is_some();
+        let has_more = !membership_changes.is_empty() || restore.is_some();
         self.guard_messages();
         if let Some(values) = &mut self.values {
             values.drain_messages_into(&mut self.work.send);
         }
-        if has_more {
+        if has_more || self.is_apply_due() {
             self.apply_and_restore();
         }
         if self.end_cause.is_none() {
             self.answer_reads();
             self.expire_requests();
             self.read_gauge();
-            self.maybe_start_snapshot();
+            // The position of the state is known only between its jobs.
+            if !self.has_state_job() {
+                self.maybe_start_snapshot();
+                self.note_missing_snapshot();
+            }
             self.maybe_answer_snapshot_request();
-            self.note_missing_snapshot();
             self.request_first_piece();
         }
         self.membership_changes.drain_answers_into(&mut self.work.membership_results);
@@ -301,11 +324,10 @@ impl<S: StateMachine> Replica<S> {
         for (id, result) in effects.membership_changes.drain(..) {
             self.membership_changes.record_core_answer(id, result, core_applied);
         }
-        let (mut entries, restore) = (mem::take(&mut effects.apply), effects.restore.take());
-        entries.drain(..).for_each(|entry| self.apply(&entry));
-        self.raft.effects_mut().apply = entries;
-        if let Some(meta) = restore {
+        if let Some(meta) = effects.restore.take() {
             self.begin_restore(meta);
+        } else if self.is_apply_due() {
+            self.apply_now();
         }
     }
 
@@ -315,19 +337,22 @@ impl<S: StateMachine> Replica<S> {
         if self.end_cause.is_some() {
             return Time::NEVER;
         }
+        if self.is_apply_due() {
+            return self.now;
+        }
         let client_deadline =
             self.appended_proposals.next_deadline().min(self.reads.next_deadline());
         let values_deadline = self.values.as_ref().map_or(Time::NEVER, |it| it.deadline(self.now));
         let client_deadline = client_deadline.min(self.log_limit.deadline()).min(values_deadline);
         let client_deadline = client_deadline.min(self.rollback.deadline());
         let core_deadline =
-            if self.must_not_elect_itself() { Time::NEVER } else { self.raft.deadline() };
+            if self.must_not_elect_itself() { Time::NEVER } else { self.raft.next_timer() };
         core_deadline.min(client_deadline).min(self.membership_changes.next_deadline())
     }
 
     /// The state. It must not be read while [`is_restoring`](Replica::is_restoring).
     pub fn state(&self) -> &S {
-        &self.state
+        self.state.as_ref().expect("the state is on another thread")
     }
 
     /// The core, for inspection.
@@ -357,8 +382,8 @@ impl<S: StateMachine> Replica<S> {
         self.disk_has_room
     }
 
-    /// Whether the replica has ended: its disk failed, its state could not be restored, or it was
-    /// stopped. It then asks for no writes and sends nothing.
+    /// Whether the replica has ended: its disk or its [state](StateMachine::failure) failed, the
+    /// state could not be restored, or it was stopped. It then asks for no writes and sends nothing.
     pub fn has_ended(&self) -> bool {
         self.end_cause.is_some()
     }
@@ -368,14 +393,39 @@ impl<S: StateMachine> Replica<S> {
         (self.unappended_proposals.len() + self.appended_proposals.len(), self.reads.len())
     }
 
+    /// Takes the replies to commands that were not proposed here. They are kept from the first call
+    /// on.
+    pub(crate) fn take_unclaimed_replies(&mut self) -> Vec<(LogPosition, S::Reply)> {
+        self.unclaimed_replies.replace(Vec::new()).unwrap_or_default()
+    }
+
     // Proposals.
 
+    /// Like [`Input::Propose`], but the command is appended or refused at once.
+    pub(crate) fn propose_now(
+        &mut self,
+        now: Time,
+        id: ProposalId,
+        command: Bytes,
+        deadline: Time,
+    ) {
+        if self.has_ended() {
+            return self.refuse_after_end(Input::Propose { id, command, deadline });
+        }
+        self.now = self.now.max(now);
+        self.propose(id, command, deadline);
+    }
+
     fn propose(&mut self, id: ProposalId, command: Bytes, deadline: Time) {
+        let has_room = self.has_room_for(&command);
+        let is_leader = self.raft.role_name() == RoleName::Leader;
         let refusal = if deadline <= self.now {
             ProposalRefusal::Deadline
-        } else if !self.has_room_for(&command) {
+        } else if has_room == Some(false) {
             ProposalRefusal::NoSpace
-        } else if self.waiting_max <= self.pending_counts().0 {
+        } else if self.waiting_max <= self.pending_counts().0
+            || is_leader && (has_room.is_none() || self.has_backlog(self.raft.log().last().index))
+        {
             ProposalRefusal::Busy
         } else {
             self.unappended_proposals.insert(id, deadline);
@@ -384,22 +434,14 @@ impl<S: StateMachine> Replica<S> {
         self.work.proposal_outcomes.push((id, Outcome::Refused(refusal)));
     }
 
-    fn apply(&mut self, entry: &Entry) {
-        let position = entry.position;
-        assert!(
-            self.restore_progress.is_none(),
-            "cannot apply {position} while restoring a snapshot"
-        );
+    fn record_applied(&mut self, position: LogPosition, mut reply: Option<S::Reply>) {
         assert!(
             position.index == self.applied.next(),
             "cannot apply {position} directly after {}",
             self.applied
         );
-        let mut reply = match &entry.payload {
-            Payload::Command(command) => Some(self.state.apply(position, command)),
-            Payload::Noop | Payload::Membership(_) => None,
-        };
         self.applied = position.index;
+        self.raft.common.log.mark_applied(position.index);
         while let Some((id, is_own_entry)) = self.appended_proposals.take_decided(position) {
             let outcome = if is_own_entry {
                 let reply = reply.take().expect("only one proposal waits for a command's reply");
@@ -408,6 +450,9 @@ impl<S: StateMachine> Replica<S> {
                 Outcome::NotApplied
             };
             self.work.proposal_outcomes.push((id, outcome));
+        }
+        if let (Some(replies), Some(reply)) = (&mut self.unclaimed_replies, reply) {
+            replies.push((position, reply));
         }
         self.membership_changes.record_applied(position);
     }
@@ -469,11 +514,9 @@ impl<S: StateMachine> Replica<S> {
         while let Some((id, _)) = self.appended_proposals.take_decided(position) {
             self.work.proposal_outcomes.push((id, Outcome::NotApplied));
         }
-        if let Err(error) = self.state.restore(RestoreStep::Begin) {
-            return self.fail_restore(position, &error.to_string());
-        }
         self.log_limit.first_piece = Some(PieceRequest { meta: meta.clone(), number: 0 });
         self.restore_progress = Some(RestoreProgress { meta, requested_piece: 0 });
+        self.call_state(Task::Restore(position, RestoreStep::Begin));
     }
 
     fn restore_piece(
@@ -491,19 +534,30 @@ impl<S: StateMachine> Replica<S> {
             Ok(None) => RestoreStep::End,
             Err(why) => return self.fail_restore(snapshot_position, &why),
         };
-        let is_last = step == RestoreStep::End;
-        if let Err(error) = self.state.restore(step) {
-            return self.fail_restore(snapshot_position, &error.to_string());
-        }
-        if is_last {
-            self.applied = snapshot_position.index;
-            self.restore_progress = None;
-            self.raft.step(self.now, Event::Restored(snapshot_position));
-        } else {
-            progress.requested_piece += 1;
-            let request =
-                PieceRequest { meta: progress.meta.clone(), number: progress.requested_piece };
-            self.work.restore_piece_request = Some(request);
+        progress.requested_piece += 1;
+        self.call_state(Task::Restore(snapshot_position, step));
+    }
+
+    fn record_restored(
+        &mut self,
+        snapshot: LogPosition,
+        step: &RestoreStep,
+        result: Result<(), Malformed>,
+    ) {
+        let progress = self.restore_progress.as_ref().expect("a restore is under way");
+        match (result, step) {
+            (Err(why), _) => self.fail_restore(snapshot, &why.0),
+            (Ok(()), RestoreStep::Begin) => {}
+            (Ok(()), RestoreStep::Piece(_)) => {
+                let request =
+                    PieceRequest { meta: progress.meta.clone(), number: progress.requested_piece };
+                self.work.restore_piece_request = Some(request);
+            }
+            (Ok(()), RestoreStep::End) => {
+                self.applied = snapshot.index;
+                self.restore_progress = None;
+                self.raft.step(self.now, Event::Restored(snapshot));
+            }
         }
     }
 
@@ -538,10 +592,9 @@ impl<S: StateMachine> Replica<S> {
         let has_room = self.claim_room_for_snapshot(next_snapshot.is_some());
         if let Some((position, membership)) = next_snapshot.filter(|_| has_room) {
             assert!(position.index == self.applied, "the state machine is not at {position}");
-            let source = self.state.snapshot();
             self.is_writing_snapshot = true;
             self.log_limit.snapshot_index = position.index;
-            self.work.snapshot_job = Some(SnapshotJob { position, membership, source });
+            self.call_state(Task::Snapshot(position, membership));
         } else if is_requested && self.raft.newest_snapshot().index == self.applied {
             self.end_snapshot_request(Err(SnapshotFailure::NothingNew));
         }
@@ -589,6 +642,7 @@ impl<S: StateMachine> Replica<S> {
     fn handle_snapshot_failed(&mut self, why: String) {
         self.is_writing_snapshot = false;
         self.snapshot_retry_at = self.now + SNAPSHOT_RETRY_DELAY;
+        self.failed_after_snapshot = Some(self.raft.newest_snapshot());
         self.end_snapshot_request(Err(SnapshotFailure::Failed(why)));
     }
 

@@ -203,9 +203,9 @@ impl<S: StateMachine> Replica<S> {
 
     /// Asks or tells the other members, if that is due.
     pub(super) fn tend_rollback_guard(&mut self) {
+        self.rollback.may_ask = self.rollback.may_ask
+            || self.rollback.table.is_some() && self.shares_acknowledgements();
         let (now, guard) = (self.now, &mut self.rollback);
-        guard.may_ask =
-            guard.may_ask || guard.table.is_some() && self.state.shares_acknowledgements();
         guard.replays_until.take_if(|last| self.raft.log().last().index.min(*last) <= self.applied);
         guard.quarantine.take_if(|it| it.ends_at <= now);
         if guard.ask_at <= now {

@@ -91,12 +91,15 @@ impl<S: StateMachine> Replica<S> {
 
     /// Tells the log writer what this replica needs, and learns what the disk has.
     pub(super) fn read_gauge(&mut self) {
-        let (space, snapshot) = (&mut self.space, self.raft.log().snapshot());
+        let snapshot = self.raft.log().snapshot();
+        let is_outdated =
+            self.space.usage.is_some() && self.space.estimated_at != Some(self.applied);
+        let is_restored = snapshot.position.index <= self.applied;
+        let estimate = (is_outdated && is_restored).then(|| self.snapshot_bytes()).flatten();
+        let space = &mut self.space;
         let Some(gauge) = &space.gauge else { return };
         space.demand.state_bytes -= space.unpacked_bytes;
-        if space.usage.is_some() && space.estimated_at != Some(self.applied) {
-            let is_restored = snapshot.position.index <= self.applied;
-            let estimate = is_restored.then(|| self.state.snapshot_bytes()).flatten();
+        if is_outdated {
             space.estimated_at = estimate.map(|_| self.applied);
             space.demand.state_bytes =
                 estimate.unwrap_or(snapshot.body_bytes).min(COUNTED_BYTES_MAX);
@@ -133,9 +136,9 @@ impl<S: StateMachine> Replica<S> {
 
     // Entries.
 
-    /// Whether this node and a quorum have room for a proposal.
-    pub(super) fn has_room_for(&self, command: &Bytes) -> bool {
-        let Some(usage) = &self.space.usage else { return self.disk_has_room };
+    /// Whether this node and a quorum have room for a proposal; `None` until its priority is known.
+    pub(super) fn has_room_for(&mut self, command: &Bytes) -> Option<bool> {
+        let Some(usage) = &self.space.usage else { return Some(self.disk_has_room) };
         let bytes = self.unwritten_bytes() + command.len() as u64;
         let priority_min = self.priority_min_of_quorum();
         let admits = |priority| priority_min <= priority && usage.admits_proposal(priority, bytes);
@@ -143,8 +146,13 @@ impl<S: StateMachine> Replica<S> {
             .space
             .uncommitted_since
             .is_none_or(|(_, since)| self.now < since + COMMIT_WAIT_MAX);
-        admits(SpacePriority::Ordinary)
-            || is_committing && admits(self.state.space_priority(command))
+        let has_room = admits(SpacePriority::Ordinary);
+        if has_room || !is_committing {
+            return Some(has_room);
+        }
+        let has_room = self.priority_of(command).map(admits);
+        self.ask_priority(command);
+        has_room
     }
 
     /// The lowest priority that a quorum has room for. An entry that cannot be committed would hold
@@ -172,7 +180,10 @@ impl<S: StateMachine> Replica<S> {
         }
         let fits = match &mut message.body {
             Body::Append { prev, entries, commit } if self.holds(*prev) => {
-                self.fit_entries(entries, *commit)
+                self.fit_entries(entries, *commit).unwrap_or_else(|| {
+                    self.hold_append(message);
+                    false
+                })
             }
             Body::InstallSnapshot { meta, offset, .. } if !self.holds(meta.position) => {
                 self.has_room_for_chunk(meta, *offset)
@@ -188,32 +199,45 @@ impl<S: StateMachine> Replica<S> {
         false
     }
 
-    fn fit_entries(&mut self, entries: &mut Vec<Entry>, leader_commit: Index) -> bool {
-        let Some(usage) = &self.space.usage else { return true };
+    /// `None` until the priorities of the entries are known.
+    fn fit_entries(&mut self, entries: &mut Vec<Entry>, leader_commit: Index) -> Option<bool> {
+        let Some(usage) = &self.space.usage else { return Some(true) };
         let held_count = entries.iter().take_while(|entry| self.holds(entry.position)).count();
-        let Some(first) = entries.get(held_count) else { return true };
+        let Some(first) = entries.get(held_count) else { return Some(true) };
         // The leader sends the entry again and has not committed it: it cannot do without us.
         let is_needed = self.space.refused == Some(first.position)
             && leader_commit < first.index()
             && self.raft.log().membership().is_voter(self.raft.common.config.id);
         let priority_min =
             if is_needed { SpacePriority::FreesSpace } else { SpacePriority::Ordinary };
-        let priority_of = |entry: &Entry| match &entry.payload {
-            Payload::Command(command) => self.state.space_priority(command).max(priority_min),
-            _ => SpacePriority::Essential,
-        };
-        let mut bytes = self.unwritten_bytes();
-        let fitting = entries[held_count..].iter().take_while(|entry| {
+        let (mut bytes, mut kept_count) = (self.unwritten_bytes(), held_count);
+        for entry in &entries[held_count..] {
             bytes += entry.size();
-            usage.admits_append(bytes) || usage.admits_proposal(priority_of(entry), bytes)
-        });
-        let kept_count = held_count + fitting.count();
+            if !usage.admits_append(bytes) {
+                let priority = match &entry.payload {
+                    Payload::Command(command) => self.priority_of(command),
+                    _ => Some(SpacePriority::Essential),
+                };
+                let Some(priority) = priority else {
+                    for entry in &entries[kept_count..] {
+                        if let Payload::Command(command) = &entry.payload {
+                            self.ask_priority(command);
+                        }
+                    }
+                    return None;
+                };
+                if !usage.admits_proposal(priority.max(priority_min), bytes) {
+                    break;
+                }
+            }
+            kept_count += 1;
+        }
         let space = &mut self.space;
         space.refused = entries.get(kept_count).map(|entry| entry.position);
         space.demand.is_refusing_leader = space.refused.is_some();
         entries.truncate(kept_count);
         space.refusal_count = if held_count < kept_count { 0 } else { space.refusal_count + 1 };
-        space.refusal_count.is_multiple_of(REFUSALS_PER_ANSWER)
+        Some(space.refusal_count.is_multiple_of(REFUSALS_PER_ANSWER))
     }
 
     fn has_room_for_chunk(&mut self, meta: &SnapshotMeta, offset: u64) -> bool {

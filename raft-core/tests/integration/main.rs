@@ -2,6 +2,7 @@
 //! shared code is compiled and linked once. To run the tests of one file, such as `golden.rs`:
 //! `cargo test -p raft-kv-core --test integration golden::`.
 
+mod bad_snapshots;
 mod bootstrap_restart;
 mod bootstrap_rounds;
 mod cluster_driver;
@@ -32,6 +33,7 @@ mod replica_outcomes;
 mod replica_snapshots;
 mod simulated_disk;
 mod simulated_disk_faults;
+mod slow_state;
 mod snapshot_crash;
 mod status;
 mod support;

@@ -124,7 +124,8 @@ fn a_snapshot_that_could_not_be_loaded_does_not_replace_the_log() {
     let node = Node::open(dir.path(), Typed::<UnloadableState>::default()).unwrap();
     node.submit(()).wait().unwrap();
     assert!(node.snapshot_now().wait().is_err());
-    assert!(matches!(node.stop(), Err(NodeFailure::StateMachine(_))));
+    node.submit(()).wait().unwrap();
+    node.stop().unwrap();
     let node = Node::open(dir.path(), Typed::<UnloadableState>::default()).unwrap();
     assert_eq!(node.read(|state| state.0).wait(), Ok(true));
 }

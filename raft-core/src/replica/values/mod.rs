@@ -104,7 +104,14 @@ impl<S: StateMachine> Replica<S> {
     /// Takes the results of jobs, and starts what is due.
     pub(super) fn tend_values(&mut self) {
         let (now, usage) = (self.now, self.are_values_due().then(|| self.disk_usage().copied()));
-        let (Some(values), Some(usage)) = (&mut self.values, usage) else { return };
+        let Some(usage) = usage else { return };
+        // Until the state is restored, its values seem to have no references.
+        let snapshot = self.raft.log().snapshot();
+        let is_settled = snapshot.position.index <= self.applied
+            && snapshot.position == self.raft.newest_snapshot()
+            && !self.is_writing_snapshot;
+        let state_bytes = is_settled.then(|| self.snapshot_bytes().unwrap_or(snapshot.body_bytes));
+        let Some(values) = &mut self.values else { return };
         let (raft, usage) = (&self.raft, usage.as_ref());
         values.take_reports(now, raft);
         let ready_chunk = values.tend_transfers(now, raft, usage);
@@ -114,13 +121,6 @@ impl<S: StateMachine> Replica<S> {
             values.collector.rest();
         } else {
             values.poll_at = now + POLL_INTERVAL;
-            // Until the state is restored, its values seem to have no references.
-            let snapshot = raft.log().snapshot();
-            let is_settled = snapshot.position.index <= self.applied
-                && snapshot.position == raft.newest_snapshot()
-                && !self.is_writing_snapshot;
-            let state_bytes =
-                is_settled.then(|| self.state.snapshot_bytes().unwrap_or(snapshot.body_bytes));
             values.collect(now, raft, usage, state_bytes);
         }
         if let Some(chunk) = ready_chunk {

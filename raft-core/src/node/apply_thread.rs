@@ -1,0 +1,144 @@
+//! The thread that owns the state machine. It runs the replica's jobs and the queries of clients, so
+//! that no pass waits for the user's code.
+
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use super::events::NodeFailure;
+use super::handle::NodeShared;
+use super::inbox::{ReadFn, StateEvent};
+use super::{lock, worker};
+use crate::consensus::event::ReadRefusal;
+use crate::replica::{Replica, STALL_TIMEOUT, StateJob};
+use crate::state_machine::StateMachine;
+use crate::types::Time;
+
+/// After this long a job begins no further command or query, so that the replies go out.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+
+/// serde recurses once for each level of a nested value. Only the part that is used takes memory.
+const STACK_BYTES: usize = 64 << 20;
+
+/// The queries whose reads are confirmed, with their deadlines.
+type Queries<S> = Arc<Mutex<VecDeque<(Time, ReadFn<S>)>>>;
+
+/// The side of the passes. Dropping it ends the thread, and refuses the waiting queries.
+pub(super) struct ApplyQueue<S> {
+    jobs: Sender<StateJob>,
+    queries: Queries<S>,
+    /// No query expires before this time.
+    pub(super) deadline: Time,
+}
+
+/// The side of the [`Node`](super::Node).
+pub(super) struct ApplyThread {
+    thread: JoinHandle<()>,
+    /// Disconnected after the last job.
+    is_working: Mutex<Receiver<()>>,
+}
+
+pub(super) fn start<S: StateMachine>(
+    shared: &Arc<NodeShared<S>>,
+    mut state: S,
+) -> io::Result<(ApplyQueue<S>, ApplyThread)> {
+    let ((jobs, job_receiver), (working, is_working)) = (channel(), channel());
+    let queue = ApplyQueue { jobs, queries: Queries::default(), deadline: Time::NEVER };
+    let (node, queries) = (Arc::clone(shared), Arc::clone(&queue.queries));
+    let builder = thread::Builder::new().name("apply".to_owned()).stack_size(STACK_BYTES);
+    let thread = builder.spawn(move || {
+        let run_jobs = || job_receiver.iter().for_each(|job| run(&node, &mut state, &queries, job));
+        if catch_unwind(AssertUnwindSafe(run_jobs)).is_err() {
+            // Programs know a panic of the state machine by this name.
+            node.fail(NodeFailure::Panicked { thread: worker::RAFT_THREAD });
+        }
+        drop(working);
+    })?;
+    Ok((queue, ApplyThread { thread, is_working: Mutex::new(is_working) }))
+}
+
+fn run<S: StateMachine>(node: &NodeShared<S>, state: &mut S, queries: &Queries<S>, job: StateJob) {
+    let pause_at = Instant::now() + TIME_SLICE;
+    let should_pause = || pause_at <= Instant::now();
+    while job.admits_queries() {
+        let Some((_, query)) = lock(queries).pop_front() else { break };
+        run_query(state, query);
+        if should_pause() {
+            break;
+        }
+    }
+    let report = job.run(state, should_pause);
+    if let Some(permit) = node.inbox.add_state_event(StateEvent::Report(report)) {
+        node.step(permit);
+    }
+}
+
+/// A panic in a client's query must not end the node. That client just gets no answer.
+pub(super) fn run_query<S: StateMachine>(state: &S, query: ReadFn<S>) {
+    let state = state.failure().map_or(Ok(state), |_| Err(ReadRefusal::Stopped));
+    let _ = catch_unwind(AssertUnwindSafe(|| query(state)));
+}
+
+impl<S: StateMachine> ApplyQueue<S> {
+    /// Returns the query if `count_max` are waiting.
+    pub(super) fn add_query(
+        &mut self,
+        query: ReadFn<S>,
+        deadline: Time,
+        count_max: usize,
+    ) -> Result<(), ReadFn<S>> {
+        let mut queries = lock(&self.queries);
+        if count_max <= queries.len() {
+            return Err(query);
+        }
+        self.deadline = self.deadline.min(deadline);
+        queries.push_back((deadline, query));
+        Ok(())
+    }
+
+    /// Removes the queries whose deadline has passed.
+    pub(super) fn take_expired(&mut self, now: Time) -> Vec<ReadFn<S>> {
+        if now < self.deadline {
+            return Vec::new();
+        }
+        let mut queries = lock(&self.queries);
+        let (expired, waiting): (VecDeque<_>, _) =
+            queries.drain(..).partition(|(deadline, _)| *deadline <= now);
+        *queries = waiting;
+        self.deadline = queries.iter().map(|(deadline, _)| *deadline).min().unwrap_or(Time::NEVER);
+        expired.into_iter().map(|(_, query)| query).collect()
+    }
+
+    /// Hands the replica's next job to the thread.
+    pub(super) fn dispatch(&self, replica: &mut Replica<S>) {
+        let has_queries = !lock(&self.queries).is_empty();
+        if let Some(job) = replica.take_state_job(has_queries) {
+            // This fails only after a panic, which ends the node.
+            let _ = self.jobs.send(job);
+        }
+    }
+}
+
+impl<S> Drop for ApplyQueue<S> {
+    fn drop(&mut self) {
+        let queries = std::mem::take(&mut *lock(&self.queries));
+        drop(queries);
+    }
+}
+
+impl ApplyThread {
+    /// Waits until the state machine is dropped. A thread whose call does not return is left behind.
+    pub(super) fn join(self) -> Result<(), NodeFailure> {
+        if lock(&self.is_working).recv_timeout(STALL_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            let why = format!("a call has not returned for {STALL_TIMEOUT:?}, and still runs");
+            return Err(NodeFailure::StateMachine(why));
+        }
+        // Only the state machine's `drop` can have panicked.
+        let _ = self.thread.join();
+        Ok(())
+    }
+}
