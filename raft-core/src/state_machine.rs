@@ -15,6 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
+use crate::typed::StoredTypes;
 use crate::types::LogPosition;
 use crate::values::{ValueId, ValueStore};
 
@@ -92,6 +93,12 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn is_short_of_memory(&self) -> bool {
         false
+    }
+
+    /// What the bytes of a [`Typed`](crate::typed::Typed) mean. Not offered to programs.
+    #[doc(hidden)]
+    fn stored_types(&self) -> Option<StoredTypes> {
+        None
     }
 
     /// The [level](crate::level) of the state: 0 until a command has raised it.

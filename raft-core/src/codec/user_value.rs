@@ -15,8 +15,8 @@ const BYTES_MAX: usize = i32::MAX as usize;
 const CONFIG: Configuration<LittleEndian, Fixint, Limit<BYTES_MAX>> =
     bincode::config::standard().with_fixed_int_encoding().with_limit::<BYTES_MAX>();
 
-/// Appends the encoded value to `bytes`.
-pub(crate) fn encode<T: Serialize>(value: &T, mut bytes: Vec<u8>) -> Result<Vec<u8>, Malformed> {
+pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Malformed> {
+    let mut bytes = Vec::new();
     match bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG) {
         Ok(_) => Ok(bytes),
         Err(error) => Err(codec_error::<T>("encoded", &error.to_string())),

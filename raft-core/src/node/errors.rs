@@ -45,6 +45,8 @@ pub enum OpenError {
     Failed(NodeFailure),
     /// The node must not serve: it is [fenced](Standing::Fenced), or was removed while it joined.
     NotMember(Standing),
+    /// The state machine does not fit the stored data, and has not been given any. The text says why.
+    WrongState(String),
 }
 
 /// Why a submitted command has no reply.
@@ -52,8 +54,8 @@ pub enum OpenError {
 pub enum SubmitError {
     /// The command was not applied, and never will be. It is safe to submit it again.
     NotApplied(ProposalRefusal),
-    /// The command was not applied, because it could not be encoded, or its encoding could not be
-    /// decoded again.
+    /// The command was not applied, because it is nested more than 512 levels deep, could not be
+    /// encoded, or could not be decoded again.
     Invalid(Malformed),
     /// The command might have been applied, or might be applied later; the text says why this node
     /// cannot know. If the command is submitted again, it might be applied twice. To make a retry
@@ -133,6 +135,9 @@ impl fmt::Display for OpenError {
             ),
             OpenError::BootstrapIncomplete(why) => write!(f, "this node has no cluster yet: {why}"),
             OpenError::NotMember(standing) => write!(f, "{standing}"),
+            OpenError::WrongState(why) => {
+                write!(f, "the state machine does not fit the data: {why}")
+            }
             OpenError::Config(why) => write!(f, "the settings are invalid: {why}"),
             OpenError::Transport(error) => write!(f, "the transport cannot listen: {error}"),
             OpenError::Thread(error) => write!(f, "a thread could not be started: {error}"),
@@ -156,9 +161,7 @@ impl fmt::Display for SubmitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SubmitError::NotApplied(refusal) => write!(f, "the command was not applied: {refusal}"),
-            SubmitError::Invalid(why) => {
-                write!(f, "the command was not applied: {why}; correct its serde attributes")
-            }
+            SubmitError::Invalid(why) => write!(f, "the command was not applied: {why}"),
             SubmitError::Unknown(why) => write!(
                 f,
                 "the command may or may not be applied: {why}. Submit it again only if applying it \

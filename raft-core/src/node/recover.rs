@@ -28,7 +28,7 @@ use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
 use crate::storage::packs::{Packer, Packs};
 use crate::storage::snapshot::{FileOwner, SnapshotReader, SnapshotStore};
-use crate::storage::{Storage, StorageOptions, salvage};
+use crate::storage::{Storage, StorageOptions, salvage, types_file};
 use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
 use crate::values::ValueStore;
 use crate::write::RecoveredState;
@@ -142,6 +142,10 @@ impl StoppedNode {
         let (snapshots, recovered) = Storage::read(Arc::clone(&self.disk), &self.meta)?;
         let membership = recovered.memberships().next().cloned().ok_or(RecoverError::NoData)?;
         let snapshot = recovered.snapshot.as_ref().map(|meta| meta.position);
+        if let Some(own) = state.stored_types() {
+            let stored = types_file::load(&*self.disk)?.in_use(snapshot.is_some());
+            types_file::check(&*self.disk, &own, &stored)?;
+        }
         if let Some(values) = state.value_store() {
             snapshots.open_values_read_only(values)?;
         }
@@ -321,6 +325,7 @@ fn write_snapshot_and_log(
     drop(pieces);
     check_not_failed(state)?;
     let snapshot = writer.finish()?;
+    state.stored_types().inspect(|types| types_file::update(&**disk, types));
     Ok(Storage::create_after_snapshot(Arc::clone(disk), meta, options, term, snapshot)?)
 }
 

@@ -45,6 +45,7 @@ pub mod snapshot;
 mod space;
 #[doc(hidden)]
 pub mod trust;
+pub(crate) mod types_file;
 mod wal;
 
 use std::sync::Arc;

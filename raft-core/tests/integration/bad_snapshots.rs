@@ -148,3 +148,36 @@ fn a_cluster_that_can_load_no_snapshot_serves_within_a_bound() {
         assert_eq!(node.read(|it| it.0.len() as u32).wait().ok(), refused);
     }
 }
+
+#[derive(Default, Serialize, Deserialize)]
+struct Chain(Option<Box<Chain>>);
+
+impl TypedState for Chain {
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(&mut self, links: u32) {
+        (0..links).for_each(|_| *self = Chain(Some(Box::new(std::mem::take(self)))));
+    }
+}
+
+impl Drop for Chain {
+    fn drop(&mut self) {
+        while let Some(mut next) = self.0.take() {
+            self.0 = next.0.take();
+        }
+    }
+}
+
+#[test]
+fn a_state_that_is_nested_too_deeply_fails_only_its_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), Typed::<Chain>::default()).unwrap();
+    node.submit(8000).wait().unwrap();
+    node.snapshot_now().wait().unwrap();
+    node.submit(2_000_000).wait().unwrap();
+    let failure = node.snapshot_now().wait().unwrap_err().to_string();
+    assert!(failure.contains("16384 levels"), "{failure}");
+    node.stop().unwrap();
+    Node::open(dir.path(), Typed::<Chain>::default()).unwrap().submit(1).wait().unwrap();
+}

@@ -36,6 +36,7 @@ mod simulated_disk_faults;
 mod slow_state;
 mod snapshot_crash;
 mod status;
+mod stored_types;
 mod support;
 mod thesis;
 mod transports;

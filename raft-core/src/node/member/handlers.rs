@@ -14,8 +14,9 @@ use crate::consensus::event::MembershipRefusal;
 use crate::node::{Handle, UpgradeError, lock, upgrade};
 use crate::replica::MembershipFailure;
 use crate::state_machine::StateMachine;
+use crate::storage::types_file;
 use crate::transport::{Endpoint, MemberTransport};
-use crate::types::{NodeId, Time};
+use crate::types::{LogPosition, NodeId, Time};
 
 pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
@@ -38,6 +39,13 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
         }
         Request::PrepareLevel { level, .. } => match member.level_mark.prepare(level) {
             Ok(it) => Answer::Levels { level_max: it.level_max(), prepared: it.prepared() },
+            Err(why) => Answer::TryLater(why.to_string()),
+        },
+        Request::StoredTypes => match types_file::load(&*member.disk) {
+            Ok(types) => {
+                let snapshot = member.node.get().map(|node| node.status().core.snapshot);
+                Answer::StoredTypes(types.in_use(snapshot != Some(LogPosition::ORIGIN)))
+            }
             Err(why) => Answer::TryLater(why.to_string()),
         },
         Request::FinishUpgrade { leader } => finish_upgrade(member, leader),

@@ -10,6 +10,7 @@ use crate::codec::{decode_leading_value, decode_value, encode_value};
 use crate::consensus::event::ProposalRefusal;
 use crate::node::submit::BATCH_COMMANDS_MAX;
 use crate::state_machine::Malformed;
+use crate::typed::StoredTypes;
 use crate::types::{ClusterId, LogPosition, NodeId};
 
 /// A request to another member. The encoding numbers the variants in this order, so add new ones at
@@ -34,6 +35,8 @@ pub(super) enum Request {
     FinishUpgrade { leader: NodeId },
     /// An encoded `repair::Query`.
     Repair(Bytes),
+    /// What do your stored bytes mean?
+    StoredTypes,
 }
 
 /// The sender of a `Request::Hello`, if that sender belongs to a cluster.
@@ -63,6 +66,7 @@ pub(super) enum Answer {
     },
     /// The cluster is at this level.
     Upgraded(u32),
+    StoredTypes(StoredTypes),
 }
 
 /// A [`Hello`] for the binary encoding. The serde attributes of `Hello` work only with JSON.
@@ -107,6 +111,7 @@ impl Request {
             Request::Hello(None)
             | Request::Remove { .. }
             | Request::Repair(_)
+            | Request::StoredTypes
             | Request::PrepareLevel { .. }
             | Request::FinishUpgrade { .. } => {}
         }

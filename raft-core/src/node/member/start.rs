@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 
+use super::protocol::{Answer, Request};
 use super::repairing::Peers;
-use super::{MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
+use super::{HELLO_TIMEOUT, MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
 use crate::bootstrap::{BootstrapDecision, Identity};
 use crate::cluster::{Driver, Standing};
 use crate::membership::LearnerGoal;
@@ -21,6 +22,7 @@ use crate::storage::Founding;
 use crate::storage::disk::Disk;
 use crate::storage::meta::DataDir;
 use crate::transport::{MemberTransport, RequestError};
+use crate::typed::StoredTypes;
 use crate::types::Time;
 
 impl<S: StateMachine> Node<S> {
@@ -148,6 +150,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         if dir.meta().cluster.is_none() {
             let decision = self.find_cluster(give_up_at, report)?;
             is_joining = matches!(decision, BootstrapDecision::Join(_));
+            if is_joining && let Some(types) = state.stored_types() {
+                self.check_types_of_cluster(&types)?;
+            }
             let founding = lock(&self.driver).founding();
             founding.store(&*self.disk)?;
             persist_decision(&mut dir, &decision, &options.node.storage)?;
@@ -182,6 +187,25 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             self.wait_until_joined(&node, give_up_at, report)?;
         }
         Ok(node)
+    }
+
+    /// A new member gets bytes that other programs have encoded, so it checks its types against the
+    /// first member that has a record of them. Older versions of this library have none.
+    fn check_types_of_cluster(&self, own: &StoredTypes) -> Result<(), OpenError> {
+        let driver = lock(&self.driver);
+        let (settings, caller) = (driver.address_and_settings().1, driver.last_contact());
+        drop(driver);
+        let peers = settings.peers.into_iter().chain(settings.join).map(|peer| peer.address);
+        for address in caller.into_iter().chain(peers) {
+            let answer = self.ask(&address, &Request::StoredTypes, &[], HELLO_TIMEOUT);
+            if let Ok(Answer::StoredTypes(stored)) = answer
+                && stored != StoredTypes::default()
+            {
+                let refuse = |why| OpenError::WrongState(format!("compared with {address}, {why}"));
+                return own.succeed(&stored).map(drop).map_err(refuse);
+            }
+        }
+        Ok(())
     }
 
     /// Waits until this node knows that a committed membership includes it. A node that replaces a

@@ -4,6 +4,11 @@
 //! Implement [`TypedState`], wrap your state in a [`Typed`], and pass that to the node. This module
 //! encodes commands and snapshots; it never decides what a command does.
 
+mod depth;
+mod sample;
+mod shape;
+mod trace;
+
 use std::cell::OnceCell;
 use std::ops::Deref;
 
@@ -11,9 +16,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(crate) use self::shape::StoredTypes;
 use crate::codec::user_value;
 use crate::state_machine::{
-    Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine, fallible_source,
+    Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine, catch_panic,
+    fallible_source,
 };
 use crate::types::LogPosition;
 
@@ -23,6 +30,12 @@ use crate::types::LogPosition;
 ///   the entry. A member that cannot decode the entry fails, because skipping it would make that
 ///   member's state differ from theirs.
 const COMMAND_PREFIX: &[u8] = b"\xfftyp";
+
+/// The most levels of structs, variants, options and collections in a new command. Stored commands
+/// have no limit.
+const COMMAND_LEVELS_MAX: u32 = 512;
+/// The same for a state. Both fit into the stack of the thread that decodes them.
+const STATE_LEVELS_MAX: u32 = 16_384;
 
 /// A replicated state with its own commands and replies.
 ///
@@ -66,15 +79,18 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 ///
 /// # Changing the types later
 ///
-/// Commands and states are stored in a compact form without the names of fields (bincode), which
-/// does not support `#[serde(flatten)]`, `untagged` and `skip_serializing_if`. Existing logs and
-/// snapshots must stay readable:
+/// By default, commands and states are stored in a compact form without the names of fields
+/// (bincode), which does not support `#[serde(flatten)]`, `tag`, `untagged`, `skip_serializing_if` and
+/// `serde_json::Value`. Existing logs and snapshots must stay readable:
 ///
-/// - Add a variant at the *end* of the command enum, and submit it only when all members run the
-///   new program, which a [level](crate::level) ensures. Never change, remove or reorder variants. If a node cannot decode a command, the
-///   node fails ([`NodeFailure::StateMachine`](crate::node::NodeFailure::StateMachine)) instead of
-///   skipping the command.
-/// - To change the fields of the state, write your own [`save`](TypedState::save) and
+/// - Rename variants and fields freely. Add a variant at the *end* of its enum, and submit it only
+///   when all members run the new program, which a [level](crate::level) ensures. A node that cannot
+///   decode a command fails ([`NodeFailure::StateMachine`](crate::node::NodeFailure::StateMachine))
+///   instead of skipping it.
+/// - A data directory remembers the types. A program that has moved a variant or a field, or changed
+///   its type, does not start ([`OpenError::WrongState`](crate::node::OpenError::WrongState)).
+/// - For other changes, write your own [`encode_command`](TypedState::encode_command) and
+///   [`decode_command`](TypedState::decode_command), or [`save`](TypedState::save) and
 ///   [`load`](TypedState::load), with a version number or in a format like JSON.
 pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     /// The type of the commands that change the state.
@@ -90,15 +106,30 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     /// random number into the command instead.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
-    /// The whole state as bytes, for a snapshot.
+    /// A command as bytes, for the log. If it fails, or the bytes cannot be decoded again, the command
+    /// is [`Invalid`](crate::node::SubmitError::Invalid).
+    fn encode_command(command: &Self::Command) -> Result<Vec<u8>, Malformed> {
+        to_bincode(command)
+    }
+
+    /// The reverse of [`encode_command`](TypedState::encode_command). The bytes may come from any
+    /// member, and from any version of the program. Return an error for bytes that you do not know:
+    /// the node then fails instead of skipping the command. A start also tries some zeroes, to find out
+    /// whether this is still bincode.
+    fn decode_command(bytes: &[u8]) -> Result<Self::Command, Malformed> {
+        from_bincode(bytes)
+    }
+
+    /// The whole state as bytes, for a snapshot. An error or a panic fails only that snapshot.
     fn save(&self) -> Result<Vec<u8>, Malformed> {
-        user_value::encode(self, Vec::new())
+        depth::check(self, STATE_LEVELS_MAX)?;
+        to_bincode(self)
     }
 
     /// Rebuilds the state from bytes that [`save`](TypedState::save) returned. The bytes may come
     /// from any member, and from any earlier version of the program.
     fn load(bytes: &[u8]) -> Result<Self, Malformed> {
-        user_value::decode(bytes)
+        from_bincode(bytes)
     }
 
     /// See [`StateMachine::cluster_level`].
@@ -110,6 +141,22 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     fn cluster_level_command(_level: u32) -> Option<Self::Command> {
         None
     }
+}
+
+/// Encodes a value in the default encoding of commands and states.
+pub fn to_bincode<T: Serialize>(value: &T) -> Result<Vec<u8>, Malformed> {
+    user_value::encode(value)
+}
+
+/// Decodes what [`to_bincode`] has encoded, for example the commands from before your own encoding.
+pub fn from_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    user_value::decode(bytes)
+}
+
+/// Whether `decode` is [`from_bincode`] for `T`, judged by its error, which names the type.
+fn is_bincode<T: DeserializeOwned>(decode: fn(&[u8]) -> Result<T, Malformed>) -> bool {
+    let error_of = |decode: fn(&[u8]) -> Result<T, _>| catch_panic(|| decode(&[0; 37]).err());
+    error_of(decode) == error_of(from_bincode)
 }
 
 /// Wraps a [`TypedState`] and implements [`StateMachine`] for it. The wrapper dereferences to the
@@ -134,12 +181,16 @@ impl<T: TypedState> Typed<T> {
         typed
     }
 
-    /// Encodes a command for the log. Fails if the encoded bytes cannot be decoded again.
+    /// Encodes a command for the log. Fails if it is nested more than 512 levels deep, or if the
+    /// encoded bytes cannot be decoded again.
     pub fn encode(command: &T::Command) -> Result<Bytes, Malformed> {
-        let bytes = user_value::encode(command, COMMAND_PREFIX.to_vec())?;
+        depth::check(command, COMMAND_LEVELS_MAX)?;
         // Once in the log, a command that cannot be decoded would stop every member.
-        user_value::decode::<T::Command>(&bytes[COMMAND_PREFIX.len()..])?;
-        Ok(bytes.into_boxed_slice().into())
+        let checked = T::encode_command(command).and_then(|it| T::decode_command(&it).map(|_| it));
+        let bytes = checked.map_err(|why| {
+            Malformed(format!("{why}; correct its serde attributes, or its `encode_command`"))
+        })?;
+        Ok([COMMAND_PREFIX, &bytes].concat().into())
     }
 
     /// Saves the state and checks that it loads again. Log entries are deleted once a snapshot covers
@@ -167,7 +218,7 @@ impl<T: TypedState> StateMachine for Typed<T> {
         let Some(encoded) = command.strip_prefix(COMMAND_PREFIX) else {
             return Err(Malformed::new("these bytes are not a typed command: use `submit`"));
         };
-        match user_value::decode(encoded) {
+        match T::decode_command(encoded) {
             Ok(command) => Ok(self.state.apply(command)),
             Err(why) => Err(self.record_failure(format!(
                 "entry {at}: {why}; run the version of the program that submitted it, or a newer one"
@@ -195,6 +246,15 @@ impl<T: TypedState> StateMachine for Typed<T> {
 
     fn failure(&self) -> Option<&Malformed> {
         self.failure.get()
+    }
+
+    fn stored_types(&self) -> Option<StoredTypes> {
+        let has_default_commands = is_bincode(T::decode_command);
+        let has_default_state = self.state.save() == to_bincode(&self.state) && is_bincode(T::load);
+        Some(StoredTypes {
+            commands: Vec::from_iter(has_default_commands.then(trace::shape_of::<T::Command>)),
+            states: Vec::from_iter(has_default_state.then(trace::shape_of::<T>)),
+        })
     }
 
     fn cluster_level(&self) -> u32 {

@@ -1,0 +1,254 @@
+//! A program whose types would give stored bytes another meaning does not start, and no accepted
+//! command keeps a node from starting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
+use std::net::IpAddr;
+use std::num::NonZeroU8;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::node::StoppedNode;
+use raft_core::prelude::*;
+use raft_core::storage::disk::FileDisk;
+use raft_core::storage::simulated_disk::SimulatedDisk;
+use raft_core::typed::from_bincode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::node_support::{ADDRESSES, start_members};
+
+trait Data: Serialize + DeserializeOwned + Send + 'static {}
+impl<T: Serialize + DeserializeOwned + Send + 'static> Data for T {}
+
+/// Counts commands of the type `C`, and has room for a value of the type `V`.
+#[derive(Serialize, Deserialize)]
+struct Program<C, V = ()>(u32, Option<V>, #[serde(skip)] PhantomData<C>);
+
+impl<C: Data, V: Data> TypedState for Program<C, V> {
+    type Command = C;
+    type Reply = u32;
+
+    fn apply(&mut self, _command: C) -> u32 {
+        self.0 += 1;
+        self.0
+    }
+}
+
+fn program<C: Data, V: Data>() -> Typed<Program<C, V>> {
+    Typed::new(Program(0, None, PhantomData))
+}
+
+fn open<C: Data>(dir: &Path) -> Result<Node<Typed<Program<C>>>, String> {
+    Node::open(dir, program()).map_err(|error| error.to_string())
+}
+
+/// Why a program with the commands `New` does not open the directory of one with `Old`.
+fn refusal<Old: Data, New: Data>() -> Option<String> {
+    let dir = tempfile::tempdir().unwrap();
+    open::<Old>(dir.path()).unwrap();
+    let refusal = open::<New>(dir.path()).err();
+    assert!(open::<Old>(dir.path()).is_ok(), "the old program can come back");
+    refusal
+}
+
+#[track_caller]
+fn assert_refused<Old: Data, New: Data>(name: &str) {
+    let refusal = refusal::<Old, New>().expect("the start is refused");
+    assert!(refusal.contains(name), "{refusal}");
+}
+
+macro_rules! types {
+    ($($item:item)*) => { $(#[derive(Serialize, Deserialize)] $item)* };
+}
+
+types! {
+    enum Original { Add(u32), Pin(u32) }
+    enum Inserted { Add(u32), Delete(u32), Pin(u32) }
+    enum Swapped { Pin(u32), Add(u32) }
+    enum Removed { Pin(u32) }
+    enum Signed { Add(u32), Pin(i32) }
+    enum Appended { Add(u32), Pin(u32), Delete(u32) }
+    enum AppendedTwice { Add(u32), Pin(u32), Clear(u32), Delete(u32) }
+    enum Renamed { Add(u32), Keep { id: Id } }
+    enum Aliased { #[serde(alias = "Add", alias = "Aaa")] Insert(u32), Pin(u32) }
+    struct Id(u32);
+    struct Transfer { from: u32, to: u32 }
+    struct Reversed { to: u32, from: u32 }
+    struct Relabelled { source: u32, to: u32 }
+    struct Wrapper<T> { #[serde(alias = "a")] validated: Answer, inner: T }
+    enum Tree<T> { Branch(Vec<Tree<T>>, Box<Tree<T>>), Leaf(T) }
+    enum Nested { Level(Box<Nested>), End }
+}
+
+/// Refuses most values.
+#[derive(Serialize, Deserialize)]
+#[serde(try_from = "u8")]
+struct Answer(u8);
+
+impl TryFrom<u8> for Answer {
+    type Error = &'static str;
+
+    fn try_from(number: u8) -> Result<Answer, &'static str> {
+        if number == 42 { Ok(Answer(number)) } else { Err("not the answer") }
+    }
+}
+
+#[test]
+fn a_variant_or_field_that_has_moved_or_changed_is_named() {
+    assert_refused::<Original, Inserted>("Pin");
+    assert_refused::<Original, Swapped>("Add");
+    assert_refused::<Original, Removed>("Pin");
+    assert_refused::<Original, Signed>("Pin");
+    assert_refused::<Transfer, Reversed>("from");
+    assert_refused::<u64, f64>("f64");
+}
+
+#[test]
+fn a_change_is_found_at_any_depth() {
+    type Deep<T> = Wrapper<BTreeMap<u8, (IpAddr, NonZeroU8, String, Option<Tree<T>>)>>;
+    assert_refused::<Deep<Original>, Deep<Inserted>>("Pin");
+    assert_refused::<(Tree<u8>, Tree<Original>), (Tree<u8>, Tree<Inserted>)>("Pin");
+    assert_eq!(refusal::<Deep<Original>, Deep<Appended>>(), None);
+}
+
+#[test]
+fn changes_that_keep_the_meaning_are_accepted() {
+    assert_eq!(refusal::<Original, Appended>(), None);
+    assert_eq!(refusal::<Original, Renamed>(), None);
+    assert_eq!(refusal::<Original, Aliased>(), None);
+    assert_eq!(refusal::<BTreeMap<u8, Id>, Vec<(u8, u32)>>(), None);
+    assert_eq!(refusal::<Transfer, Relabelled>(), None);
+    assert_eq!(refusal::<Transfer, (u32, Id)>(), None);
+    assert_eq!(refusal::<Vec<Box<u8>>, BTreeSet<u8>>(), None);
+    assert_eq!(refusal::<String, Bytes>(), None);
+}
+
+#[test]
+fn an_older_program_does_not_make_a_directory_forget_a_variant() {
+    let dir = tempfile::tempdir().unwrap();
+    open::<Appended>(dir.path()).unwrap();
+    open::<Original>(dir.path()).unwrap();
+    assert!(open::<AppendedTwice>(dir.path()).err().unwrap().contains("Delete"));
+}
+
+#[test]
+fn the_type_of_the_state_matters_once_there_is_a_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    Node::open(dir.path(), program::<(), Transfer>()).unwrap().submit(()).wait().unwrap();
+    Node::open(dir.path(), program::<(), Original>()).unwrap().snapshot_now().wait().unwrap();
+    let refusal = Node::open(dir.path(), program::<(), Inserted>()).err().unwrap().to_string();
+    assert!(refusal.contains("Pin"), "{refusal}");
+    Node::open(dir.path(), program::<(), Appended>()).unwrap();
+}
+
+#[test]
+fn a_recovery_and_a_new_member_are_refused_too() {
+    let dir = tempfile::tempdir().unwrap();
+    open::<Original>(dir.path()).unwrap().submit(Original::Pin(1)).wait().unwrap();
+    let stopped = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
+    assert!(
+        stopped.restore(&mut program::<Inserted, ()>()).unwrap_err().to_string().contains("Pin")
+    );
+
+    let (network, disk) = (InMemoryNetwork::new(), Arc::new(SimulatedDisk::default()));
+    let nodes = start_members(&network, &NodeOptions::default(), program::<Original, ()>);
+    nodes[0].submit(Original::Pin(1)).wait().unwrap();
+    let (options, bind) = (MemberOptions::join([ADDRESSES[0]]), || network.bind("d:1"));
+    let result =
+        Node::open_member_on(disk.clone(), options.clone(), program::<Inserted, ()>(), bind());
+    assert!(result.err().unwrap().to_string().contains("Pin"));
+    let node = Node::open_member_on(disk, options, program::<Appended, ()>(), bind()).unwrap();
+    assert_eq!(node.read(|it| it.0).wait(), Ok(1));
+}
+
+#[test]
+fn a_damaged_or_missing_record_of_the_types_is_written_again() {
+    for contents in [None, Some(""), Some("neither bincode nor a checksum")] {
+        let dir = tempfile::tempdir().unwrap();
+        open::<Original>(dir.path()).unwrap();
+        let file = dir.path().join("TYPES");
+        std::fs::remove_file(&file).unwrap();
+        contents.inspect(|text| std::fs::write(&file, text).unwrap());
+        open::<Original>(dir.path()).unwrap();
+        assert!(open::<Inserted>(dir.path()).is_err());
+    }
+}
+
+/// Stores its commands as JSON, and still reads those of `Program<Original>`.
+#[derive(Default, Serialize, Deserialize)]
+struct JsonProgram(u32, Option<()>);
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Tagged {
+    Note {
+        #[serde(flatten)]
+        fields: serde_json::Value,
+    },
+    Pin {
+        #[serde(default)]
+        id: u32,
+    },
+}
+
+impl TypedState for JsonProgram {
+    type Command = Tagged;
+    type Reply = u32;
+
+    fn apply(&mut self, command: Tagged) -> u32 {
+        self.0 += match command {
+            Tagged::Note { fields } => fields["weight"].as_u64().unwrap() as u32,
+            Tagged::Pin { id } => id,
+        };
+        self.0
+    }
+
+    fn encode_command(command: &Tagged) -> Result<Vec<u8>, Malformed> {
+        Ok([&b"json"[..], &serde_json::to_vec(command).unwrap()].concat())
+    }
+
+    fn decode_command(bytes: &[u8]) -> Result<Tagged, Malformed> {
+        match bytes.strip_prefix(b"json") {
+            Some(json) => serde_json::from_slice(json).map_err(|why| Malformed(why.to_string())),
+            None => from_bincode(bytes)
+                .map(|(Original::Add(id) | Original::Pin(id))| Tagged::Pin { id }),
+        }
+    }
+}
+
+#[test]
+fn a_log_moves_to_an_encoding_with_names() {
+    let dir = tempfile::tempdir().unwrap();
+    open::<Original>(dir.path()).unwrap().submit(Original::Pin(7)).wait().unwrap();
+    for sum in [107, 207] {
+        let node = Node::open(dir.path(), Typed::<JsonProgram>::default()).unwrap();
+        let note = Tagged::Note { fields: serde_json::json!({ "weight": 100, "tags": [null] }) };
+        assert_eq!(node.submit(note).wait(), Ok(sum));
+    }
+    let failure = open::<Original>(dir.path()).err().expect("the old program skips no command");
+    assert!(failure.contains("cannot be decoded"), "{failure}");
+}
+
+fn nested(depth: usize) -> Nested {
+    (1..depth).fold(Nested::End, |inner, _| Nested::Level(Box::new(inner)))
+}
+
+#[test]
+fn a_new_command_that_is_nested_too_deeply_is_invalid() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open::<Nested>(dir.path()).unwrap();
+    assert_eq!(node.submit(nested(512)).wait(), Ok(1));
+    for depth in [514, 8000] {
+        let result = node.submit(nested(depth)).wait();
+        assert!(matches!(&result, Err(SubmitError::Invalid(why)) if why.0.contains("512 levels")));
+    }
+}
+
+#[test]
+fn a_deep_command_of_an_earlier_release_is_applied() {
+    let dir = tempfile::tempdir().unwrap();
+    let command = [&b"\xfftyp"[..], &[0; 4 * 30_000], &1u32.to_le_bytes()].concat();
+    open::<Nested>(dir.path()).unwrap().submit_bytes(command).wait().unwrap().unwrap();
+    assert_eq!(open::<Nested>(dir.path()).unwrap().read(|it| it.0).wait(), Ok(1));
+}
