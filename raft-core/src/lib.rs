@@ -5,6 +5,7 @@
 //! | topic | see |
 //! |---|---|
 //! | your state machine | [`TypedState`](typed::TypedState); or, for a large state, [`StateMachine`](state_machine::StateMachine) |
+//! | a database as the state | [`applied_position`](state_machine::StateMachine::applied_position), [`streams`] |
 //! | more data than memory | [`values`] |
 //! | starting a node | [`Node::open`](node::Node::open), [`Node::open_member`](node::Node::open_member), [`MemberOptions`](node::MemberOptions) |
 //! | using it | [`Handle::submit`](node::Handle::submit), [`Handle::read`](node::Handle::read), [`Handle::status`](node::Handle::status), [`Handle::events`](node::Handle::events) |
@@ -130,6 +131,7 @@ pub mod replica;
 pub mod space;
 pub mod state_machine;
 pub mod storage;
+pub mod streams;
 pub mod transport;
 pub mod typed;
 pub mod types;

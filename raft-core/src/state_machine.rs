@@ -24,6 +24,10 @@ use crate::values::{ValueId, ValueStore};
 /// that reading, writing or sending one piece never causes a long pause.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
+/// The stack of a thread that runs the state machine's code, because serde recurses once for each
+/// level of a nested value. Only the part that is used takes memory.
+pub(crate) const STACK_BYTES: usize = 64 << 20;
+
 /// The replicated state, with commands as bytes and snapshots in pieces.
 ///
 /// ```
@@ -87,6 +91,25 @@ pub trait StateMachine: Send + 'static {
     fn failure(&self) -> Option<&Malformed> {
         None
     }
+
+    /// For a state that keeps itself on disk: the position that it has stored, or
+    /// [`LogPosition::ORIGIN`] if it is empty. A start neither restores nor replays up to there.
+    /// `None`, the default, is for a state that begins empty at each start.
+    ///
+    /// Store the `at` of each [`apply`](StateMachine::apply) in the same transaction as its change.
+    /// That need not be synced, because the log has whatever a crash takes. A restore has to remove
+    /// the position no later than with its first change.
+    ///
+    /// The state belongs to its data directory: a start is refused if the log does not lead up to
+    /// the position. Such a state cannot have a [`value_store`](StateMachine::value_store).
+    fn applied_position(&self) -> Option<LogPosition> {
+        None
+    }
+
+    /// Tells a state with an [`applied_position`](StateMachine::applied_position) that it is complete
+    /// up to `at`, which need not be a command. Called before `snapshot` and after a restore. Store
+    /// `at` and sync, or else the next start restores that snapshot.
+    fn set_applied_position(&mut self, _at: LogPosition) {}
 
     /// Whether readers keep so much old state alive that a replica with a limited log should slow
     /// writes down.

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use crate::membership::Membership;
+use crate::state_machine::Malformed;
 use crate::types::{Entry, HardState, Index, LogPosition, Payload, WriteId};
 
 /// A request to the disk. Writes are carried out in the order of their ids. The event
@@ -82,6 +83,24 @@ pub struct RecoveredState {
 }
 
 impl RecoveredState {
+    /// Whether a state that has applied the log up to `applied` can go on from there, instead of
+    /// being restored from the snapshot.
+    pub(crate) fn continues(&self, applied: LogPosition) -> Result<bool, Malformed> {
+        let snapshot = self.snapshot.as_ref().map_or(LogPosition::ORIGIN, |it| it.position);
+        if applied.index < snapshot.index && applied.term <= snapshot.term {
+            return Ok(false);
+        }
+        if applied == snapshot || self.entries.iter().any(|entry| entry.position == applied) {
+            return Ok(true);
+        }
+        Err(Malformed(format!(
+            "the state has applied entry {applied}, which is not in this log (it ends at {}). Use \
+             the data directory that belongs to this state. If that is lost, start with an empty \
+             state too",
+            self.last_position()
+        )))
+    }
+
     /// The position of the last entry, whether that is in the log or only in the snapshot.
     pub fn last_position(&self) -> LogPosition {
         self.entries.last().map_or(self.log_start, |entry| entry.position)

@@ -43,6 +43,7 @@ const LAYERS: [Layers; 3] = [
             ("log_writer", 3),
             ("value_job", 3),
             ("proposals", 3),
+            ("streams", 4),
             ("transport", 4),
             ("node", 4),
             ("internal", 5),

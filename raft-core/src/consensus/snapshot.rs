@@ -17,7 +17,7 @@ use super::raft::{CommonState, Raft, Role};
 use crate::config::Config;
 use crate::membership::Membership;
 use crate::message::Body;
-use crate::types::{LogPosition, NodeId, Term, Time, WriteId};
+use crate::types::{Index, LogPosition, NodeId, Term, Time, WriteId};
 use crate::write::{SnapshotMeta, SnapshotWrite};
 
 /// The snapshots in progress, in any role.
@@ -362,6 +362,18 @@ impl Raft {
     fn stop_receiving(&mut self, position: LogPosition) -> Option<IncomingSnapshot> {
         let receiving = &mut self.common.snapshots.receiving;
         receiving.take_if(|receiving| receiving.meta.position == position)
+    }
+
+    /// Tells a new node that its state machine has kept the entries up to `index`, which are
+    /// therefore committed. The snapshot is not restored.
+    pub(crate) fn resume_at(&mut self, index: Index) {
+        let Raft { common, role: Role::Follower(follower) } = self else {
+            unreachable!("a new node is a follower");
+        };
+        (common.snapshots.restoring, common.outbox.effects.restore) = (None, None);
+        common.log.commit(index);
+        common.log.mark_applied(index);
+        follower.matching_index = index;
     }
 
     /// Records that the state machine has been restored from the snapshot.

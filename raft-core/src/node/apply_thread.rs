@@ -15,14 +15,11 @@ use super::inbox::{ReadFn, StateEvent};
 use super::{lock, worker};
 use crate::consensus::event::ReadRefusal;
 use crate::replica::{Replica, STALL_TIMEOUT, StateJob};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{STACK_BYTES, StateMachine};
 use crate::types::Time;
 
 /// After this long a job begins no further command or query, so that the replies go out.
 const TIME_SLICE: Duration = Duration::from_millis(2);
-
-/// serde recurses once for each level of a nested value. Only the part that is used takes memory.
-const STACK_BYTES: usize = 64 << 20;
 
 /// The queries whose reads are confirmed, with their deadlines.
 type Queries<S> = Arc<Mutex<VecDeque<(Time, ReadFn<S>)>>>;

@@ -134,7 +134,7 @@ impl StoppedNode {
     }
 
     /// Restores the snapshot and applies *every* entry after it, committed or not. `state` must be
-    /// empty. Its [values](crate::values) stay in this directory, and are read from there.
+    /// empty, or have an [`applied_position`](StateMachine::applied_position). Its [values](crate::values) stay in this directory, and are read from there.
     ///
     /// This also reads a directory with the file `DISTRUSTED`, whose data may be wrong.
     pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<LogSummary, RecoverError> {
@@ -149,11 +149,15 @@ impl StoppedNode {
         if let Some(values) = state.value_store() {
             snapshots.open_values_read_only(values)?;
         }
-        if let Some(position) = snapshot {
+        let mut applied = state.applied_position().unwrap_or(LogPosition::ORIGIN);
+        if !recovered.continues(applied)?
+            && let Some(position) = snapshot
+        {
             restore_snapshot(state, snapshots.reader(position)?)?;
+            state.set_applied_position(position);
+            applied = position;
         }
-        let snapshot_index = snapshot.unwrap_or(LogPosition::ORIGIN).index;
-        for entry in recovered.entries.iter().filter(|entry| snapshot_index < entry.index()) {
+        for entry in recovered.entries.iter().filter(|entry| applied.index < entry.index()) {
             if let Payload::Command(command) = &entry.payload {
                 state.apply(entry.position, command);
             }

@@ -64,6 +64,8 @@ pub struct Replica<S: StateMachine> {
     /// `None` if another thread has it.
     state: Option<S>,
     deferred: Option<Box<DeferredCalls>>,
+    /// Whether the state keeps itself on disk.
+    is_state_kept: bool,
     state_failure: Option<Malformed>,
     /// The replies that no proposal has waited for; `None` if they are dropped.
     unclaimed_replies: Option<Vec<(LogPosition, S::Reply)>>,
@@ -115,8 +117,9 @@ struct RestoreProgress {
 }
 
 impl<S: StateMachine> Replica<S> {
-    /// A replica that starts from its disk. `state` must be empty: its contents are restored from
-    /// the snapshot and the log. At most `waiting_max` proposals, and as many reads, may wait.
+    /// A replica that starts from its disk. `state` must be empty, or have an
+    /// [`applied_position`](StateMachine::applied_position): what it lacks is restored from the
+    /// snapshot and the log. At most `waiting_max` proposals, and as many reads, may wait.
     ///
     /// # Panics
     /// When the settings are invalid ([`Config::first_error`]).
@@ -133,8 +136,11 @@ impl<S: StateMachine> Replica<S> {
             "a log that begins after {} needs a snapshot before it",
             recovered.log_start
         );
-        Replica {
+        let kept = state.applied_position();
+        let resumption = kept.map(|at| Ok(recovered.continues(at)?.then_some(at.index)));
+        let mut replica = Replica {
             raft: Raft::new(config, recovered, now),
+            is_state_kept: kept.is_some(),
             state: Some(state),
             deferred: None,
             state_failure: None,
@@ -163,7 +169,16 @@ impl<S: StateMachine> Replica<S> {
             values: None,
             end_cause: None,
             work: Box::default(),
+        };
+        match resumption {
+            Some(Ok(Some(index))) => {
+                replica.raft.resume_at(index);
+                replica.applied = index;
+            }
+            Some(Err(why)) => replica.end_if_failed(Some(why)),
+            Some(Ok(None)) | None => {}
         }
+        replica
     }
 
     /// Handles an input. If `now` is earlier than in a previous call, the later time is used. The

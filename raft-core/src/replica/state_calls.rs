@@ -154,9 +154,14 @@ impl<S: StateMachine> Replica<S> {
 
     /// The last entry that the state may apply now.
     pub(super) fn applicable(&self) -> Index {
-        match self.raft.common.snapshots.is_restoring() {
-            true => self.applied,
-            false => self.raft.log().committed(),
+        let log = self.raft.log();
+        if self.raft.common.snapshots.is_restoring() {
+            self.applied
+        } else if self.is_state_kept {
+            // Otherwise a crash could leave the state ahead of the log.
+            log.committed().min(log.durable())
+        } else {
+            log.committed()
         }
     }
 
@@ -220,7 +225,7 @@ impl<S: StateMachine> Replica<S> {
         self.raft.hand_over_to_better_state();
     }
 
-    fn end_if_failed(&mut self, failure: Option<Malformed>) {
+    pub(super) fn end_if_failed(&mut self, failure: Option<Malformed>) {
         if failure.is_some() && !self.has_ended() {
             self.state_failure = failure;
             self.end(UnknownOutcomeCause::Failed);

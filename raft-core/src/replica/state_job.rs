@@ -112,9 +112,14 @@ impl Task {
                     RestoreStep::Piece(_) => RestoreStep::Piece(Bytes::new()),
                     other => other.clone(),
                 };
-                Done::Restored(position, kind, state.restore(step))
+                let result = state.restore(step);
+                if kind == RestoreStep::End && result.is_ok() && state.failure().is_none() {
+                    state.set_applied_position(position);
+                }
+                Done::Restored(position, kind, result)
             }
             Task::Snapshot(position, membership) => {
+                state.set_applied_position(position);
                 let source = snapshot_or_error(state);
                 Done::Snapshot(SnapshotJob { position, membership, source })
             }

@@ -16,6 +16,7 @@ mod encrypted_log;
 mod ended_node;
 mod full_disk;
 mod golden;
+mod kept_state;
 mod levels;
 mod member_cluster;
 mod meta_crash;

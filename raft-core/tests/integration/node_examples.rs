@@ -1,6 +1,9 @@
 //! Runs the examples. Most are compiled into this test binary, which is faster than building each
 //! one separately.
 
+#[path = "../../examples/database.rs"]
+#[expect(dead_code, reason = "`main` is unused, because the test calls `run` directly")]
+mod database;
 #[path = "../../examples/lock_service.rs"]
 mod lock_service;
 #[path = "../../examples/queue.rs"]
@@ -9,6 +12,7 @@ mod queue;
 #[expect(dead_code, reason = "`main` is unused, because the test calls `run` directly")]
 mod three_processes;
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::Path;
@@ -16,12 +20,12 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use raft_core::node::random_bits;
+use raft_core::node::{NodeOptions, random_bits};
 
 use crate::node_support::TIMEOUT;
 
-/// If this environment variable is set, the test binary acts as one process of the example
-/// `three_processes`. The value contains its arguments, one per line.
+/// If this environment variable is set, the test binary acts as one process of an example.
+/// The value contains its arguments, one per line.
 const ARGUMENTS_VARIABLE: &str = "THREE_PROCESSES_ARGUMENTS";
 
 #[test]
@@ -67,7 +71,7 @@ fn the_queue_hands_out_each_job_once() {
     queue::main().unwrap();
 }
 
-/// A process of the example `three_processes`. Dropping it kills it.
+/// A process of the example `three_processes` or `database`. Dropping it kills it.
 struct Process {
     child: Child,
     stdout_lines: Receiver<String>,
@@ -75,8 +79,13 @@ struct Process {
 
 impl Process {
     fn start(dir: &Path, address: &str, members: &[String]) -> Process {
+        Process::start_as("three_processes_lose_no_word", dir, address, members)
+    }
+
+    /// `test` is the test that runs the example when it finds the arguments.
+    fn start_as(test: &str, dir: &Path, address: &str, members: &[String]) -> Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["three_processes_lose_no_word", "--nocapture"]);
+        command.args([test, "--nocapture"]);
         command.env(
             ARGUMENTS_VARIABLE,
             format!("{}\n{address}\n{}", dir.display(), members.join("\n")),
@@ -206,4 +215,61 @@ fn a_wiped_first_process_stops_serving_when_its_cluster_returns() {
 
     std::fs::remove_file(dir(0).join("ALONE")).unwrap();
     assert!(start(0).ask("").starts_with("words: stray"));
+}
+
+/// Each round kills a process while all three count words; one round also deletes its directory,
+/// and one kills all. A word is sent once, so a count of 2 would be a command that was applied twice.
+#[test]
+fn the_database_applies_each_command_once() {
+    if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
+        let mut options = NodeOptions::default();
+        (options.config.snapshot_entries, options.config.retained_bytes_min) = (25, 0);
+        return database::run(&Vec::from_iter(arguments.lines().map(str::to_owned)), options)
+            .unwrap();
+    }
+    let (root, members) = (tempfile::tempdir().unwrap(), free_addresses());
+    let dir = |index: usize| root.path().join(index.to_string());
+    let test = "the_database_applies_each_command_once";
+    let start = |index: usize| Process::start_as(test, &dir(index), &members[index], &members);
+    let mut processes = Vec::from_iter((0..3).map(start));
+    processes.iter().for_each(|process| drop(process.wait_until_ready()));
+    let mut acknowledged = Vec::new();
+    let rounds = std::env::var("ROUNDS").map_or(8, |it| it.parse().unwrap());
+    for round in 0..rounds {
+        let word = |index: usize, number: usize| format!("{round}.{index}.{number}");
+        for (index, process) in processes.iter_mut().enumerate() {
+            let stdin = process.child.stdin.as_mut().unwrap();
+            (0..20).for_each(|number| writeln!(stdin, "{}", word(index, number)).unwrap());
+        }
+        let victims = if round % 8 == 5 { 0..3 } else { round % 3..round % 3 + 1 };
+        let answers_before_kill = 1 + random_bits() as usize % 15;
+        for index in (victims.start..3).chain(0..victims.start) {
+            let count = if victims.contains(&index) { answers_before_kill } else { 20 };
+            for number in 0..count {
+                let answer = processes[index].stdout_lines.recv_timeout(TIMEOUT).unwrap();
+                assert!(answer == "counted: 1" || answer.starts_with("failed"), "{answer}");
+                acknowledged.extend((answer == "counted: 1").then(|| word(index, number)));
+            }
+            // All at once, so that none waits for a majority that is gone.
+            if index + 1 == victims.end {
+                processes[victims.clone()].iter_mut().for_each(|it| it.child.kill().unwrap());
+            }
+        }
+        for index in victims.clone() {
+            processes[index].child.wait().unwrap();
+            if round % 8 == 3 {
+                std::fs::remove_dir_all(dir(index)).unwrap();
+            }
+            processes[index] = start(index);
+        }
+        processes[victims].iter().for_each(|process| drop(process.wait_until_ready()));
+    }
+    assert!(10 * rounds < acknowledged.len());
+    for process in &mut processes {
+        let rows = process.ask("");
+        let rows = serde_json::Deserializer::from_str(&rows).into_iter::<(String, u64)>();
+        let counts = BTreeMap::from_iter(rows.map(Result::unwrap));
+        assert!(counts.values().all(|count| *count == 1), "{counts:?}");
+        assert!(acknowledged.iter().all(|word| counts.contains_key(word)));
+    }
 }

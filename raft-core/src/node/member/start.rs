@@ -24,6 +24,7 @@ use crate::storage::meta::DataDir;
 use crate::transport::{MemberTransport, RequestError};
 use crate::typed::StoredTypes;
 use crate::types::Time;
+use crate::write::RecoveredState;
 
 impl<S: StateMachine> Node<S> {
     /// Starts a member of a cluster in this directory. Start it the same way every time; what
@@ -148,6 +149,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let give_up_at = self.clock.now() + options.join_timeout;
         let mut is_joining = false;
         if dir.meta().cluster.is_none() {
+            // A state from another directory must not make this node take a member's place.
+            let kept = state.applied_position().map(|at| RecoveredState::default().continues(at));
+            kept.transpose().map_err(|why| OpenError::WrongState(why.0))?;
             let decision = self.find_cluster(give_up_at, report)?;
             is_joining = matches!(decision, BootstrapDecision::Join(_));
             if is_joining && let Some(types) = state.stored_types() {
