@@ -10,12 +10,15 @@ pub use crate::node::sources::{Exclusion, Sources};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
 use crate::replica::Replica;
-use crate::state_machine::StateMachine;
+pub use crate::replica::state_calls::STALL_TIMEOUT;
+pub use crate::replica::state_job::StateJob;
+use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
 use crate::storage::snapshot::SnapshotStore;
+use crate::types::Time;
 use crate::values::ValueStore;
 
 /// Makes a new replica watch out for damage in its directory, and for being an old copy.
@@ -30,6 +33,49 @@ pub fn guard_disk<S: StateMachine>(
 /// request a change of threads.
 pub fn call_state_in_passes(node: &mut OpenedNode) {
     node.is_state_called_in_passes = true;
+}
+
+/// What the simulator needs to drive a replica as a node does. See `replica/state_calls.rs`.
+pub trait ReplicaDriver {
+    /// Makes a new replica hand out its calls into the state machine as jobs.
+    fn use_state_jobs(&mut self);
+    /// The next job, unless one is under way.
+    fn next_state_job(&mut self) -> Option<StateJob>;
+    /// Runs and finishes the job under way.
+    fn run_state_job(&mut self, now: Time, job: StateJob, should_pause: impl FnMut() -> bool);
+    /// Asks whether the snapshot whose pieces are written may be published.
+    fn ask_to_publish_snapshot(&mut self);
+    /// Whether that is confirmed by now.
+    fn may_publish_snapshot(&mut self) -> bool;
+}
+
+impl<S: StateMachine> ReplicaDriver for Replica<S> {
+    fn use_state_jobs(&mut self) {
+        self.defer_state_calls();
+    }
+
+    fn next_state_job(&mut self) -> Option<StateJob> {
+        self.take_state_job(false)
+    }
+
+    fn run_state_job(&mut self, now: Time, job: StateJob, should_pause: impl FnMut() -> bool) {
+        let state = self.deferred_state().as_mut().expect("the state is here");
+        let report = job.run(state, should_pause);
+        self.finish_state_job(now, report);
+    }
+
+    fn ask_to_publish_snapshot(&mut self) {
+        self.confirm_snapshot();
+    }
+
+    fn may_publish_snapshot(&mut self) -> bool {
+        self.take_snapshot_confirmation()
+    }
+}
+
+/// The next piece, or whatever is wrong with the source.
+pub fn next_valid_piece(source: &mut dyn SnapshotSource) -> Result<Option<Bytes>, Malformed> {
+    crate::state_machine::next_valid_piece(source)
 }
 
 /// Tells a store which values a command may add, so that the log can replace a damaged one.

@@ -5,6 +5,7 @@ use std::fmt;
 use std::hash::Hash;
 
 use bytes::Bytes;
+use raft_core::state_machine::StateMachine;
 use raft_core::typed::{Typed, TypedState};
 use twox_hash::XxHash64;
 
@@ -120,7 +121,7 @@ impl<T: Simulated> SimpleApp for Typed<T> {
     }
 
     fn validate(&self) -> Result<(), String> {
-        match raft_core::state_machine::StateMachine::failure(self) {
+        match self.failure().cloned().or_else(|| self.snapshot().try_next_piece().err()) {
             Some(failure) => Err(failure.to_string()),
             None => T::check(self),
         }

@@ -22,8 +22,8 @@ mod membership_changes;
 mod quarantine;
 mod rollback;
 mod space;
-mod state_calls;
-mod state_job;
+pub(crate) mod state_calls;
+pub(crate) mod state_job;
 mod values;
 mod work;
 

@@ -327,12 +327,12 @@ pub enum CallStep<A: App> {
     End(A::Answer),
 }
 
-/// A digest of a whole state, taken from the bytes of its snapshot.
+/// A digest of a whole state, taken from the bytes of its snapshot, up to any error.
 pub fn whole_state_digest(state: &impl StateMachine) -> u64 {
     use std::hash::Hasher;
     let mut digest = XxHash64::default();
     let mut source = state.snapshot();
-    while let Some(piece) = source.next_piece() {
+    while let Ok(Some(piece)) = source.try_next_piece() {
         digest.write(&piece);
     }
     digest.finish()

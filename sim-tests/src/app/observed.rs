@@ -4,6 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use raft_core::state_machine::{
@@ -56,6 +57,7 @@ pub struct ObservedState<A: App> {
     events: RefCell<VecDeque<(StateEvent, u64)>>,
     taken_reply_digest: Cell<u64>,
     restore_error: Option<Malformed>,
+    injected_failure: Arc<OnceLock<Malformed>>,
 }
 
 /// Something that happened to a state machine.
@@ -96,12 +98,18 @@ impl<A: App> ObservedState<A> {
             events,
             taken_reply_digest: Cell::new(0),
             restore_error: None,
+            injected_failure: Arc::default(),
         }
     }
 
     /// Why the state machine has refused an entry or a snapshot.
     pub(crate) fn refusal(&self) -> Option<&Malformed> {
         self.inner.failure().or(self.restore_error.as_ref())
+    }
+
+    /// Setting it fails the state machine.
+    pub(crate) fn injected_failure(&self) -> Arc<OnceLock<Malformed>> {
+        Arc::clone(&self.injected_failure)
     }
 
     /// The application's state.
@@ -155,6 +163,10 @@ impl<A: App> StateMachine for ObservedState<A> {
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         self.inner.snapshot()
+    }
+
+    fn failure(&self) -> Option<&Malformed> {
+        self.injected_failure.get()
     }
 
     fn value_store(&self) -> Option<&ValueStore> {

@@ -421,6 +421,14 @@ described_enum! {
     ReplicaOutvoted,
     /// all members healed from the last copy of a value
     HealedFromLastCopy,
+
+    // The marks below are about the code of the state machine.
+    /// a snapshot was installed while entries were being applied
+    SnapshotOvertookApply,
+    /// the source of a snapshot had a flaw
+    SnapshotSourceFailed,
+    /// a leader whose state machine hung gave way
+    HungLeaderGaveWay,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -67,6 +67,12 @@ pub trait View<A: App> {
     /// How many messages, requests and log writes are queued in the node on this machine.
     fn waiting_input_count(&self, machine: Machine) -> usize;
 
+    /// Whether a fault slows down the state machine on this machine.
+    #[doc(hidden)]
+    fn has_slow_state(&self, _machine: Machine) -> bool {
+        false
+    }
+
     /// Whether the program on this machine supports fewer levels than the newest one.
     fn has_older_program(&self, _machine: Machine) -> bool {
         false

@@ -45,6 +45,21 @@ pub enum AddedFault {
     },
     /// A pack of values gets a flipped bit or some zeroes, or is cut short.
     RotPack { target: Target },
+    /// Each job of the state machine takes `call_time`. In a script with this fault, all nodes call
+    /// their state machines on a thread of its own.
+    SlowState {
+        target: Target,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        #[serde(with = "duration")]
+        call_time: Duration,
+    },
+    /// The sources of new snapshots fail at some piece.
+    BadSnapshots {
+        target: Target,
+        #[serde(with = "duration")]
+        lasts: Duration,
+    },
     /// When the cluster has recovered from all other faults, it stops, and every disk is damaged.
     /// Everything keeps one good copy, so the cluster has to recover again.
     RotEverywhere {},
@@ -86,6 +101,8 @@ pub enum Drill {
     SecondCluster,
     /// A value has one good copy left.
     LastCopy,
+    /// State machines hang.
+    HungState,
     /// Replicas differ. No drill follows this one.
     Comparison,
 }

@@ -28,6 +28,7 @@ mod sequences;
 mod shrink;
 mod space;
 mod text;
+mod user_code;
 mod values;
 
 use std::time::Duration;

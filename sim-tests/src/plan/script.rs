@@ -5,6 +5,7 @@ use super::damage::add_damage;
 use super::generate_levels::add_levels;
 use super::sequences::add_sequences;
 use super::space::add_space_limits;
+use super::user_code::add_user_code_faults;
 use super::values::add_values;
 use super::{AnyFault, Fault, LevelSettings, Plan, SpaceSettings, Timed, ValueSettings, generate};
 
@@ -22,7 +23,7 @@ pub struct Script {
 
 impl Script {
     /// The plan of [`generate()`] for `seed`, with programs, upgrades, small disks, quotas,
-    /// sequences of faults, values in files, and more damage.
+    /// sequences of faults, values in files, more damage, and faults of the state machine.
     pub fn generate(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
         add_levels(&mut script);
@@ -30,6 +31,7 @@ impl Script {
         add_sequences(&mut script);
         add_values(&mut script);
         add_damage(&mut script);
+        add_user_code_faults(&mut script);
         script
     }
 

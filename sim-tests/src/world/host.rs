@@ -10,6 +10,7 @@
 //! This file has the types and small queries. `events/` has the code that changes the state.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::error::Error;
 use std::hash::Hasher;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use raft_core::bootstrap::BootstrapDecision;
 use raft_core::cluster::Driver;
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
+use raft_core::internal::{StateJob, next_valid_piece};
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
@@ -127,6 +129,9 @@ pub(super) struct FaultEffects {
     pub(super) exempt_file_kind: Option<FileKind>,
     /// A storage call, or reading or writing a piece of a snapshot, takes this much longer.
     pub(super) disk_delay: Duration,
+    /// A job of the state machine takes this much longer.
+    pub(super) call_time: Duration,
+    pub(super) has_bad_snapshots: bool,
     /// Timers fire late, by up to this time.
     pub(super) timer_delay_max: Duration,
     /// The answers that this machine sends to clients are lost.
@@ -253,6 +258,8 @@ pub(super) struct RunningNode<A: App> {
     pub(super) file_remover: FileRemover,
     pub(super) snapshot_store: SnapshotStore,
     pub(super) snapshot_job: Option<SnapshotJob>,
+    /// With the time at which it ends if it is slow.
+    pub(super) state_job: Option<(StateJob, Time)>,
     /// Reads parts of snapshot files for `read_jobs`.
     pub(super) snapshot_file_reader: SnapshotFileReader,
     pub(super) read_jobs: VecDeque<ReadJob>,
@@ -287,6 +294,8 @@ pub(super) struct RunningNode<A: App> {
 /// the fields in this order.
 #[derive(Default)]
 pub(super) struct Inbox {
+    /// A job of the state machine whose time is over.
+    pub(super) state_job: Option<StateJob>,
     /// Results of the node's own storage jobs.
     pub(super) io_results: VecDeque<Input>,
     pub(super) messages: VecDeque<(DeliveryId, Machine, Message)>,
@@ -327,6 +336,9 @@ pub(super) struct SnapshotJob {
     pub(super) hasher: XxHash64,
     /// Whether all pieces of the state are written, so that only the file's footer is missing.
     pub(super) has_written_all_pieces: bool,
+    /// Whether the job waits until the replica lets it publish the file.
+    pub(super) awaits_confirmation: bool,
+    pub(super) is_spoiled: bool,
 }
 
 /// A part of a snapshot to read. A `Chunk` is sent to a follower. A `RestorePiece` is loaded into
@@ -507,6 +519,8 @@ impl SnapshotJob {
             packing_steps: None,
             hasher,
             has_written_all_pieces: false,
+            awaits_confirmation: false,
+            is_spoiled: false,
         }
     }
 
@@ -515,12 +529,13 @@ impl SnapshotJob {
     pub(super) fn step(
         &mut self,
         snapshots: &SnapshotStore,
-    ) -> Result<Option<SnapshotMeta>, StorageError> {
+    ) -> Result<Option<SnapshotMeta>, Box<dyn Error>> {
         let Some(writer) = &mut self.writer else {
             let writer = self.writer.insert(snapshots.new_writer(self.position, &self.membership)?);
             let ids = self.source.value_ids();
             self.packing_steps = (!ids.is_empty()).then_some(0);
-            return writer.name_values(ids).map(|()| None);
+            writer.name_values(ids)?;
+            return Ok(None);
         };
         if let Some(count) = self.packing_steps {
             self.packing_steps = writer.pack_next_values()?.then_some(count + 1);
@@ -528,9 +543,9 @@ impl SnapshotJob {
         }
         if self.has_written_all_pieces {
             let writer = self.writer.take().expect("the writer was checked above");
-            return writer.finish().map(Some);
+            return Ok(Some(writer.finish()?));
         }
-        match self.source.next_piece() {
+        match next_valid_piece(&mut *self.source)? {
             Some(piece) => {
                 self.hasher.write(&piece);
                 writer.write_piece(&piece)?;

@@ -416,6 +416,7 @@ impl<A: App> World<A> {
             ProcessEvent::SnapshotStep => self.run_snapshot_step(machine),
             ProcessEvent::SnapshotRead => self.finish_snapshot_read(machine),
             ProcessEvent::RepairStep => self.step_repair(machine),
+            ProcessEvent::StateJobStep => self.step_state_job(machine),
             ProcessEvent::ScrubStep => self.step_scrubber(machine),
             ProcessEvent::StopNode => self.stop_node(machine),
             ProcessEvent::Resume => self.emit_on_machine(machine, MachineEvent::Resumed),

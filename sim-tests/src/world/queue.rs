@@ -103,6 +103,8 @@ pub(super) enum ProcessEvent {
     RepairStep = 41,
     /// The pause of the scrubber is over.
     ScrubStep = 42,
+    /// A job of the state machine may have ended.
+    StateJobStep = 43,
 }
 
 impl Event {

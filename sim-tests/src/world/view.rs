@@ -38,6 +38,10 @@ impl<A: App> View<A> for WorldView<'_, A> {
         self.hosts[machine].running().map(|running| running.storage_stats())
     }
 
+    fn has_slow_state(&self, machine: Machine) -> bool {
+        !self.hosts[machine].faults.call_time.is_zero()
+    }
+
     fn has_older_program(&self, machine: Machine) -> bool {
         self.hosts[machine].has_older_program()
     }

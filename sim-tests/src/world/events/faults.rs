@@ -106,10 +106,18 @@ impl<A: App> World<A> {
             host.faults = FaultEffects::default();
         }
         for (fault, active_on) in self.faults.iter().zip(&self.active_faults) {
-            let (Some(machine), AnyFault::Basic(fault)) = (*active_on, fault.what) else {
-                continue;
-            };
+            let Some(machine) = *active_on else { continue };
             let effects = &mut self.hosts[machine].faults;
+            let fault = match fault.what {
+                AnyFault::Basic(fault) => fault,
+                AnyFault::Added(fault) => {
+                    if let AddedFault::SlowState { call_time, .. } = fault {
+                        effects.call_time = effects.call_time.max(call_time);
+                    }
+                    effects.has_bad_snapshots |= matches!(fault, AddedFault::BadSnapshots { .. });
+                    continue;
+                }
+            };
             match fault {
                 Fault::FullDisk { exempt_file_kind, .. } => {
                     // If two full-disk faults overlap, a kind of file has room only if both faults
@@ -154,6 +162,7 @@ impl<A: App> World<A> {
                     AddedFault::RollBack { .. } => self.drills.insert(0, (fault_index, machine)),
                     AddedFault::Drill { .. } => self.drills.push((fault_index, machine)),
                     AddedFault::RotPack { .. } => self.rot_pack(machine),
+                    AddedFault::SlowState { .. } | AddedFault::BadSnapshots { .. } => {}
                     AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
                     AddedFault::DuringChange { .. } => {
                         self.network.end_fault(fault_index);

@@ -7,6 +7,7 @@
 //! clients, calls                                   requests, at the client and in a node
 //! proposals                                        commands that take one entry or several
 //! values, value_checks                             the threads for values in files, and their rules
+//! user_code                                        slow state machines, and snapshots that fail
 //! cluster                                          the requests of `raft_core::cluster`
 //! membership                                       changes of the membership, new disks
 //! repair, rot_everywhere, rollback                 damaged disks, and old copies of them
@@ -46,6 +47,7 @@ mod storage;
 mod tasks;
 mod triggers;
 mod upkeep;
+mod user_code;
 mod value_checks;
 mod values;
 

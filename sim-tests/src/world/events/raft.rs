@@ -13,16 +13,18 @@ use raft_core::consensus::event::RoleName;
 use raft_core::message::{Body, Message};
 use raft_core::node::InboxLimits;
 use raft_core::replica::Input;
+use raft_core::state_machine::StateMachine;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::{ClusterId, Payload, Time};
 use raft_core::write::{SnapshotWrite, Write};
 
+use super::faults::MAINTENANCE_DOWNTIME;
 use crate::app::observed::StateEvent;
 use crate::app::{App, CallInput};
 use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
 use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{DeliveryId, Exit, LossReason, MachineEvent, TraceEvent};
-use crate::plan::Machine;
+use crate::plan::{CrashLoss, Machine};
 use crate::rules::Rule;
 use crate::world::host::{AppWork, Process, ReadJob, SnapshotJob};
 use crate::world::network::Delivery;
@@ -231,6 +233,7 @@ impl<A: App> World<A> {
     /// Runs one pass: the replica processes everything that has arrived, and then the work that it
     /// requests is carried out.
     pub(super) fn run_pass(&mut self, machine: Machine) {
+        self.finish_state_job(machine);
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local_now = host.clock.read(now);
@@ -310,6 +313,8 @@ impl<A: App> World<A> {
             self.begin_snapshot_jobs(machine, work);
         }
         self.begin_value_jobs(machine);
+        self.begin_state_job(machine);
+        self.publish_snapshot_if_confirmed(machine);
         self.tend_trust(machine, &work.send);
         if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
@@ -340,6 +345,9 @@ impl<A: App> World<A> {
             return self.fail_process(machine, Exit::Restore(why));
         }
         let Some(running) = self.hosts[machine].running() else { return };
+        if running.replica.has_ended() && running.replica.state().failure().is_some() {
+            return self.crash_and_restart(machine, MAINTENANCE_DOWNTIME, 0, CrashLoss::Nothing);
+        }
         if running.stop_deadline.is_some() {
             if running.replica.has_ended() {
                 return self.exit_process(machine, Exit::Stopped);
@@ -366,9 +374,10 @@ impl<A: App> World<A> {
         if let Some(request) = work.snapshot_job.take() {
             let position = request.position;
             self.emit_on_machine(machine, MachineEvent::SnapshotBegun(position));
+            let (source, is_spoiled) = self.maybe_spoil(machine, request.source);
             if let Some(running) = self.hosts[machine].running_mut() {
-                let job = SnapshotJob::new(position, request.membership, request.source);
-                running.snapshot_job = Some(job);
+                let job = SnapshotJob::new(position, request.membership, source);
+                running.snapshot_job = Some(SnapshotJob { is_spoiled, ..job });
             }
             self.schedule_snapshot_step(machine, false);
         }
@@ -459,7 +468,7 @@ impl<A: App> World<A> {
 
     /// Emits a trace event for each command that the state machine has applied and each snapshot
     /// that it has restored since the last call.
-    fn report_applied(&mut self, machine: Machine) {
+    pub(super) fn report_applied(&mut self, machine: Machine) {
         while let Some(running) = self.hosts[machine].running()
             && let Some(event) = running.replica.state().take_event()
         {

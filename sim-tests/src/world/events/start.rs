@@ -9,7 +9,7 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::guard_disk;
+use raft_core::internal::{ReplicaDriver, guard_disk};
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::replica::Replica;
 use raft_core::state_machine::StateMachine;
@@ -149,6 +149,9 @@ impl<A: App> World<A> {
         });
         let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
         let mut replica = Replica::new(config, recovered, state, pending_requests_max, local_time);
+        if self.has_apply_threads() {
+            replica.use_state_jobs();
+        }
         let host = &self.hosts[machine];
         let has_table =
             !host.has_first_program() && host.disk.contents(trust::ACKED_FILE).is_some();
@@ -210,6 +213,7 @@ impl<A: App> World<A> {
             snapshot_file_reader: SnapshotFileReader::new(snapshot_store.clone()),
             snapshot_store,
             snapshot_job: None,
+            state_job: None,
             read_jobs: VecDeque::new(),
             last_request_id: 0,
             proposals: BTreeMap::new(),

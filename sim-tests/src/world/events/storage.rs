@@ -8,6 +8,7 @@
 use std::hash::Hasher;
 use std::time::Duration;
 
+use raft_core::internal::ReplicaDriver;
 use raft_core::replica::Input;
 use raft_core::storage::disk::Disk;
 use raft_core::types::Time;
@@ -209,9 +210,17 @@ impl<A: App> World<A> {
         let Some(mut job) = running.snapshot_job.take() else { return };
         let position = job.position;
         match job.step(&running.snapshot_store) {
+            Ok(None) if job.has_written_all_pieces => {
+                job.awaits_confirmation = true;
+                running.snapshot_job = Some(job);
+                running.replica.ask_to_publish_snapshot();
+                self.wake_raft_thread(machine);
+            }
+            Ok(Some(_)) if job.is_spoiled => {
+                self.record_violation(Rule::I14, format!("{machine} publishes a bad snapshot"));
+            }
             Ok(None) => {
-                let needs_sync =
-                    job.has_written_all_pieces || job.packing_steps.is_some_and(|it| it % 2 == 1);
+                let needs_sync = job.packing_steps.is_some_and(|it| it % 2 == 1);
                 running.snapshot_job = Some(job);
                 self.schedule_snapshot_step(machine, needs_sync);
             }
@@ -231,6 +240,16 @@ impl<A: App> World<A> {
                 self.emit_on_machine(machine, MachineEvent::SnapshotFailed(position));
                 self.wake_raft_thread(machine);
             }
+        }
+    }
+
+    pub(super) fn publish_snapshot_if_confirmed(&mut self, machine: Machine) {
+        if let Some(running) = self.hosts[machine].running_mut()
+            && let Some(job) = running.snapshot_job.as_mut().filter(|it| it.awaits_confirmation)
+            && running.replica.may_publish_snapshot()
+        {
+            job.awaits_confirmation = false;
+            self.schedule_snapshot_step(machine, true);
         }
     }
 

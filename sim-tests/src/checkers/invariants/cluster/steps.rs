@@ -219,6 +219,7 @@ impl<A: App> ClusterRules<A> {
             // A node that was removed from the cluster need not take snapshots, and a full one may
             // have no room.
             let is_snapshot_due = !process.is_writing_snapshot
+                && !view.has_slow_state(machine)
                 && usage.is_none_or(|it| !it.report().is_full())
                 && raft.snapshot_due().is_some()
                 && !raft.status().is_removed;

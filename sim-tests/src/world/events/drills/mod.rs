@@ -6,6 +6,7 @@
 //! The steps of a story run the event loop themselves. They return `None` once a rule is broken.
 
 mod comparison;
+mod hung_state;
 mod last_copy;
 mod old_copy;
 mod recovery;
@@ -54,6 +55,7 @@ impl<A: App> World<A> {
                     Drill::LoneCopy => self.drill_lone_copy()?,
                     Drill::RecentCopy => self.drill_recent_copy()?,
                     Drill::SecondCluster => self.drill_second_cluster()?,
+                    Drill::HungState => self.drill_hung_state()?,
                     Drill::LastCopy => self.drill_last_copy()?,
                     // The replicas stay different.
                     Drill::Comparison => return self.drill_comparison(),
@@ -132,12 +134,16 @@ impl<A: App> World<A> {
 
     fn write(&mut self, via: Machine, count: u64) -> Option<()> {
         for _ in 0..count {
-            let (key, size) = (self.rng.below(4) as u16, self.rng.range(8..80) as u32);
-            let (via, kind, timeout) = (Some(via), OpKind::Put, self.a_while());
-            self.enqueue_op(ClientOp { client: 0, via, kind, key, size, timeout });
+            self.begin_write(via);
             self.expect("a write ends", |world| world.clients[0].is_idle())?;
         }
         Some(())
+    }
+
+    fn begin_write(&mut self, via: Machine) {
+        let (key, size) = (self.rng.below(4) as u16, self.rng.range(8..80) as u32);
+        let (via, kind, timeout) = (Some(via), OpKind::Put, self.a_while());
+        self.enqueue_op(ClientOp { client: 0, via, kind, key, size, timeout });
     }
 
     fn take_snapshots(&mut self, machines: &[Machine]) -> Option<()> {
