@@ -22,7 +22,7 @@
 //!                             Replica::take_work <- Raft::take_effects()
 //!                               |-> write -> WAL thread: append, sync -> Persisted(id)
 //!                               |-> send  -> Transport -> the peers' step -> their WAL -> ack
-//!                               '-> apply -> StateMachine::apply -> the reply, to the proposer
+//!                               '-> apply thread: StateMachine::apply -> the reply, to the proposer
 //! ```
 //!
 //! All decisions are made by synchronous, deterministic code; the threads around it wait and do IO.
