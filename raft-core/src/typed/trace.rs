@@ -52,10 +52,10 @@ pub(super) fn shape_of<T: DeserializeOwned>() -> Shape {
         let _ = catch_panic(|| T::deserialize(Probe { path, notes: &notes }).map(drop));
         (notes.found.take(), notes.part_id.get())
     };
-    trace(&probe)
+    trace(probe)
 }
 
-fn trace(probe: &dyn Fn(&[Step]) -> (Found, Option<u64>)) -> Shape {
+fn trace(probe: impl Fn(&[Step]) -> (Found, Option<u64>)) -> Shape {
     let (mut types, mut indexes) = (Vec::new(), BTreeMap::new());
     let mut waiting = VecDeque::from([(Vec::new(), probe(&[]).0)]);
     while let Some((path, found)) = waiting.pop_front() {
