@@ -41,9 +41,13 @@ impl WordCounts {
     fn open(file: &Path) -> Result<WordCounts> {
         let database = Arc::new(Database::create(file)?);
         let transaction = database.begin_write()?;
-        transaction.open_table(COUNTS)?;
         let (index, term) =
             transaction.open_table(APPLIED)?.get(())?.map_or((0, 0), |it| it.value());
+        // A crash at the end of a restore leaves contents without a position.
+        if index == 0 {
+            transaction.delete_table(COUNTS)?;
+        }
+        transaction.open_table(COUNTS)?;
         transaction.commit()?;
         let applied_at_start = LogPosition::new(Index(index), Term(term));
         Ok(WordCounts { database, applied_at_start, loader: Default::default(), failure: None })

@@ -98,7 +98,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// Store the `at` of each [`apply`](StateMachine::apply) in the same transaction as its change.
     /// That need not be synced, because the log has whatever a crash takes. A restore has to remove
-    /// the position no later than with its first change.
+    /// the position no later than with its first change. If a crash leaves contents without a
+    /// position, discard them.
     ///
     /// The state belongs to its data directory: a start is refused if the log does not lead up to
     /// the position. Such a state cannot have a [`value_store`](StateMachine::value_store).

@@ -65,7 +65,7 @@ impl Raft {
     }
 
     /// Called while our state machine hangs. Hands over only to a voter whose own is ahead or has
-    /// nothing to apply, so that a command that hangs everywhere causes no elections.
+    /// nothing to apply, so that a command that hangs everywhere causes no endless elections.
     pub(crate) fn hand_over_to_better_state(&mut self) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let applied_min = common.log.applied().next().min(common.log.committed());

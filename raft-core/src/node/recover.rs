@@ -123,6 +123,26 @@ impl StoppedNode {
         StorageError::io(self.disk.display_path(""), "use", io::Error::other(why)).into()
     }
 
+    /// Checks that `state` is empty, and gives the bytes of this directory their meaning.
+    pub(super) fn check_fit(
+        &self,
+        state: &impl StateMachine,
+        has_snapshot: bool,
+    ) -> Result<(), RecoverError> {
+        // The node's own state would get entries that may never be committed.
+        if let Some(at) = state.applied_position().filter(|at| *at != LogPosition::ORIGIN) {
+            return Err(Malformed(format!(
+                "the state has applied {at}; recover into an empty one"
+            ))
+            .into());
+        }
+        if let Some(own) = state.stored_types() {
+            let stored = types_file::load(&*self.disk)?.in_use(has_snapshot);
+            types_file::check(&*self.disk, &own, &stored)?;
+        }
+        Ok(())
+    }
+
     /// The cluster to which the node belongs.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -134,7 +154,8 @@ impl StoppedNode {
     }
 
     /// Restores the snapshot and applies *every* entry after it, committed or not. `state` must be
-    /// empty, or have an [`applied_position`](StateMachine::applied_position). Its [values](crate::values) stay in this directory, and are read from there.
+    /// empty. Its [values](crate::values) stay in this directory, and are read from there. A state
+    /// that keeps itself on disk must be a new one, and must never be used with this directory.
     ///
     /// This also reads a directory with the file `DISTRUSTED`, whose data may be wrong.
     pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<LogSummary, RecoverError> {
@@ -142,22 +163,15 @@ impl StoppedNode {
         let (snapshots, recovered) = Storage::read(Arc::clone(&self.disk), &self.meta)?;
         let membership = recovered.memberships().next().cloned().ok_or(RecoverError::NoData)?;
         let snapshot = recovered.snapshot.as_ref().map(|meta| meta.position);
-        if let Some(own) = state.stored_types() {
-            let stored = types_file::load(&*self.disk)?.in_use(snapshot.is_some());
-            types_file::check(&*self.disk, &own, &stored)?;
-        }
+        self.check_fit(state, snapshot.is_some())?;
         if let Some(values) = state.value_store() {
             snapshots.open_values_read_only(values)?;
         }
-        let mut applied = state.applied_position().unwrap_or(LogPosition::ORIGIN);
-        if !recovered.continues(applied)?
-            && let Some(position) = snapshot
-        {
+        if let Some(position) = snapshot {
             restore_snapshot(state, snapshots.reader(position)?)?;
-            state.set_applied_position(position);
-            applied = position;
         }
-        for entry in recovered.entries.iter().filter(|entry| applied.index < entry.index()) {
+        let snapshot_index = snapshot.unwrap_or(LogPosition::ORIGIN).index;
+        for entry in recovered.entries.iter().filter(|entry| snapshot_index < entry.index()) {
             if let Payload::Command(command) = &entry.payload {
                 state.apply(entry.position, command);
             }

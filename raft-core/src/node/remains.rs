@@ -163,6 +163,7 @@ impl<'a> Remains<'a> {
     ) -> Result<Vec<String>, RecoverError> {
         let (mut losses, mut level) = (Vec::new(), 0);
         for node in &self.nodes {
+            node.check_fit(state, self.snapshots.is_some())?;
             match Meta::load_up_to_level(&*node.disk, state.cluster_level_max()) {
                 Err(error) if !error.is_damage() => return Err(error.into()),
                 _ => level = level.max(node.meta().prepared_level()),

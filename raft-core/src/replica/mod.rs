@@ -601,6 +601,7 @@ impl<S: StateMachine> Replica<S> {
                 .or_else(|| self.snapshot_when_idle())
                 .or_else(|| self.snapshot_for_values())
                 .or_else(|| self.snapshot_for_healing())
+                .or_else(|| self.has_failed_snapshot().then(|| self.raft.snapshot_point())?)
         } else {
             None
         };

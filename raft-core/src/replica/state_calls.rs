@@ -44,6 +44,8 @@ pub(super) struct DeferredCalls {
     /// Queries, priorities and entries take turns.
     last_turn: usize,
     hand_over_at: Option<Time>,
+    /// A backlog is reported again after this time.
+    backlog_note_at: Time,
     /// By the hash of the command; `None` while the state has not answered.
     priorities: BTreeMap<u64, Option<SpacePriority>>,
     priorities_expire_at: Time,
@@ -200,18 +202,31 @@ impl<S: StateMachine> Replica<S> {
         };
         let interval_bytes = config.snapshot_bytes.max(log.snapshot().body_bytes);
         log.applied() < log.committed() && exceeds(log.applied(), 0)
-            || self.failed_after_snapshot == Some(log.snapshot().position)
+            || self.has_failed_snapshot()
                 && exceeds(log.snapshot().position.index, interval_bytes)
                 && self.disk_usage().is_none_or(|it| it.admits_proposal(SpacePriority::Ordinary, 0))
+    }
+
+    /// Whether the last snapshot has failed, so that the log is bounded until one succeeds.
+    pub(super) fn has_failed_snapshot(&self) -> bool {
+        self.deferred.is_some() && self.failed_after_snapshot == Some(self.raft.newest_snapshot())
     }
 
     // Failures and stalls.
 
     /// Called in each pass.
     pub(super) fn check_state(&mut self) {
+        let has_backlog = self.has_backlog(self.raft.log().committed());
         let Some(calls) = &mut self.deferred else {
             return self.end_if_failed(self.state().failure().cloned());
         };
+        if has_backlog && calls.backlog_note_at <= self.now {
+            calls.backlog_note_at = self.now + STALL_TIMEOUT;
+            self.raft.common.note_important_decision(|_| {
+                "too many entries wait to be applied, or for a snapshot -> take no commands"
+                    .to_owned()
+            });
+        }
         let Some(busy_since) = calls.busy_since else { return };
         if self.now < calls.hand_over_at.unwrap_or(busy_since + STALL_TIMEOUT) {
             return;
@@ -232,8 +247,9 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// Why the state machine has ended the replica.
-    pub(crate) fn state_failure(&self) -> Option<&Malformed> {
+    /// Why the state machine has ended the replica: its [`failure`](StateMachine::failure), or an
+    /// [`applied_position`](StateMachine::applied_position) that does not fit the log.
+    pub fn state_failure(&self) -> Option<&Malformed> {
         self.state_failure.as_ref()
     }
 

@@ -9,7 +9,8 @@ mod sample;
 mod shape;
 mod trace;
 
-use std::cell::OnceCell;
+use std::any::type_name;
+use std::cell::{Cell, OnceCell};
 use std::ops::Deref;
 
 use bytes::Bytes;
@@ -150,13 +151,21 @@ pub fn to_bincode<T: Serialize>(value: &T) -> Result<Vec<u8>, Malformed> {
 
 /// Decodes what [`to_bincode`] has encoded, for example the commands from before your own encoding.
 pub fn from_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
-    user_value::decode(bytes)
+    let value = user_value::decode(bytes);
+    LAST_DECODED.set((type_name::<T>(), bytes.len()));
+    value
 }
 
-/// Whether `decode` is [`from_bincode`] for `T`, judged by its error, which names the type.
-fn is_bincode<T: DeserializeOwned>(decode: fn(&[u8]) -> Result<T, Malformed>) -> bool {
-    let error_of = |decode: fn(&[u8]) -> Result<T, _>| catch_panic(|| decode(&[0; 37]).err());
-    error_of(decode) == error_of(from_bincode)
+thread_local! {
+    /// The type that [`from_bincode`] has last been asked for, and the number of bytes.
+    static LAST_DECODED: Cell<(&'static str, usize)> = const { Cell::new(("", 0)) };
+}
+
+/// Whether `decode` ends by passing all these bytes to [`from_bincode`] for `T`.
+fn is_bincode<T>(decode: fn(&[u8]) -> Result<T, Malformed>, bytes: &[u8]) -> bool {
+    LAST_DECODED.take();
+    let _ = catch_panic(|| decode(bytes));
+    LAST_DECODED.get() == (type_name::<T>(), bytes.len())
 }
 
 /// Wraps a [`TypedState`] and implements [`StateMachine`] for it. The wrapper dereferences to the
@@ -249,8 +258,8 @@ impl<T: TypedState> StateMachine for Typed<T> {
     }
 
     fn stored_types(&self) -> Option<StoredTypes> {
-        let has_default_commands = is_bincode(T::decode_command);
-        let has_default_state = self.state.save() == to_bincode(&self.state) && is_bincode(T::load);
+        let has_default_commands = is_bincode(T::decode_command, &[0; 32]);
+        let has_default_state = self.state.save().is_ok_and(|bytes| is_bincode(T::load, &bytes));
         Some(StoredTypes {
             commands: Vec::from_iter(has_default_commands.then(trace::shape_of::<T::Command>)),
             states: Vec::from_iter(has_default_state.then(trace::shape_of::<T>)),

@@ -93,18 +93,21 @@ fn a_start_does_only_what_the_state_lacks() {
         (after_snapshot, 0),
         (newest, 0),
     ] {
-        let mut recovered = Database::with(&stored);
-        let stopped = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
-        stopped.restore(&mut recovered).unwrap();
-        drop(stopped);
-        for result in [Database::with(&stored).run(dir.path(), ""), recovered.stored()] {
-            assert_eq!(
-                (&*result.text, result.restore_count),
-                ("abcd", restore_count),
-                "{stored:?}"
-            );
-        }
+        let result = Database::with(&stored).run(dir.path(), "");
+        assert_eq!((&*result.text, result.restore_count), ("abcd", restore_count), "{stored:?}");
     }
+}
+
+/// A recovery also applies entries that are not committed. The node's own state must not get them.
+#[test]
+fn a_recovery_takes_only_an_empty_state() {
+    let (dir, mut own, mut empty) =
+        (tempfile::tempdir().unwrap(), Database::default(), Database::default());
+    own.run(dir.path(), "a!b");
+    let stopped = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
+    assert!(stopped.restore(&mut own).is_err());
+    stopped.restore(&mut empty).unwrap();
+    assert_eq!(empty.stored().text, "ab");
 }
 
 #[test]

@@ -158,6 +158,7 @@ fn a_recovery_and_a_new_member_are_refused_too() {
     let result =
         Node::open_member_on(disk.clone(), options.clone(), program::<Inserted, ()>(), bind());
     assert!(result.err().unwrap().to_string().contains("Pin"));
+    assert_eq!(nodes[0].status().core.membership.members().len(), 3);
     let node = Node::open_member_on(disk, options, program::<Appended, ()>(), bind()).unwrap();
     assert_eq!(node.read(|it| it.0).wait(), Ok(1));
 }

@@ -152,10 +152,13 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             // A state from another directory must not make this node take a member's place.
             let kept = state.applied_position().map(|at| RecoveredState::default().continues(at));
             kept.transpose().map_err(|why| OpenError::WrongState(why.0))?;
+            // If possible before the cluster adds this node.
+            let mut types = state.stored_types();
+            self.check_types_of_cluster(&mut types)?;
             let decision = self.find_cluster(give_up_at, report)?;
             is_joining = matches!(decision, BootstrapDecision::Join(_));
-            if is_joining && let Some(types) = state.stored_types() {
-                self.check_types_of_cluster(&types)?;
+            if is_joining {
+                self.check_types_of_cluster(&mut types)?;
             }
             let founding = lock(&self.driver).founding();
             founding.store(&*self.disk)?;
@@ -195,7 +198,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
 
     /// A new member gets bytes that other programs have encoded, so it checks its types against the
     /// first member that has a record of them. Older versions of this library have none.
-    fn check_types_of_cluster(&self, own: &StoredTypes) -> Result<(), OpenError> {
+    fn check_types_of_cluster(&self, unchecked: &mut Option<StoredTypes>) -> Result<(), OpenError> {
+        let Some(own) = unchecked else { return Ok(()) };
         let driver = lock(&self.driver);
         let (settings, caller) = (driver.address_and_settings().1, driver.last_contact());
         drop(driver);
@@ -206,7 +210,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
                 && stored != StoredTypes::default()
             {
                 let refuse = |why| OpenError::WrongState(format!("compared with {address}, {why}"));
-                return own.succeed(&stored).map(drop).map_err(refuse);
+                own.succeed(&stored).map_err(refuse)?;
+                *unchecked = None;
+                break;
             }
         }
         Ok(())
