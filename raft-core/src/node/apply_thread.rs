@@ -15,7 +15,7 @@ use super::inbox::{ReadFn, StateEvent};
 use super::{lock, worker};
 use crate::consensus::event::ReadRefusal;
 use crate::replica::{Replica, STALL_TIMEOUT, StateJob};
-use crate::state_machine::{STACK_BYTES, StateMachine};
+use crate::state_machine::{STACK_BYTES, StateMachine, catch_panic};
 use crate::types::Time;
 
 /// After this long a job begins no further command or query, so that the replies go out.
@@ -24,7 +24,7 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 /// The queries whose reads are confirmed, with their deadlines.
 type Queries<S> = Arc<Mutex<VecDeque<(Time, ReadFn<S>)>>>;
 
-/// The side of the passes. Dropping it ends the thread, and refuses the waiting queries.
+/// What the passes have of the thread. Dropping it ends the thread, and refuses the waiting queries.
 pub(super) struct ApplyQueue<S> {
     jobs: Sender<StateJob>,
     queries: Queries<S>,
@@ -32,30 +32,31 @@ pub(super) struct ApplyQueue<S> {
     pub(super) deadline: Time,
 }
 
-/// The side of the [`Node`](super::Node).
 pub(super) struct ApplyThread {
     thread: JoinHandle<()>,
     /// Disconnected after the last job.
-    is_working: Mutex<Receiver<()>>,
+    is_working: Receiver<()>,
 }
 
 pub(super) fn start<S: StateMachine>(
     shared: &Arc<NodeShared<S>>,
     mut state: S,
-) -> io::Result<(ApplyQueue<S>, ApplyThread)> {
+) -> io::Result<ApplyQueue<S>> {
     let ((jobs, job_receiver), (working, is_working)) = (channel(), channel());
     let queue = ApplyQueue { jobs, queries: Queries::default(), deadline: Time::NEVER };
     let (node, queries) = (Arc::clone(shared), Arc::clone(&queue.queries));
     let builder = thread::Builder::new().name("apply".to_owned()).stack_size(STACK_BYTES);
     let thread = builder.spawn(move || {
         let run_jobs = || job_receiver.iter().for_each(|job| run(&node, &mut state, &queries, job));
-        if catch_unwind(AssertUnwindSafe(run_jobs)).is_err() {
+        if let Err(why) = catch_panic(run_jobs) {
+            log::error!("the node stops: {why}");
             // Programs know a panic of the state machine by this name.
             node.fail(NodeFailure::Panicked { thread: worker::RAFT_THREAD });
         }
         drop(working);
     })?;
-    Ok((queue, ApplyThread { thread, is_working: Mutex::new(is_working) }))
+    *lock(&shared.apply_thread) = Some(ApplyThread { thread, is_working });
+    Ok(queue)
 }
 
 fn run<S: StateMachine>(node: &NodeShared<S>, state: &mut S, queries: &Queries<S>, job: StateJob) {
@@ -127,15 +128,20 @@ impl<S> Drop for ApplyQueue<S> {
     }
 }
 
-impl ApplyThread {
-    /// Waits until the state machine is dropped. A thread whose call does not return is left behind.
-    pub(super) fn join(self) -> Result<(), NodeFailure> {
-        if lock(&self.is_working).recv_timeout(STALL_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+impl<S: StateMachine> NodeShared<S> {
+    /// Waits until the state machine is dropped, once the [`ApplyQueue`] is. If a call does not
+    /// return, the node has failed, and the thread is left behind.
+    pub(super) fn join_apply_thread(&self) {
+        let Some(ApplyThread { thread, is_working }) = lock(&self.apply_thread).take() else {
+            return;
+        };
+        if is_working.recv_timeout(STALL_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             let why = format!("a call has not returned for {STALL_TIMEOUT:?}, and still runs");
-            return Err(NodeFailure::StateMachine(why));
+            log::error!("the state machine is left behind: {why}");
+            lock(&self.failure).get_or_insert(NodeFailure::StateMachine(why));
+        } else {
+            // Only the state machine's `drop` can have panicked.
+            let _ = thread.join();
         }
-        // Only the state machine's `drop` can have panicked.
-        let _ = self.thread.join();
-        Ok(())
     }
 }

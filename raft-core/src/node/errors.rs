@@ -16,8 +16,7 @@ use crate::types::ClusterId;
 pub(super) const STOPPED: &str = "the node has stopped or failed; `status().failure` says why";
 const BUSY: &str = "too many requests are in progress; try again in a moment";
 const NOT_LEADER: &str = "this node is not the leader; ask the leader, which `status()` names";
-const CHECK_MAJORITY_ADVICE: &str =
-    "check that a majority of the members is running, and that this node can reach them";
+const CHECK_MAJORITY_ADVICE: &str = "check that a majority of the members is running, and that this node can reach them and is still a member";
 
 /// Why a node did not start. `Debug` prints the same advice as `Display`, because Rust prints the
 /// `Debug` form when `main` returns an error.

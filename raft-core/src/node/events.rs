@@ -68,7 +68,7 @@ pub enum NodeFailure {
     StateMachine(String),
     /// One of the node's threads panicked.
     Panicked {
-        /// The thread's name.
+        /// The thread's name; `raft` also stands for a panic of the state machine.
         thread: &'static str,
     },
 }
@@ -82,6 +82,9 @@ impl fmt::Display for NodeFailure {
                 write!(f, "the state could not be restored from its snapshot: {why}")
             }
             NodeFailure::StateMachine(why) => write!(f, "the state machine cannot continue: {why}"),
+            NodeFailure::Panicked { thread: super::worker::RAFT_THREAD } => {
+                f.write_str("the state machine or the raft thread panicked; the log above says why")
+            }
             NodeFailure::Panicked { thread } => {
                 write!(f, "the {thread} thread panicked; the log above says why")
             }

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 
 use super::handle::NodeShared;
 use super::inbox::StateEvent;
+use super::lock;
 use super::throttle::Throttle;
 use super::ticket::ticket;
 use crate::consensus::event::ChunkRequest;
@@ -73,7 +74,13 @@ fn write_file<S: StateMachine>(
             return Ok(None);
         }
     }
-    while let Some(piece) = next_valid_piece(&mut *job.source)? {
+    let mut next_piece = || {
+        *lock(&shared.source_busy_since) = Some(shared.clock.now());
+        let piece = next_valid_piece(&mut *job.source);
+        *lock(&shared.source_busy_since) = None;
+        piece
+    };
+    while let Some(piece) = next_piece()? {
         writer.write_piece(&piece)?;
         if !throttle.rest_unless_stopping() {
             return Ok(None);

@@ -44,6 +44,8 @@ pub(super) struct DeferredCalls {
     /// Queries, priorities and entries take turns.
     last_turn: usize,
     hand_over_at: Option<Time>,
+    /// When the source of a snapshot was asked for a piece that it has not returned yet.
+    source_busy_since: Option<Time>,
     /// A backlog is reported again after this time.
     backlog_note_at: Time,
     /// By the hash of the command; `None` while the state has not answered.
@@ -207,34 +209,37 @@ impl<S: StateMachine> Replica<S> {
                 && self.disk_usage().is_none_or(|it| it.admits_proposal(SpacePriority::Ordinary, 0))
     }
 
-    /// Whether the last snapshot has failed, so that the log is bounded until one succeeds.
+    /// Whether the last snapshot has failed or hangs, so that the log is bounded until one succeeds.
     pub(super) fn has_failed_snapshot(&self) -> bool {
-        self.deferred.is_some() && self.failed_after_snapshot == Some(self.raft.newest_snapshot())
+        self.deferred.as_ref().is_some_and(|calls| {
+            self.failed_after_snapshot == Some(self.raft.newest_snapshot())
+                || calls.source_busy_since.is_some_and(|since| since + STALL_TIMEOUT <= self.now)
+        })
+    }
+
+    pub(crate) fn set_source_busy_since(&mut self, since: Option<Time>) {
+        self.deferred.iter_mut().for_each(|calls| calls.source_busy_since = since);
     }
 
     // Failures and stalls.
 
     /// Called in each pass.
     pub(super) fn check_state(&mut self) {
+        let id = self.raft.common.config.id;
         let has_backlog = self.has_backlog(self.raft.log().committed());
         let Some(calls) = &mut self.deferred else {
             return self.end_if_failed(self.state().failure().cloned());
         };
         if has_backlog && calls.backlog_note_at <= self.now {
             calls.backlog_note_at = self.now + STALL_TIMEOUT;
-            self.raft.common.note_important_decision(|_| {
-                "too many entries wait to be applied, or for a snapshot -> take no commands"
-                    .to_owned()
-            });
+            log::warn!("{id} takes no commands: too many wait to be applied, or for a snapshot");
         }
         let Some(busy_since) = calls.busy_since else { return };
         if self.now < calls.hand_over_at.unwrap_or(busy_since + STALL_TIMEOUT) {
             return;
         }
         if calls.hand_over_at.replace(self.now + HAND_OVER_INTERVAL).is_none() {
-            self.raft.common.note_important_decision(|_| {
-                format!("the state machine has not returned for {STALL_TIMEOUT:?}")
-            });
+            log::warn!("the state machine of {id} has not returned for {STALL_TIMEOUT:?}");
         }
         self.raft.common.now = self.now;
         self.raft.hand_over_to_better_state();

@@ -4,10 +4,10 @@
 //! Implement [`TypedState`], wrap your state in a [`Typed`], and pass that to the node. This module
 //! encodes commands and snapshots; it never decides what a command does.
 
-mod depth;
 mod sample;
 mod shape;
 mod trace;
+mod walk;
 
 use std::any::type_name;
 use std::cell::{Cell, OnceCell};
@@ -18,6 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::shape::StoredTypes;
+use self::walk::{Variants, walk};
 use crate::codec::user_value;
 use crate::state_machine::{
     Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine, catch_panic,
@@ -123,7 +124,7 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
 
     /// The whole state as bytes, for a snapshot. An error or a panic fails only that snapshot.
     fn save(&self) -> Result<Vec<u8>, Malformed> {
-        depth::check(self, STATE_LEVELS_MAX)?;
+        walk(self, STATE_LEVELS_MAX)?;
         to_bincode(self)
     }
 
@@ -161,11 +162,28 @@ thread_local! {
     static LAST_DECODED: Cell<(&'static str, usize)> = const { Cell::new(("", 0)) };
 }
 
-/// Whether `decode` ends by passing all these bytes to [`from_bincode`] for `T`.
-fn is_bincode<T>(decode: fn(&[u8]) -> Result<T, Malformed>, bytes: &[u8]) -> bool {
+type Decode<T> = fn(&[u8]) -> Result<T, Malformed>;
+
+/// Also returns whether `decode` has ended by passing all these bytes to [`from_bincode`] for `T`.
+fn observe<T>(decode: Decode<T>, bytes: &[u8]) -> (Result<T, Malformed>, bool) {
     LAST_DECODED.take();
-    let _ = catch_panic(|| decode(bytes));
-    LAST_DECODED.get() == (type_name::<T>(), bytes.len())
+    (decode(bytes), LAST_DECODED.get() == (type_name::<T>(), bytes.len()))
+}
+
+fn is_bincode<T>(decode: Decode<T>, bytes: &[u8]) -> bool {
+    catch_panic(|| observe(decode, bytes).1) == Ok(true)
+}
+
+/// Checks that the bytes of a value can be decoded and, with bincode, give the same `variants`.
+fn check_decoding<T: Serialize>(
+    decode: Decode<T>,
+    bytes: &[u8],
+    variants: impl FnOnce() -> Result<Variants, Malformed>,
+) -> Result<(), Malformed> {
+    match observe(decode, bytes) {
+        (Ok(value), true) => variants()?.check(&value),
+        (result, _) => result.map(drop),
+    }
 }
 
 /// Wraps a [`TypedState`] and implements [`StateMachine`] for it. The wrapper dereferences to the
@@ -193,9 +211,10 @@ impl<T: TypedState> Typed<T> {
     /// Encodes a command for the log. Fails if it is nested more than 512 levels deep, or if the
     /// encoded bytes cannot be decoded again.
     pub fn encode(command: &T::Command) -> Result<Bytes, Malformed> {
-        depth::check(command, COMMAND_LEVELS_MAX)?;
+        let variants = walk(command, COMMAND_LEVELS_MAX)?;
         // Once in the log, a command that cannot be decoded would stop every member.
-        let checked = T::encode_command(command).and_then(|it| T::decode_command(&it).map(|_| it));
+        let checked = T::encode_command(command)
+            .and_then(|it| check_decoding(T::decode_command, &it, || Ok(variants)).map(|()| it));
         let bytes = checked.map_err(|why| {
             Malformed(format!("{why}; correct its serde attributes, or its `encode_command`"))
         })?;
@@ -205,7 +224,11 @@ impl<T: TypedState> Typed<T> {
     /// Saves the state and checks that it loads again. Log entries are deleted once a snapshot covers
     /// them, so an unreadable snapshot would lose all data.
     fn save_and_verify(&self) -> Result<Bytes, Malformed> {
-        let saved = self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes.into()));
+        let variants = || walk(&self.state, STATE_LEVELS_MAX);
+        let saved = self
+            .state
+            .save()
+            .and_then(|it| check_decoding(T::load, &it, variants).map(|()| it.into()));
         saved.map_err(|why| {
             Malformed(format!("{why}; correct `save` and `load`, or the serde attributes"))
         })

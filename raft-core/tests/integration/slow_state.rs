@@ -73,7 +73,9 @@ impl StateMachine for Counter {
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         self.gate.pass("snapshot");
-        Box::new(std::iter::once(Bytes::from(self.count.to_string())))
+        let gate = Arc::clone(&self.gate);
+        let pieces = std::iter::once(Bytes::from(self.count.to_string()));
+        Box::new(pieces.inspect(move |_| gate.pass("next_piece")))
     }
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
@@ -224,6 +226,42 @@ fn a_leader_whose_state_machine_hangs_gives_way_and_can_be_stopped() {
     assert!(matches!(submission.wait(), Err(SubmitError::Unknown(_))));
     let failure = leader.stop().unwrap_err().to_string();
     assert!(failure.contains("has not returned"), "{failure}");
+}
+
+#[test]
+fn a_node_has_not_stopped_while_its_state_machine_runs() {
+    let transport = InMemoryNetwork::new().transport();
+    let node =
+        start_with(&SimulatedDisk::default(), 1, 1, options(), transport, Counter::default());
+    let (gate, events) = (gate_of(&node), node.events());
+    let closed = gate.close("apply");
+    let submission = node.submit_bytes("x");
+    closed.wait_for_call();
+    node.handle().stop();
+    assert!(matches!(submission.wait(), Err(SubmitError::Unknown(_))));
+    let has_stopped = |timeout| {
+        std::iter::from_fn(|| events.recv_timeout(timeout))
+            .any(|it| matches!(it, NodeEvent::Stopped))
+    };
+    assert!(!has_stopped(Duration::from_millis(100)));
+    drop(closed);
+    assert!(has_stopped(TIMEOUT));
+    assert_eq!(Arc::strong_count(&gate), 1, "the state machine is dropped");
+}
+
+#[test]
+fn the_log_is_bounded_while_the_source_of_a_snapshot_hangs() {
+    let (mut options, transport) = (options(), InMemoryNetwork::new().transport());
+    (options.config.snapshot_bytes, options.config.uncommitted_bytes_max) = (1024, 4096);
+    let node = start_with(&SimulatedDisk::default(), 1, 1, options, transport, Counter::default());
+    let closed = gate_of(&node).close("next_piece");
+    let is_busy = || {
+        node.propose(vec![0; 1000].into(), None).wait() == Outcome::Refused(ProposalRefusal::Busy)
+    };
+    wait_until(&node, |_| is_busy());
+    assert!(closed.has_call());
+    drop(closed);
+    wait_until(&node, |_| !is_busy());
 }
 
 #[test]

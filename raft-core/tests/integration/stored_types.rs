@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU8;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::node::StoppedNode;
 use raft_core::prelude::*;
@@ -229,6 +230,42 @@ fn a_log_moves_to_an_encoding_with_names() {
     }
     let failure = open::<Original>(dir.path()).err().expect("the old program skips no command");
     assert!(failure.contains("cannot be decoded"), "{failure}");
+}
+
+#[test]
+fn a_value_that_would_be_read_as_another_variant_is_not_stored() {
+    #[derive(Serialize, Deserialize)]
+    #[expect(dead_code, reason = "only its place matters")]
+    enum Shifted {
+        #[serde(skip)]
+        Local,
+        Deposit(u32),
+        Withdraw(u32),
+    }
+    assert!(Typed::<Program<Shifted>>::encode(&Shifted::Deposit(5)).is_err());
+    let state = Typed::new(Program::<(), _>(0, Some(Shifted::Deposit(5)), PhantomData));
+    assert!(state.snapshot().try_next_piece().unwrap_err().0.contains("other variants"));
+}
+
+#[test]
+fn founders_with_different_types_form_no_cluster() {
+    let network = InMemoryNetwork::new();
+    let options = MemberOptions {
+        join_timeout: Duration::from_secs(5),
+        ..MemberOptions::form(&ADDRESSES[..2])
+    };
+    let (disk, [a, b, _]) =
+        (|| Arc::new(SimulatedDisk::default()), ADDRESSES.map(|it| network.bind(it)));
+    let errors = std::thread::scope(|scope| {
+        let first = scope.spawn(|| {
+            Node::open_member_on(disk(), options.clone(), program::<Original, ()>(), a).err()
+        });
+        [
+            Node::open_member_on(disk(), options.clone(), program::<Swapped, ()>(), b).err(),
+            first.join().unwrap(),
+        ]
+    });
+    assert!(errors.iter().any(|it| matches!(it, Some(OpenError::WrongState(_)))), "{errors:?}");
 }
 
 fn nested(depth: usize) -> Nested {

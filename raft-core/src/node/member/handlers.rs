@@ -16,6 +16,7 @@ use crate::replica::MembershipFailure;
 use crate::state_machine::StateMachine;
 use crate::storage::types_file;
 use crate::transport::{Endpoint, MemberTransport};
+use crate::typed::StoredTypes;
 use crate::types::{LogPosition, NodeId, Time};
 
 pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
@@ -42,6 +43,9 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
             Err(why) => Answer::TryLater(why.to_string()),
         },
         Request::StoredTypes => match types_file::load(&*member.disk) {
+            Ok(types) if types == StoredTypes::default() => {
+                Answer::StoredTypes(member.types.clone().unwrap_or(types))
+            }
             Ok(types) => {
                 let snapshot = member.node.get().map(|node| node.status().core.snapshot);
                 Answer::StoredTypes(types.in_use(snapshot != Some(LogPosition::ORIGIN)))

@@ -45,6 +45,7 @@ use crate::state_machine::StateMachine;
 use crate::storage::LevelMark;
 use crate::storage::disk::Disk;
 use crate::transport::{Endpoint, MemberTransport, RequestError};
+use crate::typed::StoredTypes;
 use crate::types::{ClusterId, NodeId};
 
 /// The timeout for a hello request, which asks another node who it is.
@@ -73,6 +74,8 @@ struct MemberNode<S: StateMachine, T> {
     transport: T,
     disk: Arc<dyn Disk>,
     source: Source,
+    /// The types of this program's state machine.
+    types: Option<StoredTypes>,
     /// Answers until the node runs.
     witness: Option<Witness>,
     election_timeout: Duration,

@@ -1,5 +1,6 @@
 //! The start of a member, from its directory to a running node.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
@@ -22,7 +23,6 @@ use crate::storage::Founding;
 use crate::storage::disk::Disk;
 use crate::storage::meta::DataDir;
 use crate::transport::{MemberTransport, RequestError};
-use crate::typed::StoredTypes;
 use crate::types::Time;
 use crate::write::RecoveredState;
 
@@ -99,6 +99,7 @@ impl<S: StateMachine> Node<S> {
             driver: Mutex::new(Driver::new(me.clone(), settings, clock.now())),
             me,
             source: Source::new(Arc::clone(&disk)),
+            types: state.stored_types(),
             witness: Witness::load(&disk),
             disk,
             level_mark: dir.level_mark().clone(),
@@ -153,13 +154,11 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             let kept = state.applied_position().map(|at| RecoveredState::default().continues(at));
             kept.transpose().map_err(|why| OpenError::WrongState(why.0))?;
             // If possible before the cluster adds this node.
-            let mut types = state.stored_types();
-            self.check_types_of_cluster(&mut types)?;
+            let mut checked = BTreeSet::new();
+            self.check_types_of_peers(&mut checked)?;
             let decision = self.find_cluster(give_up_at, report)?;
             is_joining = matches!(decision, BootstrapDecision::Join(_));
-            if is_joining {
-                self.check_types_of_cluster(&mut types)?;
-            }
+            self.check_types_of_peers(&mut checked)?;
             let founding = lock(&self.driver).founding();
             founding.store(&*self.disk)?;
             persist_decision(&mut dir, &decision, &options.node.storage)?;
@@ -196,23 +195,20 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         Ok(node)
     }
 
-    /// A new member gets bytes that other programs have encoded, so it checks its types against the
-    /// first member that has a record of them. Older versions of this library have none.
-    fn check_types_of_cluster(&self, unchecked: &mut Option<StoredTypes>) -> Result<(), OpenError> {
-        let Some(own) = unchecked else { return Ok(()) };
+    /// A new member gets bytes that other programs have encoded, so it checks its types against those
+    /// of each peer that answers, once. Older versions of this library do not tell theirs.
+    fn check_types_of_peers(&self, checked: &mut BTreeSet<String>) -> Result<(), OpenError> {
+        let Some(own) = &self.types else { return Ok(()) };
         let driver = lock(&self.driver);
         let (settings, caller) = (driver.address_and_settings().1, driver.last_contact());
         drop(driver);
         let peers = settings.peers.into_iter().chain(settings.join).map(|peer| peer.address);
-        for address in caller.into_iter().chain(peers) {
+        for address in &BTreeSet::from_iter(peers.chain(caller)) - checked {
             let answer = self.ask(&address, &Request::StoredTypes, &[], HELLO_TIMEOUT);
-            if let Ok(Answer::StoredTypes(stored)) = answer
-                && stored != StoredTypes::default()
-            {
+            if let Ok(Answer::StoredTypes(theirs)) = answer {
                 let refuse = |why| OpenError::WrongState(format!("compared with {address}, {why}"));
-                own.succeed(&stored).map_err(refuse)?;
-                *unchecked = None;
-                break;
+                own.succeed(&theirs).map_err(refuse)?;
+                checked.insert(address);
             }
         }
         Ok(())

@@ -1,40 +1,69 @@
-//! Limits how deeply a value is nested. serde recurses once for each level, and a stack overflow
-//! cannot be caught. So the levels are counted first, by a serializer that writes nothing.
+//! Walks through a value with a serializer that writes nothing, to find two faults that serde does not
+//! report:
+//!
+//! - serde recurses once for each level of a nested value, and a stack overflow cannot be caught.
+//! - A `#[serde(skip)]` variant is counted when a value is written, but not when it is read, so
+//!   bincode turns each later variant into the next one.
 
+use std::any::type_name;
 use std::cell::Cell;
 
 use serde::de::value::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
+use twox_hash::XxHash64;
 
 use crate::state_machine::Malformed;
 
+/// A digest of the variants in a value, in any order.
+#[derive(PartialEq)]
+pub(super) struct Variants(u64);
+
 /// Fails if a part of `value` lies within more than `levels_max` structs, variants, options and
 /// collections. Other errors are left to the real serializer.
-pub(super) fn check<T: Serialize>(value: &T, levels_max: u32) -> Result<(), Malformed> {
-    let is_too_deep = Cell::new(false);
-    let _ = value.serialize(Counter { levels_left: levels_max, is_too_deep: &is_too_deep });
+pub(super) fn walk<T: Serialize>(value: &T, levels_max: u32) -> Result<Variants, Malformed> {
+    let (is_too_deep, variants) = (&Cell::new(false), &Cell::new(0));
+    let _ = value.serialize(Walker { levels_left: levels_max, is_too_deep, variants });
     match is_too_deep.get() {
-        false => Ok(()),
+        false => Ok(Variants(variants.get())),
         true => Err(Malformed(format!(
             "a {} is nested more than {levels_max} levels deep; keep long chains in a Vec",
-            std::any::type_name::<T>()
+            type_name::<T>()
         ))),
     }
 }
 
-#[derive(Clone, Copy)]
-struct Counter<'a> {
-    levels_left: u32,
-    is_too_deep: &'a Cell<bool>,
+impl Variants {
+    /// Checks what the bytes of the value were `decoded` as.
+    pub fn check<T: Serialize>(&self, decoded: &T) -> Result<(), Malformed> {
+        match walk(decoded, u32::MAX)? == *self {
+            true => Ok(()),
+            false => Err(Malformed(format!(
+                "a {} is decoded with other variants (skipped ones belong at the end of their enum)",
+                type_name::<T>()
+            ))),
+        }
+    }
 }
 
-impl Counter<'_> {
+#[derive(Clone, Copy)]
+struct Walker<'a> {
+    levels_left: u32,
+    is_too_deep: &'a Cell<bool>,
+    variants: &'a Cell<u64>,
+}
+
+impl Walker<'_> {
+    fn variant(self, name: Name) -> Self {
+        self.variants.update(|sum| sum.wrapping_add(XxHash64::oneshot(0, name.as_bytes())));
+        self
+    }
+
     fn enter<T: Serialize + ?Sized>(self, part: &T) -> Result<(), Error> {
         let Some(levels_left) = self.levels_left.checked_sub(1) else {
             self.is_too_deep.set(true);
             return Err(Error::custom("too deep"));
         };
-        part.serialize(Counter { levels_left, ..self })
+        part.serialize(Walker { levels_left, ..self })
     }
 }
 
@@ -61,9 +90,11 @@ macro_rules! containers {
 
 type Name = &'static str;
 
-impl Serializer for Counter<'_> {
+impl Serializer for Walker<'_> {
     type Ok = ();
     type Error = Error;
+    type SerializeTupleVariant = Self;
+    type SerializeStructVariant = Self;
 
     leaves! {
         serialize_bool(bool) serialize_char(char) serialize_f32(f32) serialize_f64(f64)
@@ -71,10 +102,9 @@ impl Serializer for Counter<'_> {
         serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64)
         serialize_i128(i128) serialize_u128(u128) serialize_str(&str) serialize_bytes(&[u8])
         serialize_none() serialize_unit() serialize_unit_struct(Name)
-        serialize_unit_variant(Name, u32, Name)
     }
     wrappers! {
-        serialize_some() serialize_newtype_struct(Name) serialize_newtype_variant(Name, u32, Name)
+        serialize_some() serialize_newtype_struct(Name)
     }
     containers! {
         SerializeSeq: serialize_seq(Option<usize>)
@@ -82,8 +112,34 @@ impl Serializer for Counter<'_> {
         SerializeTuple: serialize_tuple(usize)
         SerializeStruct: serialize_struct(Name, usize)
         SerializeTupleStruct: serialize_tuple_struct(Name, usize)
-        SerializeTupleVariant: serialize_tuple_variant(Name, u32, Name, usize)
-        SerializeStructVariant: serialize_struct_variant(Name, u32, Name, usize)
+    }
+
+    fn serialize_unit_variant(self, _: Name, _: u32, name: Name) -> Result<(), Error> {
+        self.variant(name).serialize_unit()
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: Name,
+        _: u32,
+        name: Name,
+        part: &T,
+    ) -> Result<(), Error> {
+        self.variant(name).enter(part)
+    }
+
+    fn serialize_tuple_variant(self, _: Name, _: u32, name: Name, _: usize) -> Result<Self, Error> {
+        Ok(self.variant(name))
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: Name,
+        _: u32,
+        name: Name,
+        _: usize,
+    ) -> Result<Self, Error> {
+        Ok(self.variant(name))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -93,7 +149,7 @@ impl Serializer for Counter<'_> {
 
 macro_rules! parts {
     ($($kind:ident: $($method:ident($($argument:ty)?)),*;)*) => {
-        $(impl ser::$kind for Counter<'_> {
+        $(impl ser::$kind for Walker<'_> {
             type Ok = ();
             type Error = Error;
 
