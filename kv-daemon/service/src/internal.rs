@@ -2,3 +2,4 @@
 //! change or remove it.
 
 pub use crate::store::comparison::Comparison;
+pub use crate::store::entry::Entry;

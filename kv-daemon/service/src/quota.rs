@@ -13,10 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use crate::request::{LeaseAction, Request};
-use crate::store::Store;
 use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::entry::Entry;
 use crate::store::files::{FileCommand, Layout};
 use crate::store::shared::SharedStore;
+use crate::store::{LogCommand, Store};
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 const KEY_OVERHEAD_BYTES: u64 = 200;
@@ -240,11 +241,21 @@ fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measu
             store.with_store(|store| store.growth(&[put_operation(key, value)], measure))
         }
         Request::Transaction { command, only_reads: false, .. } => {
-            if let Some(Ok(FileCommand::Stage { .. })) = FileCommand::decode(command) {
-                return Some(measure.of_value(command.len(), store.layout()));
+            match Entry::decode(command).ok()? {
+                Entry::Command(LogCommand::Transaction(command, _)) => {
+                    store.with_store(|store| store.growth_of_either_branch(&command, measure))
+                }
+                Entry::File(FileCommand::Stage { .. }) => {
+                    Some(measure.of_value(command.len(), store.layout()))
+                }
+                Entry::Legacy
+                | Entry::Command(_)
+                | Entry::Raise { .. }
+                | Entry::Control(_)
+                | Entry::File(_)
+                | Entry::Reservation(_)
+                | Entry::Compare(_) => None,
             }
-            let command = Command::decode(command).ok()?;
-            store.with_store(|store| store.growth_of_either_branch(&command, measure))
         }
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => {
             (measure != Measure::Files).then_some(KEY_OVERHEAD_BYTES)

@@ -5,13 +5,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
+use kv_service::internal::Entry;
 use kv_service::reference::Records;
 use kv_service::request::ListQuery;
-use kv_service::store::control::Control;
 use kv_service::store::files::FileCommand;
-use kv_service::store::fingerprint::Compare;
-use kv_service::store::level::decode_raise;
-use kv_service::store::reservations::ReservationCommand;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LogCommand, legacy};
 use raft_core::node::{RecoverError, StoppedNode};
@@ -110,34 +107,23 @@ fn open_stopped_node(
 }
 
 fn describe_command(command: &Bytes) -> String {
-    if let Some(Ok((level, _))) = decode_raise(command) {
-        return format!("raise the level to {level}");
-    }
-    if let Some(Ok(control)) = Control::decode(command) {
-        return format!("{control:?}");
-    }
-    if let Some(Ok(command)) = ReservationCommand::decode(command) {
-        return format!("a place for a member: {command:?}");
-    }
-    if let Some(Ok(_)) = Compare::decode(command) {
-        return "compare the replicas".to_owned();
-    }
-    match FileCommand::decode(command) {
-        Some(Ok(FileCommand::Stage { upload, first, chunks })) => {
-            return format!("upload {upload}: {} chunks from number {first} on", chunks.len());
+    let text = match Entry::decode(command) {
+        Ok(Entry::Legacy) => legacy::describe(command).unwrap_or_default(),
+        Ok(Entry::Command(LogCommand::Transaction(command, _))) => format!("{command:?}"),
+        Ok(Entry::Command(command)) => format!("{command:?}"),
+        Ok(Entry::Raise { level, .. }) => format!("raise the level to {level}"),
+        Ok(Entry::Control(control)) => format!("{control:?}"),
+        Ok(Entry::File(FileCommand::Stage { upload, first, chunks })) => {
+            format!("upload {upload}: {} chunks from number {first} on", chunks.len())
         }
-        Some(Ok(FileCommand::Finish(it))) => {
+        Ok(Entry::File(FileCommand::Finish(it))) => {
             return format!("upload {}: {}", it.upload, describe_command(&it.command));
         }
-        Some(Ok(other)) => return format!("values in files: {other:?}"),
-        _ => {}
-    }
-    let text = match LogCommand::decode(command) {
-        Ok(LogCommand::Transaction(command, _)) => format!("{command:?}"),
-        Ok(command) => format!("{command:?}"),
+        Ok(Entry::File(other)) => format!("values in files: {other:?}"),
+        Ok(Entry::Reservation(command)) => return format!("a place for a member: {command:?}"),
+        Ok(Entry::Compare(_)) => "compare the replicas".to_owned(),
         Err(why) => format!("not a valid command: {why}"),
     };
-    let text = legacy::describe(command).unwrap_or(text);
     match text.char_indices().nth(DESCRIPTION_CHARS_MAX) {
         Some((cut_offset, _)) => format!("{}... ({} bytes)", &text[..cut_offset], command.len()),
         None => text,

@@ -59,7 +59,7 @@ use crate::request::{
 use crate::sharding::{ShardAnswer, ShardRequest};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply, encode_compact};
-use crate::store::files::UNPREPARED;
+use crate::store::files::Applied;
 use crate::store::moves::MoveCommand;
 use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
@@ -462,27 +462,23 @@ impl Call {
         outcome: proposals::Outcome<Reply>,
     ) -> Step {
         match outcome {
-            // The chunks are gone, or in the wrong cluster, and only the client can send them again.
-            proposals::Outcome::Applied { reply, .. }
-                if self.request.is_part_of_upload()
-                    && (reply == UNPREPARED
-                        || reply == Reply::WrongCluster(WrongCluster::Elsewhere)) =>
-            {
-                self.fail(Reason::Busy, Outcome::NotApplied)
-            }
-            proposals::Outcome::Applied { reply, .. } if reply == UNPREPARED => {
-                self.attempt(now, view)
-            }
-            // The key's slot moved after the command was proposed. `view` shows the new owner.
-            proposals::Outcome::Applied {
-                reply: Reply::WrongCluster(WrongCluster::Elsewhere),
-                ..
-            } => self.attempt(now, view),
-            proposals::Outcome::Applied {
-                reply: Reply::WrongCluster(WrongCluster::Frozen),
-                ..
-            } => self.wait_for_move(now),
-            proposals::Outcome::Applied { reply, .. } => self.on_applied(reply),
+            proposals::Outcome::Applied { reply, .. } => match reply.into() {
+                // The key's slot may have moved after the command was proposed. `view` shows the new
+                // owner.
+                Applied::Unprepared
+                | Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere)) => {
+                    // The chunks are gone, or in the wrong cluster, and only the client can send them
+                    // again.
+                    match self.request.is_part_of_upload() {
+                        true => self.fail(Reason::Busy, Outcome::NotApplied),
+                        false => self.attempt(now, view),
+                    }
+                }
+                Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen)) => {
+                    self.wait_for_move(now)
+                }
+                Applied::Reply(reply) => self.on_applied(reply),
+            },
             proposals::Outcome::Refused(refusal) => self.on_proposal_refused(now, view, refusal),
             proposals::Outcome::NotApplied if self.deadline <= now => {
                 self.fail(Reason::LeaderLost, Outcome::NotApplied)

@@ -29,6 +29,7 @@ pub mod command;
 pub(crate) mod comparison;
 #[doc(hidden)]
 pub mod control;
+pub(crate) mod entry;
 #[doc(hidden)]
 pub mod files;
 #[doc(hidden)]
@@ -74,7 +75,7 @@ use crate::store::answers::{
     decode_forget_answers, decode_with_idempotency_key, fingerprint,
 };
 use crate::store::command::{COMPACT_TAG, Command, Reply, TRANSACTION_TAG, decode_compact};
-use crate::store::files::{Filed, Files, Prepared};
+use crate::store::files::{Applied, Filed, Files, Prepared};
 pub use crate::store::history::Compacted;
 use crate::store::history::History;
 pub use crate::store::leases::LeaseCommand;
@@ -220,17 +221,8 @@ impl LogCommand {
         // `COMPACT_TAG..=TRANSACTION_TAG` covers the kinds 4 to 10. An empty command is malformed
         // in every version of the program, so it does not count as an unknown kind.
         command.first().is_none_or(|kind| {
-            matches!(
-                *kind,
-                SET_MAP_TAG | COMPACT_TAG
-                    ..=TRANSACTION_TAG
-                        | MOVE_TAG
-                        | level::RAISE_TAG
-                        | control::CONTROL_TAG
-                        | files::FILES_TAG
-                        | reservations::RESERVATIONS_TAG
-                        | fingerprint::COMPARE_TAG
-            )
+            matches!(*kind, SET_MAP_TAG | COMPACT_TAG..=TRANSACTION_TAG | MOVE_TAG)
+                || entry::decoder_of(*kind).is_some()
         })
     }
 
@@ -279,7 +271,7 @@ impl Store {
 
     /// Applies the command of the log entry at `position`.
     pub(crate) fn apply_at(&mut self, position: LogPosition, command: LogCommand) -> Reply {
-        self.apply_prepared(position, command, Prepared::NOTHING)
+        self.apply_prepared(position, command, Prepared::NOTHING).into()
     }
 
     fn apply_prepared(
@@ -287,18 +279,21 @@ impl Store {
         position: LogPosition,
         command: LogCommand,
         prepared: &Prepared,
-    ) -> Reply {
+    ) -> Applied {
         self.old_map = None;
-        if self.holds_back(&command) {
-            return Reply::WrongCluster(WrongCluster::Frozen);
-        }
-        let (command, length) = match command {
-            LogCommand::Transaction(command, length) => (command, length),
-            LogCommand::SetMap(command) => return self.set_map(command),
-            LogCommand::Move(command) => {
-                return self.apply_move(*command, position.index, prepared);
+        Applied::Reply(match command {
+            _ if self.holds_back(&command) => Reply::WrongCluster(WrongCluster::Frozen),
+            // Check that this cluster owns the keys. The node that proposed the command has checked
+            // that too, but a slot may have moved since.
+            LogCommand::Transaction(command, length) => {
+                match self.check_transaction_ownership(&command) {
+                    Ok(()) => return self.execute(command, length, prepared),
+                    Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
+                }
             }
-            LogCommand::Lease(command) => return self.apply_lease(command, position.term),
+            LogCommand::SetMap(command) => self.set_map(command),
+            LogCommand::Move(command) => self.apply_move(*command, position.index, prepared),
+            LogCommand::Lease(command) => self.apply_lease(command, position.term),
             LogCommand::WithIdempotencyKey {
                 idempotency_key,
                 fingerprint,
@@ -308,16 +303,19 @@ impl Store {
                 if let Some(reply) =
                     self.saved_answers.reply_or_refusal(&idempotency_key, fingerprint)
                 {
-                    return reply;
+                    return Applied::Reply(reply);
                 }
                 // No saved answer was found. That proves that the command is new only if this
                 // cluster owns the command's first key, because the owner of that key keeps the
                 // answer. Any other cluster must refuse, or the command might run twice.
                 let routing_key = command.routing_key().map(|key| Key::new(hashed_part(key)));
                 if routing_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
-                    return Reply::WrongCluster(WrongCluster::Elsewhere);
+                    return Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere));
                 }
-                let reply = self.apply_prepared(position, *command, prepared);
+                let Applied::Reply(reply) = self.apply_prepared(position, *command, prepared)
+                else {
+                    return Applied::Unprepared;
+                };
                 let answers = &mut self.saved_answers;
                 answers.save(
                     &idempotency_key,
@@ -327,24 +325,18 @@ impl Store {
                     &reply,
                     keeps_values,
                 );
-                return reply;
+                reply
             }
             LogCommand::Compact(revision) => {
                 self.compact(revision);
-                return Reply::Compacted { oldest: self.oldest_revision() };
+                Reply::Compacted { oldest: self.oldest_revision() }
             }
             LogCommand::ForgetAnswers(below_index) => {
                 self.saved_answers.forget_below(below_index);
-                return Reply::AnswersForgotten;
+                Reply::AnswersForgotten
             }
-            LogCommand::Checkpoint => return Reply::Checkpoint,
-        };
-        // Check that this cluster owns the keys. The node that proposed the command has checked
-        // that too, but a slot may have moved since.
-        match self.check_transaction_ownership(&command) {
-            Ok(()) => self.execute(command, length, prepared),
-            Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
-        }
+            LogCommand::Checkpoint => Reply::Checkpoint,
+        })
     }
 
     /// Reads the record of a key. The value shares its buffer with the store.

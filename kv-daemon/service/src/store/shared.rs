@@ -5,7 +5,9 @@
 //! store under the lock and use the clone (a "view").
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{
+    Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+};
 
 use bytes::Bytes;
 use carp::Ownership;
@@ -17,15 +19,14 @@ use raft_core::values::ValueStore;
 
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
-use crate::store::control::{CONTROL_LEVEL, Control};
-use crate::store::files::{FILES_LEVEL, FileCommand, Files, Layout};
-use crate::store::fingerprint::{COMPARE_LEVEL, Compare, Fingerprinter};
+use crate::store::entry::Entry;
+use crate::store::files::{FileCommand, Files, Layout};
+use crate::store::fingerprint::{COMPARE_LEVEL, Fingerprinter};
 use crate::store::history::History;
 use crate::store::level::{self, LEVEL_MAX};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
 use crate::store::pins::{Pinned, Pins};
-use crate::store::reservations::{RESERVATIONS_LEVEL, ReservationCommand};
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store, legacy};
 use crate::upkeep::LeaderTimers;
@@ -262,7 +263,7 @@ impl SharedStore {
         checkpoint.as_ref().map(|(index, _)| *index)
     }
 
-    /// Takes the view that the last [`Compare`] has saved.
+    /// Takes the view that the last [`Compare`](super::fingerprint::Compare) has saved.
     #[doc(hidden)]
     pub fn take_comparison(&self) -> Option<Pinned<Fingerprinter>> {
         self.comparison.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -341,58 +342,44 @@ impl SharedStore {
 
     /// Applies an entry. After an error, the store is unchanged.
     fn try_apply(&mut self, position: LogPosition, command: &Bytes) -> Result<Reply, Malformed> {
-        if legacy::is_command(command) {
-            let result =
-                self.store.write().unwrap_or_else(PoisonError::into_inner).apply_legacy(command);
-            self.notify(StoreNotice::Changed);
-            return result;
-        }
-        if let Some((level, random_bits)) = level::decode_raise(command).transpose()? {
-            let level = level::check_supported(level, self.level_max)?;
-            self.store
-                .write()
-                .unwrap_or_else(PoisonError::into_inner)
-                .raise_level(level, random_bits);
-            return Ok(self.empty_reply(true));
-        }
-        if let Some(control) = Control::decode(command) {
-            level::check_supported(CONTROL_LEVEL, self.level_max)?;
-            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
-            let took_effect = store.apply_control(position.index, control?);
-            drop(store);
-            return Ok(self.empty_reply(took_effect));
-        }
-        if let Some(command) = ReservationCommand::decode(command) {
-            level::check_supported(RESERVATIONS_LEVEL, self.level_max)?;
-            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
-            let took_effect = store.apply_reservation(command?);
-            drop(store);
-            return Ok(self.empty_reply(took_effect));
-        }
-        if let Some(compare) = Compare::decode(command) {
-            level::check_supported(COMPARE_LEVEL, self.level_max)?;
-            let (compare, view) =
-                (compare?, Store { history: History::starting_at(0), ..self.view() });
-            let pinned =
-                self.pins.view(view, |view| Fingerprinter::new(view, position.index, compare));
-            *self.comparison.lock().unwrap_or_else(PoisonError::into_inner) = Some(pinned);
-            return Ok(self.empty_reply(true));
-        }
-        if let Some(command) = FileCommand::decode(command) {
-            level::check_supported(FILES_LEVEL, self.level_max)?;
-            // Hashing takes too long for the lock.
-            let mut next_store = self.view();
-            let reply = next_store.apply_file_command(position, command?, &self.values);
-            self.upload_revisions
-                .fetch_add(next_store.revision - self.revision(), Ordering::Relaxed);
-            self.replace(next_store);
-            return Ok(reply);
-        }
-        let mut command = LogCommand::decode(command)?;
-        if self.pins.is_store_large() {
-            super::record::copy_values_of_smaller_class(&mut command);
-        }
-        Ok(self.apply_decoded(position, command))
+        let entry = Entry::decode(command)?;
+        level::check_supported(entry.level(), self.level_max)?;
+        let took_effect = match entry {
+            Entry::Legacy => {
+                let result = self.write().apply_legacy(command);
+                self.notify(StoreNotice::Changed);
+                return result;
+            }
+            Entry::Command(mut command) => {
+                if self.pins.is_store_large() {
+                    super::record::copy_values_of_smaller_class(&mut command);
+                }
+                return Ok(self.apply_decoded(position, command));
+            }
+            Entry::File(command) => {
+                // Hashing takes too long for the lock.
+                let mut next_store = self.view();
+                let reply = next_store.apply_file_command(position, command, &self.values);
+                self.upload_revisions
+                    .fetch_add(next_store.revision - self.revision(), Ordering::Relaxed);
+                self.replace(next_store);
+                return Ok(reply);
+            }
+            Entry::Raise { level, random_bits } => {
+                self.write().raise_level(level, random_bits);
+                true
+            }
+            Entry::Control(control) => self.write().apply_control(position.index, control),
+            Entry::Reservation(command) => self.write().apply_reservation(command),
+            Entry::Compare(compare) => {
+                let view = Store { history: History::starting_at(0), ..self.view() };
+                let pinned =
+                    self.pins.view(view, |view| Fingerprinter::new(view, position.index, compare));
+                *self.comparison.lock().unwrap_or_else(PoisonError::into_inner) = Some(pinned);
+                true
+            }
+        };
+        Ok(self.empty_reply(took_effect))
     }
 
     fn empty_reply(&self, succeeded: bool) -> Reply {
@@ -407,9 +394,7 @@ impl SharedStore {
             return Reply::Checkpoint;
         }
         if command.is_quick() {
-            let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
-            let reply = store.apply_at(position, command);
-            drop(store);
+            let reply = self.write().apply_at(position, command);
             self.notify(StoreNotice::Changed);
             return reply;
         }
@@ -435,11 +420,12 @@ impl SharedStore {
         self.store.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn write(&self) -> RwLockWriteGuard<'_, Store> {
+        self.store.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn replace(&mut self, store: Store) {
-        let old = {
-            let mut guard = self.store.write().unwrap_or_else(PoisonError::into_inner);
-            std::mem::replace(&mut *guard, store)
-        };
+        let old = std::mem::replace(&mut *self.write(), store);
         // Freeing the old store takes a while, so it is not done under the lock.
         drop(old);
         self.notify(StoreNotice::Changed);

@@ -7,9 +7,9 @@ use raft_core::values::ValueId;
 
 use super::command::{Command, KeyOrRange, Operation};
 use super::control::Control;
+use super::entry::Entry;
 use super::files::{FileCommand, Filed, Files};
 use super::moves::MoveCommand;
-use super::reservations::ReservationCommand;
 use super::snapshot::{CHANGE_HEAD_BYTES, RECORD_HEAD_BYTES};
 use super::{LeaseCommand, LogCommand, Store};
 use crate::retention::is_revision_step;
@@ -47,28 +47,25 @@ impl Store {
     }
 
     pub(super) fn space_priority(&self, command: &Bytes) -> SpacePriority {
-        // A member with a larger disk may be the way out.
-        if ReservationCommand::decode(command).is_some() {
-            return SpacePriority::FreesLittle;
-        }
-        match FileCommand::decode(command) {
-            Some(Ok(FileCommand::Abandon(upload))) if self.uploads().contains_key(&upload) => {
-                return SpacePriority::FreesSpace;
-            }
-            Some(Ok(FileCommand::Finish(finish))) => return self.space_priority(&finish.command),
+        use SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
+        let Ok(entry) = Entry::decode(command) else { return Ordinary };
+        match entry {
+            Entry::Command(command) => self.priority_of(&command),
+            Entry::Control(Control::Resume(index)) if self.paused_at == Some(index) => Essential,
+            Entry::Control(Control::Resume(_)) => FreesLittle,
+            Entry::File(FileCommand::Abandon(it)) if self.uploads().contains_key(&it) => FreesSpace,
+            Entry::File(FileCommand::Finish(finish)) => self.space_priority(&finish.command),
             // Without files, a full cluster could not move its slots to one that has them.
-            Some(Ok(FileCommand::Start(_))) => return SpacePriority::Essential,
-            Some(_) => return SpacePriority::Ordinary,
-            None => {}
-        }
-        match Control::decode(command) {
-            Some(Ok(Control::Resume(index))) if self.paused_at == Some(index) => {
-                SpacePriority::Essential
-            }
-            Some(Ok(Control::Resume(_))) => SpacePriority::FreesLittle,
-            Some(_) => SpacePriority::Ordinary,
-            None => LogCommand::decode(command)
-                .map_or(SpacePriority::Ordinary, |command| self.priority_of(&command)),
+            Entry::File(FileCommand::Start(_)) => Essential,
+            // A member with a larger disk may be the way out.
+            Entry::Reservation(_) => FreesLittle,
+            Entry::Legacy
+            | Entry::Raise { .. }
+            | Entry::Control(Control::Pause)
+            | Entry::File(
+                FileCommand::Abandon(_) | FileCommand::Convert | FileCommand::Stage { .. },
+            )
+            | Entry::Compare(_) => Ordinary,
         }
     }
 

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::files::{Prepared, Ranking, Value};
+use super::files::{Applied, Prepared, Ranking, Value};
 use super::history::Change;
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
@@ -64,33 +64,37 @@ impl Store {
         command: Command,
         command_bytes: usize,
         prepared: &Prepared,
-    ) -> Reply {
+    ) -> Applied {
         let lease_ids = command.lease_ids();
         if let Err(refusal) = self.leases.check_attachable(&lease_ids) {
-            return Reply::Refused(refusal);
+            return Applied::Reply(Reply::Refused(refusal));
         }
         let mut lease_numbers = lease_ids.iter().filter_map(|id| self.leases.number_of(*id));
         if lease_numbers.any(|number| self.is_lease_moving(number)) {
-            return Reply::WrongCluster(WrongCluster::Frozen);
+            return Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen));
         }
         if self.leases.are_full() && command.has_expiries() {
-            return Reply::NoRoomForLeases;
+            return Applied::Reply(Reply::NoRoomForLeases);
         }
-        if let Err(reply) = self.check_ranking(&command, prepared) {
-            return reply;
+        if let Err(applied) = self.check_ranking(&command, prepared) {
+            return applied;
         }
         if command.is_quick() {
             let result = Execution::run(self, None, command, command_bytes, prepared);
-            return Reply::Transaction(result.expect("a quick transaction cannot be refused"));
+            return Applied::Reply(Reply::Transaction(
+                result.expect("a quick transaction cannot be refused"),
+            ));
         }
         let mut working_copy = self.clone();
-        match Execution::run(&mut working_copy, Some(self), command, command_bytes, prepared) {
-            Ok(result) => {
-                *self = working_copy;
-                Reply::Transaction(result)
-            }
-            Err(refusal) => Reply::Refused(refusal),
-        }
+        Applied::Reply(
+            match Execution::run(&mut working_copy, Some(self), command, command_bytes, prepared) {
+                Ok(result) => {
+                    *self = working_copy;
+                    Reply::Transaction(result)
+                }
+                Err(refusal) => Reply::Refused(refusal),
+            },
+        )
     }
 
     /// The keys of a range, in order.

@@ -9,6 +9,7 @@ use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use crate::request::Reason;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply};
+use crate::store::entry::Entry;
 use crate::store::files::{FileCommand, Finish, Layout};
 use crate::store::moves::{MoveCommand, with_values_taken};
 use crate::store::ownership::WrongCluster;
@@ -40,12 +41,28 @@ impl Proposal {
             // A member with an older program would stop at such an entry.
             return if FileCommand::is_kind_of(command) { Err(Reason::Busy) } else { Ok(whole) };
         };
-        if let Some(Ok(FileCommand::Stage { upload, first, chunks })) = FileCommand::decode(command)
-            && first + (chunks.len() as u64) < u32::MAX.into()
-        {
-            let chunks = chunks.into();
-            return Ok(Proposal { upload, next_number: first, chunks, last_entry: None, ..whole });
-        }
+        let Ok(entry) = Entry::decode(command) else { return Ok(whole) };
+        let decoded = match entry {
+            Entry::Command(decoded) => decoded,
+            Entry::File(FileCommand::Stage { upload, first, chunks })
+                if first + (chunks.len() as u64) < u32::MAX.into() =>
+            {
+                let chunks = chunks.into();
+                return Ok(Proposal {
+                    upload,
+                    next_number: first,
+                    chunks,
+                    last_entry: None,
+                    ..whole
+                });
+            }
+            Entry::Legacy
+            | Entry::Raise { .. }
+            | Entry::Control(_)
+            | Entry::File(_)
+            | Entry::Reservation(_)
+            | Entry::Compare(_) => return Ok(whole),
+        };
         let (mut chunks, mut chunk_counts) = (VecDeque::new(), Vec::new());
         let mut take = |value: &mut Bytes| {
             let count_before = chunks.len();
@@ -59,14 +76,14 @@ impl Proposal {
             transaction.values_mut().into_iter().for_each(&mut take);
             Ok::<_, Reason>((transaction.encode(), ranking))
         };
-        let ((command, ranking), fingerprint) = match LogCommand::decode(command) {
-            Ok(LogCommand::Transaction(mut transaction, _)) => (split(&mut transaction)?, 0),
-            Ok(LogCommand::WithIdempotencyKey {
+        let ((command, ranking), fingerprint) = match decoded {
+            LogCommand::Transaction(mut transaction, _) => (split(&mut transaction)?, 0),
+            LogCommand::WithIdempotencyKey {
                 idempotency_key,
                 fingerprint,
                 keeps_values,
                 mut command,
-            }) => {
+            } => {
                 let Some(transaction) = command.transaction_mut() else { return Ok(whole) };
                 let (rest, ranking) = split(transaction)?;
                 let values = if keeps_values { ValuesInAnswer::Keep } else { ValuesInAnswer::Omit };
@@ -75,7 +92,7 @@ impl Proposal {
                     fingerprint,
                 )
             }
-            Ok(LogCommand::Move(command)) => {
+            LogCommand::Move(command) => {
                 let MoveCommand::ImportPiece(id, piece) = *command else { return Ok(whole) };
                 let Some(rest) = with_values_taken(&piece, take) else { return Ok(whole) };
                 ((MoveCommand::ImportPiece(id, rest).encode(), Bytes::new()), 0)

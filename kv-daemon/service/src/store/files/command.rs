@@ -20,6 +20,7 @@ use crate::reader::{Reader, put_varint};
 use crate::request::Request;
 use crate::store::LogCommand;
 use crate::store::command::Command;
+use crate::store::entry::Entry;
 use crate::store::moves::{MoveCommand, with_values_taken};
 
 pub(in crate::store) const FILES_TAG: u8 = 14;
@@ -66,25 +67,28 @@ pub struct Finish {
 impl Layout {
     /// The chunks that a command of any kind may have put into files.
     pub(super) fn chunks_in(self, command: &Bytes) -> Vec<Bytes> {
-        let command = match FileCommand::decode(command) {
-            Some(Ok(FileCommand::Stage { chunks, .. })) => return chunks,
-            Some(Ok(FileCommand::Finish(finish))) => finish.command,
-            _ => command.clone(),
-        };
         let mut chunks = Vec::new();
         let add = |value: &mut Bytes| {
             chunks.extend(self.chunks(value).filter(|_| self.is_filed(value.len())));
         };
-        match LogCommand::decode(&command) {
-            Ok(LogCommand::Move(command)) => {
+        let Ok(entry) = Entry::decode(command) else { return Vec::new() };
+        match entry {
+            Entry::File(FileCommand::Stage { chunks, .. }) => return chunks,
+            Entry::File(FileCommand::Finish(finish)) => return self.chunks_in(&finish.command),
+            Entry::Command(LogCommand::Move(command)) => {
                 if let MoveCommand::ImportPiece(_, piece) = *command {
                     with_values_taken(&piece, add);
                 }
             }
-            Ok(mut it) => {
+            Entry::Command(mut it) => {
                 it.transaction_mut().into_iter().flat_map(Command::values_mut).for_each(add)
             }
-            Err(_) => {}
+            Entry::File(FileCommand::Start(_) | FileCommand::Convert | FileCommand::Abandon(_))
+            | Entry::Legacy
+            | Entry::Raise { .. }
+            | Entry::Control(_)
+            | Entry::Reservation(_)
+            | Entry::Compare(_) => {}
         }
         chunks
     }

@@ -36,10 +36,33 @@ use crate::request::{EventId, TransactionResult};
 /// The level that values in files need.
 pub const FILES_LEVEL: u32 = 3;
 
-/// The reply to a command that lacks chunks, or the order of some values. Nothing was changed, and
-/// the leader prepares the command again. `Reply` cannot get a variant for it, because programs
-/// match it exhaustively.
+/// The reply to a command that lacks chunks, or the order of some values. `Reply` cannot get a variant for it, because programs match it
+/// exhaustively.
 pub const UNPREPARED: Reply = Reply::ImportStep { changed: false };
+
+/// What has become of a client's command.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Applied {
+    Reply(Reply),
+    /// The command lacks chunks, or the order of some values. Nothing was changed, and the leader
+    /// prepares the command again.
+    Unprepared,
+}
+
+impl From<Reply> for Applied {
+    fn from(reply: Reply) -> Applied {
+        if reply == UNPREPARED { Applied::Unprepared } else { Applied::Reply(reply) }
+    }
+}
+
+impl From<Applied> for Reply {
+    fn from(applied: Applied) -> Reply {
+        match applied {
+            Applied::Reply(reply) => reply,
+            Applied::Unprepared => UNPREPARED,
+        }
+    }
+}
 
 /// What a store has once it keeps values in files.
 #[derive(Clone)]
@@ -196,7 +219,7 @@ impl Store {
         let (can_start, had_files) = (self.can_start_files(), self.files.is_some());
         let succeeded = if let FileCommand::Start(_) = command { can_start } else { had_files };
         match (command, &mut self.files) {
-            (FileCommand::Finish(finish), _) => return self.finish_upload(position, finish),
+            (FileCommand::Finish(finish), _) => return self.finish_upload(position, finish).into(),
             (FileCommand::Start(layout), files) if can_start => {
                 let conversion = Conversion::of_keys(self.map.len());
                 *files = Some(Files { conversion, ..Files::new(values.clone(), layout) });

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_core::types::LogPosition;
 
-use super::{Files, Layout, Prepared, UNPREPARED, Value};
+use super::{Applied, Files, Layout, Prepared, Value};
 use crate::reference::{first_chunk_in, read_chunk};
 use crate::request::{ListResult, Reason};
 use crate::store::command::{Command, KeyOrRange, Operation, Predicate, Refusal, Relation, Reply};
@@ -93,7 +93,7 @@ impl Store {
         let mut prepared = Prepared::default();
         prepared.ranking = Ranking::decode(&self.read_ranking(&decoded)?);
         let command = LogCommand::Transaction(decoded, command.len());
-        Ok(self.apply_prepared(LogPosition::default(), command, &prepared))
+        Ok(self.apply_prepared(LogPosition::default(), command, &prepared).into())
     }
 
     /// Like [`Store::query`], but can sort values in files, for which it waits for the disk. The
@@ -109,15 +109,17 @@ impl Store {
         Ok(self.ranked_query(query, bytes_max, &Ranking::decode(&ranking)))
     }
 
-    /// The reply to a transaction that cannot be executed with this ranking.
+    /// Fails for a transaction that cannot be executed with this ranking.
     pub(in crate::store) fn check_ranking(
         &self,
         command: &Command,
         prepared: &Prepared,
-    ) -> Result<(), Reply> {
-        let values = self.values_to_rank(command, prepared).map_err(Reply::Refused)?;
+    ) -> Result<(), Applied> {
+        let values = self
+            .values_to_rank(command, prepared)
+            .map_err(|why| Applied::Reply(Reply::Refused(why)))?;
         let is_ranked = |value| prepared.ranking.rank(self, value).is_some();
-        if values.into_iter().all(is_ranked) { Ok(()) } else { Err(UNPREPARED) }
+        if values.into_iter().all(is_ranked) { Ok(()) } else { Err(Applied::Unprepared) }
     }
 
     fn values_to_rank<'a>(

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use raft_core::types::LogPosition;
 
-use super::{Files, Finish, Ranking, UNPREPARED, Value};
+use super::{Applied, Files, Finish, Ranking, Value};
 use crate::reference::length_of;
 use crate::store::command::{Command, Operation, Reply};
 use crate::store::ownership::WrongCluster;
@@ -79,7 +79,7 @@ impl Store {
         uploads
     }
 
-    pub(super) fn finish_upload(&mut self, position: LogPosition, finish: Finish) -> Reply {
+    pub(super) fn finish_upload(&mut self, position: LogPosition, finish: Finish) -> Applied {
         let prepared = self.files.as_ref().and_then(|files| files.prepare(&finish));
         let reply = match (prepared, LogCommand::decode(&finish.command)) {
             (Some(prepared), Ok(mut command)) => {
@@ -92,11 +92,11 @@ impl Store {
                 }
                 self.apply_prepared(position, command, &prepared)
             }
-            _ => UNPREPARED,
+            _ => Applied::Unprepared,
         };
         // After a pause, the same command comes again.
         if let Some(files) = &mut self.files
-            && reply != Reply::WrongCluster(WrongCluster::Frozen)
+            && reply != Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen))
         {
             files.drop_upload(finish.upload);
         }

@@ -2,11 +2,12 @@
 //! key. It contains the key itself only if the client is allowed to read that key.
 
 use bytes::Bytes;
-use raft_core::types::{Entry, Payload};
+use raft_core::types::{self, Payload};
 use serde_json::{Map, Value};
 
 use crate::front::access::Access;
 use kv_client::json::insert_bytes;
+use kv_service::internal::Entry;
 use kv_service::store::LogCommand;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::files::FileCommand;
@@ -18,7 +19,7 @@ const DECODED_BYTES_MAX: usize = 16 << 10;
 /// Returns a JSON object with `index`, `term` and `kind`. If the entry is a command that the client
 /// may see, the object also has `bytes` (the command's size) and, for a put or delete of one key,
 /// `key`. `access` says what the client's token allows; it is `None` if clients need no token.
-pub fn describe(entry: &Entry, access: Option<&Access>) -> Value {
+pub fn describe(entry: &types::Entry, access: Option<&Access>) -> Value {
     let mut fields = Map::new();
     fields.insert("index".to_owned(), entry.position.index.0.into());
     fields.insert("term".to_owned(), entry.position.term.0.into());
@@ -45,17 +46,28 @@ fn visible_kind_and_key(
     bytes: &Bytes,
     access: Option<&Access>,
 ) -> Option<(&'static str, Option<Bytes>)> {
-    if let Some(Ok(FileCommand::Finish(finish))) = FileCommand::decode(bytes) {
-        return visible_kind_and_key(&finish.command, access);
-    }
     let prefix_limited_access = access.filter(|access| access.has_prefixes());
-    let decoded = (bytes.len() <= DECODED_BYTES_MAX).then(|| LogCommand::decode(bytes));
-    let command = match decoded {
-        Some(Ok(LogCommand::WithIdempotencyKey { command, .. })) => Some(Ok(*command)),
-        other => other,
+    let is_large = DECODED_BYTES_MAX < bytes.len();
+    // The last entry of an upload may be large, although its command is not.
+    let entry = (!is_large || FileCommand::is_kind_of(bytes)).then(|| Entry::decode(bytes));
+    let command = match entry.and_then(Result::ok) {
+        Some(Entry::File(FileCommand::Finish(finish))) => {
+            return visible_kind_and_key(&finish.command, access);
+        }
+        Some(Entry::Command(LogCommand::WithIdempotencyKey { command, .. })) => Some(*command),
+        Some(Entry::Command(command)) => Some(command),
+        Some(Entry::Legacy) => LogCommand::decode(bytes).ok(),
+        Some(
+            Entry::Raise { .. }
+            | Entry::Control(_)
+            | Entry::File(_)
+            | Entry::Reservation(_)
+            | Entry::Compare(_),
+        )
+        | None => None,
     };
     let kind = match command {
-        Some(Ok(LogCommand::Transaction(command, _))) => {
+        Some(LogCommand::Transaction(command, _)) => {
             let can_read_all_keys = |access: &Access| {
                 command.key_ranges().iter().all(|range| access.check_range(range).is_ok())
             };
@@ -63,10 +75,10 @@ fn visible_kind_and_key(
                 .is_none_or(can_read_all_keys)
                 .then(|| kind_and_key(&command));
         }
-        Some(Ok(LogCommand::Lease(_))) => "lease",
-        Some(Ok(LogCommand::SetMap(_) | LogCommand::Move(_))) => "sharding",
-        Some(_) => "upkeep",
-        None => "large",
+        Some(LogCommand::Lease(_)) => "lease",
+        Some(LogCommand::SetMap(_) | LogCommand::Move(_)) => "sharding",
+        _ if is_large => "large",
+        _ => "upkeep",
     };
     prefix_limited_access.is_none().then_some((kind, None))
 }
