@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use carp::{ClusterName, ShardMap};
+use carp::ClusterName;
 use raft_core::node::{Handle, NodeStatus};
 use raft_core::types::{ClusterId, Index, NodeId, Time};
 use tokio::sync::{mpsc, watch};
@@ -37,8 +37,10 @@ use crate::spawn;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
 use kv_client::tls::ClientTls;
+use kv_service::internal::Turns;
 use kv_service::request::Reason;
 use kv_service::store::Store;
+use kv_service::store::files::Layout;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{Identity, PeerSpec};
 use raft_core::cluster::{Driver, Settings};
@@ -207,8 +209,7 @@ impl KvNode {
 
     /// See [`legacy::map_refusal`].
     pub fn legacy_map_refusal(&self, map_json: &[u8]) -> Option<String> {
-        let raft = self.raft().filter(|_| self.comes_from_ac9c422.load(Ordering::Relaxed))?;
-        legacy::map_refusal(&raft.store, &ShardMap::from_json(map_json).ok()?)
+        self.admission(self.raft()?).map_refusal(map_json)
     }
 
     /// Like `require_serving`, but without checking whether it is safe to use this node's data.
@@ -293,7 +294,7 @@ impl RunningRaft {
     ) -> RunningRaft {
         RunningRaft {
             reader: ValueReader::new(store.values().clone(), shares),
-            uploads: Uploads::new(),
+            uploads: Mutex::new(Turns::new(Layout::STANDARD.chunk_bytes, usize::MAX)),
             cluster,
             handle,
             store,

@@ -1,5 +1,8 @@
 //! For the other crates of this workspace. Nothing here is offered to programs, and any release may
 //! change or remove it.
 
+pub use crate::call::admission::{Admission, failure_of_loading, needs_upload};
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
+pub use crate::upload::streamed::{can_stream, pause_before_resending};
+pub use crate::upload::turns::{Turns, Upload, UploadStep};

@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use carp::ShardMap;
 use kv_service::store::legacy::{MapState, is_command, is_snapshot};
 use kv_service::store::shared::SharedStore;
 use raft_core::node::{Handle, OpenedNode};
@@ -65,18 +64,6 @@ pub fn record_origin(opened: &OpenedNode, disk: &dyn Disk) -> Result<bool, Stora
     let created = disk.create(ORIGIN_FILE).and_then(|_| disk.sync_dir(""));
     created.map_err(|error| StorageError::io(disk.display_path(ORIGIN_FILE), "create", error))?;
     Ok(true)
-}
-
-/// Why a cluster that comes from ac9c422 must not take this map; `None` if it may. Visits all keys.
-pub fn map_refusal(store: &SharedStore, map: &ShardMap) -> Option<String> {
-    let key_count = store.view().legacy_keys_lost_under(map);
-    (0 < key_count).then(|| {
-        format!(
-            "this cluster ignores the shard map of epoch {}, as release ac9c422 did: the map gives \
-             {key_count} of its keys to other clusters, which do not have them",
-            map.epoch()
-        )
-    })
 }
 
 /// Why a directory cannot be used in which `slot_count` slots were arriving.

@@ -1,11 +1,8 @@
-//! Watches the memory of the process, and says whether there is enough for a write.
+//! Watches the memory of the process.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-
-use kv_service::quota::needs_more_memory;
-use kv_service::request::Request;
 
 use super::{KvNode, RunningRaft};
 use crate::config::memory;
@@ -82,26 +79,5 @@ impl KvNode {
                 || !handle.status().disk_has_room
                 || handle.space_gauge().reports(handle.now()).iter().any(|it| it.is_full())
         })
-    }
-
-    pub(super) fn has_room_for_answer(&self, raft: &RunningRaft, request: &Request) -> bool {
-        request.idempotency_key().is_none_or(|key| {
-            raft.store.answer_bytes() <= self.shares.answers || raft.store.has_answer(key)
-        })
-    }
-
-    /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
-    /// has reached its quota and the write needs more memory.
-    pub(super) fn try_reserve_quota(&self, raft: &RunningRaft, request: &Request) -> bool {
-        // Even a value that replaces a larger one needs memory first.
-        let is_retry = || request.idempotency_key().is_some_and(|key| raft.store.has_answer(key));
-        let allocates = || match request {
-            Request::Put { .. } => !is_retry(),
-            _ => needs_more_memory(request, &raft.store),
-        };
-        if self.is_out_of_memory.load(Ordering::Relaxed) && allocates() {
-            return false;
-        }
-        self.quota.meter.try_reserve(request, &raft.store)
     }
 }

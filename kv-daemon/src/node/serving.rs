@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 
 use carp::Ownership;
 use kv_service::call::{
-    Call, ForwardResult, HOPS_MAX, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
-    is_cut_off,
+    Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
+use kv_service::internal::{Admission, failure_of_loading, needs_upload};
 use kv_service::reference::Records;
-use kv_service::request::{Answer, Failure, LeaseAction, Outcome, Reason, Request};
+use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::files::Layout;
-use kv_service::upload::Proposal;
 use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 
@@ -82,12 +81,10 @@ impl KvNode {
         // Read the clock only once per step, because reading it takes longer than a typical step.
         let mut now = raft.handle.now();
         let result = loop {
-            let (step, leader, is_chunked) = {
+            let (step, leader) = {
                 let ownership = raft.store.ownership();
                 let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
-                let step = call.step(now, &view, input);
-                let is_chunked = matches!(&step, Step::Propose(it) if needs_chunks(&call, it));
-                (step, view.leader, is_chunked)
+                (self.admission(raft).step(&mut call, now, &view, input), view.leader)
             };
             input = match step {
                 Step::Answer(result) => {
@@ -108,37 +105,15 @@ impl KvNode {
                     Some(result) => break result,
                     None => Input::WrongCluster,
                 },
-                Step::Propose(_) if !self.has_room_for_answer(raft, call.request()) => {
-                    return Err(not_applied_failure(
-                        call.request(),
-                        Reason::TooManyIdempotencyKeys,
-                    ));
-                }
-                Step::Propose(_) if !self.try_reserve_quota(raft, call.request()) => {
-                    Input::QuotaReached
-                }
-                Step::Propose(command) if is_chunked => {
+                Step::Propose(command) if needs_upload(&command, Some(&call), Layout::STANDARD) => {
                     let outcome =
                         Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
                             .await;
                     Input::Proposed(outcome.map_err(|it| not_applied_failure(call.request(), it))?)
                 }
                 Step::Propose(command) => {
-                    if let Request::SetMap { map_json, .. } = call.request()
-                        && let Some(why) = self.legacy_map_refusal(map_json)
-                    {
-                        return Err(not_applied_failure(
-                            call.request(),
-                            Reason::MapRefused { why },
-                        ));
-                    }
                     if let Request::SetMap { map_json, .. } = call.request() {
                         self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
-                    }
-                    // A new cluster moves its lease ids when it rises.
-                    if let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request()
-                    {
-                        Box::pin(wait_while(|| self.is_raising_level(), deadline)).await;
                     }
                     Input::Proposed(
                         with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
@@ -177,7 +152,7 @@ impl KvNode {
                     if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
                         return Err(not_applied_failure(call.request(), reason));
                     }
-                    Box::pin(self.wait_to_retry(raft, &mut call, leader, until, deadline)).await
+                    Box::pin(self.wait_to_retry(raft, &mut call, leader, until)).await
                 }
             };
             let step_started_at = std::mem::replace(&mut now, raft.handle.now());
@@ -193,12 +168,7 @@ impl KvNode {
             }
             Box::pin(raft.reader.load(answer))
         };
-        loading.await.map_err(|reason| match reason {
-            reason if !call.request().is_write() => Failure::from_reason(reason),
-            // The write has been applied, so its client must not hear "busy, try again".
-            Reason::Busy => Failure { reason: Reason::Deadline, outcome: Some(Outcome::Unknown) },
-            reason => Failure { reason, outcome: Some(Outcome::Unknown) },
-        })
+        loading.await.map_err(|reason| failure_of_loading(call.request(), reason))
     }
 
     /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
@@ -208,7 +178,6 @@ impl KvNode {
         call: &mut Call,
         leader: Option<NodeId>,
         until: Time,
-        deadline: Instant,
     ) -> Input {
         let time_left = until.since(raft.handle.now());
         let wait = self.wait_for_leader_change(raft, leader, time_left);
@@ -223,11 +192,6 @@ impl KvNode {
             return Input::Forwarded(result);
         }
         wait.await;
-        // Each attempt during the pause of a backup would only lengthen the log.
-        if call.has_waited_for_move() && call.request().is_write() {
-            let limit = deadline.min(Instant::now() + LEADER_WAIT_MAX);
-            wait_while(|| raft.store.paused_at().is_some(), limit).await;
-        }
         Input::Waited
     }
 
@@ -319,6 +283,17 @@ impl KvNode {
         tokio::time::sleep(REPLACED_LEADER_TIMEOUT).await;
     }
 
+    pub fn admission<'a>(&'a self, raft: &'a RunningRaft) -> Admission<'a> {
+        Admission {
+            store: &raft.store,
+            quota: &self.quota.meter,
+            answer_bytes_max: self.shares.answers,
+            is_out_of_memory: self.is_out_of_memory.load(Ordering::Relaxed),
+            is_raising_level: self.is_raising_level(),
+            comes_from_ac9c422: self.comes_from_ac9c422.load(Ordering::Relaxed),
+        }
+    }
+
     /// Collects the state of this node that `Call::step` needs to choose the next step.
     fn local_view<'a>(
         &self,
@@ -364,25 +339,11 @@ impl Service for ForwardedRequests {
     }
 }
 
-fn needs_chunks(call: &Call, command: &[u8]) -> bool {
-    matches!(call.request(), Request::Put { .. } | Request::Transaction { .. })
-        && (Proposal::is_large(command, Layout::STANDARD)
-            || call.reads_files()
-            || call.request().is_part_of_upload())
-}
-
 /// Carries out a [`Step::Read`] that may wait for the disk.
 async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Failure>> {
     let (call, store) = (call.clone(), raft.store.clone());
     let read = move || call.read(now, &store).transpose().map_err(|failure| failure.reason);
     raft.reader.for_sorting().run(read).await.map_err(Failure::from_reason).transpose()
-}
-
-/// Waits for the end of a state that lasts for a few commits.
-async fn wait_while(condition: impl Fn() -> bool, deadline: Instant) {
-    while condition() && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
 }
 
 /// The failure for a request that had no effect. Only the failure of a write has an outcome.

@@ -1,41 +1,28 @@
-//! Proposes large commands in chunks. `kv_service::upload` has the rules.
+//! Proposes large commands in chunks, and sends the parts of a streamed put. `kv_service::upload` has
+//! the rules.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_service::request::Reason;
+use kv_service::internal::{Turns, Upload, UploadStep, pause_before_resending};
+use kv_service::request::{Failure, Reason, Request};
 use kv_service::store::command::Reply;
-use kv_service::store::files::Layout;
-use kv_service::upload::{ENTRIES_IN_FLIGHT, Pace, Proposal};
-use raft_core::consensus::event::ProposalRefusal;
+use kv_service::upload::Proposal;
 use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
-use tokio::sync::Semaphore;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout_at};
 
-use super::RunningRaft;
+use super::{KvNode, RequestOrigin, RunningRaft};
 
 /// After this long, the chunks of a failed upload are left to the leader's upkeep.
 pub const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What all uploads at a leader share.
-pub(super) struct Uploads {
-    turns: Semaphore,
-    pace: Mutex<Pace>,
-}
+pub(super) type Uploads = Mutex<Turns<Arc<Notify>>>;
 
-impl Uploads {
-    pub fn new() -> Uploads {
-        Uploads { turns: Semaphore::new(ENTRIES_IN_FLIGHT), pace: Mutex::default() }
-    }
-
-    fn pace(&self) -> MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Cleans up after a proposal, also if its client goes away.
-struct OpenProposal<'a>(Proposal, &'a RunningRaft);
+/// Closes an upload, also if its client goes away.
+struct OpenUpload<'a>(Upload<Arc<Notify>>, &'a RunningRaft);
 
 impl RunningRaft {
     /// Proposes a command that is large or orders values. After an error it was not applied.
@@ -49,35 +36,54 @@ impl RunningRaft {
         let prepare = move || Proposal::new(&command, &store.view(), random_bits());
         let proposal =
             if orders_values { self.reader.for_sorting().run(prepare).await } else { prepare() };
-        let OpenProposal(proposal, _) = &mut OpenProposal(proposal?, self);
+        let (turn, handle) = (Arc::new(Notify::new()), &self.handle);
+        let OpenUpload(upload, _) =
+            &mut OpenUpload(Upload::new(proposal?, Arc::clone(&turn)), self);
         loop {
-            let outcome = match proposal.is_staging() {
-                true => self.stage_in_turn(proposal, deadline).await,
-                false => self.handle.propose(proposal.next_entry(0), Some(deadline)).await,
-            };
-            if let Some(outcome) = proposal.on_outcome(outcome) {
-                return Ok(outcome);
+            let step = upload.step(
+                (handle.now(), handle.time_of(deadline)),
+                &mut self.turns(),
+                &self.store,
+            );
+            match step {
+                UploadStep::Propose(entry) => {
+                    let outcome = handle.propose(entry, Some(deadline)).await;
+                    let (outcome, next) =
+                        upload.on_outcome(handle.now(), &mut self.turns(), outcome);
+                    next.inspect(|turn| turn.notify_one());
+                    if let Some(outcome) = outcome {
+                        return Ok(outcome);
+                    }
+                }
+                UploadStep::Wait => drop(timeout_at(deadline.into(), turn.notified()).await),
+                UploadStep::End(outcome) => return Ok(outcome),
             }
         }
     }
 
-    async fn stage_in_turn(&self, proposal: &mut Proposal, deadline: Instant) -> Outcome<Reply> {
-        let turn = tokio::time::timeout_at(deadline.into(), self.uploads.turns.acquire()).await;
-        let Ok(_turn) = turn else { return Outcome::Refused(ProposalRefusal::Deadline) };
-        let chunk_bytes = Layout::STANDARD.chunk_bytes;
-        let chunks_max = self.uploads.pace().chunks_per_entry(&self.store);
-        let entry = proposal.next_entry(chunks_max * chunk_bytes);
-        let (chunk_count, proposed_at) = (entry.len() / chunk_bytes, Instant::now());
-        let outcome = self.handle.propose(entry, Some(deadline)).await;
-        self.uploads.pace().record_commit(chunk_count, proposed_at.elapsed());
-        outcome
+    fn turns(&self) -> MutexGuard<'_, Turns<Arc<Notify>>> {
+        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for OpenProposal<'_> {
+impl Drop for OpenUpload<'_> {
     fn drop(&mut self) {
-        if let Some(command) = self.0.cleanup() {
+        let (cleanup, next) = self.0.close(&mut self.1.turns());
+        next.inspect(|turn| turn.notify_one());
+        if let Some(command) = cleanup {
             drop(self.1.handle.propose(command, Some(Instant::now() + CLEANUP_TIMEOUT)));
         }
+    }
+}
+
+impl KvNode {
+    /// Sends one part of a streamed put to the leader.
+    pub async fn stage_part(&self, request: Request, deadline: Instant) -> Result<(), Failure> {
+        let origin = RequestOrigin::default();
+        while let Err(failure) = self.serve_request(request.clone(), deadline, origin).await {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            sleep(pause_before_resending(failure.reason, time_left)?).await;
+        }
+        Ok(())
     }
 }

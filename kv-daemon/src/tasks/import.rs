@@ -14,6 +14,7 @@ use crate::node::clusters;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::map_change::judge_levels;
+use kv_service::internal::needs_upload;
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
@@ -21,7 +22,6 @@ use kv_service::store::Store;
 use kv_service::store::command::Reply;
 use kv_service::store::files::Layout;
 use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
-use kv_service::upload::Proposal;
 
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
 /// has become such a leader.
@@ -101,7 +101,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
         _ => {}
     }
     let deadline = Instant::now() + timeout;
-    let outcome = match Proposal::is_large(&command, Layout::STANDARD) {
+    let outcome = match needs_upload(&command, None, Layout::STANDARD) {
         true => {
             raft.propose_in_chunks(command, false, deadline).await.unwrap_or(Outcome::NotApplied)
         }

@@ -20,6 +20,8 @@
 //!   cluster (a *move*), the request waits.
 //! - A request waits for a leader for at most [`LEADER_WAIT_MAX`], and never past its deadline. It
 //!   is forwarded at most [`HOPS_MAX`] times.
+//! - A write waits for the end of a backup's pause, and is refused if its node has no room for it
+//!   (`admission`).
 //! - A node that is cut off from its leader serves through a member that is not (`relay`).
 //!
 //! ```text
@@ -36,6 +38,7 @@
 //!     '-- no leader is known -----------> WaitToRetry
 //! ```
 
+pub(crate) mod admission;
 mod interface;
 mod relay;
 

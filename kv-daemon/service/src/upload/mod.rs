@@ -5,11 +5,13 @@
 //!
 //! - [`Proposal`]: how the leader splits any command.
 //! - [`Pace`]: how many chunks go into one entry.
+//! - `turns`: whose chunks go next.
 //! - [`StreamedPut`]: how any node passes a value on while it still arrives.
 
 mod pace;
 mod proposal;
-mod streamed;
+pub(crate) mod streamed;
+pub(crate) mod turns;
 
 use bytes::Bytes;
 

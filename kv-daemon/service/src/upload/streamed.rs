@@ -2,16 +2,22 @@
 //! requests. Sending a part twice does no harm, so the driver may repeat one after any failure.
 
 use std::hash::Hasher;
+use std::time::Duration;
 
 use bytes::Bytes;
+use carp::SlotState;
 use twox_hash::XxHash64;
 
 use crate::call::answer_of;
+use crate::quota::Meter;
 use crate::reader::{put_varint, varint_length};
 use crate::request::{Answer, Failure, Outcome, Reason, Request};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Operation, Reply};
 use crate::store::files::{FileCommand, Finish, Layout};
+use crate::store::shared::SharedStore;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The state of such a write at the node that the client has reached.
 #[derive(Debug)]
@@ -101,6 +107,22 @@ impl StreamedPut {
     /// The request that drops the parts after a failure.
     pub fn abandon(&self) -> Request {
         request_of(&FileCommand::Abandon(self.upload))
+    }
+}
+
+/// Whether a value of up to `length` bytes can be streamed. The whole value is needed for another
+/// cluster, and to tell whether it fits into a nearly full store.
+pub fn can_stream(key: &[u8], length: u64, store: &SharedStore, quota: &Meter) -> bool {
+    store.layout().is_some()
+        && store.ownership().is_none_or(|it| it.state_of_key(key) == SlotState::Serving)
+        && quota.has_room_for_value(length as usize, store)
+}
+
+/// The pause after which a part that has failed is sent again, or else the failure for the client.
+pub fn pause_before_resending(reason: Reason, time_left: Duration) -> Result<Duration, Failure> {
+    match reason {
+        Reason::LeaderLost | Reason::Busy if RETRY_PAUSE < time_left => Ok(RETRY_PAUSE),
+        reason => Err(StreamedPut::failure_of_part(reason)),
     }
 }
 

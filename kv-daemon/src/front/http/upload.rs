@@ -1,13 +1,13 @@
 //! The body of a large `PUT /kv/{key}`, passed on to the leader part by part while it arrives.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use carp::SlotState;
 use kv_client::headers::IDEMPOTENCY_KEY;
 use kv_client::json::ValueEncoding;
-use kv_service::request::{Answer, Failure, Reason, Request};
+use kv_service::internal::can_stream;
+use kv_service::request::{Answer, Reason, Request};
 use kv_service::store::files::Layout;
 use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, StreamedPut};
 use raft_core::node::random_bits;
@@ -24,10 +24,7 @@ use crate::spawn;
 /// One part is staged while the next one arrives.
 const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// Whether to stream the body. The whole value is needed for another cluster, and to tell whether it
-/// fits into a nearly full store.
+/// Whether to stream the body.
 pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {
     // Most values are small, which the number of digits shows without parsing.
     if context
@@ -47,12 +44,7 @@ pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {
     };
     let Some(raft) = node.raft().filter(|_| may_be_large) else { return false };
     context.encoding == ValueEncoding::Text
-        && raft.store.layout().is_some()
-        && raft.store.ownership().is_none_or(|it| it.state_of_key(key) == SlotState::Serving)
-        && node
-            .quota
-            .meter
-            .has_room_for_value(length.unwrap_or(node.value_bytes_max) as usize, &raft.store)
+        && can_stream(key, length.unwrap_or(node.value_bytes_max), &raft.store, &node.quota.meter)
 }
 
 /// Carries out the write that `request_with` makes of a value. The timeout applies to each part.
@@ -76,8 +68,11 @@ pub async fn write(
     while !part.bytes.is_empty() {
         // `part` keeps its share of the budget for the request that now has its bytes.
         let request = put.stage(&std::mem::take(&mut part.bytes));
-        let staging =
-            shared.run_in_background(stage(Arc::clone(&shared.node), request, part, timeout));
+        let node = Arc::clone(&shared.node);
+        let staging = shared.run_in_background(async move {
+            let _part = part;
+            node.stage_part(request, Instant::now() + timeout).await
+        });
         let (staged, next) = tokio::join!(staging, parts.next(context));
         staged?;
         part = next?;
@@ -85,24 +80,6 @@ pub async fn write(
     let answer = shared.node.serve_request(put.finish(), Instant::now() + timeout, origin).await?;
     cleanup.0 = None;
     Ok(put.answer(answer)?)
-}
-
-async fn stage(
-    node: Arc<KvNode>,
-    request: Request,
-    _part: Body,
-    timeout: Duration,
-) -> Result<(), Failure> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        let result = node.serve_request(request.clone(), deadline, RequestOrigin::default()).await;
-        match result.map_err(|failure| failure.reason) {
-            Ok(_) => return Ok(()),
-            Err(Reason::LeaderLost | Reason::Busy) if Instant::now() + RETRY_PAUSE < deadline => {}
-            Err(reason) => return Err(StreamedPut::failure_of_part(reason)),
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
 }
 
 #[derive(Default)]

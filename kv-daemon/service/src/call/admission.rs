@@ -1,0 +1,119 @@
+//! The rules of a call that depend on its node and its store: whether a write may be proposed now.
+//! They refuse or delay, and never change what a command does.
+
+use std::time::Duration;
+
+use carp::ShardMap;
+use raft_core::types::Time;
+
+use super::{Call, Input, LocalView, Stage, Step};
+use crate::quota::{Meter, needs_more_memory};
+use crate::request::{Failure, LeaseAction, Outcome, Reason, Request};
+use crate::store::files::Layout;
+use crate::store::shared::SharedStore;
+use crate::upload::Proposal;
+
+/// How often a call looks at a state that lasts for a few commits.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// What a node knows beyond its [`LocalView`].
+pub struct Admission<'a> {
+    /// The node's store.
+    pub store: &'a SharedStore,
+    /// Its quota, to which an admitted write is added.
+    pub quota: &'a Meter,
+    /// The memory for the answers that are saved for retries.
+    pub answer_bytes_max: u64,
+    /// Whether the process has no memory to spare.
+    pub is_out_of_memory: bool,
+    /// Whether a new cluster is about to rise to its first level.
+    pub is_raising_level: bool,
+    /// Whether the directory has held data of release ac9c422.
+    pub comes_from_ac9c422: bool,
+}
+
+impl Admission<'_> {
+    /// Like [`Call::step`], with these rules.
+    pub fn step(&self, call: &mut Call, now: Time, view: &LocalView<'_>, input: Input) -> Step {
+        // Each attempt during the pause of a backup would only lengthen the log.
+        if matches!(input, Input::Waited)
+            && call.has_waited_for_move()
+            && call.request.is_write()
+            && now < call.wait_deadline
+            && self.store.paused_at().is_some()
+        {
+            return call.poll(now);
+        }
+        let step = call.step(now, view, input);
+        if !matches!(step, Step::Propose(_)) {
+            return step;
+        }
+        // A new cluster moves its lease ids when it rises.
+        if self.is_raising_level
+            && let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request
+        {
+            call.wait_reason = Reason::Deadline;
+            return call.poll(now);
+        }
+        self.refusal(&call.request).map_or(step, |reason| call.fail(reason, Outcome::NotApplied))
+    }
+
+    fn refusal(&self, request: &Request) -> Option<Reason> {
+        let store = self.store;
+        let is_retry = || request.idempotency_key().is_some_and(|key| store.has_answer(key));
+        if request.idempotency_key().is_some()
+            && self.answer_bytes_max < store.answer_bytes()
+            && !is_retry()
+        {
+            return Some(Reason::TooManyIdempotencyKeys);
+        }
+        // Even a value that replaces a larger one needs memory first.
+        let allocates = || match request {
+            Request::Put { .. } => !is_retry(),
+            _ => needs_more_memory(request, store),
+        };
+        if self.is_out_of_memory && allocates() || !self.quota.try_reserve(request, store) {
+            return Some(Reason::Quota);
+        }
+        let Request::SetMap { map_json, .. } = request else { return None };
+        let why = self.map_refusal(map_json)?;
+        Some(Reason::MapRefused { why })
+    }
+
+    /// Why a cluster that comes from ac9c422 must not take this map; `None` if it may. Visits all keys.
+    pub fn map_refusal(&self, map_json: &[u8]) -> Option<String> {
+        let map = self.comes_from_ac9c422.then(|| ShardMap::from_json(map_json).ok())??;
+        let key_count = self.store.view().legacy_keys_lost_under(&map);
+        (0 < key_count).then(|| {
+            format!(
+                "this cluster ignores the shard map of epoch {}, as release ac9c422 did: the map gives \
+                 {key_count} of its keys to other clusters, which do not have them",
+                map.epoch()
+            )
+        })
+    }
+}
+
+/// Whether a command goes through an [`Upload`](crate::upload::turns::Upload). `call` is `None` for
+/// the command of a task.
+pub fn needs_upload(command: &[u8], call: Option<&Call>, layout: Layout) -> bool {
+    Proposal::is_large(command, layout)
+        || call.is_some_and(|call| call.reads_files() || call.request.is_part_of_upload())
+}
+
+/// The failure of a request that was carried out, but whose values could not be loaded.
+pub fn failure_of_loading(request: &Request, reason: Reason) -> Failure {
+    match reason {
+        reason if !request.is_write() => Failure::from_reason(reason),
+        // The write has been applied, so its client must not hear "busy, try again".
+        Reason::Busy => Failure { reason: Reason::Deadline, outcome: Some(Outcome::Unknown) },
+        reason => Failure { reason, outcome: Some(Outcome::Unknown) },
+    }
+}
+
+impl Call {
+    fn poll(&mut self, now: Time) -> Step {
+        self.stage = Stage::Waiting;
+        Step::WaitToRetry { until: now + POLL_INTERVAL }
+    }
+}
