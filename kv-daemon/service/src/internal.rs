@@ -2,6 +2,10 @@
 //! change or remove it.
 
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload};
+pub use crate::sharding::scatter::{
+    ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, page_of,
+    pause_before_restart,
+};
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};

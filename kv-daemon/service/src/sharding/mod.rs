@@ -13,6 +13,7 @@
 pub mod importer;
 #[doc(hidden)]
 pub mod own_urls;
+pub(crate) mod scatter;
 
 use carp::{Epoch, Ownership, ShardMap};
 

@@ -20,13 +20,14 @@ use super::watch::MEMORY_RETRY_INTERVAL;
 use crate::connection::body::with_reservation;
 use crate::front::shared::{Shared, cancelled, unreadable};
 use crate::node::KvNode;
-use crate::node::scatter;
+use crate::node::scatter::Scatter;
 use crate::node::value_reader::ValueReader;
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{ItemJson, PageJson, decode_cursor};
+use kv_service::internal::deleted_count_and_revision;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Reason,
@@ -80,7 +81,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         };
     }
     let listed = if wants_all_clusters {
-        scatter::list(context.node, query, level, context.deadline, origin).await?
+        Scatter::new(context.node, context.deadline, origin).await?.list(query, level).await?
     } else {
         let request = Request::List { query, revision, level };
         let answer = match revision {
@@ -231,10 +232,10 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
     context.check_access(&request)?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
     let (deleted, revision) = if wants_all_clusters {
-        scatter::delete(node, request, deadline, origin).await?
+        Scatter::new(node, deadline, origin).await?.delete(request).await?
     } else {
         let answer = node.serve_request(request, deadline, origin).await?;
-        scatter::deleted_count_and_revision(&answer).ok_or_else(internal_error)?
+        deleted_count_and_revision(&answer).ok_or_else(internal_error)?
     };
     let mut body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
     if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {

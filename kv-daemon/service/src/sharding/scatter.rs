@@ -1,0 +1,299 @@
+//! Lists and deletes keys across all clusters of the shard map (scatter-gather), without IO.
+//!
+//! To list keys, a node asks each cluster for its keys, page by page, and merges the pages. Each
+//! page says which slots (groups of keys) it covers. If the pages do not cover each slot exactly
+//! once, because slots have moved in between, the listing starts over. So a listing that succeeds
+//! has every key exactly once. A listing fails if
+//!
+//! - a cluster cannot be reached within [`LEADER_WAIT_MAX`], or answers with an error;
+//! - a cluster still has no shard map after that time, so it cannot say which slots it covers;
+//! - at the deadline, there are still slots that no page covers. For example, those slots might be
+//!   in a cluster that only a newer shard map lists.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::{ClusterName, Member, Ownership};
+
+use crate::call::{ForwardResult, LEADER_WAIT_MAX};
+use crate::key_range::KeyRange;
+use crate::request::{
+    Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, Reason, Record,
+    Request, TransactionResult,
+};
+use crate::store::LIST_BYTES_MAX;
+
+/// The pause before a failed request to a cluster is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The pause before a listing starts over because slots have moved.
+const RESTART_PAUSE: Duration = Duration::from_millis(5);
+/// The smallest page that a cluster is asked for, unless the client wants fewer items.
+const PAGE_ITEMS_MIN: u32 = 16;
+
+/// One attempt to list a page of the keys of all clusters, in order.
+pub struct Listing {
+    query: ListQuery,
+    page_limit: u32,
+    digest_of_all_slots: u64,
+    /// This node's own cluster comes first.
+    cursors: Vec<Cursor>,
+    listed: Option<ListResult>,
+    value_bytes: usize,
+}
+
+/// How far the listing has got in the keys of one cluster.
+struct Cursor {
+    /// The cluster to ask; `None` for this node's own cluster.
+    remote: Option<Member>,
+    /// Items that were received but are not in the list yet.
+    items: VecDeque<(Bytes, Record)>,
+    /// What the next page begins after, in list order; `None` if there are no more pages.
+    next_page: Option<Option<Bytes>>,
+    /// A hash of the set of slots that the first page covered; see [`ListResult::slots_digest`].
+    slots_digest: u64,
+}
+
+/// What the driver of a [`Listing`] does next.
+pub enum ListStep {
+    /// Fetch these pages at once, and pass them to the next step in this order. `None` stands for this
+    /// node's own cluster; the answers of the others go through [`judge_page`].
+    Fetch(Vec<(Option<Member>, ListQuery)>),
+    /// The list, and for each cluster a digest of the set of slots that it served.
+    Done(ListResult, Vec<u64>),
+    /// The pages do not cover each slot exactly once; see [`pause_before_restart`].
+    Restart,
+}
+
+impl Listing {
+    /// `ownership` is `None` without a shard map. The first step takes no pages.
+    pub fn new(query: ListQuery, ownership: Option<&Ownership>) -> Listing {
+        let others = ownership.iter().flat_map(|it| it.other_clusters()).cloned().map(Some);
+        let cursors = Vec::from_iter([None].into_iter().chain(others).map(|remote| Cursor {
+            remote,
+            items: VecDeque::new(),
+            next_page: Some(query.after.clone()),
+            slots_digest: 0,
+        }));
+        // Ask each cluster for twice its expected share of the items, so that most lists need only
+        // one page per cluster. For a limit of 100 and 4 clusters, each is asked for 50 items.
+        let double_share = (2 * query.limit).div_ceil(cursors.len() as u32);
+        let page_limit = double_share.max(PAGE_ITEMS_MIN).min(query.limit);
+        let digest_of_all_slots = ownership.map_or(0, Ownership::digest_of_all_slots);
+        Listing { query, page_limit, digest_of_all_slots, cursors, listed: None, value_bytes: 0 }
+    }
+
+    /// Takes the pages of the last [`ListStep::Fetch`].
+    pub fn step(&mut self, pages: Vec<ListResult>) -> ListStep {
+        if !pages.is_empty() && !self.add_pages(pages) {
+            return ListStep::Restart;
+        }
+        while self.query.shape != ListShape::Count || self.listed.is_none() {
+            // If a cluster's page is used up, fetch its next page before picking a key: the next
+            // key in list order may be on that page.
+            let used_up = self.cursors.iter().filter(|it| it.items.is_empty());
+            let fetches = Vec::from_iter(used_up.filter_map(|cursor| {
+                let (after, limit) = (cursor.next_page.clone()?, self.page_limit);
+                Some((cursor.remote.clone(), ListQuery { after, limit, ..self.query.clone() }))
+            }));
+            if !fetches.is_empty() {
+                return ListStep::Fetch(fetches);
+            }
+            if !self.take_next_item() {
+                break;
+            }
+        }
+        let digests = self.cursors.iter().map(|cursor| cursor.slots_digest).collect();
+        ListStep::Done(self.listed.take().expect("every cluster has a first page"), digests)
+    }
+
+    /// Returns whether the pages so far cover each slot exactly once.
+    fn add_pages(&mut self, pages: Vec<ListResult>) -> bool {
+        let are_first = self.listed.is_none();
+        if are_first {
+            let (shape, revision) = (self.query.shape, pages[0].revision);
+            let count = pages.iter().filter(|_| shape == ListShape::Count).map(|it| it.count).sum();
+            self.listed = Some(ListResult { shape, revision, count, ..ListResult::default() });
+        }
+        let used_up =
+            self.cursors.iter_mut().filter(|it| it.items.is_empty() && it.next_page.is_some());
+        for (cursor, page) in used_up.zip(pages) {
+            if !are_first && page.slots_digest != cursor.slots_digest {
+                return false;
+            }
+            cursor.slots_digest = page.slots_digest;
+            (cursor.items, cursor.next_page) = (page.items.into(), page.next.map(Some));
+        }
+        // If each slot is covered exactly once, the digests add up to the digest of all slots.
+        let digests = self.cursors.iter().map(|cursor| cursor.slots_digest);
+        digests.fold(0, u64::wrapping_add) == self.digest_of_all_slots
+    }
+
+    /// Moves the next key in list order to the list. Returns `false` if the list is complete.
+    fn take_next_item(&mut self) -> bool {
+        let listed = self.listed.as_mut().expect("every cluster has a first page");
+        let compare_first_keys = |a: &&mut Cursor, b: &&mut Cursor| {
+            let order = a.items[0].0.cmp(&b.items[0].0);
+            if self.query.reverse { order.reverse() } else { order }
+        };
+        let with_items = self.cursors.iter_mut().filter(|cursor| !cursor.items.is_empty());
+        let Some(cursor) = with_items.min_by(compare_first_keys) else { return false };
+        self.value_bytes += cursor.items[0].1.value.len();
+        let is_full =
+            listed.items.len() == self.query.limit as usize || LIST_BYTES_MAX < self.value_bytes;
+        if is_full && let Some((last_key, _)) = listed.items.last() {
+            listed.next = Some(last_key.clone());
+            return false;
+        }
+        listed.items.extend(cursor.items.pop_front());
+        listed.count += 1;
+        true
+    }
+}
+
+/// What the answer of another cluster means: the page, or the pause after which to ask again. `epoch` is
+/// that of the cluster's shard map, and `time_taken` counts from the first request for this page.
+pub fn judge_page(
+    cluster: &ClusterName,
+    (result, epoch): (ForwardResult, Option<u64>),
+    (time_taken, time_left): (Duration, Duration),
+) -> ControlFlow<Result<ListResult, Failure>, Duration> {
+    let cluster = cluster.clone();
+    let reason = match result {
+        ForwardResult::Answered(Err(failure)) => match failure.reason {
+            Reason::TooStale { .. } | Reason::Busy | Reason::Deadline => {
+                return ControlFlow::Break(Err(failure));
+            }
+            // Other reasons describe the state of that cluster, for example that it has no leader.
+            // The client would mistake them for the state of this cluster.
+            _ => Reason::Unreachable { cluster },
+        },
+        ForwardResult::Answered(Ok(answer)) if epoch.is_some() => {
+            return ControlFlow::Break(page_of(answer));
+        }
+        // An answer without an epoch means that the cluster has no shard map. It might be about to
+        // receive one.
+        _ if time_taken < LEADER_WAIT_MAX && !time_left.is_zero() => {
+            return ControlFlow::Continue(RETRY_PAUSE);
+        }
+        ForwardResult::Answered(Ok(_)) => Reason::MapMissing { cluster },
+        ForwardResult::NothingSent | ForwardResult::Unanswered => Reason::Unreachable { cluster },
+    };
+    ControlFlow::Break(Err(Failure::from_reason(reason)))
+}
+
+/// The page in the answer to a list.
+pub fn page_of(answer: Answer) -> Result<ListResult, Failure> {
+    match answer {
+        Answer::Listed(listed) => Ok(listed),
+        _ => {
+            Err(Failure::from_reason(Reason::invalid("the other node did not answer with a list")))
+        }
+    }
+}
+
+/// The pause after [`ListStep::Restart`], and the reason to give if the time then runs out.
+/// `newest_epoch` is the highest that a cluster has answered with.
+pub fn pause_before_restart(
+    own_epoch: Option<u64>,
+    newest_epoch: u64,
+    time_left: Duration,
+) -> Result<(Duration, Reason), Failure> {
+    let (pause, reason) = match own_epoch < Some(newest_epoch) {
+        true => (RETRY_PAUSE, Reason::MapBehind { epoch: newest_epoch }),
+        false => (RESTART_PAUSE, Reason::Moving),
+    };
+    if time_left <= 2 * pause { Err(Failure::from_reason(reason)) } else { Ok((pause, reason)) }
+}
+
+/// Deletes the keys of a range in all clusters, one after the other. If one cluster fails, other clusters
+/// may have deleted their keys already.
+///
+/// To notice slots that move during the delete, the driver lists [`RangeDelete::survey`] before and after
+/// each round, which reveals the slots that each cluster serves.
+pub struct RangeDelete {
+    request: Request,
+    slot_digests: Option<Vec<u64>>,
+    deleted_count: u64,
+    /// Of this node's own cluster.
+    revision: u64,
+}
+
+impl RangeDelete {
+    /// `request` is a transaction with a single delete.
+    pub fn new(request: Request) -> RangeDelete {
+        RangeDelete { request, slot_digests: None, deleted_count: 0, revision: 0 }
+    }
+
+    /// A minimal list; its keys are ignored.
+    pub fn survey() -> ListQuery {
+        ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() }
+    }
+
+    /// Takes the digests of a survey. Returns the request for a round, to be sent to each cluster, or
+    /// else the number of deleted keys and the revision of this cluster.
+    pub fn on_survey(
+        &mut self,
+        result: Result<Vec<u64>, Failure>,
+    ) -> Result<ControlFlow<(u64, u64), Request>, Failure> {
+        let is_first = self.slot_digests.is_none();
+        let outcome = Some(if is_first { Outcome::NotApplied } else { Outcome::Unknown });
+        let digests = result.map_err(|failure| Failure { outcome, ..failure })?;
+        Ok(match self.slot_digests.replace(digests) {
+            None => ControlFlow::Continue(self.request.clone()),
+            before if before == self.slot_digests => {
+                ControlFlow::Break((self.deleted_count, self.revision))
+            }
+            // Slots have moved, so some keys may have escaped: they left one cluster before its delete
+            // and reached another cluster after its delete. So delete again. Drop the idempotency key
+            // (`Idempotency-Key`), or the clusters would only repeat their earlier answers.
+            Some(_) => ControlFlow::Continue(self.request.clone().with_idempotency_key(None)),
+        })
+    }
+
+    /// Takes the answer of this node's own cluster, with which a round begins.
+    pub fn on_own_answer(&mut self, result: Result<Answer, Failure>) -> Result<(), Failure> {
+        let answer = result.map_err(|failure| match self.deleted_count {
+            0 => failure,
+            _ => Failure { outcome: Some(Outcome::Unknown), ..failure },
+        })?;
+        self.revision = self.count(&answer)?;
+        Ok(())
+    }
+
+    /// Takes the answer of another cluster.
+    pub fn on_answer(
+        &mut self,
+        cluster: &ClusterName,
+        result: ForwardResult,
+    ) -> Result<(), Failure> {
+        let ForwardResult::Answered(Ok(answer)) = result else {
+            let reason = Reason::Unreachable { cluster: cluster.clone() };
+            return Err(Failure { reason, outcome: Some(Outcome::Unknown) });
+        };
+        self.count(&answer).map(drop)
+    }
+
+    /// Returns the revision of the answer.
+    fn count(&mut self, answer: &Answer) -> Result<u64, Failure> {
+        let (deleted, revision) = deleted_count_and_revision(answer).ok_or_else(|| {
+            let why = "the other cluster did not answer with the number of deleted keys";
+            Failure { reason: Reason::invalid(why), outcome: Some(Outcome::Unknown) }
+        })?;
+        self.deleted_count += deleted;
+        Ok(revision)
+    }
+}
+
+/// How many keys a transaction with a single delete has deleted, and the revision after it.
+pub fn deleted_count_and_revision(answer: &Answer) -> Option<(u64, u64)> {
+    match answer {
+        Answer::Transaction(TransactionResult { revision, operations, .. }) => match operations[..]
+        {
+            [OperationResult::Deleted { deleted }] => Some((deleted, *revision)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
