@@ -1,6 +1,9 @@
 //! For the other crates of this workspace. Nothing here is offered to programs, and any release may
 //! change or remove it.
 
+pub use crate::admin::map_attempts::{
+    is_report_behind, may_start_over, needs_current_map, refuse_new_member,
+};
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload};
 pub use crate::sharding::scatter::{
     ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, page_of,

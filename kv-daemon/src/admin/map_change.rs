@@ -23,6 +23,9 @@ use kv_service::admin::map_change::{
     record_reported_moves, refuse_rival,
 };
 use kv_service::call::LEADER_WAIT_MAX;
+use kv_service::internal::{
+    is_report_behind, may_start_over, needs_current_map, refuse_new_member,
+};
 use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::sharding::Report;
 use kv_service::sharding::own_urls::{Standing, Target};
@@ -85,8 +88,7 @@ pub async fn change_map(
             Err(failure) => failure,
         };
         let newest = fetch_newest_map(node, current.clone()).await;
-        let may_retry = failure.outcome != Some(Outcome::Unknown) && Instant::now() < deadline;
-        if newest == current || !may_retry {
+        if !may_start_over(&failure, &current, &newest) || deadline <= Instant::now() {
             return Err(failure);
         }
         current = newest;
@@ -200,23 +202,14 @@ async fn admit_member(
     next: &ShardMap,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let refuse =
-        |why: String| map_refused_failure(format!("cluster {} cannot be added: {why}", member.id));
-    match check_new_member(node, member, current.epoch()).await? {
-        Some(report) if 0 < report.slots_serving => Err(refuse(
-            "it owns slots of another shard map; start it with empty data directories and without \
-             --carp"
-                .to_owned(),
-        )),
-        // The new cluster was started with the changed map, so it does not need the current one.
-        Some(report) if report.shard_map().as_ref() == Some(next) => Ok(()),
-        _ => send_map(node, member, current, deadline).await.map_err(|failure| {
-            match failure.reason {
-                Reason::MapRefused { why } => refuse(why),
-                reason => Failure { reason, outcome: Some(Outcome::NotApplied) },
-            }
-        }),
+    let report = check_new_member(node, member, current.epoch()).await?;
+    if !needs_current_map(member, report.as_ref(), next)? {
+        return Ok(());
     }
+    send_map(node, member, current, deadline).await.map_err(|failure| match failure.reason {
+        Reason::MapRefused { why } => refuse_new_member(member, &why),
+        reason => Failure { reason, outcome: Some(Outcome::NotApplied) },
+    })
 }
 
 /// Checks the URLs of a cluster that is about to be added, and fetches its status report.
@@ -225,8 +218,7 @@ async fn check_new_member(
     member: &Member,
     known_epoch: Epoch,
 ) -> Result<Option<Report>, Failure> {
-    let refuse =
-        |why: String| map_refused_failure(format!("cluster {} cannot be added: {why}", member.id));
+    let refuse = |why: String| refuse_new_member(member, &why);
     check_scheme(member, node.tls.is_used_by_clients).map_err(refuse)?;
     let hint =
         "if it is running, note that all clusters need --peer-cert if any uses tokens or TLS";
@@ -277,12 +269,7 @@ async fn check_removal(
         let _ = send_map(node, member, current, deadline).await;
     }
     let mut report = clusters::fetch_report(node, member, current.epoch()).await;
-    // The report may come from a follower, which applies the map a moment after its leader. So ask
-    // again while the report has an older epoch.
-    while report.as_ref().is_ok_and(|it| it.as_ref().is_some_and(|it| it.epoch < current.epoch()))
-        && !is_forgotten
-        && Instant::now() < deadline
-    {
+    while !is_forgotten && is_report_behind(&report, current) && Instant::now() < deadline {
         tokio::time::sleep(RETRY_PAUSE).await;
         report = clusters::fetch_report(node, member, current.epoch()).await;
     }

@@ -1,6 +1,7 @@
 //! The rules of administration that need no IO, and the reasons for which a call is refused.
 
 pub mod join;
+pub(crate) mod map_attempts;
 pub mod map_change;
 pub mod members;
 mod refusal;
