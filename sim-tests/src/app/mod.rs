@@ -244,6 +244,9 @@ pub trait Call<A: App> {
     /// Tells the call a number that no other call or upload of the run has, before its first step.
     #[doc(hidden)]
     fn set_id(&mut self, _id: u64) {}
+    /// Lets the call meet faults of its own making. Called after `set_id`, while faults strike.
+    #[doc(hidden)]
+    fn allow_faults(&mut self) {}
     /// The request.
     fn request(&self) -> &A::Request;
     /// Takes the next step. `state` is the state machine of this node.

@@ -18,6 +18,8 @@ pub trait Uploader<A: App> {
     -> Option<Box<dyn Upload<A>>>;
     /// The maintenance commands of a leader.
     fn due_commands(&self, now: Time, term: Term) -> Vec<Bytes>;
+    /// Whether as many entries with chunks are under way as may be.
+    fn is_busy(&self) -> bool;
     /// What maintenance has yet to do.
     fn unfinished_work(&self) -> Option<&'static str>;
 }
@@ -25,13 +27,17 @@ pub trait Uploader<A: App> {
 /// A command that takes several entries.
 pub trait Upload<A: App> {
     /// Takes the outcome of the last entry, if there was one.
-    fn step(&mut self, now: Time, outcome: Option<AppOutcome<A>>) -> UploadStep<A>;
+    fn step(&mut self, now: Time, deadline: Time, outcome: Option<AppOutcome<A>>) -> UploadStep<A>;
+    /// Whether its turn has come since its last step.
+    fn is_woken(&self) -> bool;
 }
 
 /// What an upload does next.
 pub enum UploadStep<A: App> {
     /// Propose this entry.
     Propose(Bytes),
+    /// Wait for a turn.
+    Wait,
     /// The outcome of the command, and perhaps an entry that cleans up, for which nobody waits.
     End(AppOutcome<A>, Option<Bytes>),
 }

@@ -1,19 +1,27 @@
 //! Runs the daemon's request handling. Some puts are streamed, and every answer gets its values
 //! before it leaves the node.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
+use kv_service::internal::{can_stream, failure_of_loading, pause_before_resending};
+use kv_service::quota::Meter;
 use kv_service::reference::Records;
-use kv_service::request::{Failure, Outcome, Reason, Request};
+use kv_service::request::{Failure, Reason, Request};
 use kv_service::store::command::Command;
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::StreamedPut;
 use raft_core::membership::Membership;
 use raft_core::types::{NodeId, Time};
 
+use super::admission::NodeConditions;
 use super::app::{Kv, KvResult};
 use crate::app::{Call, CallInput, CallStep, NodeView};
 use crate::rng::Rng;
+
+/// With this much time left, a part is sent again.
+const RESEND_TIME: Duration = Duration::from_millis(100);
 
 /// Adapts the daemon's request handling (`kv_service::call::Call`) to the simulation.
 pub struct KvCall {
@@ -21,6 +29,7 @@ pub struct KvCall {
     call: call::Call,
     id: u64,
     is_from_client: bool,
+    conditions: NodeConditions,
     stream: Option<Box<Stream>>,
 }
 
@@ -30,6 +39,8 @@ struct Stream {
     rest: Bytes,
     part_bytes: usize,
     stage: StreamStage,
+    /// When the part that has failed is sent again.
+    resends_at: Option<Time>,
 }
 
 /// The request of a stream that is under way.
@@ -46,11 +57,16 @@ impl Call<Kv> for KvCall {
         let client_epoch = follows_redirects.then_some(1);
         let call = call::Call::new(request, deadline, hops, Limits::default());
         let call = call.with_client_epoch(client_epoch).with_relay(true);
-        KvCall { call, id: 0, is_from_client: hops == 0, stream: None }
+        let conditions = NodeConditions::default();
+        KvCall { call, id: 0, is_from_client: hops == 0, conditions, stream: None }
     }
 
     fn set_id(&mut self, id: u64) {
         self.id = id;
+    }
+
+    fn allow_faults(&mut self) {
+        self.conditions = NodeConditions::random(self.id);
     }
 
     fn request(&self) -> &Request {
@@ -67,7 +83,9 @@ impl Call<Kv> for KvCall {
         if matches!(input, CallInput::Begin) && self.is_from_client && self.stream.is_none() {
             self.begin_stream(state);
         }
+        let resends_at = self.stream.as_mut().and_then(|it| it.resends_at.take());
         let input = match input {
+            CallInput::Waited if resends_at.is_some() => call::Input::Begin,
             CallInput::Begin => call::Input::Begin,
             CallInput::Proposed(outcome) => call::Input::Proposed(outcome),
             CallInput::ReadBarrier(result) => call::Input::ReadBarrier(result),
@@ -89,16 +107,19 @@ impl Call<Kv> for KvCall {
             phase,
             ownership: ownership.as_deref(),
         };
-        match self.call.step(now, &local_view, input) {
+        match self.conditions.step(&mut self.call, (now, &local_view, input), state) {
             Step::Propose(command) => CallStep::Propose(command),
             Step::ReadBarrier => CallStep::ReadBarrier,
             Step::Read => CallStep::Read,
             Step::Forward { to, hops } => CallStep::Forward { to, hops },
             Step::ForwardToCluster { urls, hops, .. } => CallStep::ForwardToCluster { urls, hops },
             Step::WaitToRetry { until } => CallStep::WaitToRetry { until },
-            Step::Answer(result) => match self.end_request(result) {
+            Step::Answer(result) => match self.end_request(now, result) {
                 Some(result) => CallStep::End(self.load(result, state)),
-                None => self.step(now, view, state, CallInput::Begin),
+                None => match self.stream.as_ref().and_then(|it| it.resends_at) {
+                    Some(until) => CallStep::WaitToRetry { until },
+                    None => self.step(now, view, state, CallInput::Begin),
+                },
             },
         }
     }
@@ -120,7 +141,7 @@ impl Call<Kv> for KvCall {
         let read_count = state.values().stats().reads;
         let result = self.call.read(now, state)?;
         assert!(
-            self.reads_files() || state.values().stats().reads == read_count,
+            self.call.reads_files() || state.values().stats().reads == read_count,
             "a thread that serves connections has read the disk"
         );
         Some(self.load(result, state))
@@ -128,8 +149,8 @@ impl Call<Kv> for KvCall {
 }
 
 impl KvCall {
-    pub(super) fn reads_files(&self) -> bool {
-        self.call.reads_files()
+    pub(super) fn current(&self) -> &call::Call {
+        &self.call
     }
 
     /// Streams every second put of several chunks. Each attempt decides anew.
@@ -137,7 +158,11 @@ impl KvCall {
         let (layout, mut rng) = (store.layout()?, Rng::new(self.id));
         let mut request = self.request().clone();
         let rest = match &mut request {
-            Request::Put { key, value, .. } if store.get(key).is_ok() => std::mem::take(value),
+            Request::Put { key, value, .. }
+                if can_stream(key, value.len() as u64, store, &Meter::new(u64::MAX)) =>
+            {
+                std::mem::take(value)
+            }
             Request::Transaction { command, .. } if store.ownership().is_none() => {
                 let mut transaction =
                     Command::decode(command).ok().filter(|it| it.otherwise.is_empty())?;
@@ -152,7 +177,8 @@ impl KvCall {
         }
         let put = StreamedPut::begin(request, Some(rest.len() as u64), layout, self.id)?;
         let part_bytes = layout.chunk_bytes * rng.range(1..4) as usize;
-        let mut stream = Stream { put, rest, part_bytes, stage: StreamStage::Part };
+        let mut stream =
+            Stream { put, rest, part_bytes, stage: StreamStage::Part, resends_at: None };
         self.begin_request(stream.next_request());
         self.stream = Some(Box::new(stream));
         Some(())
@@ -164,14 +190,24 @@ impl KvCall {
     }
 
     /// Takes the result of the current request. Returns `None` if another one has begun.
-    fn end_request(&mut self, result: KvResult) -> Option<KvResult> {
+    fn end_request(&mut self, now: Time, result: KvResult) -> Option<KvResult> {
         let Some(stream) = &mut self.stream else { return Some(result) };
+        let time_left = self.call.deadline().since(now);
         let request = match (&stream.stage, result) {
             (StreamStage::Part, Ok(_)) => stream.next_request(),
-            (StreamStage::Part, Err(it)) if it.reason == Reason::LeaderLost => {
-                self.call.request().clone()
-            }
-            (StreamStage::Part, Err(it)) => stream.abandon(StreamedPut::failure_of_part(it.reason)),
+            (StreamStage::Part, Err(it)) => match pause_before_resending(it.reason, time_left) {
+                Ok(pause) => {
+                    stream.resends_at = Some(now + pause);
+                    self.call.request().clone()
+                }
+                Err(failure) => {
+                    assert!(
+                        failure.reason != Reason::LeaderLost || time_left < RESEND_TIME,
+                        "a change of leader ends a streamed put"
+                    );
+                    stream.abandon(failure)
+                }
+            },
             (StreamStage::Finish, Ok(answer)) => return Some(stream.put.answer(answer)),
             (StreamStage::Finish, Err(failure)) => stream.abandon(failure),
             (StreamStage::Abandon(failure), _) => return Some(Err(failure.clone())),
@@ -185,8 +221,7 @@ impl KvCall {
             assert_ne!(failure.reason, Reason::IdempotencyKeyReused, "a retry is not recognized");
         })?;
         if answer.load_cached(store.values()) != 0 {
-            let outcome = self.request().is_write().then_some(Outcome::Unknown);
-            answer.load(store.values()).map_err(|reason| Failure { reason, outcome })?;
+            answer.load(store.values()).map_err(|it| failure_of_loading(self.request(), it))?;
         }
         Ok(answer)
     }

@@ -24,6 +24,7 @@
 //! The checkers use the real store's code only to decode commands. They execute the commands with
 //! code of their own, so that they do not repeat the store's bugs. The checkers read no clock.
 
+mod admission;
 mod app;
 pub mod black_box;
 pub mod brute_force;

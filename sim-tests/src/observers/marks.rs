@@ -365,6 +365,8 @@ described_enum! {
     ValuesConverted,
     /// an upload came to its end after its chunks were dropped
     UploadLackedChunks,
+    /// an upload waited for its turn
+    UploadWaitedForTurn,
     /// a piece of a move reached the log in chunks
     PieceUploaded,
     /// a transaction ordered values that are in files

@@ -248,6 +248,8 @@ pub(super) struct RunningNode<A: App> {
     /// Only in runs with values in files.
     pub(super) uploader: Option<Box<dyn Uploader<A>>>,
     pub(super) uploads: BTreeMap<CallId, Box<dyn Upload<A>>>,
+    /// The uploads that wait for a turn.
+    pub(super) waiting_uploads: BTreeMap<CallId, Box<dyn Upload<A>>>,
     pub(super) value_reader: ValueThread,
     pub(super) value_writer: ValueThread,
     /// An old state, as a slow reader would hold it.

@@ -13,11 +13,11 @@ use crate::app::{App, Call, CallInput, CallStep, LogIndex};
 use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
 use crate::observers::trace::TraceEvent;
 use crate::plan::Machine;
-use crate::world::World;
 use crate::world::call::{ActiveCall, CallId, CallStage, Caller};
 use crate::world::client::Response;
 use crate::world::packet::Packet;
 use crate::world::queue::{Event, ProcessEvent};
+use crate::world::{Phase, World};
 
 /// A leader confirms reads with a round of heartbeats. While such a round is in progress, a new
 /// read waits this long, so that several reads can share the next round. The value equals the
@@ -42,6 +42,9 @@ impl<A: App> World<A> {
             && matches!(caller, Caller::Client(client, _) if client % 2 == 1);
         let mut call = A::Call::new(request, deadline, hops, follows_redirects);
         call.set_id(id.0);
+        if matches!((&self.phase, caller), (Phase::Faults, Caller::Client(..) | Caller::Node(..))) {
+            call.allow_faults();
+        }
         let stage = CallStage::WaitingForReplica;
         let log_index = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
         let applied_at_arrival = self.applied_index(machine);
@@ -184,8 +187,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Ends a call's wait for a leader, or for the answer to a forwarded request. Does nothing if
-    /// the call has moved on since the timer was set.
+    /// Ends a call's wait for a leader, for its turn to upload, or for the answer to a forwarded
+    /// request. Does nothing if the call has moved on since the timer was set.
     pub(in crate::world) fn on_call_timeout(&mut self, id: CallId) {
         let Some(active) = self.calls.get(&id) else { return };
         match active.stage {
@@ -198,6 +201,7 @@ impl<A: App> World<A> {
             CallStage::Forwarded(until) if until <= self.now => {
                 self.step_call(id, CallInput::DeadlinePassed, None);
             }
+            CallStage::WaitingForReplica => self.resume_upload(active.machine, id),
             _ => {}
         }
     }

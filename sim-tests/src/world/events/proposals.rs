@@ -1,14 +1,18 @@
 //! Proposes the commands of calls and tasks. A large one takes several entries, one after the other.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use raft_core::replica::Input;
 use raft_core::types::{ProposalId, Time};
 
 use crate::app::uploads::{AppOutcome, Upload, UploadStep};
 use crate::app::{App, CallInput};
+use crate::observers::marks::AddedMark;
 use crate::plan::Machine;
 use crate::world::World;
 use crate::world::call::CallId;
+use crate::world::queue::Event;
 
 impl<A: App> World<A> {
     /// Proposes a command for the call or task `id`.
@@ -38,6 +42,14 @@ impl<A: App> World<A> {
         }
     }
 
+    /// Steps the upload of the call or task `id`, if it waits for a turn.
+    pub(super) fn resume_upload(&mut self, machine: Machine, id: CallId) {
+        let running = self.hosts[machine].running_mut();
+        if let Some(upload) = running.and_then(|it| it.waiting_uploads.remove(&id)) {
+            self.step_upload(machine, id, upload, None);
+        }
+    }
+
     fn step_upload(
         &mut self,
         machine: Machine,
@@ -47,14 +59,20 @@ impl<A: App> World<A> {
     ) {
         let now = self.local_time(machine);
         let entry_deadline = now + self.task_timeout();
-        match upload.step(now, outcome) {
+        let deadline = self.calls.get(&id).map_or(entry_deadline, |call| call.deadline);
+        match upload.step(now, deadline, outcome) {
             UploadStep::Propose(entry) => {
-                let (id, deadline) = match self.calls.get(&id) {
-                    Some(call) => (id, call.deadline),
-                    None => (self.prolong_task_step(id), entry_deadline),
-                };
+                let id = self.prolong_task_step(id);
                 self.hosts[machine].running_mut().expect("it proposes").uploads.insert(id, upload);
                 self.propose_entry(machine, Some(id), entry, deadline);
+            }
+            UploadStep::Wait => {
+                self.marks.hit_added(AddedMark::UploadWaitedForTurn);
+                let host = &mut self.hosts[machine];
+                let until =
+                    host.clock.world_time(deadline).max(self.now + Duration::from_millis(1));
+                host.running_mut().expect("it proposes").waiting_uploads.insert(id, upload);
+                self.queue.push(until, Event::CallTimeout(id));
             }
             UploadStep::End(outcome, cleanup) => {
                 if let Some(entry) = cleanup {
@@ -62,6 +80,19 @@ impl<A: App> World<A> {
                 }
                 self.step_call(id, CallInput::Proposed(outcome), None);
             }
+        }
+        self.resume_woken_uploads(machine);
+    }
+
+    fn resume_woken_uploads(&mut self, machine: Machine) {
+        let Some(running) = self.hosts[machine].running() else { return };
+        match running.waiting_uploads.iter().find(|(_, upload)| upload.is_woken()) {
+            Some((id, _)) => self.resume_upload(machine, *id),
+            None => assert!(
+                running.waiting_uploads.is_empty()
+                    || running.uploader.iter().all(|it| it.is_busy()),
+                "an upload waits although a turn is free"
+            ),
         }
     }
 

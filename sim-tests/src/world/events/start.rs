@@ -206,6 +206,7 @@ impl<A: App> World<A> {
             was_disk_full: false,
             uploader,
             uploads: BTreeMap::new(),
+            waiting_uploads: BTreeMap::new(),
             value_reader: ValueThread::default(),
             value_writer: ValueThread::default(),
             held_view: None,
