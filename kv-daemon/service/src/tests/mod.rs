@@ -23,6 +23,7 @@ mod recorded_logs;
 mod reservations;
 mod retention;
 mod retries;
+mod scatter;
 mod snapshot;
 mod space;
 mod store;

@@ -28,14 +28,14 @@ pub(super) fn to_cluster_name(name: &str) -> ClusterName {
     ClusterName::new(name).unwrap()
 }
 
-fn map_of(names: &[&str]) -> ShardMap {
+pub(super) fn map_of(names: &[&str]) -> ShardMap {
     let member = |name: &&str| Member::new(to_cluster_name(name), vec![format!("http://{name}:1")]);
     let members = names.iter().map(member).collect();
     ShardMap::with_members("kv", SlotBits::new(4).unwrap(), 0, members).unwrap()
 }
 
 /// The map that results from `change`, with all its moves completed.
-fn map_after(map: &ShardMap, change: Change) -> ShardMap {
+pub(super) fn map_after(map: &ShardMap, change: Change) -> ShardMap {
     let mut next = map.clone();
     next.apply_plan_at_once(&map.plan(change).unwrap()).unwrap();
     next
