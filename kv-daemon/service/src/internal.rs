@@ -13,3 +13,5 @@ pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
+pub use crate::watch::batching::Batching;
+pub use crate::watch::subscription::*;

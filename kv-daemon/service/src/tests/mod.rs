@@ -27,6 +27,7 @@ mod scatter;
 mod snapshot;
 mod space;
 mod store;
+mod watch;
 
 use bytes::Bytes;
 use proptest::prelude::*;

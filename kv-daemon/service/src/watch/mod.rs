@@ -10,6 +10,9 @@
 //! watch ends in this cluster, and the client resumes it in the other cluster from its last
 //! position. A watch of several slots returns the changes that happen in this cluster.
 
+pub(crate) mod batching;
+pub(crate) mod subscription;
+
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 use crate::store::command::routing_key;
