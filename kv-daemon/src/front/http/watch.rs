@@ -5,13 +5,12 @@
 //! reconnects sends the last id it received as `Last-Event-ID`, to any node, and continues without
 //! a gap.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use carp::Moved;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use serde_json::json;
 use warp::Reply;
 use warp::http::{HeaderName, HeaderValue};
@@ -24,13 +23,14 @@ use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
 use crate::connection::browsers::unbuffered;
 use crate::front::access::Access;
-use crate::node::watches::WatchRegistration;
+use crate::node::watches::{WatchDriver, WatchRegistration};
 use crate::node::{KvNode, RunningRaft};
 use kv_client::headers::{REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
+use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchStep};
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
-use kv_service::request::{Event, EventId, Failure, Reason, Record};
+use kv_service::request::{Event, EventId, Failure, Reason};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::units::parse_duration;
@@ -46,9 +46,6 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest `?wait=`.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-
-/// How long to wait before trying again to reserve memory for an event.
-pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -78,45 +75,48 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         (None, Some(revision)) => EventId { revision, number: 0 },
         (None, None) => EventId { revision: raft.store.revision() + 1, number: 0 },
     };
-    let registration =
-        WatchRegistration::new(Arc::clone(&context.api.shared.node.watches), range.clone());
+    let options = WatchOptions {
+        wants_previous_record: with_previous,
+        progress_interval: Some(PROGRESS_INTERVAL),
+        ..WatchOptions::default()
+    };
+    let registration = WatchRegistration::new(Arc::clone(&context.node.watches), range);
+    let mut driver = WatchDriver::new(raft, registration, start, options);
     // Read the first events before the response begins, while the status can still be chosen. If
     // the start position has been compacted (removed from the history), the client gets status 410.
-    let mut watch = Watch::starting_at(range, start);
-    let first_read = raft.store.unless_vacated(|store| registration.read(&mut watch, store));
-    let unsent = match first_read.ok_or_else(|| Failure::from_reason(Reason::Restoring))? {
-        Ok(events) => first_events(events, &registration, &mut watch),
-        Err(Interruption::Compacted(Compacted { oldest_revision })) => {
+    let first_step = raft.store.unless_vacated(|_| driver.step(raft));
+    let watch = driver.subscription.watch();
+    let unsent = match first_step.ok_or_else(|| Failure::from_reason(Reason::Restoring))? {
+        Ok(WatchStep::Send(events)) => events,
+        Err(WatchEnd::Interrupted(Interruption::Compacted(Compacted { oldest_revision }))) => {
             return Err(Failure::from_reason(Reason::Compacted { oldest: oldest_revision }).into());
         }
-        Err(Interruption::Moved) if watch.next_id() == start => {
+        Err(WatchEnd::Interrupted(Interruption::Moved)) if watch.next_id() == start => {
             return Err(moved_error(context.node, raft, watch.range()));
         }
-        // The read has advanced the watch's position before it found that the keys have moved.
-        // The client needs the new position to continue at the other cluster. So open the stream
+        // If the read has advanced the watch's position before it found that the keys have moved,
+        // the client needs the new position to continue at the other cluster. So open the stream
         // anyway: its `moved` event carries the position.
-        Err(Interruption::Moved) => VecDeque::new(),
+        _ => Vec::new(),
     };
     // A watch that a damaged value has ended resumes at that event, and now learns why.
-    if let Some(first) = unsent.front().filter(|_| raft.store.values().stats().damaged != 0) {
-        let previous = first.previous.clone().filter(|_| with_previous);
-        context.load(Event { previous, ..first.clone() }).await?;
+    if let Some(first) = unsent.first().filter(|_| raft.store.values().stats().damaged != 0) {
+        context.load(first.clone()).await?;
     }
+    // If there is no change to send at the start, send a `progress` event at once, so that the
+    // client has a position to resume from.
+    let first_progress = unsent.is_empty().then(|| progress_event(watch));
     let events = EventStream {
         api: Arc::clone(context.api),
         access: context.access.clone(),
-        registration,
-        watch,
-        unsent,
+        driver,
+        unsent: unsent.into_iter(),
         with_previous,
         encoding: context.encoding,
-        has_been_polled: false,
         event_memory: None,
     };
-    let events = stream::unfold(Some(events), |events| async move {
-        let (event, events) = events?.next().await?;
-        Some((Ok::<_, Infallible>(event), events))
-    });
+    let events = stream::unfold(Some(events), |events| async move { events?.next().await });
+    let events = stream::iter(first_progress).chain(events).map(Ok::<_, Infallible>);
     let mut response = unbuffered(sse::reply(events).into_response());
     // The client can resume from this revision if the connection breaks before the first event.
     let resume_revision = start.revision.saturating_sub(1);
@@ -142,8 +142,7 @@ pub async fn wait_for_change(
     if raft.store.get(key).is_err() {
         return Err(moved_error(context.node, raft, &range));
     }
-    let registration =
-        WatchRegistration::new(Arc::clone(&context.api.shared.node.watches), range.clone());
+    let registration = WatchRegistration::new(Arc::clone(&context.node.watches), range);
     let (record, current_revision) = raft.store.get(key).unwrap_or_default();
     let after_revision = match record {
         Some(record) if known_revision < record.mod_revision => return Ok(()),
@@ -152,23 +151,10 @@ pub async fn wait_for_change(
         Some(_) => known_revision.max(current_revision),
         None => known_revision,
     };
-    let mut watch = Watch::starting_at(
-        range,
-        EventId { revision: after_revision.saturating_add(1), number: 0 },
-    );
+    let start = EventId { revision: after_revision.saturating_add(1), number: 0 };
+    let mut driver = WatchDriver::new(raft, registration, start, WatchOptions::default());
     // A read error (the position has been compacted, or the key has moved) also ends the wait.
-    while registration.read(&mut watch, &raft.store).is_ok_and(|events| events.is_empty())
-        && !registration.has_ended()
-    {
-        if watch.next_id().revision <= raft.store.revision() {
-            tokio::task::yield_now().await;
-        } else if tokio::time::timeout_at((started_at + wait).into(), registration.changed())
-            .await
-            .is_err()
-        {
-            break;
-        }
-    }
+    let _ = driver.next(raft, started_at + wait).await;
     context.api.shared.check_token_still_valid(context.access.as_deref())?;
     context.deadline += started_at.elapsed();
     Ok(())
@@ -187,45 +173,15 @@ fn moved_error(node: &KvNode, raft: &RunningRaft, range: &KeyRange) -> Box<Probl
     Failure::from_reason(node.require_original().err().unwrap_or(reason)).into()
 }
 
-/// Keeps only as many events as a watch may hold while its client does not read, and at least one.
-/// The watch reads the others again.
-fn first_events(
-    mut events: Vec<Event>,
-    registration: &WatchRegistration,
-    watch: &mut Watch,
-) -> VecDeque<Event> {
-    let mut bytes = 0;
-    let fits = |event: &&Event| {
-        bytes += event_bytes(event);
-        bytes <= SMALL_BODY_BYTES
-    };
-    let count = events.iter().take_while(fits).count().max(1);
-    if let Some(first_left_out) = events.get(count) {
-        registration.rewind_to(watch, first_left_out.id);
-        events = events.drain(..count).collect();
-    }
-    events.into()
-}
-
-fn event_bytes(event: &Event) -> u64 {
-    let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, Record::value_length);
-    (event.key.len() + value_bytes(&event.record) + value_bytes(&event.previous)) as u64
-}
-
 /// The state of one watch's event stream.
 struct EventStream {
     api: Arc<HttpApi>,
     access: Option<Arc<Access>>,
-    /// The registration with this node, which wakes the stream when one of its keys changes.
-    registration: WatchRegistration,
-    /// The range of keys, and the position in the store's history.
-    watch: Watch,
+    driver: WatchDriver,
     /// Events that were read and not sent yet.
-    unsent: VecDeque<Event>,
+    unsent: std::vec::IntoIter<Event>,
     with_previous: bool,
     encoding: ValueEncoding,
-    /// Whether `next` has been called yet.
-    has_been_polled: bool,
     /// The memory that is reserved for the most recent event, out of the node's budget for
     /// responses.
     event_memory: Option<ReservedMemory>,
@@ -237,19 +193,10 @@ impl EventStream {
     async fn next(mut self) -> Option<(sse::Event, Option<EventStream>)> {
         // The connection has taken the previous event, so release that event's memory.
         self.event_memory = None;
-        // If there is no change to send at the start, send a `progress` event at once, so that the
-        // client has a position to resume from.
-        if !std::mem::replace(&mut self.has_been_polled, true) && self.unsent.is_empty() {
-            return Some((self.progress_event(), Some(self)));
-        }
-        let progress_due_at = Instant::now() + PROGRESS_INTERVAL;
-        loop {
-            if self.api.shared.check_token_still_valid(self.access.as_deref()).is_err() {
-                return None;
-            }
-            if let Some(mut event) = self.unsent.pop_front() {
+        self.driver.subscription.on_sent(self.api.shared.node.raft()?.handle.now());
+        while self.has_valid_token() {
+            if let Some(event) = self.unsent.next() {
                 let id = event.id;
-                event.previous.take_if(|_| !self.with_previous);
                 match self.load_and_encode(event).await {
                     Ok(encoded) => return Some((encoded, Some(self))),
                     Err(Reason::Busy) => {}
@@ -257,80 +204,77 @@ impl EventStream {
                     Err(_) => return None,
                 }
                 // Hold no values while waiting for memory: read them again afterwards.
-                self.registration.rewind_to(&mut self.watch, id);
-                self.unsent.clear();
-                tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
+                self.unsent = Default::default();
+                self.driver.retry_from(id).await;
             }
             let raft = self.api.shared.node.raft()?;
-            let store = &raft.store;
-            match self.registration.read(&mut self.watch, store) {
-                Ok(events) if !events.is_empty() => {
-                    self.unsent = first_events(events, &self.registration, &mut self.watch)
+            let step = self.driver.next(raft, Instant::now() + IDLE_CHECK_INTERVAL).await;
+            let watch = self.driver.subscription.watch();
+            match step {
+                Ok(WatchStep::Send(events)) => self.unsent = events.into_iter(),
+                Ok(WatchStep::Progress) if self.has_valid_token() => {
+                    return Some((progress_event(watch), Some(self)));
                 }
-                // Report progress even if changes to other keys keep waking this watch.
-                Ok(_) if progress_due_at <= Instant::now() => {
-                    return Some((self.progress_event(), Some(self)));
+                Ok(_) => {}
+                Err(WatchEnd::Interrupted(why)) if self.has_valid_token() => {
+                    return Some((final_event(raft, watch, why)?, None));
                 }
-                // The watch has not reached the end of the history yet.
-                Ok(_) if self.watch.next_id().revision <= store.revision() => {
-                    tokio::task::yield_now().await;
-                }
-                Ok(_) if self.registration.has_ended() => return None,
-                Ok(_) => {
-                    let _ = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.registration.changed())
-                        .await;
-                }
-                // The snapshot that is being restored may have the changes, so let the client resume.
-                Err(_) if store.is_vacated() => return None,
-                Err(Interruption::Moved) => {
-                    let data = redirect_to_owner(raft, self.watch.range())?.to_json();
-                    let event = sse::Event::default().id(self.resume_id()).event("moved");
-                    return Some((event.data(data), None));
-                }
-                Err(Interruption::Compacted(Compacted { oldest_revision })) => {
-                    let data = json!({ "oldest_revision": oldest_revision }).to_string();
-                    return Some((sse::Event::default().event("compacted").data(data), None));
-                }
+                Err(_) => return None,
             }
         }
+        None
     }
 
+    fn has_valid_token(&self) -> bool {
+        self.api.shared.check_token_still_valid(self.access.as_deref()).is_ok()
+    }
+
+    /// Converts a change to a server-sent event. `Busy` if there is no memory for it now.
     async fn load_and_encode(&mut self, event: Event) -> Result<sse::Event, Reason> {
         // Loading and measuring are slow, so first see whether it can succeed.
-        let shared = &self.api.shared;
-        shared.response_budget.reserve(event_bytes(&event)).map_err(|_| Reason::Busy)?;
+        let (shared, bytes) = (&self.api.shared, Batching::Events.event_bytes(&event) as u64);
+        shared.response_budget.reserve(bytes).map_err(|_| Reason::Busy)?;
         let event = shared.node.raft().ok_or(Reason::Restoring)?.reader.load(event).await?;
-        self.reserve_and_encode(&event).ok_or(Reason::Busy)
-    }
-
-    /// Converts a change to a server-sent event. `None` if there is no memory for it now.
-    fn reserve_and_encode(&mut self, event: &Event) -> Option<sse::Event> {
         let kind = if event.record.is_some() { "put" } else { "delete" };
-        let data = EventJson { event, with_previous: self.with_previous, encoding: self.encoding };
-        let (budget, bytes) = (&self.api.shared.response_budget, event_bytes(event));
+        let data =
+            EventJson { event: &event, with_previous: self.with_previous, encoding: self.encoding };
         // In JSON, a byte takes up to six.
         if SMALL_BODY_BYTES < 6 * bytes {
-            self.event_memory = budget.reserve(json_length(&data) as u64).ok()?;
+            let memory = shared.response_budget.reserve(json_length(&data) as u64);
+            self.event_memory = memory.map_err(|_| Reason::Busy)?;
         }
         let data = serde_json::to_string(&data).expect("all map keys in an event are strings");
-        Some(sse::Event::default().id(event.id.to_string()).event(kind).data(data))
+        Ok(sse::Event::default().id(event.id.to_string()).event(kind).data(data))
     }
+}
 
-    /// Builds a `progress` event. It names the revision up to which all changes have been sent, so
-    /// that the client can resume from there.
-    fn progress_event(&self) -> sse::Event {
-        let data =
-            json!({ "revision": self.watch.next_id().revision.saturating_sub(1) }).to_string();
-        sse::Event::default().id(self.resume_id()).event("progress").data(data)
-    }
+/// Builds a `progress` event. It names the revision up to which all changes have been sent, so
+/// that the client can resume from there.
+fn progress_event(watch: &Watch) -> sse::Event {
+    let data = json!({ "revision": watch.next_id().revision.saturating_sub(1) }).to_string();
+    sse::Event::default().id(resume_id(watch)).event("progress").data(data)
+}
 
-    /// The `Last-Event-ID` with which a client continues exactly at the watch's current position.
-    /// `7.2` means "after change number 2 of revision 7"; `7` means "after all of revision 7".
-    fn resume_id(&self) -> String {
-        let EventId { revision, number } = self.watch.next_id();
-        match number.checked_sub(1) {
-            Some(last_sent) => EventId { revision, number: last_sent }.to_string(),
-            None => revision.saturating_sub(1).to_string(),
+/// The event that tells the client why its watch cannot continue.
+fn final_event(raft: &RunningRaft, watch: &Watch, why: Interruption) -> Option<sse::Event> {
+    Some(match why {
+        Interruption::Moved => {
+            let data = redirect_to_owner(raft, watch.range())?.to_json();
+            sse::Event::default().id(resume_id(watch)).event("moved").data(data)
         }
+        Interruption::Compacted(Compacted { oldest_revision }) => {
+            let data = json!({ "oldest_revision": oldest_revision }).to_string();
+            sse::Event::default().event("compacted").data(data)
+        }
+    })
+}
+
+/// The `Last-Event-ID` with which a client continues exactly at the watch's current position.
+/// `7.2` means "after change number 2 of revision 7"; `7` means "after all of revision 7".
+fn resume_id(watch: &Watch) -> String {
+    let EventId { revision, number } = watch.next_id();
+    match number.checked_sub(1) {
+        Some(last_sent) => EventId { revision, number: last_sent }.to_string(),
+        None => revision.saturating_sub(1).to_string(),
     }
 }

@@ -5,6 +5,7 @@
 //! contain the key. Each woken watch then reads the history itself. While there are no watches, the
 //! overhead per write is one atomic load.
 
+mod driver;
 mod index;
 mod pre_compaction_copies;
 mod signal;
@@ -16,9 +17,11 @@ use std::time::{Duration, Instant};
 use raft_core::node::Handle;
 use tokio::sync::Notify;
 
+pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
 use self::index::WatchIndex;
 use self::pre_compaction_copies::PreCompactionCopies;
 use self::signal::Signal;
+use kv_service::internal::WatchSource;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::shared::{SharedStore, StoreNotice};
@@ -112,11 +115,13 @@ impl WatchRegistration {
     pub async fn changed(&self) {
         self.signal.wait_until_raised().await;
     }
+}
 
+impl WatchSource for WatchRegistration {
     /// Reads the next events, like [`Watch::read`], but first skips the revisions that are known to
     /// have changed only other keys. So an idle watch does not fail when such revisions are
     /// compacted (removed from the history). If changes remain unread, the watch is woken again.
-    pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
+    fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
         // Skip to the first revision that might concern this watch. That is the lower of:
         // - the first revision for which `run` has raised this watch's signal;
         // - the first revision that `run` has not looked at yet, `woken_up_to_revision + 1`.
@@ -142,19 +147,11 @@ impl WatchRegistration {
         events
     }
 
-    /// Moves a watch back, so that its next read starts at `revision` again.
-    pub fn rewind(&self, watch: &mut Watch, revision: u64) {
-        self.rewind_to(watch, EventId { revision, number: 0 });
-    }
-
-    /// Moves a watch back, so that its next read starts at the event `id` again.
-    pub fn rewind_to(&self, watch: &mut Watch, id: EventId) {
-        *watch = Watch::starting_at(self.range.clone(), id);
+    fn wake(&self) {
         self.signal.raise(0);
     }
 
-    /// Whether this node has ended the watch. The client then has to continue on another node.
-    pub fn has_ended(&self) -> bool {
+    fn has_ended(&self) -> bool {
         self.generation != self.watches.generation.load(Ordering::Relaxed)
             || self.watches.is_closed.load(Ordering::Relaxed)
     }

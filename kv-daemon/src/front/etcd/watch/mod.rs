@@ -1,12 +1,12 @@
 //! Serves an etcd `Watch` stream, which carries many watches. This module creates and cancels the
-//! watches, and reports their progress. The module `watcher` reads and sends the events of each
+//! watches, and reports their progress. The module `watcher` encodes and sends the events of each
 //! watch.
 
 mod watcher;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
@@ -25,10 +25,6 @@ const NO_WATCH: i64 = -1;
 /// How often a stream checks whether progress reports are due, and whether the stream must end, for
 /// example because the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A watch with `progress_notify` gets a progress report (a response with the current revision and
-/// no events) after this long without a response. Kubernetes' installer, kubeadm, configures etcd
-/// with the same interval.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 struct WatchStream<'a> {
     call: Call<'a>,
@@ -159,9 +155,7 @@ impl WatchStream<'_> {
         self.call.context.check_token_and_availability()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
         match watcher.send_next(&mut self.call, last_revision).await? {
-            SendProgress::SentAllBefore(next_revision) => {
-                Ok(next_revision <= last_revision.min(self.call.context.shared.node.revision()))
-            }
+            SendProgress::Open { has_more } => Ok(has_more),
             SendProgress::Ended(cancel_response) => {
                 self.cancel(id, cancel_response).await.map(|()| false)
             }
@@ -199,10 +193,11 @@ impl WatchStream<'_> {
 
     async fn send_due_progress_reports(&mut self) -> Result<(), Status> {
         self.call.context.check_token_and_availability()?;
-        let (now, mut due_ids) = (Instant::now(), Vec::new());
+        let Some(raft) = self.call.context.shared.node.raft() else { return Ok(()) };
+        let (now, mut due_ids) = (raft.handle.now(), Vec::new());
         for watcher in self.watchers.values_mut() {
-            if watcher.wants_progress && watcher.last_response_at + PROGRESS_INTERVAL <= now {
-                watcher.last_response_at = now;
+            if watcher.driver.subscription.is_progress_due(now) {
+                watcher.driver.subscription.on_sent(now);
                 due_ids.push(watcher.id);
             }
         }

@@ -1,0 +1,99 @@
+//! Carries out the steps of a [`Subscription`]: reads the clock, waits, and hands slow work to
+//! another thread. The fronts encode the steps that remain.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use super::WatchRegistration;
+use crate::connection::allowance::Reservation;
+use crate::node::RunningRaft;
+use kv_service::internal::{Subscription, WatchEnd, WatchOptions, WatchStep};
+use kv_service::request::EventId;
+use kv_service::watch::Watch;
+
+/// How long to wait before trying again to reserve memory for an event.
+pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// One open watch. Dropping it ends the watch.
+pub struct WatchDriver {
+    pub subscription: Subscription,
+    /// The watch's registration with this node. It wakes the watch when a watched key changes.
+    pub registration: Arc<WatchRegistration>,
+}
+
+impl WatchDriver {
+    pub fn new(
+        raft: &RunningRaft,
+        registration: WatchRegistration,
+        start: EventId,
+        options: WatchOptions,
+    ) -> Self {
+        let watch = Watch::starting_at(registration.range.clone(), start);
+        let registration = Arc::new(registration);
+        let subscription =
+            Subscription::new(registration.clone(), watch, options, raft.handle.now());
+        WatchDriver { subscription, registration }
+    }
+
+    /// Takes one step of a watch of single events, which reserves no memory for its batches.
+    pub fn step(&mut self, raft: &RunningRaft) -> Result<WatchStep, WatchEnd> {
+        self.subscription.step(raft.handle.now(), &raft.store, u64::MAX, |_| true)
+    }
+
+    /// Takes steps until there is something to send, or the watch is idle at `deadline`.
+    pub async fn next(
+        &mut self,
+        raft: &RunningRaft,
+        deadline: Instant,
+    ) -> Result<WatchStep, WatchEnd> {
+        loop {
+            match self.step(raft)? {
+                WatchStep::Yield => tokio::task::yield_now().await,
+                WatchStep::WaitForChange
+                    if timeout_at(deadline.into(), self.registration.changed()).await.is_ok() => {}
+                step => return Ok(step),
+            }
+        }
+    }
+
+    /// Pauses, because there was no memory for the event `id`. The next step reads it again.
+    pub async fn retry_from(&mut self, id: EventId) {
+        self.subscription.rewind(id);
+        sleep(MEMORY_RETRY_INTERVAL).await;
+    }
+
+    /// Takes one step of a watch of whole revisions. Such a watch shares its task with others, so
+    /// this never waits for a change. Returns `None` if the client has `canceled` during a pause.
+    pub async fn next_revisions<B, C>(
+        &mut self,
+        raft: &RunningRaft,
+        last_revision: u64,
+        reservation: &mut Reservation,
+        run_in_background: impl FnOnce(BoxFuture<'static, Result<Subscription, WatchEnd>>) -> B,
+        canceled: impl FnOnce() -> C,
+    ) -> Result<Option<WatchStep>, WatchEnd>
+    where
+        B: Future<Output = Result<Subscription, WatchEnd>>,
+        C: Future,
+    {
+        let mut step = |it: &mut Subscription| {
+            it.step(raft.handle.now(), &raft.store, last_revision, |it| reservation.resize(it))
+        };
+        match step(&mut self.subscription)? {
+            WatchStep::ReadRevision => {
+                let (mut copy, store) = (self.subscription.clone(), raft.store.clone());
+                let read = async move { copy.read_revision(&store).map(|()| copy) };
+                self.subscription = run_in_background(Box::pin(read)).await?;
+                step(&mut self.subscription).map(Some)
+            }
+            WatchStep::WaitForMemory => {
+                let is_canceled = timeout(MEMORY_RETRY_INTERVAL, canceled()).await.is_ok();
+                Ok((!is_canceled).then_some(WatchStep::Yield))
+            }
+            step => Ok(Some(step)),
+        }
+    }
+}
