@@ -12,13 +12,18 @@
 //! slots stays in the first cluster, and returns only the changes made there.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use kv_service::internal::{
+    Batching, Subscription, WatchEnd, WatchOptions, WatchSource, WatchStep,
+};
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::watch::{Interruption, Watch};
+use raft_core::types::Time;
 
 use super::Inconsistency;
 use super::app::Kv;
@@ -37,7 +42,8 @@ pub(super) struct Watches {
 
 /// A watch and what it has returned.
 struct OpenWatch {
-    watch: Watch,
+    subscription: Subscription,
+    batching: Batching,
     machine: Machine,
     read_count: u32,
     /// Whether the watch has returned events and then moved to another cluster.
@@ -45,6 +51,11 @@ struct OpenWatch {
     /// The returned events. A new `Part` begins whenever the watch skips compacted changes.
     parts: Vec<Part>,
 }
+
+/// A simulated machine neither wakes nor ends its watches.
+struct StoreOnly;
+
+impl WatchSource for StoreOnly {}
 
 /// A sequence of events that a watch has returned without skipping any.
 struct Part {
@@ -68,8 +79,10 @@ impl Watches {
             let start = EventId::default();
             self.watches = ranges
                 .into_iter()
-                .map(|range| OpenWatch {
-                    watch: Watch::starting_at(range, start),
+                .zip([Batching::Revisions, Batching::Events].into_iter().cycle())
+                .map(|(range, batching)| OpenWatch {
+                    subscription: subscribe(range, start, batching),
+                    batching,
                     machine,
                     read_count: 0,
                     has_followed_key: false,
@@ -97,7 +110,8 @@ impl Watches {
 
     /// Compares all events with the correct ones. `changes` has the correct events of each cluster.
     pub fn check(&self, changes: &BTreeMap<Cluster, Vec<Event>>) -> Result<(), Inconsistency> {
-        for OpenWatch { watch, parts, .. } in &self.watches {
+        for OpenWatch { subscription, parts, .. } in &self.watches {
+            let watch = subscription.watch();
             let follows_slot = routing_key(watch.range()).is_some();
             let relevant_changes =
                 changes.iter().filter(|(it, _)| follows_slot || **it == Cluster(0));
@@ -137,19 +151,25 @@ impl OpenWatch {
         }
         let store = replica.state().inner();
         loop {
-            let before = self.watch.clone();
-            match self.watch.read(store) {
-                Ok(mut events) => {
+            let step = self.subscription.step(Time(0), store, u64::MAX, |_| true);
+            let watch = self.subscription.watch();
+            match step {
+                Ok(WatchStep::Send(mut events)) => {
                     if events.load(store.values()).is_err() {
-                        self.watch = before;
+                        self.subscription.rewind(events[0].id);
                         return self.move_to_next_machine(view.plan());
                     }
                     let segment = self.parts.last_mut().expect("a watch has at least one segment");
                     segment.events.extend(events);
                 }
-                Err(Interruption::Moved) => {
+                Ok(WatchStep::ReadRevision) => {
+                    self.subscription.read_revision(store).expect("the store has not changed");
+                    continue;
+                }
+                Ok(_) => {}
+                Err(WatchEnd::Interrupted(Interruption::Moved)) => {
                     let ownership = store.ownership().expect("only a shard map moves keys");
-                    let key = routing_key(self.watch.range()).expect("the keys are in one slot");
+                    let key = routing_key(watch.range()).expect("the keys are in one slot");
                     let (owner, _) = ownership.owner(ownership.shard_map().slot(key));
                     let machines = view.plan().machines_of(cluster_of(&owner.id));
                     self.read_count += 1;
@@ -160,14 +180,18 @@ impl OpenWatch {
                     self.machine = next.expect("a cluster has machines");
                     return;
                 }
-                Err(Interruption::Compacted(Compacted { oldest_revision })) => {
+                Err(WatchEnd::Interrupted(Interruption::Compacted(Compacted {
+                    oldest_revision,
+                }))) => {
                     let (start, previous_end) =
-                        (EventId { revision: oldest_revision, number: 0 }, self.watch.next_id());
-                    self.watch = Watch::starting_at(self.watch.range().clone(), start);
+                        (EventId { revision: oldest_revision, number: 0 }, watch.next_id());
+                    self.subscription = subscribe(watch.range().clone(), start, self.batching);
                     self.parts.push(Part { start, events: Vec::new(), previous_end });
                 }
+                Err(WatchEnd::Unavailable) => return,
+                Err(end) => panic!("a watch with enough memory has ended: {end:?}"),
             }
-            if store.revision() < self.watch.next_id().revision {
+            if !self.subscription.is_behind(store, u64::MAX) {
                 break;
             }
         }
@@ -182,6 +206,11 @@ impl OpenWatch {
         let next = machines.cycle().skip_while(|it| *it != self.machine).nth(1);
         self.machine = next.expect("the machine belongs to its cluster");
     }
+}
+
+fn subscribe(range: KeyRange, start: EventId, batching: Batching) -> Subscription {
+    let options = WatchOptions { batching, wants_previous_record: true, ..WatchOptions::default() };
+    Subscription::new(Arc::new(StoreOnly), Watch::starting_at(range, start), options, Time(0))
 }
 
 #[cfg(test)]
