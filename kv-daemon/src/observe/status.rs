@@ -183,9 +183,7 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
 /// Names a member that runs a release with which this node cannot work.
 fn old_peer_warning(raft: &RunningRaft) -> Option<String> {
     let status = raft.handle.status();
-    let mut peers = raft.peers.stats().into_iter();
-    let peer = peers.find(|it| it.refusal_reason.as_deref() == Some(compat::PEER_PROBLEM))?;
-    let member = status.core.membership.member(peer.id)?;
+    let member = status.core.membership.member(raft.peers.old_peer()?)?;
     Some(format!("{} ({}): {}", member.name, member.address, compat::PEER_PROBLEM))
 }
 

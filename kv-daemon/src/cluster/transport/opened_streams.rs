@@ -25,7 +25,7 @@ use crate::cluster::discovery::fetch_hello;
 use crate::cluster::transport::config::PeersConfig;
 use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_peer_headers};
 use crate::cluster::transport::http1::{
-    OpenConnection, PeerError, drive_connection, error_text, full_body, open_to_peer,
+    OpenConnection, PeerError, Refusal, drive_connection, error_text, full_body, open_to_peer,
     read_refusal_reason,
 };
 use crate::cluster::transport::levels::Program;
@@ -192,7 +192,7 @@ async fn upgrade(
             && let Ok(hello) = fetch_hello(&address, shared.config.tls.as_deref()).await
             && compat::is_old_peer(&hello)
         {
-            return Err(PeerError::Refused(compat::PEER_PROBLEM.to_owned()));
+            return Err(PeerError::Refused(Refusal::OldRelease));
         }
         return Err(PeerError::from_response(status, detail.unwrap_or_default()));
     }

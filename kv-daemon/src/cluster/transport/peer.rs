@@ -148,9 +148,9 @@ impl Peer {
             PeerError::NoAddress => self.reachability.retry_soon(),
             PeerError::NotReady(why) => self.reachability.record_not_ready(&why),
             PeerError::Failed(error) => self.record_unreachable(&error),
-            PeerError::Refused(explanation) => {
+            PeerError::Refused(refusal) => {
                 self.error_count.fetch_add(1, Ordering::Relaxed);
-                self.reachability.record_refusal(explanation);
+                self.reachability.record_refusal(refusal);
             }
         }
     }
@@ -201,7 +201,10 @@ impl Peer {
                 + sum_over_streams(MessageWriter::dropped_messages),
             is_up: self.reachability.is_up(),
             failure_reason: self.reachability.failure_reason(),
-            refusal_reason: self.reachability.refusal_reason(),
+            refusal_reason: self
+                .reachability
+                .refusal_reason()
+                .map(|it| it.explanation().to_owned()),
         }
     }
 

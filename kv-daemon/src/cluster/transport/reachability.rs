@@ -11,8 +11,8 @@ use log::{info, warn};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use super::http1::Refusal;
 use crate::cluster::transport::shared::lock;
-use crate::compat;
 
 /// The delay between attempts after the first failure. It doubles with each further failure, up to
 /// `BACKOFF_MAX`.
@@ -50,7 +50,7 @@ struct State {
     attempt_started_at: Instant,
     retry_at: Option<Instant>,
     /// The reason that the peer gave for refusing this node's messages.
-    refusal_reason: Option<String>,
+    refusal_reason: Option<Refusal>,
     /// Whether any attempt has succeeded.
     has_connected: bool,
     /// Set whenever this node hears from the peer. Cleared when a probe finds the peer dead.
@@ -168,7 +168,7 @@ impl Reachability {
             state.is_outage_logged = true;
         }
         // An old program that no longer answers may have been stopped for its upgrade.
-        state.refusal_reason.take_if(|reason| reason == compat::PEER_PROBLEM);
+        state.refusal_reason.take_if(|reason| *reason == Refusal::OldRelease);
         state.last_attempt = LastAttempt::Failed(error.to_owned());
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.consecutive_failures)).min(BACKOFF_MAX);
         state.consecutive_failures = state.consecutive_failures.saturating_add(1).min(16);
@@ -185,12 +185,12 @@ impl Reachability {
     }
 
     /// Records that the peer refuses this node's messages, with the peer's explanation.
-    pub(super) fn record_refusal(&self, explanation: String) {
+    pub(super) fn record_refusal(&self, refusal: Refusal) {
         let mut state = lock(&self.state);
-        if state.refusal_reason.as_ref() != Some(&explanation) {
-            warn!("peer {} refuses this node: {explanation}", state.peer_name);
+        if state.refusal_reason.as_ref() != Some(&refusal) {
+            warn!("peer {} refuses this node: {}", state.peer_name, refusal.explanation());
         }
-        state.refusal_reason = Some(explanation);
+        state.refusal_reason = Some(refusal);
         state.retry_at = Some(Instant::now() + REFUSED_BACKOFF);
     }
 
@@ -229,10 +229,10 @@ impl Reachability {
         }
     }
 
-    pub(super) fn refusal_reason(&self) -> Option<String> {
+    pub(super) fn refusal_reason(&self) -> Option<Refusal> {
         let state = lock(&self.state);
         let is_outdated = OLD_RELEASE_REPORTED_FOR < state.attempt_started_at.elapsed();
-        state.refusal_reason.clone().filter(|reason| !is_outdated || reason != compat::PEER_PROBLEM)
+        state.refusal_reason.clone().filter(|reason| !is_outdated || *reason != Refusal::OldRelease)
     }
 }
 
