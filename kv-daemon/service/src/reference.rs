@@ -20,8 +20,8 @@ const DAMAGED_VALUE: &str = "a value is damaged on this node, and no member has 
                              try again later, or write the key anew";
 
 impl Reason {
-    /// A value cannot be read. `Reason` cannot get a variant for that, because programs match it
-    /// exhaustively.
+    /// How a value that cannot be read is reported to programs and to other nodes. Inside a node
+    /// it is a `Fault`.
     #[doc(hidden)]
     pub fn damaged_value() -> Reason {
         Reason::invalid(DAMAGED_VALUE)

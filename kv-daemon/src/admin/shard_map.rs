@@ -42,7 +42,7 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     match admin.node.serve_request(request, admin.deadline, RequestOrigin::default()).await {
         Ok(Answer::MapSet { epoch, changed }) => Ok(MapChanged { epoch, changed, slots_left }),
         Ok(_) => Err(AdminError::bug()),
-        Err(failure) => Err(explain(failure)),
+        Err(fault) => Err(explain(fault.into())),
     }
 }
 

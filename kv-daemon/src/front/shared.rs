@@ -21,6 +21,7 @@ use crate::observe::etcd_calls::EtcdCallMetrics;
 use crate::spawn;
 use kv_client::reloadable::Reloadable;
 use kv_service::backup::BackupEncoder;
+use kv_service::internal::Fault;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
 use kv_service::store::Store;
@@ -110,7 +111,7 @@ impl Shared {
         &self,
         set: Option<u64>,
         deadline: Instant,
-    ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Failure> {
+    ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Fault> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
@@ -119,15 +120,16 @@ impl Shared {
         if raft.store.values().stats().damaged != 0 {
             let view = store.clone();
             let check = move || {
-                view.damaged_keys().is_empty().then_some(()).ok_or_else(Reason::damaged_value)
+                view.damaged_keys().is_empty().then_some(()).ok_or(Fault::DamagedValue(None))
             };
-            raft.reader.for_sorting().run(check).await.map_err(Failure::from_reason)?;
+            raft.reader.for_sorting().run(check).await?;
         }
         let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit);
         let chunks = stream::try_unfold(state, |(encoder, reader, permit)| async move {
-            let read =
-                reader.run_with(encoder, |it| it.with(BackupEncoder::read_next_piece).transpose());
-            let (encoder, piece) = read.await.map_err(|reason| unreadable("a backup", &reason))?;
+            let read = reader.run_with(encoder, |it| {
+                it.with(BackupEncoder::read_next_piece).transpose().map_err(Fault::of_reading)
+            });
+            let (encoder, piece) = read.await.map_err(|fault| unreadable("a backup", &fault))?;
             let piece = piece.ok_or_else(|| cancelled("a backup"))?;
             Ok(piece.map(|piece| (piece, (encoder, reader, permit))))
         });
@@ -155,8 +157,9 @@ pub fn cancelled(reader: &str) -> io::Error {
 }
 
 /// Logs that a reader cannot get a value, and returns the error that ends its response.
-pub fn unreadable(reader: &str, reason: &Reason) -> io::Error {
-    let cause = if reason.is_damaged_value() { "is damaged" } else { "was not read in time" };
+pub fn unreadable(reader: &str, fault: &Fault) -> io::Error {
+    let cause =
+        if let Fault::DamagedValue(_) = fault { "is damaged" } else { "was not read in time" };
     let why = format!("{reader} was ended, because a value {cause}");
     log::warn!("{why}");
     io::Error::other(why)

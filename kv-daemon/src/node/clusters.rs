@@ -24,7 +24,7 @@ pub async fn send_request(
     deadline: Instant,
 ) -> Result<Answer, Failure> {
     if node.cluster_name().as_ref() == Some(&member.id) {
-        return node.serve_request(request, deadline, RequestOrigin::default()).await;
+        return Ok(node.serve_request(request, deadline, RequestOrigin::default()).await?);
     }
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
     let outcome = match remote.forward(id, urls, &request, deadline, deadline, 1).await.result {

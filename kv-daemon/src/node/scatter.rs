@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use carp::Member;
 use futures_util::future::try_join_all;
 use kv_service::internal::{
-    ListStep, Listing, RangeDelete, judge_page, page_of, pause_before_restart,
+    Fault, ListStep, Listing, RangeDelete, judge_page, page_of, pause_before_restart,
 };
 use kv_service::request::{Failure, ListQuery, ListResult, ReadLevel, Reason, Request};
 use tokio::time::{sleep, timeout_at};
@@ -38,19 +38,20 @@ impl<'a> Scatter<'a> {
     }
 
     /// One page of the keys of all clusters, in order.
-    pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Failure> {
+    pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
         let permit = self.node.sharding.scatter_permits.try_acquire();
         let _permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         Ok(self.list_with_slot_digests(query, level).await?.0)
     }
 
     /// Deletes the keys of a range. Returns their number, and the revision of this cluster.
-    pub async fn delete(&self, request: Request) -> Result<(u64, u64), Failure> {
+    pub async fn delete(&self, request: Request) -> Result<(u64, u64), Fault> {
         let mut delete = RangeDelete::new(request);
         loop {
             let survey =
                 self.list_with_slot_digests(RangeDelete::survey(), ReadLevel::Linearizable);
-            let request = match delete.on_survey(survey.await.map(|(_, digests)| digests))? {
+            let digests = survey.await.map(|(_, digests)| digests);
+            let request = match delete.on_survey(digests)? {
                 ControlFlow::Continue(request) => request,
                 ControlFlow::Break(result) => return Ok(result),
             };
@@ -68,7 +69,7 @@ impl<'a> Scatter<'a> {
         &self,
         query: ListQuery,
         level: ReadLevel,
-    ) -> Result<(ListResult, Vec<u64>), Failure> {
+    ) -> Result<(ListResult, Vec<u64>), Fault> {
         let begin = || Listing::new(query.clone(), self.raft.store.ownership().as_deref());
         let (mut listing, mut pages, mut timeout_reason) = (begin(), Vec::new(), Reason::Deadline);
         loop {
@@ -96,16 +97,18 @@ impl<'a> Scatter<'a> {
         remote: Option<Member>,
         query: ListQuery,
         level: ReadLevel,
-    ) -> Result<ListResult, Failure> {
+    ) -> Result<ListResult, Fault> {
         let (request, began_at) = (Request::List { query, revision: None, level }, Instant::now());
         let Some(member) = remote else {
-            return page_of(self.node.serve_request(request, self.deadline, self.origin).await?);
+            return Ok(page_of(
+                self.node.serve_request(request, self.deadline, self.origin).await?,
+            )?);
         };
         loop {
             let RemoteAnswer { result, epoch, .. } = self.forward(&member, &request).await;
             self.newest_epoch.fetch_max(epoch.unwrap_or(0), Ordering::Relaxed);
             match judge_page(&member.id, (result, epoch), (began_at.elapsed(), self.time_left())) {
-                ControlFlow::Break(page) => return page,
+                ControlFlow::Break(page) => return Ok(page?),
                 ControlFlow::Continue(pause) => sleep(pause).await,
             }
         }

@@ -11,7 +11,7 @@ use carp::Ownership;
 use kv_service::call::{
     Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
-use kv_service::internal::{Admission, failure_of_loading, needs_upload};
+use kv_service::internal::{Admission, Fault, failure_of_loading, needs_upload, read_answer};
 use kv_service::reference::Records;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::files::Layout;
@@ -55,7 +55,7 @@ impl KvNode {
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
-    ) -> impl Future<Output = Result<Answer, Failure>> {
+    ) -> impl Future<Output = Result<Answer, Fault>> {
         self.serve_with_details(request, deadline, origin, drop)
     }
 
@@ -66,7 +66,7 @@ impl KvNode {
         deadline: Instant,
         origin: RequestOrigin,
         mut on_details: impl FnMut(ReadDetails),
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Answer, Fault> {
         let Some(raft) = self.raft() else {
             return self.serve_when_started(request, deadline, origin).await;
         };
@@ -93,7 +93,8 @@ impl KvNode {
                             .map_err(|it| not_applied_failure(call.request(), it))?;
                         self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
                     }
-                    break result;
+                    // A call reads no file, so only another node's answer can name a damaged value.
+                    break result.map_err(Fault::from_wire);
                 }
                 Step::Read if call.reads_files() => {
                     match Box::pin(read_files(raft, &call, now)).await {
@@ -101,7 +102,7 @@ impl KvNode {
                         None => Input::WrongCluster,
                     }
                 }
-                Step::Read => match call.read(now, &raft.store) {
+                Step::Read => match read_answer(&call, now, &raft.store) {
                     Some(result) => break result,
                     None => Input::WrongCluster,
                 },
@@ -168,7 +169,7 @@ impl KvNode {
             }
             Box::pin(raft.reader.load(answer))
         };
-        loading.await.map_err(|reason| failure_of_loading(call.request(), reason))
+        loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
     }
 
     /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
@@ -217,7 +218,7 @@ impl KvNode {
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
-    ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<Answer, Fault>> + Send + '_>> {
         Box::pin(async move {
             match self.wait_for_raft(deadline).await {
                 Ok(_) => self.serve_request(request, deadline, origin).await,
@@ -330,23 +331,25 @@ impl Service for ForwardedRequests {
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
         let node = Arc::clone(&self.0);
         if node.is_stopping() {
-            return Box::pin(ready(Err(not_applied_failure(&request, Reason::ShuttingDown))));
+            return Box::pin(ready(
+                Err(not_applied_failure(&request, Reason::ShuttingDown).into()),
+            ));
         }
         Box::pin(async move {
             let origin = RequestOrigin { hops, ..RequestOrigin::default() };
-            node.serve_request(request, Instant::now() + time_left, origin).await
+            Ok(node.serve_request(request, Instant::now() + time_left, origin).await?)
         })
     }
 }
 
 /// Carries out a [`Step::Read`] that may wait for the disk.
-async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Failure>> {
+async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Fault>> {
     let (call, store) = (call.clone(), raft.store.clone());
-    let read = move || call.read(now, &store).transpose().map_err(|failure| failure.reason);
-    raft.reader.for_sorting().run(read).await.map_err(Failure::from_reason).transpose()
+    let read = move || read_answer(&call, now, &store).transpose();
+    raft.reader.for_sorting().run(read).await.transpose()
 }
 
 /// The failure for a request that had no effect. Only the failure of a write has an outcome.
-fn not_applied_failure(request: &Request, reason: Reason) -> Failure {
-    Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
+fn not_applied_failure(request: &Request, fault: impl Into<Fault>) -> Fault {
+    fault.into().with_outcome(request.is_write().then_some(Outcome::NotApplied))
 }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_service::internal::{Turns, Upload, UploadStep, pause_before_resending};
-use kv_service::request::{Failure, Reason, Request};
+use kv_service::internal::{Fault, Turns, Upload, UploadStep, pause_before_resending};
+use kv_service::request::{Failure, Request};
 use kv_service::store::command::Reply;
 use kv_service::upload::Proposal;
 use raft_core::node::random_bits;
@@ -31,14 +31,15 @@ impl RunningRaft {
         command: Bytes,
         orders_values: bool,
         deadline: Instant,
-    ) -> Result<Outcome<Reply>, Reason> {
+    ) -> Result<Outcome<Reply>, Fault> {
         let store = self.store.clone();
-        let prepare = move || Proposal::new(&command, &store.view(), random_bits());
+        let prepare = move || {
+            Proposal::new(&command, &store.view(), random_bits()).map_err(Fault::of_reading)
+        };
         let proposal =
-            if orders_values { self.reader.for_sorting().run(prepare).await } else { prepare() };
+            if orders_values { self.reader.for_sorting().run(prepare).await? } else { prepare()? };
         let (turn, handle) = (Arc::new(Notify::new()), &self.handle);
-        let OpenUpload(upload, _) =
-            &mut OpenUpload(Upload::new(proposal?, Arc::clone(&turn)), self);
+        let OpenUpload(upload, _) = &mut OpenUpload(Upload::new(proposal, Arc::clone(&turn)), self);
         loop {
             let step = upload.step(
                 (handle.now(), handle.time_of(deadline)),
@@ -80,9 +81,9 @@ impl KvNode {
     /// Sends one part of a streamed put to the leader.
     pub async fn stage_part(&self, request: Request, deadline: Instant) -> Result<(), Failure> {
         let origin = RequestOrigin::default();
-        while let Err(failure) = self.serve_request(request.clone(), deadline, origin).await {
+        while let Err(fault) = self.serve_request(request.clone(), deadline, origin).await {
             let time_left = deadline.saturating_duration_since(Instant::now());
-            sleep(pause_before_resending(failure.reason, time_left)?).await;
+            sleep(pause_before_resending(Failure::from(fault).reason, time_left)?).await;
         }
         Ok(())
     }

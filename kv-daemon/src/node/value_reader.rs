@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_service::internal::Fault;
 use kv_service::reference::{Records, read_chunk};
 use kv_service::request::Reason;
 use raft_core::values::{ValueId, ValueStore};
@@ -53,7 +54,7 @@ impl ValueReader {
 
     /// Replaces the references in a result by their values. A result above the limit of memory is
     /// loaded alone, if the process has room for it and for its encoding.
-    pub async fn load<T: Records + Send + 'static>(&self, mut result: T) -> Result<T, Reason> {
+    pub async fn load<T: Records + Send + 'static>(&self, mut result: T) -> Result<T, Fault> {
         let bytes = result.load_cached(&self.values);
         if bytes == 0 {
             return Ok(result);
@@ -64,10 +65,12 @@ impl ValueReader {
             timeout(QUEUE_TIMEOUT, Arc::clone(&self.memory).acquire_many_owned(kib as u32));
         let memory = Arc::new(memory.await.map_err(|_| Reason::Busy)?);
         if self.shares.values < bytes && !has_headroom(&self.shares, 2 * bytes) {
-            return Err(Reason::Busy);
+            return Err(Reason::Busy.into());
         }
         let values = self.values.clone();
-        let loading = self.run_with((result, memory), move |(result, _)| result.load(&values));
+        let loading = self.run_with((result, memory), move |(result, _)| {
+            result.load(&values).map_err(Fault::of_reading)
+        });
         let ((mut result, memory), ()) = loading.await?;
         if kib != 0 {
             result.for_each_record(&mut |record| {
@@ -77,19 +80,19 @@ impl ValueReader {
         Ok(result)
     }
 
-    pub async fn chunk(&self, id: ValueId) -> Result<Bytes, Reason> {
+    pub async fn chunk(&self, id: ValueId) -> Result<Bytes, Fault> {
         if let Some(chunk) = self.values.cached(id) {
             return Ok(chunk);
         }
         let values = self.values.clone();
-        self.run(move || read_chunk(&values, id)).await
+        self.run(move || read_chunk(&values, id).map_err(Fault::of_reading)).await
     }
 
     /// Runs work that may wait for the disk. Repeats it while a damaged value may still be repaired.
     pub async fn run<R: Send + 'static>(
         &self,
-        mut work: impl FnMut() -> Result<R, Reason> + Send + 'static,
-    ) -> Result<R, Reason> {
+        mut work: impl FnMut() -> Result<R, Fault> + Send + 'static,
+    ) -> Result<R, Fault> {
         Ok(self.run_with((), move |()| work()).await?.1)
     }
 
@@ -97,8 +100,8 @@ impl ValueReader {
     pub async fn run_with<S: Send + 'static, R: Send + 'static>(
         &self,
         mut state: S,
-        mut work: impl FnMut(&mut S) -> Result<R, Reason> + Send + 'static,
-    ) -> Result<(S, R), Reason> {
+        mut work: impl FnMut(&mut S) -> Result<R, Fault> + Send + 'static,
+    ) -> Result<(S, R), Fault> {
         let (mut pause, mut damaged_since) = (Duration::from_millis(10), None);
         loop {
             let reader = timeout(QUEUE_TIMEOUT, Arc::clone(&self.readers).acquire_owned());
@@ -109,7 +112,7 @@ impl ValueReader {
             });
             let result;
             (result, state, work) = task.await.map_err(|_| Reason::ShuttingDown)?;
-            if !result.as_ref().is_err_and(Reason::is_damaged_value)
+            if !matches!(result, Err(Fault::DamagedValue(_)))
                 || REPAIR_TIMEOUT <= damaged_since.get_or_insert_with(Instant::now).elapsed()
             {
                 return Ok((state, result?));

@@ -335,7 +335,9 @@ mod tests {
             let answer =
                 node.serve_request(get, node.started_at, RequestOrigin::default()).now_or_never();
             let health = health(&node, &[]);
-            (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
+            let failure =
+                kv_service::request::Failure::from(answer.expect("refused at once").unwrap_err());
+            (failure.reason, health.role, health.cluster)
         };
         assert_eq!(refusal_and_health(), (Reason::Forming, "forming".into(), None));
         let cluster = ClusterId(7);

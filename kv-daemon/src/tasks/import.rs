@@ -14,6 +14,7 @@ use crate::node::clusters;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::map_change::judge_levels;
+use kv_service::internal::Fault;
 use kv_service::internal::needs_upload;
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
@@ -151,9 +152,11 @@ async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> In
         ShardRequest::Outcome(_) => node.sharding.remote_clusters.prefer_next_node(&source.id),
         ShardRequest::Report { .. } => {}
     }
-    match clusters::send_request(node, source, request.into(), Instant::now() + timeout).await {
+    let result =
+        clusters::send_request(node, source, request.into(), Instant::now() + timeout).await;
+    match result.map_err(Fault::from_wire) {
         Ok(Answer::Shard(answer)) => Input::Answered(answer),
-        Err(failure) if failure.reason.is_damaged_value() => {
+        Err(Fault::DamagedValue(_)) => {
             log::warn!(
                 "slots cannot move from cluster {}, because a value is damaged there: write or \
                  delete its key, which kv debug keys names",

@@ -224,7 +224,8 @@ impl MapProposer<'_> {
         let result = self
             .node
             .serve_request(request, Instant::now() + REQUEST_TIMEOUT, RequestOrigin::default())
-            .await;
+            .await
+            .map_err(Failure::from);
         match &result {
             Ok(_) => log::info!(
                 "now using the shard map of epoch {epoch}, from {source}; {slots_left} slots have to move"

@@ -106,6 +106,12 @@ fn every_way_to_read_returns_the_value() {
     connection.read_head().unwrap();
     let event = String::from_utf8(connection.read_chunk().unwrap()).unwrap();
     assert!(event.contains(&text) && event.contains(&old), "{event}");
+
+    // A refusal of work that reads files is not taken for damage.
+    cluster.put(0, "/kv/large", &[b'x'; 900_000]);
+    let too_much = if_greater(json!(vec![json!({ "get": { "key": "large" } }); 10]));
+    let response = cluster.call(0, &Request::post("/txn", too_much.as_bytes()));
+    assert!(response.text().contains("read less at a time"), "{}", response.text());
 }
 
 #[test]

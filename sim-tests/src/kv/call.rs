@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
-use kv_service::internal::{can_stream, failure_of_loading, pause_before_resending};
+use kv_service::internal::{Fault, can_stream, failure_of_loading, pause_before_resending};
 use kv_service::quota::Meter;
 use kv_service::reference::Records;
 use kv_service::request::{Failure, Reason, Request};
@@ -221,7 +221,8 @@ impl KvCall {
             assert_ne!(failure.reason, Reason::IdempotencyKeyReused, "a retry is not recognized");
         })?;
         if answer.load_cached(store.values()) != 0 {
-            answer.load(store.values()).map_err(|it| failure_of_loading(self.request(), it))?;
+            let loaded = answer.load(store.values()).map_err(Fault::of_reading);
+            loaded.map_err(|it| failure_of_loading(self.request(), it))?;
         }
         Ok(answer)
     }

@@ -1,5 +1,5 @@
-//! The rules of a call that depend on its node and its store: whether a write may be proposed now.
-//! They refuse or delay, and never change what a command does.
+//! The rules of a call that depend on its node and its store, above all whether a write may be
+//! proposed now. They refuse or delay, and never change what a command does.
 
 use std::time::Duration;
 
@@ -7,8 +7,9 @@ use carp::ShardMap;
 use raft_core::types::Time;
 
 use super::{Call, Input, LocalView, Stage, Step};
+use crate::fault::Fault;
 use crate::quota::{Meter, needs_more_memory};
-use crate::request::{Failure, LeaseAction, Outcome, Reason, Request};
+use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
 use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 use crate::upload::Proposal;
@@ -101,14 +102,20 @@ pub fn needs_upload(command: &[u8], call: Option<&Call>, layout: Layout) -> bool
         || call.is_some_and(|call| call.reads_files() || call.request.is_part_of_upload())
 }
 
+/// Like [`Call::read`].
+pub fn read_answer(call: &Call, now: Time, store: &SharedStore) -> Option<Result<Answer, Fault>> {
+    let result = store.unless_vacated(|store| call.read_store(now, store));
+    result.unwrap_or_else(|| Some(Err(Reason::Restoring.into())))
+}
+
 /// The failure of a request that was carried out, but whose values could not be loaded.
-pub fn failure_of_loading(request: &Request, reason: Reason) -> Failure {
-    match reason {
-        reason if !request.is_write() => Failure::from_reason(reason),
-        // The write has been applied, so its client must not hear "busy, try again".
-        Reason::Busy => Failure { reason: Reason::Deadline, outcome: Some(Outcome::Unknown) },
-        reason => Failure { reason, outcome: Some(Outcome::Unknown) },
+pub fn failure_of_loading(request: &Request, fault: Fault) -> Fault {
+    if !request.is_write() {
+        return fault;
     }
+    // The write has been applied, so its client must not hear "busy, try again".
+    let fault = if fault.is_busy() { Reason::Deadline.into() } else { fault };
+    fault.with_outcome(Some(Outcome::Unknown))
 }
 
 impl Call {

@@ -54,6 +54,7 @@ use raft_core::types::{Index, NodeId, Term, Time};
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
+use crate::fault::Fault;
 use crate::reference::Records;
 use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
@@ -224,22 +225,21 @@ impl Call {
     /// Reads the answer from the store of this node, after [`Step::Read`]. Returns `None` if the
     /// key belongs to another cluster. The driver must then pass [`Input::WrongCluster`] to `step`.
     pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
-        let result = store.unless_vacated(|store| self.read_store(now, store));
-        result.unwrap_or_else(|| Some(Err(Failure::from_reason(Reason::Restoring))))
+        Some(admission::read_answer(self, now, store)?.map_err(Failure::from))
     }
 
-    fn read_store(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
+    fn read_store(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Fault>> {
         match &self.request {
             Request::Lease { action, key, .. } => {
                 let owns_key = || key.as_ref().is_none_or(|key| store.get(key).is_ok());
                 // The lease might move to another cluster while it is read, so ownership is checked
                 // afterwards too.
                 let answer = owns_key().then(|| self.read_lease(action, now, store))?;
-                owns_key().then_some(answer.map_err(Failure::from_reason))
+                owns_key().then_some(answer.map_err(Fault::from))
             }
             Request::Shard(request) => {
                 let answer = request.read(&store.view());
-                Some(answer.map(Answer::Shard).map_err(Failure::from_reason))
+                Some(answer.map(Answer::Shard).map_err(Fault::of_reading))
             }
             Request::Get { key, revision: None, .. } => {
                 let (record, revision) = store.get(key).ok()?;
@@ -255,16 +255,14 @@ impl Call {
                     // This only checks that this cluster owns the key.
                     store.get(key).ok()?;
                 }
-                Some(self.read_at_revision(&store, *revision).map_err(Failure::from_reason))
+                Some(self.read_at_revision(&store, *revision).map_err(Fault::from))
             }
             // The transaction only reads, so it can run on a copy-on-write clone of the store.
             Request::Transaction { command, only_reads: true, .. } => {
                 match store.view().read_transaction(command) {
                     Ok(Reply::WrongCluster(_)) => None,
-                    reply => {
-                        let answer = reply.and_then(|reply| answer_of(&self.request, reply));
-                        Some(answer.map_err(Failure::from_reason))
-                    }
+                    Ok(reply) => Some(answer_of(&self.request, reply).map_err(Fault::from)),
+                    Err(reason) => Some(Err(Fault::of_reading(reason))),
                 }
             }
             Request::Put { .. }

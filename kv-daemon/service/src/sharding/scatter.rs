@@ -18,6 +18,7 @@ use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
 
 use crate::call::{ForwardResult, LEADER_WAIT_MAX};
+use crate::fault::Fault;
 use crate::key_range::KeyRange;
 use crate::request::{
     Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, Reason, Record,
@@ -235,11 +236,11 @@ impl RangeDelete {
     /// else the number of deleted keys and the revision of this cluster.
     pub fn on_survey(
         &mut self,
-        result: Result<Vec<u64>, Failure>,
-    ) -> Result<ControlFlow<(u64, u64), Request>, Failure> {
+        result: Result<Vec<u64>, Fault>,
+    ) -> Result<ControlFlow<(u64, u64), Request>, Fault> {
         let is_first = self.slot_digests.is_none();
         let outcome = Some(if is_first { Outcome::NotApplied } else { Outcome::Unknown });
-        let digests = result.map_err(|failure| Failure { outcome, ..failure })?;
+        let digests = result.map_err(|fault| fault.with_outcome(outcome))?;
         Ok(match self.slot_digests.replace(digests) {
             None => ControlFlow::Continue(self.request.clone()),
             before if before == self.slot_digests => {
@@ -253,10 +254,10 @@ impl RangeDelete {
     }
 
     /// Takes the answer of this node's own cluster, with which a round begins.
-    pub fn on_own_answer(&mut self, result: Result<Answer, Failure>) -> Result<(), Failure> {
-        let answer = result.map_err(|failure| match self.deleted_count {
-            0 => failure,
-            _ => Failure { outcome: Some(Outcome::Unknown), ..failure },
+    pub fn on_own_answer(&mut self, result: Result<Answer, Fault>) -> Result<(), Fault> {
+        let answer = result.map_err(|fault| match self.deleted_count {
+            0 => fault,
+            _ => fault.with_outcome(Some(Outcome::Unknown)),
         })?;
         self.revision = self.count(&answer)?;
         Ok(())

@@ -6,15 +6,20 @@ use crate::connection::body::BodyError;
 use crate::front::access::Denied;
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
+use kv_service::internal::Fault;
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// The error for a failed request. A write that may have been applied gets one of etcd's "timed
 /// out" errors, because etcd clients do not retry after a timeout. A retry could apply the write
 /// twice.
-pub fn status_from_failure(Failure { reason, outcome }: Failure) -> Status {
+pub fn status_from_failure(fault: impl Into<Fault>) -> Status {
+    let fault = fault.into();
+    let is_damage = matches!(fault, Fault::DamagedValue(_));
+    let Failure { reason, outcome } = fault.into();
     match (outcome, reason) {
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
         (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
+        (_, Reason::Invalid { why }) if is_damage => Status::new(Code::Internal, why),
         (_, reason) => status_from_reason(reason),
     }
 }
@@ -41,7 +46,6 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::LeaseExists { .. } => Status::LEASE_EXISTS,
         Reason::KeyNotFound => Status::KEY_NOT_FOUND,
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
-        Reason::Invalid { why } if reason.is_damaged_value() => Status::new(Code::Internal, why),
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
             "a transaction, a delete or a lease may cover at most 100,000 keys (50,000 with \

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
-use super::errors::{status_from_admin, status_from_failure, status_from_reason};
+use super::errors::{status_from_admin, status_from_failure};
 use super::relay::ask_leader;
 use crate::admin::backup::take_snapshot;
 use crate::front::access::Role;
@@ -124,7 +124,8 @@ async fn checksum(view: Pinned<Store>, revision: u64, reader: ValueReader) -> Re
     let mut query = ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() };
     loop {
         let page = view.get().and_then(|store| store.list_at(&query, revision).ok());
-        let page = reader.load(page.ok_or(Status::COMPACTED)?).await.map_err(status_from_reason)?;
+        let page =
+            reader.load(page.ok_or(Status::COMPACTED)?).await.map_err(status_from_failure)?;
         for (key, Record { value, create_revision, mod_revision, version, .. }) in page.items {
             for number in [key.len() as u64, create_revision, mod_revision, version] {
                 crc.update(&number.to_le_bytes());

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX, encode_only_response, no_memory_for_response};
 use super::context::Context;
 use super::convert;
-use super::errors::{status_from_reason, unexpected_answer};
+use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
 use super::keys::execute_as_transaction;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
@@ -21,6 +21,7 @@ use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
 use kv_proto::status::{Code, Status};
 use kv_proto::{RangeRequest, RangeResponse};
+use kv_service::internal::Fault;
 use kv_service::request::{Answer, ListResult, ReadLevel, Record, Request};
 use kv_service::store::Store;
 use kv_service::store::command::routing_key;
@@ -61,7 +62,7 @@ pub async fn range(mut call: Call<'_>) -> Result<(), Status> {
             permit = Some(context.allowance.slow_call_permits.acquire().await);
         }
         let loading = Box::pin(context.require_serving()?.reader.load(reference));
-        record = Some(loading.await.map_err(status_from_reason)?);
+        record = Some(loading.await.map_err(status_from_failure)?);
     }
     let response = convert::get_response(context.response_header_at(revision), request.key, record);
     let response = encode_only_response(context, response).await?;
@@ -126,9 +127,9 @@ async fn find(context: Arc<Context>, query: Query) -> Result<Found, Status> {
     let listed = if query.sort_by == SortBy::Value {
         let (sorter, store) = (reader.for_sorting(), store.clone());
         sorter
-            .run(move || store.read_query(&query, usize::MAX))
+            .run(move || store.read_query(&query, usize::MAX).map_err(Fault::of_reading))
             .await
-            .map_err(status_from_reason)?
+            .map_err(status_from_failure)?
     } else {
         store.query(&query, usize::MAX)
     };
@@ -137,7 +138,7 @@ async fn find(context: Arc<Context>, query: Query) -> Result<Found, Status> {
         return Ok(Found::Large(Box::new(Parts::new(&context, store, listed)?)));
     }
     drop(store);
-    let listed = reader.load(listed).await.map_err(status_from_reason)?;
+    let listed = reader.load(listed).await.map_err(status_from_failure)?;
     Ok(Found::Small(convert::range_response(context.response_header_at(listed.revision), listed)))
 }
 
@@ -189,10 +190,13 @@ impl Parts {
             let reader = context.require_serving()?.reader.clone();
             let encoding = context.shared.run_in_background(async move {
                 let items = reader.load(part).await?.items;
-                Ok((encoder.pairs(items.into_iter().map(convert::key_value).collect()), encoder))
+                Ok::<_, Fault>((
+                    encoder.pairs(items.into_iter().map(convert::key_value).collect()),
+                    encoder,
+                ))
             });
             let bytes;
-            (bytes, encoder) = encoding.await.map_err(status_from_reason)?;
+            (bytes, encoder) = encoding.await.map_err(status_from_failure)?;
             transport.send(with_reservation(bytes.into(), Arc::clone(&memory))).await?;
         }
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use kv_service::internal::Fault;
 use kv_service::reference::first_chunk_in;
-use kv_service::request::{Failure, Reason, Record};
+use kv_service::request::{Reason, Record};
 use kv_service::store::pins::PinGuard;
 use warp::Reply as _;
 use warp::http::header::{
@@ -103,7 +104,7 @@ async fn from_files(
     let mut download =
         Download { shared: Arc::clone(&context.api.shared), reference, unsent: part };
     // Damage in the first chunk gets its status. Later on, it can only end the connection.
-    let first = download.next().await.map_err(Failure::from_reason)?.unwrap_or_default();
+    let first = download.next().await?.unwrap_or_default();
     if download.unsent.is_empty() {
         return Ok(whole_body(first));
     }
@@ -111,7 +112,7 @@ async fn from_files(
     let (pin, cancellation) = pin(context, &download.reference)?;
     let rest = stream::try_unfold((download, pin), |(mut download, pin)| async move {
         tokio::task::yield_now().await;
-        let bytes = download.next().await.map_err(|reason| unreadable("a download", &reason))?;
+        let bytes = download.next().await.map_err(|fault| unreadable("a download", &fault))?;
         std::io::Result::Ok(bytes.map(|bytes| (bytes, (download, pin))))
     });
     let mut response = warp::reply::stream(stream::iter([Ok(first)]).chain(rest)).into_response();
@@ -128,7 +129,7 @@ struct Download {
 }
 
 impl Download {
-    async fn next(&mut self) -> Result<Option<Bytes>, Reason> {
+    async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
         let Some((id, part)) = first_chunk_in(&self.reference, &self.unsent) else {
             return Ok(None);
         };

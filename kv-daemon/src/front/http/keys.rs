@@ -27,9 +27,10 @@ use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
 use kv_client::json::{ItemJson, ValueEncoding};
+use kv_service::internal::Fault;
 use kv_service::params::BadParam;
 use kv_service::request::{
-    Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Record, Request, TTL_MS_RANGE,
+    Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, TTL_MS_RANGE,
     TransactionResult,
 };
 use kv_service::store::command::{Command, Operation};
@@ -144,7 +145,7 @@ pub fn serve_in_background(
     context: &RequestContext<'_>,
     request: Request,
     origin: RequestOrigin,
-) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
+) -> Pin<Box<dyn Future<Output = Result<Answer, Fault>> + Send>> {
     let (node, deadline) = (Arc::clone(&context.api.shared.node), context.deadline);
     context
         .api

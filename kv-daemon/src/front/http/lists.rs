@@ -178,7 +178,7 @@ impl Lines {
             value_bytes += record.value_length();
             fits
         });
-        let page = self.reader.load(page).await.map_err(|reason| unreadable("a list", &reason))?;
+        let page = self.reader.load(page).await.map_err(|fault| unreadable("a list", &fault))?;
         let (with_value, encoding) = (self.query.shape == ListShape::Items, self.encoding);
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, record) in &page.items {

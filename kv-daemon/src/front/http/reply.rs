@@ -16,6 +16,7 @@ use crate::node::KvNode;
 use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
 use kv_service::admin::{AdminError, Class, LeaderProblem};
+use kv_service::internal::Fault;
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 
@@ -219,6 +220,22 @@ impl From<Failure> for Box<Problem> {
     }
 }
 
+impl From<Fault> for Box<Problem> {
+    fn from(fault: Fault) -> Box<Problem> {
+        let outcome = match fault {
+            Fault::Failure(failure) => return failure.into(),
+            Fault::DamagedValue(outcome) => outcome,
+        };
+        let problem = Problem::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "value-damaged",
+            "a value is damaged, and no member has sent a good copy",
+            "Try again when all members are up, or write the key anew. The node's log names the file.",
+        );
+        Box::new(Problem { outcome, ..*problem })
+    }
+}
+
 fn problem_of(reason: Reason) -> Box<Problem> {
     const SECOND: Duration = Duration::from_secs(1);
     match reason {
@@ -386,12 +403,6 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             let title = "the shard map was refused; the old one stays in force";
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
-        Reason::Invalid { .. } if reason.is_damaged_value() => Problem::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "value-damaged",
-            "a value is damaged, and no member has sent a good copy",
-            "Try again when all members are up, or write the key anew. The node's log names the file.",
-        ),
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
         Reason::KeyNotFound => Problem::invalid("The transaction updates a key that does not exist."),
         Reason::DuplicateKey { key } => Problem::invalid(format!(
@@ -600,7 +611,7 @@ mod tests {
         for (reason, status, kind) in rows {
             for outcome in [None, Some(Outcome::NotApplied), Some(Outcome::Unknown)] {
                 let failure = Failure { reason: reason.clone(), outcome };
-                let problem = Box::<Problem>::from(failure);
+                let problem = Box::<Problem>::from(Fault::from_wire(failure));
                 assert_eq!((problem.status.as_u16(), problem.kind), (status, kind));
                 assert_eq!(problem.outcome, outcome);
             }

@@ -129,7 +129,7 @@ impl<'a> RequestContext<'a> {
         result: T,
     ) -> BoxFuture<'a, Result<T, HttpError>> {
         let raft = self.require_serving();
-        Box::pin(async move { Ok(raft?.reader.load(result).await.map_err(Failure::from_reason)?) })
+        Box::pin(async move { Ok(raft?.reader.load(result).await?) })
     }
 
     /// Begins an administrative call that a follower forwards to the leader.

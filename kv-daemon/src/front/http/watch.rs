@@ -27,7 +27,7 @@ use crate::node::watches::{WatchDriver, WatchRegistration};
 use crate::node::{KvNode, RunningRaft};
 use kv_client::headers::{REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
-use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchStep};
+use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchStep};
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
 use kv_service::request::{Event, EventId, Failure, Reason};
@@ -199,7 +199,7 @@ impl EventStream {
                 let id = event.id;
                 match self.load_and_encode(event).await {
                     Ok(encoded) => return Some((encoded, Some(self))),
-                    Err(Reason::Busy) => {}
+                    Err(fault) if fault.is_busy() => {}
                     // The client resumes at this event, perhaps on another node.
                     Err(_) => return None,
                 }
@@ -230,7 +230,7 @@ impl EventStream {
     }
 
     /// Converts a change to a server-sent event. `Busy` if there is no memory for it now.
-    async fn load_and_encode(&mut self, event: Event) -> Result<sse::Event, Reason> {
+    async fn load_and_encode(&mut self, event: Event) -> Result<sse::Event, Fault> {
         // Loading and measuring are slow, so first see whether it can succeed.
         let (shared, bytes) = (&self.api.shared, Batching::Events.event_bytes(&event) as u64);
         shared.response_budget.reserve(bytes).map_err(|_| Reason::Busy)?;

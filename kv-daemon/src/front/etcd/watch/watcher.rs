@@ -11,13 +11,13 @@ use crate::connection::allowance::Reservation;
 use crate::front::etcd::call::Call;
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
-use crate::front::etcd::errors::{canceled, status_from_reason};
+use crate::front::etcd::errors::{canceled, status_from_failure, status_from_reason};
 use crate::node::watches::{WatchDriver, WatchRegistration};
 use kv_proto::event::EventType;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_create_request::FilterType;
 use kv_proto::{KeyValue, WatchCreateRequest, WatchResponse};
-use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchSource, WatchStep};
+use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchSource, WatchStep};
 use kv_service::request::{Event, EventId, Reason};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
@@ -153,8 +153,8 @@ impl Watcher {
             let events = call.context.require_serving()?.reader.load(events).await;
             let events = match events {
                 Ok(events) => events.into_iter().map(to_etcd_event).collect(),
-                Err(reason) if reason.is_damaged_value() => {
-                    return Ok(ended(&status_from_reason(reason).message));
+                Err(fault @ Fault::DamagedValue(_)) => {
+                    return Ok(ended(&status_from_failure(fault).message));
                 }
                 // After this error, clients resume their watches.
                 Err(_) => return Err(Status::TIMED_OUT),

@@ -21,6 +21,7 @@ use kv_client::headers::SHARD_MAP;
 use kv_client::headers::TIME_LEFT;
 use kv_service::admin::map_change::map_refused_failure;
 use kv_service::codec::{decode_request, encode_result};
+use kv_service::internal::Fault;
 use kv_service::request::{Answer, Failure, ReadLevel, Request};
 use kv_service::sharding::ShardRequest;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
@@ -115,8 +116,9 @@ async fn serve(
         (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
             let store = shared.view(deadline, ReadLevel::Linearizable).await?;
             let raft = shared.node.require_serving().map_err(Failure::from_reason)?;
-            let answer = raft.reader.run(move || request.read(&store)).await;
-            answer.map(Answer::Shard).map_err(Failure::from_reason)
+            Ok(Answer::Shard(
+                raft.reader.run(move || request.read(&store).map_err(Fault::of_reading)).await?,
+            ))
         }
         (Request::Get { key, revision: None, level }, _) => {
             let (node, mut remote) = (&shared.node, None);
@@ -124,8 +126,8 @@ async fn serve(
             let result =
                 node.serve_with_details(request, deadline, origin, |it| remote = Some(it)).await;
             *details = remote.unwrap_or_else(|| local_details(node, Some(&key), level));
-            result
+            Ok(result?)
         }
-        (request, _) => shared.node.serve_request(request, deadline, origin).await,
+        (request, _) => Ok(shared.node.serve_request(request, deadline, origin).await?),
     }
 }

@@ -1,0 +1,66 @@
+//! Why a request has failed, inside a node. [`Reason`] cannot get a variant for a damaged value, because
+//! programs match it exhaustively and older nodes decode it.
+
+use crate::request::{Failure, Outcome, Reason};
+
+/// A [`Failure`], or what becomes one only when it leaves the node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Any other failure.
+    Failure(Failure),
+    /// A value cannot be read, and no member has sent a good copy. With the outcome, for a write.
+    DamagedValue(Option<Outcome>),
+}
+
+impl Fault {
+    /// The error of a released function that reads files, such as `Records::load`. For a valid request,
+    /// they use [`Reason::Invalid`] for nothing but damage.
+    pub fn of_reading(reason: Reason) -> Fault {
+        match reason {
+            Reason::Invalid { .. } => Fault::DamagedValue(None),
+            reason => reason.into(),
+        }
+    }
+
+    /// Decodes the failure that another node has sent.
+    pub fn from_wire(failure: Failure) -> Fault {
+        match failure.reason.is_damaged_value() {
+            true => Fault::DamagedValue(failure.outcome),
+            false => Fault::Failure(failure),
+        }
+    }
+
+    /// The same fault with another outcome.
+    pub fn with_outcome(self, outcome: Option<Outcome>) -> Fault {
+        match self {
+            Fault::Failure(failure) => Fault::Failure(Failure { outcome, ..failure }),
+            Fault::DamagedValue(_) => Fault::DamagedValue(outcome),
+        }
+    }
+
+    /// Whether the node had no thread or no memory to spare.
+    pub fn is_busy(&self) -> bool {
+        matches!(self, Fault::Failure(Failure { reason: Reason::Busy, .. }))
+    }
+}
+
+impl From<Failure> for Fault {
+    fn from(failure: Failure) -> Fault {
+        Fault::Failure(failure)
+    }
+}
+
+impl From<Reason> for Fault {
+    fn from(reason: Reason) -> Fault {
+        Failure::from_reason(reason).into()
+    }
+}
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Failure {
+        match fault {
+            Fault::Failure(failure) => failure,
+            Fault::DamagedValue(outcome) => Failure { reason: Reason::damaged_value(), outcome },
+        }
+    }
+}
