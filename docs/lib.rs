@@ -116,6 +116,8 @@ pub mod decisions {
     pub mod a_backup_pauses_all_clusters {}
     #[doc = include_str!("decisions/the-operator-raises-the-level.md")]
     pub mod the_operator_raises_the_level {}
+    #[doc = include_str!("decisions/the-state-machine-has-a-thread.md")]
+    pub mod the_state_machine_has_a_thread {}
     #[doc = include_str!("decisions/the-web-page-samples.md")]
     pub mod the_web_page_samples {}
     #[doc = include_str!("decisions/two-streams-per-peer.md")]
