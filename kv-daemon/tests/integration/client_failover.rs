@@ -9,10 +9,10 @@ use kv_client::{
 };
 use tokio::runtime::Runtime;
 
-use crate::support::background::Background;
 use crate::support::cluster::Cluster;
 use crate::support::http::{Connection, Request};
-use crate::support::kv::kv;
+use crate::support::kv::{kv, spawn_kv};
+use crate::support::process::{Exit, Process};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, to_cluster_name};
 use crate::support::{TIMEOUT, wait_until};
 
@@ -26,10 +26,10 @@ fn clients(ports: &[u16]) -> [Client; 2] {
     })
 }
 
-fn start_kv(ports: &[u16], line: &str) -> Background {
+fn start_kv(ports: &[u16], line: &str) -> Process {
     let servers = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}"))).join(",");
     let options = ["--timeout", "600s", "-s", &servers];
-    Background::kv(&Vec::from_iter(options.into_iter().chain(line.split(' '))))
+    spawn_kv(&Vec::from_iter(options.into_iter().chain(line.split(' '))))
 }
 
 fn finish<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T {
@@ -41,17 +41,16 @@ fn read(runtime: &Runtime, client: &Client) -> Result<String, Error> {
     Ok(record.map(|it| String::from_utf8_lossy(&it.value).into_owned()).unwrap_or_default())
 }
 
-fn start_keepalive(ports: &[u16]) -> Background {
+fn start_keepalive(ports: &[u16]) -> Process {
     let mut grant = start_kv(ports, "lease grant 6s");
-    assert_eq!(grant.wait(), Some(0));
-    let keepalive =
-        start_kv(ports, &format!("--verbose lease keepalive {}", grant.output().trim()));
-    keepalive.wait_for_text("# 200");
+    assert_eq!(grant.wait(), Exit::Code(0));
+    let keepalive = start_kv(ports, &format!("--verbose lease keepalive {}", grant.log().trim()));
+    keepalive.wait_for_log_text("# 200");
     keepalive
 }
 
-fn wait_for_renewal(keepalive: &Background) {
-    let count = || keepalive.output().matches("# 200").count();
+fn wait_for_renewal(keepalive: &Process) {
+    let count = || keepalive.log().matches("# 200").count();
     let count_before = count();
     wait_until("the lease is renewed", || count_before < count());
 }
@@ -77,18 +76,18 @@ fn clients_get_past_a_leader_that_hangs() {
     let clients = clients(&ports);
     clients.iter().for_each(|client| assert_eq!(read(&runtime, client).unwrap(), "before"));
     let (watch, keepalive) = (start_kv(&ports, "watch k --from 1"), start_keepalive(&ports));
-    watch.wait_for_text("before");
+    watch.wait_for_log_text("before");
 
     cluster.pause(leader);
     let mut commands = ["put a 1", "--protocol grpc get k", "list", "snapshot", "lock job -- true"]
         .map(|line| start_kv(&ports, line));
     cluster.put(cluster.others(leader)[0], "/kv/k", b"after");
     clients.iter().for_each(|client| assert_eq!(read(&runtime, client).unwrap(), "after"));
-    watch.wait_for_text("after");
+    watch.wait_for_log_text("after");
     wait_for_renewal(&keepalive);
-    commands.iter_mut().for_each(|command| assert_eq!(command.wait(), Some(0)));
+    commands.iter_mut().for_each(|command| assert_eq!(command.wait(), Exit::Code(0)));
     cluster.wait_leader();
-    assert_eq!(start_kv(&ports, "cluster-status").wait(), Some(8));
+    assert_eq!(start_kv(&ports, "cluster-status").wait(), Exit::Code(8));
 }
 
 #[test]
@@ -110,7 +109,7 @@ fn clients_get_past_a_server_that_hangs_in_the_middle_of_an_error() {
     });
     cluster.put(0, "/kv/k", b"found");
     for command in ["watch k --from 1", "get k"].map(|line| start_kv(&ports, line)) {
-        command.wait_for_text("found");
+        command.wait_for_log_text("found");
     }
 }
 
@@ -141,7 +140,7 @@ fn clients_outlive_the_only_server_that_they_were_given() {
     cluster.retry_kv_member(1, &["remove", "node1"]);
     cluster.wait_voters(&[1, 2]);
     cluster.put(1, "/kv/k", b"after");
-    watch.wait_for_text("after");
+    watch.wait_for_log_text("after");
     wait_for_renewal(&keepalive);
     clients.iter().for_each(|client| assert_eq!(read(&runtime, client).unwrap(), "after"));
 }
@@ -156,7 +155,7 @@ fn clients_report_a_restore_and_keep_their_leases_and_positions_from_the_new_clu
     clients.iter().for_each(|client| assert_eq!(read(&runtime, client).unwrap(), "saved"));
     let id = finish(&runtime, client.grant_lease(b"", LONG_TIMEOUT)).unwrap();
     let (watch, keepalive) = (start_kv(&ports, "watch k --from 1"), start_keepalive(&ports));
-    watch.wait_for_text("saved");
+    watch.wait_for_log_text("saved");
     let file = cluster.sandbox.path("backup").display().to_string();
     assert_eq!(kv(&["-p", &ports[0].to_string(), "backup", &file]).code, Some(0));
 
@@ -165,8 +164,8 @@ fn clients_report_a_restore_and_keep_their_leases_and_positions_from_the_new_clu
     cluster.start_node(0);
     cluster.wait_leader();
     for mut command in [watch, keepalive] {
-        assert_eq!(command.wait(), Some(1));
-        command.wait_for_text("kv: another cluster answers at");
+        assert_eq!(command.wait(), Exit::Code(1));
+        command.wait_for_log_text("kv: another cluster answers at");
     }
     for client in &clients {
         assert_replaced(finish(&runtime, client.put(b"k", "lost", Precondition::Always)));
@@ -190,17 +189,17 @@ fn clients_stay_with_their_cluster_if_another_takes_one_of_its_addresses() {
     let clients = clients(&ports);
     clients.iter().for_each(|client| assert_eq!(read(&runtime, client).unwrap(), "before"));
     let watch = start_kv(&[ports[0], stranger.ports()[0], ports[1]], "watch k --from 1");
-    watch.wait_for_text("before");
+    watch.wait_for_log_text("before");
 
     cluster.kill(0);
-    watch.wait_for_text("another cluster answers at");
+    watch.wait_for_log_text("another cluster answers at");
     stranger.stop(0);
     stranger.node_setup_mut(0).port = ports[0];
     stranger.start_node(0);
     stranger.daemon(0).wait_alive();
     stranger.put(0, "/kv/k", b"strange");
     cluster.put(1, "/kv/k", b"after");
-    watch.wait_for_text("after");
+    watch.wait_for_log_text("after");
     clients.iter().for_each(|client| assert_eq!(read(&runtime, client).unwrap(), "after"));
 }
 

@@ -17,17 +17,19 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::TIMEOUT;
 use crate::support::etcd::{has_etcd_and_etcdctl, is_installed};
+use crate::support::log::Log;
+use crate::support::process::{Exit, Process};
 use crate::support::sandbox::Sandbox;
+use crate::support::{TIMEOUT, wait_until};
 
 const PAGES_AT_ONCE: usize = 3;
 
@@ -219,22 +221,12 @@ fn matches_pattern(pattern: &str, text: &str) -> bool {
 /// The state of a documentation page while its commands run. The servers that the page has started
 /// are killed on drop.
 struct PageRunner {
-    servers: Vec<Child>,
+    servers: Vec<Process>,
     /// For each port that the page may mention, the free port that replaces it.
     real_ports: BTreeMap<u16, u16>,
     /// The exported variables, as the last command left them.
     environment: BTreeMap<OsString, OsString>,
     sandbox: Sandbox,
-}
-
-impl Drop for PageRunner {
-    fn drop(&mut self) {
-        for server in &mut self.servers {
-            // Ignore errors: a command of the page may already have stopped the server.
-            let _ = server.kill();
-            let _ = server.wait();
-        }
-    }
 }
 
 fn run_page(path: &Path) {
@@ -304,32 +296,26 @@ impl PageRunner {
     }
 
     fn start_server(&mut self, block: &Block, location: &str) {
-        let log = self.sandbox.path(&format!("terminal-{}.log", self.servers.len()));
         let command = parse_commands(&block.body).remove(0).0;
+        let stdout = Log::temporary();
         let spawn = || {
-            let mut bash = self.bash_command(&format!("exec {command}"));
-            bash.stdout(File::create(&log).unwrap());
-            bash.stderr(File::create(log.with_extension("err")).unwrap());
-            bash.spawn().unwrap()
+            let (mut bash, stderr) =
+                (self.bash_command(&format!("exec {command}")), Log::temporary());
+            Process::spawn(location, bash.stdout(stdout.stdio()).stderr(stderr.stdio()), stderr)
+                .unwrap()
         };
-        let mut child = spawn();
-        let start = Instant::now();
-        while !fs::read_to_string(&log).unwrap().contains("://") {
-            match child.try_wait().unwrap().map(|status| status.code()) {
+        let mut server = spawn();
+        wait_until(&format!("{location}: {command} prints its URL"), || {
+            match server.exit_status() {
                 // A server that the page has just stopped may still hold the port (exit code 10) or
                 // the directory (exit code 11), so try again.
-                Some(Some(10 | 11)) if start.elapsed() < TIMEOUT => child = spawn(),
-                Some(_) => break,
+                Some(Exit::Code(10 | 11)) => server = spawn(),
+                Some(_) => return true,
                 None => {}
             }
-            if TIMEOUT < start.elapsed() {
-                let errors = fs::read_to_string(log.with_extension("err")).unwrap_or_default();
-                let _ = child.kill();
-                panic!("{location}: {command}: prints no URL\n{errors}");
-            }
-            thread::sleep(Duration::from_millis(20));
-        }
-        self.servers.push(child);
+            stdout.text().contains("://")
+        });
+        self.servers.push(server);
     }
 
     fn run_block(&mut self, block: &Block, location: &str) {
@@ -352,8 +338,7 @@ impl PageRunner {
                 let errors = String::from_utf8_lossy(&output.stderr).into_owned();
                 assert!(
                     start.elapsed() < TIMEOUT,
-                    "{location}: {command}\nprinted  {printed}\nexpected {expected:?}\n{errors}{}",
-                    self.server_errors()
+                    "{location}: {command}\nprinted  {printed}\nexpected {expected:?}\n{errors}"
                 );
                 thread::sleep(Duration::from_millis(100));
             }
@@ -376,15 +361,5 @@ impl PageRunner {
                 .replace(&format!("\u{1}{}\u{2}", documented_port - 8000), &real_port.to_string());
         }
         replaced
-    }
-
-    fn server_errors(&self) -> String {
-        let mut server_errors = String::new();
-        for number in 0..self.servers.len() {
-            let path = self.sandbox.path(&format!("terminal-{number}.err"));
-            let errors = fs::read_to_string(path).unwrap_or_default();
-            server_errors += &format!("--- terminal {number}\n{errors}");
-        }
-        server_errors
     }
 }

@@ -12,10 +12,9 @@ use kv_client::{ExchangeError, HttpRequest, ServerUrl};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio::runtime::Runtime;
 
-use crate::support::background::Background;
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::fake_server::{FakeServer, answer};
-use crate::support::kv::{KvOutput, kv_command, kv_output};
+use crate::support::kv::{KvOutput, kv_command, kv_output, spawn_kv};
 use crate::support::sandbox::Sandbox;
 use crate::support::{TIMEOUT, wait_until};
 
@@ -201,5 +200,5 @@ fn a_token_for_https_urls_is_not_sent_to_an_http_url() {
     let requests = plain.requests();
     assert!(requests.iter().all(|it| it.header("authorization").is_empty()), "{requests:?}");
     let watch = format!("{options} watch --prefix a");
-    Background::kv(&Vec::from_iter(watch.split(' '))).wait_for_text("the token is not sent");
+    spawn_kv(&Vec::from_iter(watch.split(' '))).wait_for_log_text("the token is not sent");
 }

@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::support::background::Background;
 use crate::support::cluster::Cluster;
 use crate::support::kv::{kv, kv_command};
+use crate::support::process::{Exit, Process};
 use crate::support::wait_until;
 
 /// Starts a child, a daemon, and a child that ignores SIGTERM. Ends when it has read a line.
@@ -22,7 +22,7 @@ const SCRIPT: &str = r#"
     read line"#;
 
 struct Holder {
-    kv: Background,
+    kv: Process,
     key: String,
     /// The parent of the script, then the processes of the job.
     pids: Vec<i32>,
@@ -32,9 +32,9 @@ impl Holder {
     fn start(port: &str, name: &str, ttl: &str) -> Holder {
         let mut command =
             kv_command(&["-p", port, "lock", "--ttl", ttl, name, "--", "sh", "-c", SCRIPT]);
-        let kv = Background::start(command.stdin(Stdio::piped()).process_group(0));
-        kv.wait_for_text("started");
-        let output = kv.output();
+        let kv = Process::start("kv lock", command.stdin(Stdio::piped()).process_group(0));
+        kv.wait_for_log_text("started");
+        let output = kv.log();
         let (key, pids) = output.split_once(' ').unwrap();
         let pids = Vec::from_iter(pids.split(' ').map_while(|pid| pid.parse().ok()));
         let holder = Holder { kv, key: key.to_owned(), pids };
@@ -48,8 +48,8 @@ impl Holder {
 
     #[track_caller]
     fn assert_ends(mut self, code: i32, text: &str) {
-        assert_eq!((self.kv.wait(), self.process_count()), (Some(code), 0));
-        assert!(self.kv.output().contains(text));
+        assert_eq!((self.kv.wait(), self.process_count()), (Exit::Code(code), 0));
+        assert!(self.kv.log().contains(text));
     }
 }
 
@@ -93,12 +93,12 @@ fn the_whole_job_stops_however_kv_or_the_script_ends() {
     let [terminated, hung_up, suspended, mut finished] =
         ["d", "e", "f", "g"].map(|name| Holder::start(&port, name, "5s"));
     killed.kv.signal(Signal::KILL);
-    kill_process_group(Pid::from_child(&group_killed.kv.child), Signal::KILL).unwrap();
+    kill_process_group(Pid::from_raw(group_killed.kv.pid() as i32).unwrap(), Signal::KILL).unwrap();
     kill_process(Pid::from_raw(unguarded.pids[0]).unwrap(), Signal::KILL).unwrap();
     terminated.kv.signal(Signal::TERM);
     hung_up.kv.signal(Signal::HUP);
     suspended.kv.signal(Signal::STOP);
-    writeln!(finished.kv.child.stdin.take().unwrap()).unwrap();
+    writeln!(finished.kv.take_stdin()).unwrap();
 
     let is_gone = format!("! test -e /proc/{}", terminated.pids[4]);
     let next_holder = kv(&["-p", &port, "lock", "d", "--", "sh", "-c", &is_gone]);
@@ -120,7 +120,7 @@ fn a_job_under_nohup_survives_a_hangup() {
     let mut nohup = Command::new("nohup");
     nohup.args([env!("CARGO_BIN_EXE_kv"), "--timeout", "100s", "-p", &port, "lock", "a", "--"]);
     nohup.args(["sh", "-c", "kill -HUP 0; sleep 0.2; exit 7"]).process_group(0);
-    assert_eq!(Background::start(&mut nohup).wait(), Some(7));
+    assert_eq!(Process::start("nohup", &mut nohup).wait(), Exit::Code(7));
 }
 
 #[test]
@@ -130,8 +130,8 @@ fn a_job_reads_the_terminal_and_gets_ctrl_z_and_ctrl_c() {
     script
         .args(["-qfc", "exec bash --norc --noediting +o history -i", "/dev/null"])
         .stdin(Stdio::piped());
-    let mut terminal = Background::start(script.env("KV", env!("CARGO_BIN_EXE_kv")));
-    let mut keyboard = terminal.child.stdin.take().unwrap();
+    let mut terminal = Process::start("script", script.env("KV", env!("CARGO_BIN_EXE_kv")));
+    let mut keyboard = terminal.take_stdin();
     let job = r#"echo ready-$KV_LOCK; while read line < /dev/tty; do echo "got-$line"; done"#;
     for (keys, expected) in [
         ("PS1='code-$? '\n", "code-0"),
@@ -145,7 +145,7 @@ fn a_job_reads_the_terminal_and_gets_ctrl_z_and_ctrl_c() {
         ("\x03", "code-130"),
     ] {
         keyboard.write_all(keys.as_bytes()).unwrap();
-        terminal.wait_for_text(expected);
+        terminal.wait_for_log_text(expected);
     }
     assert_eq!(kv(&["-p", &port, "list", "locks/"]).text(), "");
     keyboard.write_all(b"exit 0\n").unwrap();
@@ -162,11 +162,11 @@ fn ctrl_c_ends_a_command_of_the_shell() {
     let env = if reset.status.success() { "env --default-signal=INT" } else { "" };
     let shell = format!(r#"exec {env} "$KV" --timeout 100s -p {port} shell"#);
     script.args(["-qfc", &shell, "/dev/null"]).env("TERM", "xterm").stdin(Stdio::piped());
-    let mut terminal = Background::start(script.env("KV", env!("CARGO_BIN_EXE_kv")));
-    let mut keyboard = terminal.child.stdin.take().unwrap();
+    let mut terminal = Process::start("script", script.env("KV", env!("CARGO_BIN_EXE_kv")));
+    let mut keyboard = terminal.take_stdin();
     for (expected, keys) in [("kv> ", "watch color --from 1\n"), ("blue", "\x03")] {
-        terminal.wait_for_text(expected);
+        terminal.wait_for_log_text(expected);
         keyboard.write_all(keys.as_bytes()).unwrap();
     }
-    wait_until("the watch has ended", || terminal.child.try_wait().unwrap().is_some());
+    wait_until("the watch has ended", || terminal.has_ended());
 }

@@ -1,34 +1,29 @@
 //! `kv mirror` between real servers. The interleavings of a pair are tested in `kv-cli`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::{TcpListener, TcpStream};
-use std::process::Child;
 
 use carp::Change;
 use kv_client::MapChange;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::json;
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::http::{Request, send_once};
-use crate::support::kv::{kv, kv_command, kv_with_stdin, new_token};
+use crate::support::kv::{kv, kv_with_stdin, new_token, spawn_kv};
 use crate::support::one_node::OneNode;
+use crate::support::process::{Exit, Process};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::{poll, print_end_of_log, wait_for, wait_until};
+use crate::support::{poll, wait_for, wait_until};
 
 /// A running `kv mirror`, which is killed on drop.
-pub struct Mirror {
-    process: Child,
-    log: NamedTempFile,
-}
+pub struct Mirror(Process);
 
 impl Mirror {
     pub fn start(source: u16, target: u16, flags: &[&str]) -> Mirror {
         let (source, target) = (source.to_string(), format!("127.0.0.1:{target}"));
-        let log = NamedTempFile::new().unwrap();
-        let mut command = kv_command(&[&["-p", &source, "mirror", &target], flags].concat());
-        Mirror { process: command.stderr(File::create(&log).unwrap()).spawn().unwrap(), log }
+        Mirror(spawn_kv(&[&["-p", &source, "mirror", &target], flags].concat()))
     }
 
     fn pair([a, b]: [u16; 2], flags: &[&str]) -> [Mirror; 2] {
@@ -38,7 +33,7 @@ impl Mirror {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        self.0.log()
     }
 
     pub fn wait_for_text(&mut self, text: &str) {
@@ -47,19 +42,8 @@ impl Mirror {
     }
 
     fn exit_code(&mut self) -> Option<i32> {
-        self.process.try_wait().unwrap()?.code()
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.process), signal).unwrap();
-    }
-}
-
-impl Drop for Mirror {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-        print_end_of_log("kv mirror", || self.log());
+        let Exit::Code(code) = self.0.exit_status()? else { return None };
+        Some(code)
     }
 }
 
@@ -241,13 +225,13 @@ fn a_mirror_deletes_keys_of_others_only_with_the_delete_flag() {
         target.put(&format!("{lock}?lease=7"), b"process 1");
         let mut mirror = Mirror::start(port, target.port(), flags);
         mirror.wait_for_text("following");
-        mirror.signal(Signal::STOP);
+        mirror.0.signal(Signal::STOP);
         source.kill(0);
         source.start_node(0);
         source.wait_leader();
         change(port, "old kept=2");
         compact(port);
-        mirror.signal(Signal::CONT);
+        mirror.0.signal(Signal::CONT);
         expect(&[target.port()], &format!("kept=2{own}"));
         assert_eq!(target.get(lock).status, 200);
     }

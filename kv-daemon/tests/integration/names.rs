@@ -5,10 +5,10 @@ use std::time::Duration;
 use raft_core::prelude::*;
 use serde_json::Value;
 
-use crate::support::background::Background;
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::kv::{KvOutput, kv_output};
 use crate::support::name_server::NameServer;
+use crate::support::process::Process;
 use crate::support::{TIMEOUT, wait_for, wait_until};
 
 const PORT: u16 = 18901;
@@ -114,15 +114,15 @@ fn members_of_the_library_work_with_slow_and_stale_dns() {
             command.arg(std::env::current_exe().unwrap()).current_dir(dns.sandbox.root());
             command.args(["--nocapture", "names::members_of_the_library"]);
             command.env("MEMBER_ADDRESS", format!("127.0.0.{}:{PORT}", last_bytes[i]));
-            Background::start(command.env("MEMBER_NAME", NAMES[i]))
+            Process::start(NAMES[i], command.env("MEMBER_NAME", NAMES[i]))
         })
     };
-    start_all([10, 11, 12]).iter().for_each(|it| it.wait_for_text("submitted: true"));
+    start_all([10, 11, 12]).iter().for_each(|it| it.wait_for_log_text("submitted: true"));
     dns.set_delay(0);
     let members = start_all([11, 12, 10]);
-    members.iter().for_each(|it| it.wait_for_text("submitted: false"));
+    members.iter().for_each(|it| it.wait_for_log_text("submitted: false"));
     dns.set_records(Some([11, 12, 10]));
-    members.iter().for_each(|it| it.wait_for_text("submitted: true"));
+    members.iter().for_each(|it| it.wait_for_log_text("submitted: true"));
 }
 
 fn run_member(name: &str, address: &str) {

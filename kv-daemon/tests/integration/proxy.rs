@@ -3,17 +3,17 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::background::Background;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::is_installed;
 use crate::support::http::{Connection, Request, send_once};
-use crate::support::kv::{kv, kv_with_stdin};
+use crate::support::kv::{kv, kv_with_stdin, spawn_kv};
+use crate::support::process::{Exit, Process};
 use crate::support::wait_until;
 
 const NGINX: &str = "/usr/sbin/nginx";
 
 /// One node, nginx, and its port.
-fn start() -> Option<(Cluster, Background, u16)> {
+fn start() -> Option<(Cluster, Process, u16)> {
     let cluster = is_installed(NGINX, &["-e", "stderr", "-v"]).then(|| Cluster::start(1, &[]))?;
     let (sandbox, node_port) = (&cluster.sandbox, cluster.ports()[0]);
     let port = sandbox.reserve_port();
@@ -28,7 +28,7 @@ fn start() -> Option<(Cluster, Background, u16)> {
     );
     fs::write(sandbox.path("nginx.conf"), config).unwrap();
     let arguments = ["-e", "stderr", "-c", "nginx.conf", "-p"];
-    let nginx = Background::start(Command::new(NGINX).args(arguments).arg(sandbox.root()));
+    let nginx = Process::start("nginx", Command::new(NGINX).args(arguments).arg(sandbox.root()));
     wait_until("nginx serves", || {
         send_once(port, &Request::get("/readyz")).is_ok_and(|it| it.status == 200)
     });
@@ -62,20 +62,20 @@ fn kv_works_through_nginx() {
             count <= cluster.call(0, &Request::get("/metrics")).metric("kv_watchers")
         });
     };
-    let watch = Background::kv(&["-p", port, "watch", "color"]);
+    let watch = spawn_kv(&["-p", port, "watch", "color"]);
     wait_for_watchers(1);
     assert_eq!(kv(&["-p", port, "put", "color", "blue"]).code, Some(0));
-    watch.wait_for_text("blue");
+    watch.wait_for_log_text("blue");
 
-    let lock = |job| Background::kv(&["-p", port, "lock", "x", "--", "sh", "-c", job]);
+    let lock = |job| spawn_kv(&["-p", port, "lock", "x", "--", "sh", "-c", job]);
     let holder = lock("echo first job; exec sleep 300");
-    holder.wait_for_text("first job");
+    holder.wait_for_log_text("first job");
     // The holder watches its own key.
     wait_for_watchers(2);
     let mut waiter = lock("true");
     wait_for_watchers(3);
     holder.signal(rustix::process::Signal::TERM);
-    assert_eq!(waiter.wait(), Some(0));
+    assert_eq!(waiter.wait(), Exit::Code(0));
 
     let file = cluster.sandbox.path("backup").display().to_string();
     assert_eq!(kv(&["-p", port, "backup", &file]).code, Some(0));

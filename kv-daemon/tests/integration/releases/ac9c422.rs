@@ -47,7 +47,7 @@ fn a_node_with_arriving_slots_refuses_to_start_and_appends_nothing() {
 #[test]
 fn writes_that_21019b6f_took_after_it_lost_the_map_are_kept() {
     let sandbox = unpack("ac9c422/special/map-lost-by-21019b6f");
-    sandbox.reserve_fixed_ports(&SPECIAL_PORTS);
+    sandbox.ports.reserve_fixed(&SPECIAL_PORTS);
     let mut node = Setup::new(sandbox.root(), "a1", SPECIAL_PORTS[0]).start();
     node.wait_ready();
     for number in 0..10 {
@@ -60,7 +60,7 @@ fn writes_that_21019b6f_took_after_it_lost_the_map_are_kept() {
 #[test]
 fn a_map_from_another_cluster_does_not_give_away_keys_that_never_moved() {
     let Fixture { sandbox, .. } = Fixture::unpack("ac9c422/two-clusters-clean");
-    sandbox.reserve_fixed_ports(&[21_160, 21_161]);
+    sandbox.ports.reserve_fixed(&[21_160, 21_161]);
     let setup = Setup::new(sandbox.root(), "a1", 21_160);
     // Two snapshots replace all that ac9c422 has written.
     for _ in 0..2 {
@@ -101,7 +101,7 @@ fn kv_recover_keeps_the_keys_and_the_map() {
         [("snapshots-kill", "n1", 21_130), ("map-only-clean", "a1", 21_240)]
     {
         let Fixture { sandbox, keys, .. } = Fixture::unpack(&format!("ac9c422/{name}"));
-        sandbox.reserve_fixed_ports(&[port, port + 1]);
+        sandbox.ports.reserve_fixed(&[port, port + 1]);
         let (old_dir, new_dir) = (path_of(&sandbox, node_name), path_of(&sandbox, "new"));
         let output = kv(&["recover", &old_dir, "--to", &new_dir, "--yes"]);
         assert_eq!(output.code, Some(0), "{output:?}");

@@ -44,7 +44,7 @@ impl Fixture {
     /// snapshot and a kill.
     pub fn check(mut self) {
         let ports: Vec<u16> = list(&self.expected["nodes"]).iter().map(port_of).collect();
-        self.sandbox.reserve_fixed_ports(&ports);
+        self.sandbox.ports.reserve_fixed(&ports);
         if let Some(backup) = self.file("backup") {
             self.run_kv(&["backup", "verify", &backup]);
         }

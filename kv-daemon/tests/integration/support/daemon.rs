@@ -1,17 +1,17 @@
-//! Runs one `kv-daemon` process: its command line, signals, output and exit code.
-//!
-//! A [`Daemon`] sends signals only to its own child process, by process id. It kills that process
-//! on drop, so that no test leaves a process running.
+//! Runs one `kv-daemon` process: its command line, its output, and requests to it.
 
-use std::fs::{self, File};
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
+use super::command::without_variables;
 use super::http::{CallError, Request, Response, send_once};
-use super::{print_end_of_log, wait_for, wait_until};
+use super::log::Log;
+pub use super::process::Exit;
+use super::process::Process;
+use super::{wait_for, wait_until};
 
 /// The command line of a node. A setup can be reused to restart the node.
 #[derive(Clone, Debug)]
@@ -29,22 +29,11 @@ pub struct Setup {
     pub log_filter: Option<String>,
 }
 
-/// A process that was started. It is killed on drop. If the test failed, the end of its log is
-/// printed.
+/// A node that was started. The log of its [`Process`] is its stderr.
 pub struct Daemon {
-    child: Child,
+    process: Process,
     setup: Setup,
-    /// The offsets at which this process's output begins. Restarts append to the same files.
-    stderr_offset: u64,
-    stdout_offset: u64,
-}
-
-/// How a process ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
-    Code(i32),
-    /// A signal ended the process.
-    Signal,
+    stdout: Log,
 }
 
 impl Setup {
@@ -68,12 +57,7 @@ impl Setup {
 
     /// The command that starts the node. It does not inherit `KV_...` environment variables.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(&self.program);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("KV_") {
-                command.env_remove(name);
-            }
-        }
+        let mut command = without_variables(&self.program, &["KV_"]);
         command.envs(self.log_filter.as_ref().map(|filter| ("RUST_LOG", filter)));
         // Form a cluster at once, without first waiting to be contacted by an existing one.
         command.env("KV_FORM_AFTER", "0s");
@@ -116,18 +100,12 @@ impl Setup {
     }
 
     fn spawn(&self, mut command: Command, stderr_override: Option<Stdio>) -> Daemon {
-        let open_output_file = |extension: &str| {
-            let path = self.data_dir.with_extension(extension);
-            let file = File::options().create(true).append(true).open(path).expect("a log file");
-            let offset = file.metadata().expect("a log file has a length").len();
-            (file, offset)
-        };
-        let (stderr, stderr_offset) = open_output_file("stderr");
-        let (stdout, stdout_offset) = open_output_file("stdout");
-        let stderr = stderr_override.unwrap_or_else(|| stderr.into());
-        command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        let child = command.spawn().expect("the program starts");
-        Daemon { child, setup: self.clone(), stderr_offset, stdout_offset }
+        let open_log = |extension| Log::open(&self.data_dir.with_extension(extension));
+        let [stdout, stderr] = ["stdout", "stderr"].map(|it| open_log(it).expect("a log file"));
+        command.stdin(Stdio::null()).stdout(stdout.stdio());
+        command.stderr(stderr_override.unwrap_or_else(|| stderr.stdio()));
+        let process = Process::spawn(&self.name, &mut command, stderr).expect("the program starts");
+        Daemon { process, setup: self.clone(), stdout }
     }
 
     /// Starts the process and waits until it exits by itself.
@@ -140,53 +118,6 @@ impl Setup {
 impl Daemon {
     pub fn setup(&self) -> &Setup {
         &self.setup
-    }
-
-    /// The process id.
-    pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Sends a signal, unless the process has ended.
-    pub fn signal(&mut self, signal: Signal) {
-        if self.exit_status().is_none() {
-            kill_process(Pid::from_child(&self.child), signal).expect("signalling our own child");
-        }
-    }
-
-    /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine the signal takes a
-    /// moment to act, and until then the process can still answer requests.
-    pub fn pause(&mut self) {
-        self.signal(Signal::STOP);
-        let id = WaitId::Pid(Pid::from_child(&self.child));
-        let what = format!("{} has stopped", self.setup.name);
-        wait_for(&what, || {
-            let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
-            waitid(id.clone(), options).expect("waiting for our own child process")
-        });
-    }
-
-    /// Sends SIGKILL and waits until the process has ended.
-    pub fn kill(&mut self) {
-        self.signal(Signal::KILL);
-        self.wait();
-    }
-
-    /// Sends SIGTERM and waits until the process has ended.
-    pub fn terminate(&mut self) -> Exit {
-        self.signal(Signal::TERM);
-        self.wait()
-    }
-
-    /// Returns how the process ended, or `None` if it is still running.
-    pub fn exit_status(&mut self) -> Option<Exit> {
-        let status = self.child.try_wait().expect("waiting for our own child process")?;
-        Some(status.code().map_or(Exit::Signal, Exit::Code))
-    }
-
-    pub fn wait(&mut self) -> Exit {
-        let what = format!("{} (process {}) ends", self.setup.name, self.pid());
-        wait_for(&what, || self.exit_status())
     }
 
     /// Waits until the node serves requests.
@@ -247,34 +178,25 @@ impl Daemon {
 
     /// The log: what the process has written to stderr since this start.
     pub fn stderr(&self) -> String {
-        self.read_output("stderr", self.stderr_offset)
+        self.process.log()
     }
 
     /// What the process has written to stdout since this start.
     pub fn stdout(&self) -> String {
-        self.read_output("stdout", self.stdout_offset)
-    }
-
-    /// Waits until the node's log contains this text.
-    pub fn wait_for_log_text(&self, text: &str) {
-        let what = format!("the log of {} says {text:?}", self.setup.name);
-        wait_until(&what, || self.stderr().contains(text));
-    }
-
-    fn read_output(&self, extension: &str, offset: u64) -> String {
-        let path = self.setup.data_dir.with_extension(extension);
-        let bytes = fs::read(path).expect("the log file we made");
-        String::from_utf8_lossy(&bytes[offset as usize..]).into_owned()
+        self.stdout.text()
     }
 }
 
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        // Nothing here may panic, because a failed test may already be unwinding.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if self.setup.data_dir.parent().is_some_and(Path::exists) {
-            print_end_of_log(&self.setup.name, || self.stderr());
-        }
+impl Deref for Daemon {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
+    }
+}
+
+impl DerefMut for Daemon {
+    fn deref_mut(&mut self) -> &mut Process {
+        &mut self.process
     }
 }

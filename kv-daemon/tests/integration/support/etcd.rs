@@ -1,7 +1,7 @@
 //! Helpers for testing the etcd API: a blocking gRPC client, and a real etcd process to compare
 //! against.
 
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +13,9 @@ use kv_proto::{PutRequest, PutResponse, WatchRequest, WatchResponse};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
+use super::command::add_etcd_member_flags;
 use super::http::{Request, send_once};
+use super::process::Process;
 use super::sandbox::Sandbox;
 use super::{TIMEOUT, wait_until};
 
@@ -132,7 +134,7 @@ impl GrpcClient {
 /// A running etcd process. It is killed on drop.
 pub struct Etcd {
     pub port: u16,
-    process: Child,
+    _process: Process,
     _sandbox: Sandbox,
 }
 
@@ -150,30 +152,14 @@ impl Etcd {
         let port = sandbox.reserve_port();
         let [client_url, peer_url] =
             [port, sandbox.reserve_port()].map(|port| format!("http://127.0.0.1:{port}"));
-        let process = Command::new("etcd")
-            .current_dir(sandbox.root())
-            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
-            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
-            .args([
-                "--name=node1",
-                &format!("--initial-cluster=node1={peer_url}"),
-                "--unsafe-no-fsync",
-            ])
-            .args(flags)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        let etcd = Etcd { port, process: process.expect("etcd starts"), _sandbox: sandbox };
+        let mut command = Command::new("etcd");
+        add_etcd_member_flags(&mut command, "node1", &client_url, &peer_url);
+        command.args([&format!("--initial-cluster=node1={peer_url}"), "--unsafe-no-fsync"]);
+        let process = Process::start("etcd", command.args(flags).current_dir(sandbox.root()));
+        let etcd = Etcd { port, _process: process, _sandbox: sandbox };
         wait_until("etcd is ready", || {
             send_once(port, &Request::get("/health")).is_ok_and(|it| it.status == 200)
         });
         Some(etcd)
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -3,6 +3,8 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
+use super::process::Process;
+
 /// The exit code and the output of one run of `kv`.
 #[derive(Debug)]
 pub struct KvOutput {
@@ -36,6 +38,11 @@ pub fn kv_command(args: &[&str]) -> Command {
 /// Runs `kv` and waits until it exits.
 pub fn kv(args: &[&str]) -> KvOutput {
     kv_output(kv_command(args).output().expect("kv starts"))
+}
+
+/// Starts `kv`, which runs while the test goes on.
+pub fn spawn_kv(args: &[&str]) -> Process {
+    Process::start("kv", &mut kv_command(args))
 }
 
 /// Runs `kv` with these bytes as its standard input, and waits until it exits.

@@ -9,7 +9,6 @@
 //! | `load` | clients that read and write while nodes fail, and a check of the answers they get |
 //! | `sharded_clusters`, `client_load` | clusters that share a shard map, and clients that put load on them |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
-//! | `background` | a command that runs while the test goes on |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `browser` | a headless Chromium, for the web page |
@@ -17,9 +16,9 @@
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `name_server` | a simulated host with a name server that the test controls |
 //! | `heavy` | a limit on the tests that keep the processor busy |
-//! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
+//! | `files`, `random` | damaged files, random numbers |
+//! | `command`, `process`, `log`, `sandbox` | from `kv-harness`: any process, its output, a directory and ports |
 
-pub mod background;
 pub mod browser;
 pub mod client_load;
 pub mod cluster;
@@ -40,40 +39,13 @@ pub mod name_server;
 pub mod one_node;
 pub mod peers;
 pub mod random;
-pub mod sandbox;
 pub mod sharded_clusters;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
-/// How long a test waits for anything before it fails. This is far longer than anything should
-/// take, because the machine may be busy. No test checks how fast something is.
-pub const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Calls `ask` until it returns a value. Returns `None` after [`TIMEOUT`].
-pub fn poll<T>(mut ask: impl FnMut() -> Option<T>) -> Option<T> {
-    let started_at = Instant::now();
-    while started_at.elapsed() < TIMEOUT {
-        let answer = ask();
-        if answer.is_some() {
-            return answer;
-        }
-        // Each question costs processor time, which the other tests need.
-        let pause = started_at.elapsed() / 4;
-        std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(100)));
-    }
-    None
-}
-
-/// Calls `ask` until it returns a value. The test fails after [`TIMEOUT`].
-pub fn wait_for<T>(description: &str, ask: impl FnMut() -> Option<T>) -> T {
-    poll(ask).unwrap_or_else(|| panic!("timed out after {TIMEOUT:?} waiting until {description}"))
-}
-
-/// Calls `condition` until it returns true. The test fails after [`TIMEOUT`].
-pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(description, || condition().then_some(()));
-}
+pub use kv_harness::internal::log::{self, print_end_of_log};
+pub use kv_harness::internal::wait::{TIMEOUT, poll, wait_for, wait_until};
+pub use kv_harness::internal::{command, process, sandbox};
 
 /// Sets a flag when it is dropped, so that other threads stop even if the test fails.
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
@@ -81,16 +53,6 @@ pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
-    }
-}
-
-/// Prints the last lines of a log if the test has failed.
-pub fn print_end_of_log(name: &str, read_log: impl FnOnce() -> String) {
-    if std::thread::panicking() {
-        let log = read_log();
-        let lines: Vec<&str> = log.lines().collect();
-        let last_lines = &lines[lines.len().saturating_sub(150)..];
-        eprintln!("---- the end of the log of {name} ----\n{}", last_lines.join("\n"));
     }
 }
 
