@@ -1,15 +1,18 @@
 //! The processes of a cluster of raft-kv or etcd. Both are asked the same questions, over gRPC.
 
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::fs;
+use std::net::Ipv4Addr;
+use std::process::Command;
 use std::time::Duration;
 
 use kv_client::grpc::Channel;
 use kv_client::{Client, HttpRequest, ServerUrl, Settings};
+use kv_harness::internal::command::add_etcd_member_flags;
+use kv_harness::internal::log::{Log, end_of_log};
+use kv_harness::internal::ports::Ports;
+use kv_harness::internal::process::Process;
 use kv_proto::{StatusRequest, StatusResponse};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -47,6 +50,7 @@ pub struct Cluster {
     /// [`WAIT_MAX`], unless the store is very large.
     pub wait_max: Duration,
     dir: TempDir,
+    ports: Ports,
 }
 
 /// A node. Its process is killed on drop.
@@ -56,9 +60,8 @@ pub struct Node {
     /// Only etcd has a second port.
     peer_url: String,
     command: Command,
-    log: PathBuf,
-    process: Option<Child>,
-    _port_reservations: [UdpSocket; 2],
+    log: Log,
+    process: Option<Process>,
 }
 
 impl Cluster {
@@ -76,6 +79,7 @@ impl Cluster {
             system,
             wait_max: WAIT_MAX,
             dir: TempDir::new_in(&run.data_dir)?,
+            ports: Ports::default(),
         };
         for _ in 0..NODE_COUNT {
             cluster.prepare_node(run, hosts)?;
@@ -98,9 +102,8 @@ impl Cluster {
         let i = self.nodes.len();
         let name = format!("node{}", i + 1);
         let host = hosts.map_or(Ipv4Addr::LOCALHOST.to_string(), |hosts| hosts.address(i));
-        let reservations = [reserve_port()?, reserve_port()?];
-        let [port, peer_port] = [reservations[0].local_addr()?, reservations[1].local_addr()?]
-            .map(|address| address.port().to_string());
+        let [port, peer_port] =
+            [self.ports.reserve(1)?, self.ports.reserve(1)?].map(|it| it.to_string());
         let [url, peer_url] = [&port, &peer_port].map(|port| format!("http://{host}:{port}"));
         let program = match self.system {
             System::RaftKv => &run.programs.daemon,
@@ -120,26 +123,15 @@ impl Cluster {
             command.args(["--id", &name, "--host", &host, "--port", &port]);
             command.args(hosts.map(|_| "--insecure"));
         } else {
-            command.args(["--name", &name, "--quota-backend-bytes=8589934592"]);
-            command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-            command.args(["--listen-peer-urls", &peer_url]);
-            command.args(["--initial-advertise-peer-urls", &peer_url]);
+            add_etcd_member_flags(&mut command, &name, &url, &peer_url);
+            command.arg("--quota-backend-bytes=8589934592");
         }
         if self.system == System::EtcdWithOurTimeouts {
             command.args(["--heartbeat-interval=75", "--election-timeout=400"]);
         }
-        let log = self.dir.path().join(format!("{name}.log"));
-        let log_file = File::create(&log)?;
-        command.stdout(log_file.try_clone()?).stderr(log_file);
-        self.nodes.push(Node {
-            name,
-            url: url.parse()?,
-            peer_url,
-            command,
-            log,
-            process: None,
-            _port_reservations: reservations,
-        });
+        let log = Log::open(&self.dir.path().join(format!("{name}.log")))?;
+        command.stdout(log.stdio()).stderr(log.stdio());
+        self.nodes.push(Node { name, url: url.parse()?, peer_url, command, log, process: None });
         Ok(&mut self.nodes[i])
     }
 
@@ -228,13 +220,13 @@ impl Cluster {
 
     /// The processor time of all nodes together.
     pub fn cpu_seconds(&self) -> Option<f64> {
-        self.nodes.iter().map(|node| machine::cpu_seconds(node.process.as_ref()?.id())).sum()
+        self.nodes.iter().map(|node| machine::cpu_seconds(node.process.as_ref()?.pid())).sum()
     }
 }
 
 impl Node {
     pub fn start(&mut self) -> Result {
-        self.process = Some(self.command.spawn()?);
+        self.process = Some(Process::spawn(&self.name, &mut self.command, self.log.clone())?);
         Ok(())
     }
 
@@ -254,10 +246,7 @@ impl Node {
 
     /// `kill -9`. Returns when the process has ended.
     pub fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.process = None;
     }
 
     /// A client of our HTTP API that uses only this node, and waits long for answers.
@@ -283,51 +272,27 @@ impl Node {
     }
 
     pub fn read_bytes(&self) -> Option<f64> {
-        machine::read_bytes(self.process.as_ref()?.id())
+        machine::read_bytes(self.process.as_ref()?.pid())
     }
 
     pub fn resident_bytes(&self) -> Option<f64> {
-        machine::resident_bytes(self.process.as_ref()?.id())
+        machine::resident_bytes(self.process.as_ref()?.pid())
     }
 
     pub fn take_peak_bytes(&self) -> Option<f64> {
-        machine::take_peak_bytes(self.process.as_ref()?.id())
+        machine::take_peak_bytes(self.process.as_ref()?.pid())
     }
 
     fn signal(&self, signal: Signal) -> Result {
-        let process = self.process.as_ref().ok_or("the node is not running")?;
-        Ok(kill_process(Pid::from_child(process), signal)?)
+        self.process.as_ref().ok_or("the node is not running")?.signal(signal);
+        Ok(())
     }
 
-    /// Does not reap the process, so its id cannot go to another one.
     fn has_ended(&self) -> bool {
-        use rustix::process::{WaitId, WaitIdOptions, waitid};
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        let status_of = |process| waitid(WaitId::Pid(Pid::from_child(process)), options);
-        self.process.as_ref().is_some_and(|it| matches!(status_of(it), Ok(Some(_))))
+        self.process.as_ref().is_some_and(Process::has_ended)
     }
 
     fn show_end_of_log(&self) {
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        let end = lines[lines.len().saturating_sub(10)..].join("\n");
-        note(format_args!("-- the end of the log of {}:\n{end}", self.name));
+        note(format_args!("{}", end_of_log(&self.name, &self.log.text(), 10)));
     }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-/// Finds a free TCP port, and reserves it against other runs and the tests by binding the UDP port
-/// of the same number. It is below the ports of outgoing connections, one of which could otherwise
-/// take it while its node restarts.
-fn reserve_port() -> Result<UdpSocket> {
-    let reserve = |port: u16| {
-        let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
-        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok().then_some(reservation)
-    };
-    Ok((20_000..32_000).find_map(reserve).ok_or("no port from 20000 to 31999 is free")?)
 }

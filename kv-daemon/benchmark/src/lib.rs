@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::ValueEnum;
+use kv_harness::internal::process::raise_open_file_limit;
 use tempfile::TempDir;
 
 use crate::cluster::System;
@@ -63,7 +64,8 @@ pub async fn run(options: &Options, out: &mut impl Write) -> Result {
     let mut page = options.update.as_deref().map(Page::open).transpose()?;
     let programs = Programs::find_or_build(options).await?;
     let data_dir = create_data_dir(options)?;
-    machine::raise_open_file_limit();
+    // If this fails, the limit stays as it is.
+    let _ = raise_open_file_limit();
 
     let setup = describe_setup(options, &programs, data_dir.path());
     if let Some(page) = &mut page {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
+use kv_harness::internal::command::without_variables;
 use serde_json::Value;
 
 use crate::{Options, Result, workspace_root};
@@ -51,12 +52,7 @@ impl Programs {
 
 /// A command that takes no settings from this process's environment.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in env::vars_os() {
-        if ["KV_", "ETCD_", "RUST_LOG"].iter().any(|it| name.to_string_lossy().starts_with(it)) {
-            command.env_remove(name);
-        }
-    }
+    let mut command = without_variables(program, &["KV_", "ETCD_", "RUST_LOG"]);
     command.stdin(Stdio::null());
     command
 }
@@ -74,16 +70,12 @@ pub async fn output_of(command: Command) -> Result<String> {
 
 /// Makes a release build, and returns the directory of its programs.
 async fn build() -> Result<PathBuf> {
-    let mut cargo = tokio::process::Command::new(env::var_os("CARGO").unwrap_or("cargo".into()));
+    let program = env::var_os("CARGO").unwrap_or("cargo".into());
+    // `cargo run` describes this package in variables. Build scripts that watch them would run again.
+    let cargo = without_variables(program, &["CARGO_PKG_", "CARGO_MANIFEST_"]);
+    let mut cargo = tokio::process::Command::from(cargo);
     cargo.args(["build", "--release", "--bin", "kv-daemon", "--bin", "kv"]);
     cargo.arg("--message-format=json-render-diagnostics").current_dir(workspace_root());
-    // `cargo run` describes this package in variables. Build scripts that watch them would run again.
-    for (name, _) in env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it))
-        {
-            cargo.env_remove(name);
-        }
-    }
     let output =
         cargo.stdout(Stdio::piped()).kill_on_drop(true).spawn()?.wait_with_output().await?;
     let dir = String::from_utf8_lossy(&output.stdout).lines().find_map(|line| {
