@@ -1,28 +1,25 @@
 //! Checks that command lines written for other key-value stores work unchanged. Only the ports are
 //! replaced, with free ones.
 
-use std::net::TcpListener;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Output, Stdio};
 
-use tempfile::TempDir;
+use kv_harness::internal::process::Process;
+use kv_harness::internal::sandbox::Sandbox;
+use kv_harness::internal::wait::poll;
 
 /// Runs command lines in a temporary directory. Dropping it kills the servers that it started.
 struct Shell {
-    dir: TempDir,
+    servers: Vec<Process>,
+    sandbox: Sandbox,
     /// Pairs of a port in the command lines and the free port that replaces it.
     port_replacements: Vec<(u16, u16)>,
-    servers: Vec<Child>,
 }
 
 impl Shell {
     fn new(ports: &[u16]) -> Shell {
-        // Bind all listeners at the same time, so that the OS hands out no port twice.
-        let listeners: Vec<TcpListener> =
-            ports.iter().map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let free_ports = listeners.iter().map(|it| it.local_addr().unwrap().port());
-        let port_replacements = ports.iter().copied().zip(free_ports).collect();
-        Shell { dir: TempDir::new().unwrap(), port_replacements, servers: Vec::new() }
+        let sandbox = Sandbox::new();
+        let port_replacements = ports.iter().map(|port| (*port, sandbox.reserve_port())).collect();
+        Shell { servers: Vec::new(), sandbox, port_replacements }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -32,11 +29,18 @@ impl Shell {
         if let Some(arguments) = line.strip_prefix("kv ") {
             line = format!(r#""$CLIENT" {arguments}"#);
         }
-        for (original, replacement) in &self.port_replacements {
-            line = line.replace(&original.to_string(), &replacement.to_string());
-        }
+        // Only whole numbers are replaced, because a free port such as 17002 contains another port.
+        let replace_port = |part: &str| {
+            let number = part.trim_end_matches(|c: char| !c.is_ascii_digit());
+            match self.port_replacements.iter().find(|it| it.0.to_string() == number) {
+                Some((_, free_port)) => part.replace(number, &free_port.to_string()),
+                None => part.to_owned(),
+            }
+        };
+        let line: String =
+            line.split_inclusive(|c: char| !c.is_ascii_digit()).map(replace_port).collect();
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("exec {line}")]).current_dir(&self.dir);
+        command.args(["-c", &format!("exec {line}")]).current_dir(self.sandbox.root());
         command.env("SERVER", env!("CARGO_BIN_EXE_kvstore-server"));
         command.env("CLIENT", env!("CARGO_BIN_EXE_kvstore-client"));
         command.env("KV_CONF_DIR", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
@@ -44,32 +48,19 @@ impl Shell {
     }
 
     fn start_server(&mut self, line: &str) {
-        let mut command = self.command(line);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.servers.push(command.spawn().unwrap());
+        self.servers.push(Process::start(line, self.command(line).stdin(Stdio::null())));
     }
 
     /// Repeats a command until it succeeds and its output contains `expected`.
     fn retry_until_output(&self, line: &str, expected: &str) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        let mut last_output = String::new();
+        let success = poll(|| {
             let Output { status, stdout, stderr } = self.command(line).output().unwrap();
             let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-            if status.success() && out.contains(expected) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{line}: {status}\n{out}\n{err}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-}
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        for server in &mut self.servers {
-            let _ = server.kill();
-            let _ = server.wait();
-        }
+            last_output = format!("{status}\n{out}\n{err}");
+            (status.success() && out.contains(expected)).then_some(())
+        });
+        assert!(success.is_some(), "{line}: {last_output}");
     }
 }
 
@@ -120,7 +111,7 @@ fn settings_come_from_files() {
         "cargo run --bin kvstore-server -- --config-path conf/standalone.json --port 8001",
     );
     shell.retry_until_output("curl -sf http://127.0.0.1:8001/health", r#""id":"standalone""#);
-    std::fs::write(shell.dir.path().join("env"), "KV_ID=other\nKV_DATA_DIR=other\n").unwrap();
+    std::fs::write(shell.sandbox.path("env"), "KV_ID=other\nKV_DATA_DIR=other\n").unwrap();
     shell.retry_until_output("cargo run --bin kvstore-server -- --env-file env --check", "other");
     for n in 1..=3 {
         let line = format!("--config-path conf/cluster_node_{n}.json --check");
