@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use carp::{ShardMap, SlotState};
 use serde_json::json;
 
-use crate::support::client_load::{self, ClientLoad};
 use crate::support::cluster::Cluster;
 use crate::support::heavy::HeavyTest;
 use crate::support::http::{Request, send_once};
+use crate::support::load::{self, ClientLoad};
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, is_moving};
 use crate::support::{TIMEOUT, number_from_env};
 
@@ -122,7 +122,7 @@ fn move_and_kill(
     let leaders: Vec<usize> = sharded.clusters.iter_mut().map(Cluster::wait_leader).collect();
     let map = map_with_double_weight(sharded, destination);
     assert!(map.moves().iter().all(|it| it.from.as_str() == NAMES[source]), "{:?}", map.moves());
-    assert!((0..client_load::KEY_COUNT).any(|key| is_moving(&map, &client_load::key_name(key))));
+    assert!((0..ClientLoad::KEY_COUNT).any(|key| is_moving(&map, &load::key_name(key))));
     let mut log = StepLog::open(&mut sharded.clusters[destination]);
     let set_map_task = sharded.runtime.spawn({
         let (client, map) = (sharded.client.clone(), map.clone());

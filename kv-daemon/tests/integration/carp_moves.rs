@@ -16,9 +16,9 @@ use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId, Expiry, ReadLevel};
 use tokio::time::timeout;
 
-use crate::support::client_load::{self, ClientLoad};
 use crate::support::heavy::HeavyTest;
 use crate::support::http::{Request, send_once};
+use crate::support::load::{self, ClientLoad};
 use crate::support::sharded_clusters::{
     ShardedClusters, ShardingLayout, find_moving_key, is_moving, to_cluster_name,
 };
@@ -41,15 +41,14 @@ fn three_clusters_become_four_and_three_again_under_load() {
     let leased_key = LeasedKey::create(&sharded, find_moving_key(&planned_map, "leased/"));
     let repeated_write =
         RepeatedWrite::create(&sharded, find_moving_key(&planned_map, "repeated/"));
-    let moving_key_numbers = (0..client_load::KEY_COUNT)
-        .filter(|it| is_moving(&planned_map, &client_load::key_name(*it)));
+    let moving_key_numbers =
+        (0..ClientLoad::KEY_COUNT).filter(|it| is_moving(&planned_map, &load::key_name(*it)));
     let watch_key = |number| {
-        (number, Watch::start(&sharded, KeyRange::of_key(client_load::key_name(number).as_bytes())))
+        (number, Watch::start(&sharded, KeyRange::of_key(load::key_name(number).as_bytes())))
     };
     let key_watches: Vec<(usize, Watch)> = moving_key_numbers.take(4).map(watch_key).collect();
     assert_eq!(key_watches.len(), 4, "some keys of the load move");
-    let range_watch =
-        Watch::start(&sharded, KeyRange::with_prefix(client_load::KEY_PREFIX.as_bytes()));
+    let range_watch = Watch::start(&sharded, KeyRange::with_prefix(load::KEY_PREFIX.as_bytes()));
 
     let load = ClientLoad::start(&sharded, 8);
     let stop = AtomicBool::new(false);
@@ -88,8 +87,7 @@ fn three_clusters_become_four_and_three_again_under_load() {
     let mut events = range_watch.wait_for_events(final_versions.iter().sum());
     events.sort_by_key(|event| event.id);
     for (number, final_version) in final_versions.iter().enumerate() {
-        let events_of_key =
-            events.iter().filter(|event| event.key == client_load::key_name(number));
+        let events_of_key = events.iter().filter(|event| event.key == load::key_name(number));
         let seen_versions: Vec<u64> = events_of_key.map(version_of).collect();
         assert_eq!(
             seen_versions,
@@ -111,9 +109,8 @@ fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     let layout =
         ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 9 };
     let mut sharded = ShardedClusters::start(layout);
-    let range_watch =
-        Watch::start(&sharded, KeyRange::with_prefix(client_load::KEY_PREFIX.as_bytes()));
-    let key_watch = Watch::start(&sharded, KeyRange::of_key(client_load::key_name(0).as_bytes()));
+    let range_watch = Watch::start(&sharded, KeyRange::with_prefix(load::KEY_PREFIX.as_bytes()));
+    let key_watch = Watch::start(&sharded, KeyRange::of_key(load::key_name(0).as_bytes()));
     let load = ClientLoad::start(&sharded, 2);
     // Use a small map: the default one would have 32 times as many slots to move.
     let slot_bits = SlotBits::new(9).unwrap();

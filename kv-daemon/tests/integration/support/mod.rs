@@ -6,8 +6,8 @@
 //! | `one_node` | a node in the test process |
 //! | `daemon`, `cluster` | a `kv-daemon` process, and a cluster of such processes |
 //! | `members` | adding and removing the members of such a cluster |
-//! | `load` | clients that read and write while nodes fail, and a check of the answers they get |
-//! | `sharded_clusters`, `client_load` | clusters that share a shard map, and clients that put load on them |
+//! | `load` | clients that read and write while nodes fail or slots move, and a check of the answers they get |
+//! | `sharded_clusters` | clusters that share a shard map |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
@@ -20,7 +20,6 @@
 //! | `command`, `process`, `log`, `sandbox` | from `kv-harness`: any process, its output, a directory and ports |
 
 pub mod browser;
-pub mod client_load;
 pub mod cluster;
 pub mod daemon;
 pub mod dev;
