@@ -11,6 +11,8 @@
 //! - `cargo run --` and `cargo run --bin kv --` are replaced by the built programs, and
 //!   `cargo build` does nothing. `kv` is in the `PATH`. Ports 8001 to 8009 are replaced by free
 //!   ports, which are the same for the whole page.
+//! - ```` ```http ```` has requests with their answers, as `transcript.rs` describes. The pages in
+//!   `tests/transcripts` consist of such blocks.
 //! - ```` ```console ```` is not run. A comment in the line before the block gives the reason.
 //!
 //! `PAGE=carp.md cargo test -p kv-daemon --test integration the_docs` runs only that page.
@@ -30,6 +32,7 @@ use crate::support::log::Log;
 use crate::support::process::{Exit, Process};
 use crate::support::sandbox::Sandbox;
 use crate::support::{TIMEOUT, wait_until};
+use crate::transcript;
 
 const PAGES_AT_ONCE: usize = 3;
 
@@ -82,6 +85,16 @@ fn the_docs_are_correct() {
             scope.spawn(|| std::iter::from_fn(next_page).for_each(|page| run_page(&page)));
         }
     });
+}
+
+#[test]
+fn the_transcripts_are_correct() {
+    for page in fs::read_dir(workspace_root().join("kv-daemon/tests/transcripts")).unwrap() {
+        let page = page.unwrap().path();
+        let blocks = parse_blocks(&fs::read_to_string(&page).unwrap());
+        assert!(blocks.iter().all(|it| it.language.starts_with("http")), "{page:?} skips a block");
+        run_page(&page);
+    }
 }
 
 #[test]
@@ -202,7 +215,7 @@ fn parse_commands(body: &str) -> Vec<(String, Option<String>)> {
 }
 
 /// Whether `text` matches `pattern`, in which `...` stands for any text.
-fn matches_pattern(pattern: &str, text: &str) -> bool {
+pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split("...");
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else {
         return false;
@@ -240,7 +253,11 @@ fn run_page(path: &Path) {
         match block.language.as_str() {
             "sh server" => page.start_server(&block, &location),
             "sh" => page.run_block(&block, &location),
-            _ => {}
+            language => {
+                if let Some(flags) = language.strip_prefix("http") {
+                    transcript::run(flags, &parse_commands(&block.body), &location);
+                }
+            }
         }
     }
 }

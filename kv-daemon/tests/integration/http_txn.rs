@@ -1,5 +1,5 @@
-//! Transactions (`POST /txn`), range deletes (`DELETE /kv`), and writes that return the previous
-//! record (`?prev`).
+//! Large transactions (`POST /txn`) and range deletes (`DELETE /kv`). Small ones are in
+//! `transcripts/transactions.md`.
 
 use std::thread;
 
@@ -35,82 +35,6 @@ fn ten_thousand_keys_are_written_in_one_transaction() {
     let deleted = node.request("DELETE", "/kv?all", &[], b"");
     assert_eq!(deleted.json(), json!({"deleted": 9500, "revision": 4}));
     assert_eq!(node.request("DELETE", "/kv?all", &[], b"").json()["revision"], 4);
-}
-
-#[test]
-fn a_condition_decides_which_operations_are_executed() {
-    let node = OneNode::start("");
-    let take_lock = json!({
-        "compare": [{"key": "lock", "target": "version", "value": 0}],
-        "success": [{"put": {"key": "lock", "value": "me"}}, {"put": {"key_b64": "/w==", "value_b64": "/g=="}}],
-        "failure": [{"get": {"key": "lock"}}, {"list": {"end": "m", "keys": true}}],
-    });
-    let first_attempt = post_txn(&node, &take_lock).json();
-    assert_eq!(first_attempt["results"][1], json!({"put": {"created": true, "version": 1}}));
-    assert_eq!(node.get("/kv/%ff").body, b"\xfe");
-    let second_attempt = post_txn(&node, &take_lock);
-    let item = json!({"revision": 2, "create_revision": 2, "version": 1});
-    let (mut get_result, mut list_item) = (item.clone(), item);
-    get_result["value"] = json!("me");
-    list_item["key"] = json!("lock");
-    let page = json!({"items": [list_item], "next": null, "count": 1, "revision": 2});
-    let expected = json!({"succeeded": false, "revision": 2, "results": [{"get": get_result}, {"list": page}]});
-    assert_eq!((second_attempt.status, second_attempt.json()), (200, expected));
-}
-
-#[test]
-fn invalid_transactions_are_refused_with_a_reason() {
-    let node = OneNode::start("--max-value-size 1KiB");
-    let put = |key: &str, value: &str| json!({"put": {"key": key, "value": value}});
-    let too_deeply_nested =
-        (0..9).fold(put("a", "1"), |inner, _| json!({"transaction": {"success": [inner]}}));
-    let cases = [
-        ("nonsense".to_owned(), 400, "expected ident at line 1"),
-        (json!({"succes": []}).to_string(), 400, "unknown field `succes`"),
-        (json!({"success": [put("a", "1"), put("a", "2")]}).to_string(), 400, "at most once"),
-        (json!({"success": [too_deeply_nested]}).to_string(), 400, "more than 8 levels"),
-        (json!({"success": [put("a", &"v".repeat(1025))]}).to_string(), 413, "1KiB"),
-    ];
-    for (body, status, expected_text) in cases {
-        let reply = node.request("POST", "/txn", &[], body.as_bytes());
-        let json = reply.json();
-        assert_eq!((reply.status, &json["outcome"]), (status, &json!("not_applied")), "{json}");
-        assert!(json["detail"].as_str().unwrap().contains(expected_text), "{json}");
-    }
-    for (target, expected_text) in [
-        ("/kv", "give a `prefix`"),
-        ("/kv?prefix=", "give a `prefix`"),
-        ("/kv?prefix=a&all", "give a `prefix`"),
-        ("/kv?prefx=a", "`prefx`"),
-    ] {
-        let reply = node.request("DELETE", target, &[], b"");
-        assert_eq!(reply.status, 400, "{target}");
-        assert!(
-            reply.json()["detail"].as_str().unwrap().contains(expected_text),
-            "{}",
-            reply.text()
-        );
-    }
-    assert_eq!(node.get("/health").json()["revision"], 1);
-}
-
-#[test]
-fn a_write_can_return_the_previous_record() {
-    let node = OneNode::start("");
-    let put = |value: &str, query: &str| {
-        node.request("PUT", &format!("/kv/a?prev{query}"), &[], value.as_bytes())
-    };
-    let first = put("1", "");
-    assert_eq!((first.status, &first.json()["previous"]), (201, &json!(null)));
-    let second = put("2", "");
-    let previous = json!({"value": "1", "revision": 2, "create_revision": 2, "version": 1});
-    let expected =
-        json!({"key": "a", "revision": 3, "version": 2, "created": false, "previous": previous});
-    assert_eq!((second.status, second.json(), second.header("etag")), (200, expected, "\"3\""));
-    let failed_cas = put("3", "&cas=2");
-    assert_eq!((failed_cas.status, &failed_cas.json()["current_revision"]), (412, &json!(3)));
-    let deleted = node.request("DELETE", "/kv/a?prev", &[], b"").json();
-    assert_eq!((&deleted["deleted"], &deleted["previous"]["value"]), (&json!(1), &json!("2")));
 }
 
 #[test]

@@ -89,6 +89,7 @@ mod releases;
 mod secure;
 mod shutdown;
 mod support;
+mod transcript;
 mod unreadable_map;
 mod upgrade;
 mod user_files;
