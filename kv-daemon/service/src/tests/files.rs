@@ -8,7 +8,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Term, Time};
 
 use super::snapshot::{collect_pieces, position_at, restore};
-use super::store::any_command;
+use super::strategies::any_command;
 use super::*;
 use crate::backup::{BackupEncoder, BackupInfo, restore_into};
 use crate::quota::Meter;

@@ -2,15 +2,10 @@
 //! can be read from it. Compaction drops the oldest changes. An empty store is at revision 1, so
 //! the first write makes revision 2.
 
-use std::collections::BTreeMap;
-
-use proptest::prelude::*;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
-use super::model::Model;
-use super::snapshot::{collect_pieces, position_at, restore};
-use super::store::{any_command, any_query};
+use super::snapshot::position_at;
 use super::*;
 use crate::request::{Event, EventId};
 use crate::store::command::encode_compact;
@@ -24,19 +19,6 @@ fn compact(store: &mut Store, revision: u64) {
 
 fn event_id(revision: u64, number: u32) -> EventId {
     EventId { revision, number }
-}
-
-/// All changes starting at `from`, read in batches of `batch_size` changes.
-fn read_all_changes(store: &Store, mut from: EventId, batch_size: usize) -> Vec<Event> {
-    let mut events = Vec::new();
-    while from.revision <= store.revision() {
-        let (batch, next) =
-            store.changes(&KeyRange::default(), from, batch_size, usize::MAX).unwrap();
-        assert!(from < next && batch.len() <= batch_size);
-        events.extend(batch);
-        from = next;
-    }
-    events
 }
 
 #[test]
@@ -134,53 +116,6 @@ fn the_leader_compacts_a_history_that_is_too_large() {
     }
     assert_eq!(store.view().oldest_revision(), 5);
     assert!(due_commands(&store, 1).is_empty(), "the last change is kept");
-}
-
-proptest! {
-    /// Every older state can be read until it is compacted, and the events lead from each state to
-    /// the next one. A store that is restored from a snapshot has the same history.
-    #[test]
-    fn older_states_and_events_agree_with_the_model(
-        commands in prop::collection::vec(any_command(), 1..40),
-        query in any_query(),
-        batch_size in 1..5usize,
-        compact_to in 0..40u64,
-    ) {
-        let (mut store, mut model) = (SharedStore::new(), Model::default());
-        let mut model_by_revision = BTreeMap::from([(1, model.clone())]);
-        for (n, command) in commands.iter().enumerate() {
-            store.apply(position_at(n + 1), &command.encode());
-            model.apply(command);
-            model_by_revision.insert(model.revision, model.clone());
-        }
-        let mut replayed_records = BTreeMap::new();
-        let events = read_all_changes(&store.view(), EventId::default(), batch_size);
-        prop_assert!(events.is_sorted_by(|a, b| a.id < b.id));
-        for event in events {
-            prop_assert_eq!(replayed_records.get(&event.key), event.previous.as_ref());
-            match event.record {
-                Some(record) => replayed_records.insert(event.key, record),
-                None => replayed_records.remove(&event.key),
-            };
-        }
-        prop_assert_eq!(&replayed_records, &model.records);
-
-        store.apply(position_at(commands.len() + 1), &encode_compact(compact_to));
-        let mut restored = SharedStore::new();
-        restore(&mut restored, &collect_pieces(store.snapshot())).unwrap();
-        prop_assert!(restored.view() == store.view());
-        let view = restored.view();
-        for (revision, model) in model_by_revision {
-            if revision < view.oldest_revision() {
-                prop_assert!(view.list_at(&query, revision).is_err());
-                continue;
-            }
-            prop_assert_eq!(view.list_at(&query, revision), Ok(model.list(&query)));
-            for key in model.records.keys().chain([&bytes("a"), &bytes("b")]) {
-                prop_assert_eq!(view.get_at(key, revision), Ok(model.records.get(key).cloned()));
-            }
-        }
-    }
 }
 
 #[test]

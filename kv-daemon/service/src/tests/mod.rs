@@ -1,6 +1,7 @@
-//! Tests of the service. They check that formats do not change, that the store agrees with a simple
-//! model, and that a client is told the true outcome of a write. They also check that restoring a
-//! snapshot and applying the rest of the log gives the same store as applying the whole log.
+//! Tests of the service. They check that formats do not change, and that a client is told the true
+//! outcome of a write. They also check that restoring a snapshot and applying the rest of the log
+//! gives the same store as applying the whole log. `sim-tests/tests/reference` compares the store
+//! with a simple model.
 
 mod backup;
 mod call;
@@ -13,7 +14,6 @@ mod history;
 mod leases;
 mod legacy;
 mod level;
-mod model;
 mod moves;
 mod ownership;
 mod pins;
@@ -27,11 +27,14 @@ mod scatter;
 mod snapshot;
 mod space;
 mod store;
+mod strategies;
 mod watch;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use self::strategies::any_list_query;
+use crate as service;
 use crate::key_range::KeyRange;
 use crate::request::{
     Condition, ListQuery, ListShape, OperationResult, Request, RevisionMatch, TransactionResult,
@@ -83,19 +86,4 @@ fn success_reply(revision: u64, operations: Vec<OperationResult>) -> Reply {
 /// The reply to a transaction with a comparison that was false.
 fn failed_compare_reply(revision: u64, operations: Vec<OperationResult>) -> Reply {
     Reply::Transaction(TransactionResult { succeeded: false, revision, operations })
-}
-
-/// Generates list queries. `any_key` generates the range bounds and the cursor, and `limit`
-/// generates the page size.
-fn any_list_query<S: Strategy<Value = Bytes>>(
-    any_key: impl Fn() -> S,
-    limit: impl Strategy<Value = u32>,
-) -> impl Strategy<Value = ListQuery> {
-    let shape = prop_oneof![Just(ListShape::Items), Just(ListShape::Keys), Just(ListShape::Count)];
-    let range = (any_key(), any_key()).prop_map(|(start, end)| KeyRange { start, end });
-    // The cursor is the last key of the previous page, and keys are never empty.
-    let after = prop::option::of(any_key()).prop_map(|it| it.filter(|key| !key.is_empty()));
-    (range, after, any::<bool>(), limit, shape).prop_map(|(range, after, reverse, limit, shape)| {
-        ListQuery { range, reverse, after, limit, shape }
-    })
 }

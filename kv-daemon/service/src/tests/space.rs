@@ -5,7 +5,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, Term};
 
 use super::snapshot::position_at;
-use super::store::any_command;
+use super::strategies::any_command;
 use super::*;
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};

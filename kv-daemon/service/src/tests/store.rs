@@ -1,17 +1,15 @@
-//! Tests of the store: revisions, transactions, lists, memory use, and agreement with a simple
-//! model of the store.
+//! Tests of the store: revisions, transactions, lists, and memory use.
 
 use proptest::prelude::*;
 
-use super::model::Model;
+use super::strategies::{any_command, any_query};
 use super::*;
-use crate::request::{Expiry, ListQuery, ListShape, Reason, Record};
+use crate::request::{ListQuery, ListShape, Reason, Record};
 use crate::store::command::{
     Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation,
     TRANSACTION_BYTES_MAX, encode_compact,
 };
-use crate::store::query::{Query, SortBy};
-use crate::store::{LIST_BYTES_MAX, LeaseCommand, Store};
+use crate::store::{LIST_BYTES_MAX, Store};
 
 pub fn store_of(requests: &[Request]) -> Store {
     let mut store = Store::default();
@@ -361,157 +359,7 @@ fn a_page_of_large_values_is_shorter_and_has_a_next_page() {
     assert_eq!(store.list(&keys_query).count, 3, "values do not count in a list of keys only");
 }
 
-/// A few keys with common prefixes. The store keeps short keys inline (without a heap allocation),
-/// so there are both short and long keys.
-fn any_key() -> impl Strategy<Value = Bytes> {
-    prop_oneof![
-        "[ab]{1,3}".prop_map(Bytes::from),
-        "[ab]{1,2}".prop_map(|short| Bytes::from(format!("a{}{short}", "/".repeat(21)))),
-        Just(Bytes::from_static(b"\xff")),
-        Just(Bytes::from_static(b"\xff\xff")),
-    ]
-}
-
-/// Generates expiries for the store that `store_and_model_with_leases` returns. In that store,
-/// leases 1 and 2 exist, but lease 3 does not.
-fn any_expiry() -> impl Strategy<Value = Expiry> {
-    let ttl_ms = 1000;
-    prop_oneof![
-        Just(Expiry::Never),
-        Just(Expiry::After { ttl_ms }),
-        (1..=2u64).prop_map(|id| Expiry::WithLease { id }),
-        Just(Expiry::WithLease { id: 3 }),
-    ]
-}
-
-/// A store with leases 1 and 2, and its model.
-pub(super) fn store_and_model_with_leases() -> (Store, Model) {
-    let (mut store, mut model) = (Store::default(), Model::default());
-    for id in 1..=2 {
-        store.apply(&LeaseCommand::Grant { id, ttl_ms: 1000, key: Bytes::new() }.encode());
-        model.leases.insert(id);
-    }
-    (store, model)
-}
-
-fn any_key_or_range() -> impl Strategy<Value = KeyOrRange> {
-    let range = (any_key(), prop::option::of(any_key())).prop_map(|(start, end)| {
-        KeyOrRange::Range(KeyRange { start, end: end.unwrap_or_default() })
-    });
-    prop_oneof![4 => any_key().prop_map(KeyOrRange::One), 1 => range]
-}
-
-pub(super) fn any_command() -> impl Strategy<Value = Command> {
-    let value = || prop_oneof![3 => "[ab]{0,2}", 1 => "[a-z]{200}"].prop_map(Bytes::from);
-    let operation = prop_oneof![
-        6 => (any_key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
-        2 => any_key_or_range().prop_map(Operation::Delete),
-        1 => any_key().prop_map(Operation::Get),
-        1 => any_query().prop_map(|query| Operation::List(Box::new(query))),
-        2 => any_sorted_query().prop_map(|query| Operation::Query(Box::new(query))),
-        1 => (any_key(), prop::option::of(value()))
-            .prop_map(|(key, value)| Operation::PutKeepingExpiry { key, value }),
-        2 => (any_key(), any_expiry()).prop_map(|(key, expiry)| Operation::Expire { key, expiry }),
-    ];
-    let revisions = || prop::collection::vec(0..40u64, 0..12);
-    let relation = || {
-        prop_oneof![
-            Just(Relation::Equal),
-            Just(Relation::NotEqual),
-            Just(Relation::Greater),
-            Just(Relation::Less),
-        ]
-    };
-    let field = prop_oneof![
-        Just(RecordField::Version),
-        Just(RecordField::CreateRevision),
-        Just(RecordField::ModRevision),
-        Just(RecordField::Lease),
-    ];
-    let test = prop_oneof![
-        (field, relation(), prop_oneof![0..3u64, 0..20u64])
-            .prop_map(|(field, relation, number)| Predicate::Number(field, relation, number)),
-        (relation(), value()).prop_map(|(relation, value)| Predicate::Value(relation, value)),
-        revisions().prop_map(Predicate::RevisionAmong),
-        revisions().prop_map(Predicate::RevisionNotAmong),
-    ];
-    let compares = prop::collection::vec(
-        (any_key_or_range(), test).prop_map(|(keys, predicate)| Compare { keys, predicate }),
-        0..4,
-    )
-    .boxed();
-    let transaction_of = |operation: BoxedStrategy<Operation>| {
-        let operations = prop::collection::vec(operation, 0..4);
-        (compares.clone(), operations.clone(), operations)
-            .prop_map(|(compares, then, otherwise)| Command { compares, then, otherwise })
-            .boxed()
-    };
-    // Transactions are nested up to two deep, at any place in either branch.
-    let operation = operation.boxed();
-    (0..2).fold(transaction_of(operation.clone()), |inner, _| {
-        let nested = inner.prop_map(|inner| Operation::Transaction(Box::new(inner)));
-        transaction_of(prop_oneof![7 => operation.clone(), 1 => nested].boxed())
-    })
-}
-
-/// Half of the queries name a revision, which may be compacted or in the future.
-fn any_sorted_query() -> impl Strategy<Value = Query> {
-    use SortBy::{CreateRevision, Key, ModRevision, Value, Version};
-    let sort_by = prop::sample::select(&[Key, Version, CreateRevision, ModRevision, Value][..]);
-    let filter =
-        || prop_oneof![3 => Just(0..=u64::MAX), 1 => (0..15u64).prop_map(|it| it..=it + 5)];
-    (any_query(), prop::option::of(1..15u64), filter(), filter(), sort_by).prop_map(
-        |(list, revision, create_revisions, mod_revisions, sort_by)| {
-            let (limit, ListQuery { range, reverse, shape, .. }) = (list.limit.into(), list);
-            Query {
-                range,
-                revision,
-                create_revisions,
-                mod_revisions,
-                sort_by,
-                reverse,
-                limit,
-                shape,
-            }
-        },
-    )
-}
-
-pub(super) fn any_query() -> impl Strategy<Value = ListQuery> {
-    any_list_query(|| prop_oneof![Just(Bytes::new()), any_key()], 1..5u32)
-}
-
 proptest! {
-    /// The store gives the same replies, revisions, records, counters and lists as the model.
-    #[test]
-    fn the_store_agrees_with_the_model(
-        commands in prop::collection::vec(any_command(), 1..60),
-        queries in prop::collection::vec(any_query(), 1..10),
-        kept_revisions in 0..20u64,
-    ) {
-        let (mut store, mut model) = store_and_model_with_leases();
-        for command in &commands {
-            let view = store.clone();
-            let digest = view.digest();
-            prop_assert_eq!(store.apply(&command.encode()), model.apply(command));
-            prop_assert_eq!(store.revision(), model.revision);
-            prop_assert_eq!(view.digest(), digest);
-            prop_assert_eq!(store.digest() == digest, store == view);
-            model.oldest_revision = model.revision.saturating_sub(kept_revisions);
-            store.apply(&encode_compact(model.oldest_revision));
-        }
-        prop_assert_eq!(store.key_count(), model.records.len() as u64);
-        prop_assert_eq!(store.bytes(), model.key_and_value_bytes());
-        for (key, record) in &model.records {
-            prop_assert_eq!(store.get(key), Ok(Some(record.clone())));
-            let lease = store.lease_of(key).map(|(id, _)| id);
-            prop_assert_eq!(lease, model.lease_by_key.get(key).copied());
-        }
-        for query in &queries {
-            prop_assert_eq!(store.list(query), model.list(query));
-        }
-    }
-
     /// The pages of a list together contain each key exactly once.
     #[test]
     fn all_pages_together_are_the_whole_list(

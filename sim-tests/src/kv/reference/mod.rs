@@ -6,6 +6,9 @@
 
 mod clusters;
 mod queries;
+#[cfg(test)]
+#[path = "../../../tests/reference/mod.rs"]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
