@@ -3,7 +3,7 @@
 //! blocks, and `tests/pages.rs` checks the links.
 
 // Only the code blocks use these. As plain dependencies they give `cargo run` the features of the tests.
-use {carp as _, raft_core as _};
+use {::carp as _, raft_core as _};
 
 #[doc = include_str!("README.md")]
 pub mod reading_order {}
