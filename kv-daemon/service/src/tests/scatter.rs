@@ -27,11 +27,13 @@ fn list(query: ListQuery, a: &Store, b: &Store) -> Option<ListResult> {
     let mut pages = Vec::new();
     loop {
         pages = match listing.step(pages) {
-            ListStep::Fetch(queries) => Vec::from_iter(
-                queries
-                    .iter()
-                    .map(|(remote, query)| if remote.is_some() { b } else { a }.list(query)),
-            ),
+            ListStep::Fetch(queries) => Vec::from_iter(queries.iter().map(|(remote, query)| {
+                let store = if remote.is_some() { b } else { a };
+                ListResult {
+                    slots_digest: store.ownership().unwrap().slots_digest(),
+                    ..store.list(query)
+                }
+            })),
             ListStep::Done(listed, _) => return Some(listed),
             ListStep::Restart => return None,
         };
