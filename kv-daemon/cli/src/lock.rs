@@ -122,11 +122,11 @@ async fn join_queue<'a>(
 }
 
 async fn wait_until_first(args: &LockArgs, entry: &QueueEntry<'_>) -> Result<(), CliError> {
-    let mut key_ahead = entry.key_ahead().await?;
+    let mut ahead = entry.place_ahead().await?;
     let wait_for_turn = async {
-        while let Some(key) = key_ahead {
-            entry.wait_until_gone(key).await?;
-            key_ahead = entry.key_ahead().await?;
+        while let Some(place) = ahead {
+            entry.wait_until_gone(&place).await?;
+            ahead = entry.place_ahead().await?;
         }
         Ok(())
     };
@@ -141,7 +141,7 @@ async fn wait_until_first(args: &LockArgs, entry: &QueueEntry<'_>) -> Result<(),
 
 /// Notices the loss of the lock sooner than the next renewal would. Returns the reason.
 async fn watch_until_lost(entry: &QueueEntry<'_>, lease: &Lease<'_>) -> String {
-    while entry.wait_until_gone(entry.key.clone().into()).await.is_err() {
+    while entry.wait_until_gone(&entry.place()).await.is_err() {
         // The error may concern another cluster of the shard map, so ask for the lease itself.
         if let Err(Error::InvalidRequest(why)) =
             lease.client.lease(lease.prefix.as_bytes(), lease.id).await

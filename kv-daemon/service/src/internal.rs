@@ -16,3 +16,8 @@ pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
 pub use crate::watch::subscription::*;
+
+/// The queue of a lock or an election.
+pub mod lock {
+    pub use crate::lock::*;
+}

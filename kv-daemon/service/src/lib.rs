@@ -16,6 +16,7 @@
 //!   how much history is kept.
 //! - Larger values are kept in files (`store::files`), and results carry a `reference` to them. The
 //!   largest reach the log in chunks (`upload`).
+//! - `lock` has the queue of a lock or an election.
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups, and `admin` the rules for operators' calls.
 //! - `text` and `units` read what people write, for all programs.
@@ -41,6 +42,7 @@ mod key;
 #[doc(hidden)]
 pub mod key_range;
 mod legacy_map;
+mod lock;
 #[doc(hidden)]
 pub mod params;
 #[doc(hidden)]

@@ -1,5 +1,5 @@
 //! The queue for a lock: the keys that consist of its prefix and the id of their own lease, in the
-//! order of their creation. Other keys below the prefix do not count.
+//! order of their creation. Other keys below the prefix do not count. [`Place`] has the rules.
 
 use bytes::Bytes;
 use kv_client::transaction::{Command, Operation, OperationResult};
@@ -7,6 +7,7 @@ use kv_client::{
     Client, Error, EventId, Expiry, KeyRange, ListOptions, Precondition, PutOptions, Record,
     WatchOptions,
 };
+use kv_service::internal::lock::{Place, Turn};
 
 use crate::exit::{CliError, OUTCOME_UNKNOWN};
 use crate::lock_key::is_lock;
@@ -33,33 +34,34 @@ impl<'a> QueueEntry<'a> {
         Ok(QueueEntry { client, prefix, key, create_revision: put.revision })
     }
 
-    /// The key just ahead of ours in the queue; `None` if ours is first.
-    pub async fn key_ahead(&self) -> Result<Option<Bytes>, CliError> {
+    pub fn place(&self) -> Place {
+        Place { key: self.key.clone().into(), create_revision: self.create_revision }
+    }
+
+    /// The place just ahead of ours in the queue; `None` if ours is first.
+    pub async fn place_ahead(&self) -> Result<Option<Place>, CliError> {
         let prefix = Bytes::from(self.prefix.to_owned());
         let mut listing =
             self.client.list(ListOptions { prefix, keys_only: true, ..Default::default() });
-        let (mut nearest_ahead, mut is_own_key_listed, mut has_more) = (None, false, true);
+        let (mut queue, mut has_more) = (Vec::new(), true);
         while has_more {
             let page = listing.next_page(1000).await?;
             has_more = page.has_more;
-            for item in page.items.into_iter().filter(|it| self.is_in_queue(&it.key, &it.record)) {
-                is_own_key_listed |= item.key == self.key;
-                if item.record.create_revision < self.create_revision {
-                    nearest_ahead =
-                        nearest_ahead.max(Some((item.record.create_revision, item.key)));
-                }
-            }
+            let items = page.items.into_iter().filter(|it| self.is_in_queue(&it.key, &it.record));
+            queue.extend(items.map(|it| Place::of(it.key, &it.record)));
         }
-        match is_own_key_listed {
-            true => Ok(nearest_ahead.map(|(_, key)| key)),
-            false => {
+        match self.place().turn(&queue) {
+            Turn::First => Ok(None),
+            Turn::Behind(ahead) => Ok(Some(ahead)),
+            Turn::Lost => {
                 Err(CliError::new(OUTCOME_UNKNOWN, "the lease ended while waiting for the lock"))
             }
         }
     }
 
-    /// Waits until `key`, which is ours or ahead of ours, has left its place in the queue.
-    pub async fn wait_until_gone(&self, key: Bytes) -> Result<(), Error> {
+    /// Waits until `place`, which is ours or ahead of ours, has left the queue.
+    pub async fn wait_until_gone(&self, place: &Place) -> Result<(), Error> {
+        let key = &place.key;
         loop {
             // The watch needs a start revision, so first read the key to learn the current revision
             // of its cluster. An older revision might not work: if the key has moved here from
@@ -67,12 +69,11 @@ impl<'a> QueueEntry<'a> {
             let read = Command { then: vec![Operation::Get(key.clone())], ..Default::default() };
             let read = self.client.transaction(&read).await?;
             let [OperationResult::Got(Some(record))] = &read.operations[..] else { return Ok(()) };
-            if !self.is_in_queue(&key, record) || self.create_revision < record.create_revision {
+            if !self.is_in_queue(key, record) || !place.is_kept_by(record) {
                 return Ok(());
             }
             let from = Some(EventId { revision: read.revision + 1, number: 0 });
-            let options =
-                WatchOptions { range: KeyRange::of_key(&key), from, with_previous: false };
+            let options = WatchOptions { range: KeyRange::of_key(key), from, with_previous: false };
             let mut watcher = self.client.watch(options).await;
             loop {
                 match watcher.next().await {

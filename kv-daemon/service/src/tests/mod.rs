@@ -14,6 +14,7 @@ mod history;
 mod leases;
 mod legacy;
 mod level;
+mod lock;
 mod moves;
 mod ownership;
 mod pins;

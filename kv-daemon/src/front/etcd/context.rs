@@ -193,9 +193,7 @@ impl Context {
         origin: RequestOrigin,
         request: Request,
     ) -> Result<Answer, Status> {
-        if let Some(access) = &self.access {
-            access.check_request(&request)?;
-        }
+        self.check_request_access(&request)?;
         let answer =
             self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
         answer.await.map_err(status_from_failure)
@@ -205,6 +203,10 @@ impl Context {
     /// handler must check which keys the client is allowed to see.
     pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
         self.shared.view(Instant::now() + REQUEST_TIMEOUT, level).await.map_err(status_from_failure)
+    }
+
+    pub fn check_request_access(&self, request: &Request) -> Result<(), Status> {
+        Ok(self.access.as_ref().map_or(Ok(()), |access| access.check_request(request))?)
     }
 
     /// Fails if the client is not allowed to use `range`, or if the range might contain keys of

@@ -1,49 +1,46 @@
-//! etcd's services `Lock` and `Election`. They send the requests that `etcdctl lock` and `elect` send
-//! themselves: each contender has a key `NAME/LEASE`, and the oldest key wins.
+//! etcd's services `Lock` and `Election`. [`Contender`] has the rules of their queue.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::call::Call;
-use super::context::Context;
-use super::errors::{canceled, unexpected_answer};
-use super::{keys, leases, range, transaction};
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::{canceled, status_from_failure, unexpected_answer};
+use super::transaction::MEMORY_PER_OPERATION_BYTES;
+use super::{convert, keys, range};
+use crate::node::RequestOrigin;
 use crate::node::watches::WatchRegistration;
 use crate::spawn;
-use kv_proto::compare::CompareTarget;
-use kv_proto::compare::TargetUnion::{self, CreateRevision, ModRevision};
-use kv_proto::range_request::{SortOrder, SortTarget};
-use kv_proto::request_op::Request as Op;
+use kv_proto::range_request::SortTarget;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
-    CampaignRequest, CampaignResponse, Compare, DeleteRangeRequest, HeaderResponse, KeyValue,
-    LeaderKey, LeaderRequest, LeaderResponse, LeaseGrantRequest, LockRequest, LockResponse,
-    ProclaimRequest, PutRequest, RangeRequest, RequestOp, ResignRequest, ResponseHeader,
-    TxnRequest, TxnResponse, UnlockRequest,
+    CampaignRequest, CampaignResponse, DeleteRangeRequest, HeaderResponse, KeyValue, LeaderKey,
+    LeaderRequest, LeaderResponse, LockRequest, LockResponse, ProclaimRequest, RangeRequest,
+    ResignRequest, UnlockRequest,
+};
+use kv_service::internal::Fault;
+use kv_service::internal::lock::{
+    CHECK_INTERVAL, Contender, Input, LockError, Place, Step, Won, proclaimed_at, queue_range,
 };
 use kv_service::key_range::KeyRange;
-use kv_service::request::ReadLevel::Linearizable;
+use kv_service::request::{Answer, Failure, Request};
+use kv_service::store::command::Command;
 
-/// The time to live, in seconds, of the lease for a contender that names none.
-const DEFAULT_TTL: i64 = 60;
-/// How often a waiting call looks without being woken: its token or its lease may have ended.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the key of a contender that has given up is tried to be deleted.
-const WITHDRAWAL_ATTEMPTS: usize = 10;
 /// About the memory of a contender's task.
 const TASK_BYTES: usize = 8 << 10;
 
-type Won = Result<(Option<ResponseHeader>, LeaderKey), Status>;
+/// The outer error is the refusal to send a request.
+type Served = Result<Result<Answer, Failure>, Status>;
 
 pub async fn lock(mut call: Call<'_>) -> Result<(), Status> {
     let (LockRequest { name, lease }, _) = call.only_request().await?;
-    let request = CampaignRequest { name, lease, value: Bytes::new() };
-    let (header, leader) = contend(&mut call, request).await?;
-    call.respond(LockResponse { header, key: leader.key }).await
+    let won = contend(&mut call, CampaignRequest { name, lease, value: Bytes::new() }).await?;
+    let header = call.context.response_header_at(won.revision);
+    call.respond(LockResponse { header, key: won.place.key }).await
 }
 
 pub async fn unlock(
@@ -55,8 +52,12 @@ pub async fn unlock(
 }
 
 pub async fn campaign(mut call: Call<'_>) -> Result<(), Status> {
-    let (request, _) = call.only_request().await?;
-    let (header, leader) = contend(&mut call, request).await?;
+    let (request, _) = call.only_request::<CampaignRequest>().await?;
+    let name = request.name.clone();
+    let Won { place, lease, revision } = contend(&mut call, request).await?;
+    let (key, rev, lease) = (place.key, place.create_revision as i64, lease as i64);
+    let (header, leader) =
+        (call.context.response_header_at(revision), LeaderKey { name, key, rev, lease });
     call.respond(CampaignResponse { header, leader: Some(leader) }).await
 }
 
@@ -64,23 +65,21 @@ pub async fn proclaim(
     context: Arc<Context>,
     ProclaimRequest { leader, value }: ProclaimRequest,
 ) -> Result<HeaderResponse, Status> {
-    let LeaderKey { key, rev, lease, .. } = required(leader)?;
-    let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() });
-    match run_if(context, vec![compare(&key, CreateRevision(rev))], put).await {
-        Ok(TxnResponse { succeeded: true, header, .. }) => Ok(HeaderResponse { header }),
-        Err(status) if status != Status::LEASE_NOT_FOUND => Err(status),
-        _ => Err(Status::new(Code::Unknown, "election: not leader")),
-    }
+    let (place, lease) = place_and_lease(leader)?;
+    let result = execute(&context, place.proclaim(value, lease)).await?;
+    let revision = proclaimed_at(result).map_err(status_from_lock)?;
+    let revision = revision.ok_or(Status::new(Code::Unknown, "election: not leader"))?;
+    Ok(HeaderResponse { header: context.response_header_at(revision) })
 }
 
 pub async fn resign(
     context: Arc<Context>,
     request: ResignRequest,
 ) -> Result<HeaderResponse, Status> {
-    let LeaderKey { key, rev, .. } = required(request.leader)?;
-    let header =
-        run_if(context, vec![compare(&key, CreateRevision(rev))], delete(key)).await?.header;
-    Ok(HeaderResponse { header })
+    let (place, _) = place_and_lease(request.leader)?;
+    let answer = execute(&context, place.resign()).await?.map_err(status_from_failure)?;
+    let Answer::Transaction(result) = answer else { return Err(unexpected_answer()) };
+    Ok(HeaderResponse { header: context.response_header_at(result.revision) })
 }
 
 pub async fn leader(
@@ -97,7 +96,7 @@ pub async fn observe(mut call: Call<'_>) -> Result<(), Status> {
     let (context, mut last_sent) = (Arc::clone(&call.context), None);
     loop {
         context.check_token_and_availability()?;
-        let watch = watch(&context, contenders(&name));
+        let watch = watch(&context, queue_range(&name));
         if let Some(response) = unless_unavailable(find_leader(Arc::clone(&context), &name).await)?
             && let Some(KeyValue { mod_revision, create_revision, .. }) = response.kv
             && last_sent != Some((mod_revision, create_revision))
@@ -112,33 +111,15 @@ pub async fn observe(mut call: Call<'_>) -> Result<(), Status> {
     }
 }
 
-/// Waits until the caller has won. This is a task of its own, which deletes the caller's key if the
-/// call ends before that.
-async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Won {
-    let context = Arc::clone(&call.context);
-    context.check_range_access(&contenders(&request.name))?;
-    let memory = context.reserve(TASK_BYTES + 4 * request.name.len() + request.value.len())?;
-    let (mut sender, receiver) = oneshot::channel();
+/// Waits until the caller has won. The contender is a task of its own, because it outlives the call.
+async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Result<Won, Status> {
+    let (context, CampaignRequest { name, lease, value }) = (Arc::clone(&call.context), request);
+    context.check_range_access(&queue_range(&name))?;
+    let memory = context.reserve(TASK_BYTES + 4 * name.len() + value.len())?;
+    let (sender, receiver) = oneshot::channel();
     spawn::task(async move {
         let _memory = memory;
-        let (me, written_at) = match enter(&context, request).await {
-            Ok(entered) => entered,
-            Err(status) => return drop(sender.send(Err(status))),
-        };
-        let turn = tokio::select! {
-            turn = wait_for_turn(&context, &me) => turn,
-            () = sender.closed() => Err(canceled()),
-        };
-        let has_won = turn.is_ok();
-        if sender.send(turn.map(|header| (header, me.clone()))).is_ok() && has_won {
-            return;
-        }
-        for _ in 0..WITHDRAWAL_ATTEMPTS {
-            if withdraw(&context, &me, written_at).await.is_ok() {
-                return;
-            }
-            sleep(CHECK_INTERVAL).await;
-        }
+        drive(&context, Contender::new(name, lease as u64, value), sender).await;
     });
     tokio::select! {
         won = receiver => won.unwrap_or(Err(Status::STOPPED)),
@@ -146,102 +127,87 @@ async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Won {
     }
 }
 
-/// Writes the contender's key, which keeps its place if it exists. Also returns the revision of this
-/// write.
-async fn enter(
+async fn drive(
     context: &Arc<Context>,
-    request: CampaignRequest,
-) -> Result<(LeaderKey, i64), Status> {
-    let CampaignRequest { name, mut lease, value } = request;
-    if lease == 0 {
-        let grant = LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 };
-        lease = leases::grant(Arc::clone(context), grant).await?.id;
-    }
-    let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
-    let key = Bytes::from([&name[..], suffix.as_bytes()].concat());
-    let put = PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
-    let response = keys::put(Arc::clone(context), put).await?;
-    let written_at = response.header.ok_or_else(unexpected_answer)?.revision;
-    let rev = response.prev_kv.map_or(written_at, |it| it.create_revision);
-    Ok((LeaderKey { name, key, rev, lease }, written_at))
-}
-
-/// Returns once no older key is left.
-async fn wait_for_turn(
-    context: &Arc<Context>,
-    me: &LeaderKey,
-) -> Result<Option<ResponseHeader>, Status> {
+    mut contender: Contender,
+    caller: oneshot::Sender<Result<Won, Status>>,
+) {
+    let (mut caller, mut watched, mut input) = (Some(caller), None, Input::Done);
     loop {
-        context.check_token_and_availability()?;
-        let found = range::query_as_transaction(Arc::clone(context), own_key_and_the_one_ahead(me));
-        let Some(found) = unless_unavailable(found.await)? else {
-            sleep(CHECK_INTERVAL / 10).await;
-            continue;
-        };
-        let is_ours = |it: &KeyValue| (&it.key, it.create_revision) == (&me.key, me.rev);
-        let (own, ahead) = match &found.kvs[..] {
-            [own] if is_ours(own) => return Ok(found.header),
-            [own, ahead] if is_ours(own) => (own, ahead),
-            _ => return Err(Status::new(Code::Unknown, "mutex: session is expired")),
-        };
-        loop {
-            let watch = watch(context, KeyRange::of_key(&ahead.key));
-            if !(is_known_to_exist(context, ahead).await && is_known_to_exist(context, own).await) {
-                break;
+        let result = match (contender.step(input), &mut caller) {
+            (Step::End, _) => return,
+            (Step::Answer(result), caller) => {
+                let sent = caller.take().map(|it| it.send(result.map_err(status_from_lock)));
+                sent.and_then(Result::ok).map(|()| Input::Done).ok_or_else(canceled)
             }
-            let _ = timeout(CHECK_INTERVAL, watch.changed()).await;
-            context.check_token_and_availability()?;
+            (step, Some(caller)) if contender.is_waiting() => tokio::select! {
+                result = async {
+                    context.check_token_and_availability()?;
+                    carry_out(context, step, &mut watched).await
+                } => result,
+                () = caller.closed() => Err(canceled()),
+            },
+            (step, _) => carry_out(context, step, &mut watched).await,
+        };
+        input = result.unwrap_or_else(|status| {
+            drop(caller.take().map(|it| it.send(Err(status))));
+            Input::Aborted
+        });
+    }
+}
+
+async fn carry_out(
+    context: &Arc<Context>,
+    step: Step,
+    watched: &mut Option<WatchRegistration>,
+) -> Result<Input, Status> {
+    match (step, &watched) {
+        (Step::Serve(request), _) => {
+            let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
+            return serve(Arc::clone(context), origin, request).await.map(Input::Answered);
         }
+        (Step::Execute(command), _) => return execute(context, command).await.map(Input::Answered),
+        (Step::Watch(key), _) => *watched = Some(watch(context, KeyRange::of_key(&key))),
+        (Step::WaitForChange(limit), Some(watch)) => _ = timeout(limit, watch.changed()).await,
+        (Step::Sleep(pause), _) => sleep(pause).await,
+        _ => return Err(unexpected_answer()),
     }
+    Ok(Input::Done)
 }
 
-async fn is_known_to_exist(context: &Context, pair: &KeyValue) -> bool {
-    let found = range::get(context, &pair.key, Linearizable).await;
-    matches!(found, Ok((Some(it), _)) if it.create_revision as i64 == pair.create_revision)
+async fn execute(context: &Arc<Context>, command: Command) -> Served {
+    let operation_count = command.compares.len() + command.then.len();
+    let _memory = context.reserve(MEMORY_PER_OPERATION_BYTES * operation_count)?;
+    command.key_ranges().iter().try_for_each(|range| context.check_range_access(range))?;
+    // A query runs on the thread that serves it, and visits the whole queue.
+    let is_slow = command.only_reads();
+    let serving = serve(Arc::clone(context), RequestOrigin::default(), command.into_request());
+    context.run_in_background_if(is_slow, serving).await
 }
 
-/// Deletes the key, unless another call with the same lease may rely on it: one that has written it
-/// later, or an earlier one that may have won.
-async fn withdraw(context: &Arc<Context>, me: &LeaderKey, written_at: i64) -> Result<(), Status> {
-    let mut conditions = vec![compare(&me.key, ModRevision(written_at))];
-    if me.rev != written_at {
-        let found = range::query_as_transaction(Arc::clone(context), own_key_and_the_one_ahead(me));
-        let [_, ahead] = &found.await?.kvs[..] else { return Ok(()) };
-        conditions.push(compare(&ahead.key, CreateRevision(ahead.create_revision)));
+async fn serve(context: Arc<Context>, origin: RequestOrigin, request: Request) -> Served {
+    context.check_request_access(&request)?;
+    match context.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin).await
+    {
+        Ok(answer) => Ok(Ok(answer)),
+        Err(Fault::Failure(failure)) => Ok(Err(failure)),
+        Err(damage) => Err(status_from_failure(damage)),
     }
-    run_if(Arc::clone(context), conditions, delete(me.key.clone())).await.map(drop)
 }
 
 async fn find_leader(context: Arc<Context>, name: &[u8]) -> Result<LeaderResponse, Status> {
-    let mut found = range::query_as_transaction(context, oldest_contender(name)).await?;
-    Ok(LeaderResponse { header: found.header, kv: found.kvs.pop() })
-}
-
-fn contenders(name: &[u8]) -> KeyRange {
-    KeyRange::with_prefix(&[name, b"/"].concat())
-}
-
-fn oldest_contender(name: &[u8]) -> RangeRequest {
-    let KeyRange { start: key, end: range_end } = contenders(name);
+    let KeyRange { start: key, end: range_end } = queue_range(name);
     let sort_target = SortTarget::Create.into();
-    RangeRequest { key, range_end, sort_target, limit: 1, ..Default::default() }
-}
-
-fn own_key_and_the_one_ahead(me: &LeaderKey) -> RangeRequest {
-    RangeRequest {
-        sort_order: SortOrder::Descend.into(),
-        max_create_revision: me.rev,
-        limit: 2,
-        keys_only: true,
-        ..oldest_contender(&me.name)
-    }
+    let oldest = RangeRequest { key, range_end, sort_target, limit: 1, ..Default::default() };
+    let mut found = range::query_as_transaction(context, oldest).await?;
+    Ok(LeaderResponse { header: found.header, kv: found.kvs.pop() })
 }
 
 fn watch(context: &Context, range: KeyRange) -> WatchRegistration {
     WatchRegistration::new(Arc::clone(&context.shared.node.watches), range)
 }
 
-/// A call that waits outlasts a change of the leader.
+/// An observer outlasts a change of the leader.
 fn unless_unavailable<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     match result {
         Err(status) if status.code == Code::Unavailable && status != Status::STOPPED => Ok(None),
@@ -249,26 +215,16 @@ fn unless_unavailable<T>(result: Result<T, Status>) -> Result<Option<T>, Status>
     }
 }
 
-fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
-    leader.ok_or(Status::new(Code::Unknown, "\"leader\" field must be provided"))
+fn place_and_lease(leader: Option<LeaderKey>) -> Result<(Place, u64), Status> {
+    let LeaderKey { key, rev, lease, .. } =
+        leader.ok_or(Status::new(Code::Unknown, "\"leader\" field must be provided"))?;
+    Ok((Place { key: convert::checked_key(&key)?, create_revision: rev as u64 }, lease as u64))
 }
 
-fn delete(key: Bytes) -> Op {
-    Op::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
-}
-
-/// Holds if the key was created, or last changed, at a revision.
-fn compare(key: &Bytes, revision: TargetUnion) -> Compare {
-    let is_mod = matches!(revision, ModRevision(_));
-    let target = if is_mod { CompareTarget::Mod } else { CompareTarget::Create }.into();
-    Compare { key: key.clone(), target, target_union: Some(revision), ..Default::default() }
-}
-
-async fn run_if(
-    context: Arc<Context>,
-    compare: Vec<Compare>,
-    operation: Op,
-) -> Result<TxnResponse, Status> {
-    let success = vec![RequestOp { request: Some(operation) }];
-    transaction::txn(context, TxnRequest { compare, success, failure: Vec::new() }).await
+fn status_from_lock(error: LockError) -> Status {
+    match error {
+        LockError::Failed(failure) => status_from_failure(failure),
+        LockError::Expired => Status::new(Code::Unknown, "mutex: session is expired"),
+        LockError::UnexpectedAnswer => unexpected_answer(),
+    }
 }

@@ -30,7 +30,7 @@ use kv_service::store::query::Query;
 
 /// The approximate memory that one compare or operation needs, including the copies made while
 /// translating it.
-const MEMORY_PER_OPERATION_BYTES: usize = 512;
+pub const MEMORY_PER_OPERATION_BYTES: usize = 512;
 
 /// Describes which store results make up the response to one etcd operation. `reads_prev_kv` means
 /// that the write is preceded by a read of the old records, which the client requested with

@@ -1,0 +1,420 @@
+//! The queue of a lock or an election. Each contender has a key that ends with its lease, and the
+//! oldest key wins. The others wait for the key just ahead of their own, so a release wakes only one.
+//!
+//! [`Place`] has the order of every queue. [`Contender`] is one call to etcd's `Lock` or `Campaign`. It
+//! sends the requests that `etcdctl lock` and `elect` send themselves, so both can share a queue.
+
+use std::cmp::Reverse;
+use std::mem;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::key_range::KeyRange;
+use crate::request::{
+    Answer, Expiry, Failure, KEY_BYTES_MAX, LeaseAction, ListShape, OperationResult, Outcome,
+    ReadLevel, Reason, Record, Request, TransactionResult,
+};
+use crate::store::command::RecordField::{self, CreateRevision, ModRevision};
+use crate::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
+use crate::store::query::{Query, SortBy};
+
+/// The time to live of the lease for a contender that names none.
+const DEFAULT_TTL_MS: u64 = 60_000;
+/// How often a waiting call looks without being woken: its token or its lease may have ended.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often a contender that has given up tries to delete its key.
+pub const WITHDRAWAL_ATTEMPTS: u32 = 10;
+
+/// A place in a queue. A key that is deleted and created again has another place.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Place {
+    /// The contender's key.
+    pub key: Bytes,
+    /// The revision at which it was created.
+    pub create_revision: u64,
+}
+
+/// Where a place is in its queue.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// It holds the lock.
+    First,
+    /// It has to wait until this place is gone, and then to look again.
+    Behind(Place),
+    /// Its key is gone.
+    Lost,
+}
+
+impl Place {
+    /// The place of a key that exists.
+    pub fn of(key: Bytes, record: &Record) -> Place {
+        Place { key, create_revision: record.create_revision }
+    }
+
+    /// Whether the place still exists, given the current record of its key.
+    pub fn is_kept_by(&self, record: &Record) -> bool {
+        record.create_revision == self.create_revision
+    }
+
+    /// `queue` is in any order, and may lack all but this place and the one just ahead.
+    pub fn turn(&self, queue: &[Place]) -> Turn {
+        if !queue.contains(self) {
+            return Turn::Lost;
+        }
+        let older = queue.iter().filter(|it| it.rank() < self.rank());
+        older.max_by_key(|it| it.rank()).cloned().map_or(Turn::First, Turn::Behind)
+    }
+
+    /// Sets the value of the key, if the place still exists. See [`proclaimed_at`].
+    pub fn proclaim(&self, value: Bytes, lease: u64) -> Command {
+        let then = put(&self.key, value, lease).collect();
+        Command { compares: vec![self.exists()], then, ..Command::default() }
+    }
+
+    /// Deletes the key, if the place still exists.
+    pub fn resign(&self) -> Command {
+        delete_if(vec![self.exists()], &self.key)
+    }
+
+    fn exists(&self) -> Compare {
+        equals(&self.key, CreateRevision, self.create_revision)
+    }
+
+    /// Keys that one transaction has created are ordered as a query for the newest orders them.
+    fn rank(&self) -> (u64, Reverse<&Bytes>) {
+        (self.create_revision, Reverse(&self.key))
+    }
+}
+
+/// The revision of a proclamation; `None` if its sender does not lead.
+pub fn proclaimed_at(result: Result<Answer, Failure>) -> Result<Option<u64>, LockError> {
+    match transaction_result(result) {
+        Ok(result) => Ok(result.succeeded.then_some(result.revision)),
+        Err(LockError::Failed(Failure { reason: Reason::NoLease { .. }, .. })) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The keys in the queue with this name.
+pub fn queue_range(name: &[u8]) -> KeyRange {
+    KeyRange::with_prefix(&[name, b"/"].concat())
+}
+
+/// What the driver has to do next for a [`Contender`]. The result of the first two is
+/// [`Input::Answered`], and that of the others [`Input::Done`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Serve this request. The value of a record is not needed.
+    Serve(Request),
+    /// Serve this transaction.
+    Execute(Command),
+    /// Watch this key from now on, and no other.
+    Watch(Bytes),
+    /// Wait until the watched key has changed, or at most for this long.
+    WaitForChange(Duration),
+    /// Wait for this long.
+    Sleep(Duration),
+    /// Answer the caller. There are further steps.
+    Answer(Result<Won, LockError>),
+    /// Nothing is left to do.
+    End,
+}
+
+/// The result of a [`Step`].
+#[derive(Debug)]
+pub enum Input {
+    /// The step is done, or the call begins.
+    Done,
+    /// The result of a request.
+    Answered(Result<Answer, Failure>),
+    /// The driver has refused or dropped the step, and has told the caller why if it is still there.
+    /// Only a contender that [is waiting](Contender::is_waiting) may have a step dropped.
+    Aborted,
+}
+
+/// The answer to a contender whose turn has come.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Won {
+    /// It holds the lock for as long as this place exists.
+    pub place: Place,
+    /// The lease of its key.
+    pub lease: u64,
+    /// The revision at which it was found to be first.
+    pub revision: u64,
+}
+
+/// Why a call has failed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LockError {
+    /// One of its requests has failed.
+    Failed(Failure),
+    /// Its key is gone.
+    Expired,
+    /// An answer does not fit its request.
+    UnexpectedAnswer,
+}
+
+/// One call for a lock or for the leadership: it enters the queue, waits for its turn, and withdraws
+/// unless its caller has heard that it won. It does no IO, and has to be driven to [`Step::End`] even if
+/// the caller has gone.
+#[derive(Debug)]
+pub struct Contender {
+    name: Bytes,
+    lease: u64,
+    /// Until it is written.
+    value: Bytes,
+    place: Place,
+    /// The revision at which this call wrote the key. Another call may have created it.
+    written_at: u64,
+    failed_withdrawals: u32,
+    stage: Stage,
+}
+
+/// The step that is under way.
+#[derive(Debug)]
+enum Stage {
+    New,
+    Granting,
+    Entering,
+    Querying,
+    BackingOff,
+    /// This and the next three stages repeat while the place ahead exists. They read single keys,
+    /// because a query visits the whole queue.
+    Watching(Place),
+    ReadingAhead(Place),
+    ReadingOwn(Place),
+    Waiting(Place),
+    Winning,
+    BeforeWithdrawal,
+    QueryingToWithdraw,
+    Deleting,
+    Ended,
+}
+
+impl Contender {
+    /// With a `lease` of 0, the contender gets a new one.
+    pub fn new(name: Bytes, lease: u64, value: Bytes) -> Contender {
+        let (place, stage) = (Place::default(), Stage::New);
+        Contender { name, lease, value, place, written_at: 0, failed_withdrawals: 0, stage }
+    }
+
+    /// Whether the current step is part of the wait for the turn. Entering is not: only its answer
+    /// tells what to withdraw.
+    pub fn is_waiting(&self) -> bool {
+        use Stage::{BackingOff, Querying, ReadingAhead, ReadingOwn, Waiting, Watching};
+        matches!(
+            self.stage,
+            Querying | BackingOff | Watching(_) | ReadingAhead(_) | ReadingOwn(_) | Waiting(_)
+        )
+    }
+
+    /// Takes the result of the last step, and returns the next.
+    pub fn step(&mut self, input: Input) -> Step {
+        use Input::{Aborted, Answered, Done};
+        let (stage, step) = match (mem::replace(&mut self.stage, Stage::Ended), input) {
+            // Enter the queue.
+            (Stage::New, _) if self.lease == 0 => (Stage::Granting, grant()),
+            (Stage::New, _) => self.enter(),
+            (Stage::Granting, Answered(Ok(Answer::LeaseGranted { id, .. }))) => {
+                self.lease = id;
+                self.enter()
+            }
+            (Stage::Granting, Answered(result)) => {
+                fail(result.map_or_else(LockError::Failed, |_| LockError::UnexpectedAnswer))
+            }
+            (Stage::Entering, Answered(result)) => self.on_entered(result).unwrap_or_else(fail),
+            (Stage::Granting | Stage::Entering | Stage::Ended, _) => (Stage::Ended, Step::End),
+
+            // Withdraw from it.
+            (Stage::BeforeWithdrawal, _) => self.withdraw(),
+            (Stage::QueryingToWithdraw, Answered(result)) => match self.turn_in(result) {
+                Ok((Turn::Behind(ahead), _)) => self.delete(Some(&ahead)),
+                Ok((Turn::First | Turn::Lost, _)) => (Stage::Ended, Step::End),
+                Err(_) => self.retry_withdrawal(),
+            },
+            (Stage::Deleting, Answered(Ok(_))) => (Stage::Ended, Step::End),
+            (Stage::QueryingToWithdraw | Stage::Deleting, _) => self.retry_withdrawal(),
+            (_, Aborted) => self.withdraw(),
+
+            // Wait for the turn.
+            (Stage::Querying, Answered(result)) => self.on_queried(result),
+            (Stage::Watching(ahead), _) => {
+                let step = get(&ahead);
+                (Stage::ReadingAhead(ahead), step)
+            }
+            (Stage::ReadingAhead(ahead), Answered(it)) if is_found(&ahead, &it) => {
+                (Stage::ReadingOwn(ahead), get(&self.place))
+            }
+            (Stage::ReadingOwn(ahead), Answered(it)) if is_found(&self.place, &it) => {
+                (Stage::Waiting(ahead), Step::WaitForChange(CHECK_INTERVAL))
+            }
+            (Stage::Waiting(ahead), _) => watch(ahead),
+            (Stage::Winning, _) => (Stage::Ended, Step::End),
+            (Stage::Querying, Done)
+            | (Stage::BackingOff | Stage::ReadingAhead(_) | Stage::ReadingOwn(_), _) => {
+                (Stage::Querying, self.query())
+            }
+        };
+        self.stage = stage;
+        step
+    }
+
+    /// Writes the key, which keeps its place if it exists.
+    fn enter(&mut self) -> (Stage, Step) {
+        // etcd's lease ids have a sign.
+        let lease = self.lease as i64;
+        let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+        let key = Bytes::from([&self.name[..], suffix.as_bytes()].concat());
+        if KEY_BYTES_MAX < key.len() {
+            let reason = Reason::invalid("a key is at most 4096 bytes long");
+            return fail(LockError::Failed(Failure::from_reason(reason)));
+        }
+        let mut then = vec![Operation::Get(key.clone())];
+        then.extend(put(&key, mem::take(&mut self.value), self.lease));
+        self.place.key = key;
+        (Stage::Entering, Step::Execute(Command { then, ..Command::default() }))
+    }
+
+    fn on_entered(&mut self, result: Result<Answer, Failure>) -> Result<(Stage, Step), LockError> {
+        let TransactionResult { revision, operations, .. } = transaction_result(result)?;
+        let [OperationResult::Got(previous), ..] = &operations[..] else {
+            return Err(LockError::UnexpectedAnswer);
+        };
+        self.written_at = revision;
+        self.place.create_revision = previous.as_ref().map_or(revision, |it| it.create_revision);
+        Ok((Stage::Querying, self.query()))
+    }
+
+    /// Asks for the own key and the one just ahead.
+    fn query(&self) -> Step {
+        let query = Query {
+            create_revisions: 0..=self.place.create_revision,
+            sort_by: SortBy::CreateRevision,
+            reverse: true,
+            limit: 2,
+            shape: ListShape::Keys,
+            ..Query::of(queue_range(&self.name))
+        };
+        Step::Execute(Command { then: vec![Operation::Query(query.into())], ..Command::default() })
+    }
+
+    fn on_queried(&self, result: Result<Answer, Failure>) -> (Stage, Step) {
+        let error = match self.turn_in(result) {
+            Ok((Turn::First, revision)) => {
+                let won = Won { place: self.place.clone(), lease: self.lease, revision };
+                return (Stage::Winning, Step::Answer(Ok(won)));
+            }
+            Ok((Turn::Behind(ahead), _)) => return watch(ahead),
+            Err(LockError::Failed(failure)) if is_transient(&failure) => {
+                return (Stage::BackingOff, Step::Sleep(RETRY_DELAY));
+            }
+            Ok((Turn::Lost, _)) => LockError::Expired,
+            Err(error) => error,
+        };
+        (Stage::BeforeWithdrawal, Step::Answer(Err(error)))
+    }
+
+    /// Reads the answer to the query, and its revision.
+    fn turn_in(&self, result: Result<Answer, Failure>) -> Result<(Turn, u64), LockError> {
+        let TransactionResult { revision, operations, .. } = transaction_result(result)?;
+        let [OperationResult::Listed(listed)] = &operations[..] else {
+            return Err(LockError::UnexpectedAnswer);
+        };
+        let queue = Vec::from_iter(listed.items.iter().map(|(key, it)| Place::of(key.clone(), it)));
+        // If another key of the same revision comes first, the limit has hidden the one ahead.
+        let is_complete = queue.first() == Some(&self.place);
+        Ok((if is_complete { self.place.turn(&queue) } else { Turn::Lost }, revision))
+    }
+
+    /// Deletes the key, unless another call with the same lease may rely on it: one that has written it
+    /// later, or an earlier one that may have won.
+    fn withdraw(&self) -> (Stage, Step) {
+        if self.place.create_revision == self.written_at {
+            return self.delete(None);
+        }
+        (Stage::QueryingToWithdraw, self.query())
+    }
+
+    /// Nobody has won with the key while a place `ahead` of it exists.
+    fn delete(&self, ahead: Option<&Place>) -> (Stage, Step) {
+        let mut compares = vec![equals(&self.place.key, ModRevision, self.written_at)];
+        compares.extend(ahead.map(Place::exists));
+        (Stage::Deleting, Step::Execute(delete_if(compares, &self.place.key)))
+    }
+
+    fn retry_withdrawal(&mut self) -> (Stage, Step) {
+        self.failed_withdrawals += 1;
+        if self.failed_withdrawals == WITHDRAWAL_ATTEMPTS {
+            return (Stage::Ended, Step::End);
+        }
+        (Stage::BeforeWithdrawal, Step::Sleep(CHECK_INTERVAL))
+    }
+}
+
+/// A call that waits outlasts a change of the leader or of the shard map, but not its own node.
+fn is_transient(failure: &Failure) -> bool {
+    failure.outcome == Some(Outcome::Unknown)
+        || matches!(
+            failure.reason,
+            Reason::NoLeader
+                | Reason::LeaderLost
+                | Reason::TooManyHops
+                | Reason::TooStale { .. }
+                | Reason::Forming
+                | Reason::Restoring
+                | Reason::Deadline
+                | Reason::Unreachable { .. }
+                | Reason::MapMissing { .. }
+                | Reason::Moving
+                | Reason::MapBehind { .. }
+        )
+}
+
+/// Ends a call that has no place.
+fn fail(error: LockError) -> (Stage, Step) {
+    (Stage::Ended, Step::Answer(Err(error)))
+}
+
+/// The watch comes before the reads, so that no change is missed.
+fn watch(ahead: Place) -> (Stage, Step) {
+    let key = ahead.key.clone();
+    (Stage::Watching(ahead), Step::Watch(key))
+}
+
+fn grant() -> Step {
+    let action = LeaseAction::Grant { id: 0, ttl_ms: DEFAULT_TTL_MS };
+    Step::Serve(Request::Lease { action, key: None, idempotency_key: None })
+}
+
+fn get(place: &Place) -> Step {
+    let (key, level) = (place.key.clone(), ReadLevel::Linearizable);
+    Step::Serve(Request::Get { key, revision: None, level })
+}
+
+fn is_found(place: &Place, result: &Result<Answer, Failure>) -> bool {
+    matches!(result, Ok(Answer::Got { record: Some(it), .. }) if place.is_kept_by(it))
+}
+
+fn transaction_result(result: Result<Answer, Failure>) -> Result<TransactionResult, LockError> {
+    match result.map_err(LockError::Failed)? {
+        Answer::Transaction(result) => Ok(result),
+        _ => Err(LockError::UnexpectedAnswer),
+    }
+}
+
+fn put(key: &Bytes, value: Bytes, lease: u64) -> impl Iterator<Item = Operation> {
+    let attach = Operation::Expire { key: key.clone(), expiry: Expiry::WithLease { id: lease } };
+    [Operation::Put { key: key.clone(), value }].into_iter().chain((lease != 0).then_some(attach))
+}
+
+fn delete_if(compares: Vec<Compare>, key: &Bytes) -> Command {
+    let then = vec![Operation::Delete(KeyOrRange::One(key.clone()))];
+    Command { compares, then, ..Command::default() }
+}
+
+fn equals(key: &Bytes, field: RecordField, revision: u64) -> Compare {
+    let predicate = Predicate::Number(field, Relation::Equal, revision);
+    Compare { keys: KeyOrRange::One(key.clone()), predicate }
+}
