@@ -5,5 +5,6 @@ pub(crate) mod map_attempts;
 pub mod map_change;
 pub mod members;
 mod refusal;
+pub(crate) mod roster;
 
 pub use self::refusal::{AdminError, Class, LeaderProblem, Refusal, to_sentence};

@@ -106,7 +106,12 @@ impl Reservations {
 
     /// Whether an unclaimed reservation has this address, in any spelling.
     pub fn is_pending(&self, address: &str) -> bool {
-        self.0.values().any(|it| it.member.is_none() && is_same(&it.address, address))
+        self.unclaimed_at(address).is_some()
+    }
+
+    pub(crate) fn unclaimed_at(&self, address: &str) -> Option<u64> {
+        let mut unclaimed = self.0.iter().filter(|(_, it)| it.member.is_none());
+        unclaimed.find(|(_, it)| is_same(&it.address, address)).map(|(id, _)| *id)
     }
 
     /// Whether a node that asks to join from this address has to wait for a promotion.

@@ -3,21 +3,21 @@
 use kv_client::json::members::{AddMemberRequest, UpdateMemberRequest};
 use kv_service::admin::AdminError;
 use kv_service::admin::members::{self, explain_error, explain_failure, parse_address};
+use kv_service::internal::Roster;
 use kv_service::request::Reason;
 use raft_core::cluster::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, RaftView};
 use raft_core::consensus::event::MembershipChange::{Add, Promote, Remove, Update};
+use raft_core::proposals::Outcome;
 use raft_core::types::NodeId;
 
+use super::reservations::roster;
 use crate::admin::{Admin, upgrade};
 use crate::cluster::discovery::fetch_hello;
 use crate::node::name_of;
 use crate::telemetry::log_lines::node_names;
 
 pub async fn add(admin: Admin<'_>, request: AddMemberRequest) -> Result<NodeId, AdminError> {
-    let AddMemberRequest { address, id: expected, voter } = request;
-    let membership = &admin.raft.handle.status().core.membership;
-    let wants_to_vote =
-        voter && !admin.raft.store.reservations().holds_back_vote(membership, &address);
+    let AddMemberRequest { address, id: expected, voter: wants_to_vote } = request;
     let request = ChangeRequest::Add { address, expected, wants_to_vote };
     commit(admin, request).await?.ok_or_else(AdminError::bug)
 }
@@ -63,8 +63,21 @@ pub async fn remove(
 }
 
 /// Returns the member that has changed.
-async fn commit(admin: Admin<'_>, request: ChangeRequest) -> Result<Option<NodeId>, AdminError> {
+pub async fn commit(
+    admin: Admin<'_>,
+    mut request: ChangeRequest,
+) -> Result<Option<NodeId>, AdminError> {
     let Admin { node, raft, deadline, .. } = admin;
+    if Roster::may_be_stale(&raft.handle.status().core) {
+        let barrier = raft.handle.read_barrier(Some(deadline)).await;
+        barrier.map_err(|_| AdminError::not_applied(Reason::NoLeader))?;
+    }
+    while let Some(claim) = roster(raft).prepare_change(&mut request) {
+        let outcome = raft.handle.propose(claim.encode(), Some(deadline)).await;
+        if !matches!(outcome, Outcome::Applied { .. }) {
+            return Err(AdminError::of_proposal(&outcome));
+        }
+    }
     let (handle, level) = (&raft.handle, raft.handle.level_mark().report().prepared());
     let mut change =
         Change::new(request, raft.cluster, level, handle.now(), handle.time_of(deadline));

@@ -141,9 +141,7 @@ async fn started_member(context: &Context, id: u64) -> Result<Option<String>, St
     if !raft.handle.status().core.membership.contains(NodeId(id)) {
         context.view(ReadLevel::Linearizable).await?;
     }
-    let (reservations, status) = (raft.store.reservations(), raft.handle.status());
-    let id = reservations.get(id).map_or(Some(NodeId(id)), |it| it.member(&status.core.membership));
-    Ok(id.map(node_id_hex))
+    Ok(reservations::roster(raft).node_of(id).map(node_id_hex))
 }
 
 fn current_members(context: &Context) -> Vec<Member> {
