@@ -8,7 +8,7 @@ use crate::observers::html::Page;
 use crate::observers::summary::RunSummary;
 use crate::observers::transcript::Transcript;
 use crate::plan::{Plan, Script};
-use crate::world::World;
+use crate::world::{AppDrills, World};
 
 /// An application with checkers of its own.
 pub trait CheckedApp: App {
@@ -17,6 +17,11 @@ pub trait CheckedApp: App {
     #[doc(hidden)]
     fn checkers() -> Vec<Box<dyn Observer<Self>>> {
         Vec::new()
+    }
+    /// Runs the drills that only this application has.
+    #[doc(hidden)]
+    fn drills() -> Option<AppDrills<Self>> {
+        None
     }
 }
 
@@ -76,6 +81,7 @@ impl Script {
 /// Builds the simulation of the plan, including the checkers of the application.
 fn build_world<A: CheckedApp>(script: Script) -> World<A> {
     let mut world = World::new(script);
+    world.app_drills = A::drills();
     A::checkers().into_iter().for_each(|checker| world.add_checker(checker));
     world
 }

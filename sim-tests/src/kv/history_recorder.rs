@@ -18,6 +18,7 @@ use crate::observers::{Observer, View};
 use crate::plan::{CLUSTERS_MAX, Machine};
 use crate::rules::{CheckResult, Rule, Violation};
 use crate::run::CheckedApp;
+use crate::world::AppDrills;
 
 /// Observes a run of the key-value service.
 #[derive(Default)]
@@ -34,6 +35,10 @@ pub struct HistoryRecorder {
 impl CheckedApp for Kv {
     fn checkers() -> Vec<Box<dyn Observer<Kv>>> {
         vec![Box::new(HistoryRecorder::default())]
+    }
+
+    fn drills() -> Option<AppDrills<Kv>> {
+        Some(super::drills::run)
     }
 }
 

@@ -30,6 +30,7 @@ pub mod black_box;
 pub mod brute_force;
 mod call;
 mod comparison;
+mod drills;
 pub mod history;
 mod history_recorder;
 mod limits;

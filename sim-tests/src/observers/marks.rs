@@ -431,6 +431,22 @@ described_enum! {
     SnapshotSourceFailed,
     /// a leader whose state machine hung gave way
     HungLeaderGaveWay,
+
+    // The marks below are about locks and reservations.
+    /// the node of a call that waited for a lock stopped
+    WaiterLostNode,
+    /// a call gave up after another with the same lease had won
+    GaveUpBesideHolder,
+    /// a contender tried again to delete its key
+    WithdrawalRetried,
+    /// a change of the members waited until a new leader knew all reservations
+    ChangeAwaitedReservations,
+    /// an invited node joined
+    ClaimedAfterInvitation,
+    /// a reservation moved while its node was invited
+    MovedDuringInvitation,
+    /// a member was to be removed before it had claimed its reservation
+    RemovedBeforeClaim,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -105,6 +105,10 @@ pub enum Drill {
     HungState,
     /// Replicas differ. No drill follows this one.
     Comparison,
+    /// Clients contend for a lock. This and the next are stories of `kv/drills`.
+    Locks,
+    /// An operator reserves places for members.
+    Reservations,
 }
 
 /// One of the two entries that change the voters.

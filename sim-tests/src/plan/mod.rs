@@ -14,6 +14,7 @@
 //! links. The node that runs on a machine gets its id from that machine's disk.
 
 mod any_fault;
+mod app_drills;
 mod damage;
 mod fault;
 mod generate;

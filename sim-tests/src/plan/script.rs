@@ -1,6 +1,7 @@
 //! A [`Plan`], together with the settings and faults for which it has no room: `Plan`, [`Fault`]
 //! and [`Moment`](super::Moment) are exhaustive, so they cannot grow without breaking programs.
 
+use super::app_drills::add_app_drills;
 use super::damage::add_damage;
 use super::generate_levels::add_levels;
 use super::sequences::add_sequences;
@@ -32,6 +33,7 @@ impl Script {
         add_values(&mut script);
         add_damage(&mut script);
         add_user_code_faults(&mut script);
+        add_app_drills(&mut script);
         script
     }
 

@@ -15,8 +15,8 @@ pub(super) enum ClusterPacket {
 
 /// One run of the process on a machine.
 #[derive(Clone, Copy)]
-pub(super) struct ProcessId {
-    pub(super) machine: Machine,
+pub(crate) struct ProcessId {
+    pub(crate) machine: Machine,
     pub(super) incarnation: u32,
 }
 
@@ -34,6 +34,13 @@ pub(super) enum Answer {
     Driver(Input),
     Change(Box<PendingChange>, ChangeInput),
     Admission(u64, Result<(), String>),
+}
+
+/// A request to change the members that has reached a leader, and waits for a drill.
+pub(crate) struct HeldChange {
+    pub(crate) leader: ProcessId,
+    pub(crate) request: ChangeRequest,
+    pub(super) applicant: Option<Applicant>,
 }
 
 /// A change of the members that a leader is checking.

@@ -55,7 +55,13 @@ use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
 use call::{ActiveCall, CallId};
 use client::Client;
+pub(crate) use cluster_packet::HeldChange;
+#[cfg(feature = "kv")]
+pub(crate) use cluster_packet::ProcessId;
+pub(crate) use events::AppDrills;
 use events::{CalmPeriod, RecoveryCheck};
+#[cfg(feature = "kv")]
+pub(crate) use events::{Response, Testbed};
 use hash::RunHash;
 use host::{AppWork, Host, StartFlags};
 use memberships::Memberships;
@@ -118,6 +124,9 @@ pub struct World<A: App> {
     rot_everywhere: Option<usize>,
     /// The faults that wait for the end of the final checks, with their targets.
     drills: Vec<(usize, Machine)>,
+    pub(crate) app_drills: Option<AppDrills<A>>,
+    /// While a drill prepares the changes of the members: those that it has not seen yet.
+    held_changes: Option<Vec<HeldChange>>,
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
     rng: Rng,
@@ -222,6 +231,8 @@ impl<A: App> World<A> {
             phase: Phase::Faults,
             rot_everywhere: None,
             drills: Vec::new(),
+            app_drills: None,
+            held_changes: None,
             rng: rng_stream("world", 0),
             spare_work_buffer: None,
             spare_frame_buffers: Vec::new(),

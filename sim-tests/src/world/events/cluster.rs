@@ -21,7 +21,7 @@ use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
 use crate::world::cluster_packet::{
-    Answer, Applicant, ClusterPacket, PendingChange, ProcessId, Waiter,
+    Answer, Applicant, ClusterPacket, HeldChange, PendingChange, ProcessId, Waiter,
 };
 use crate::world::host::Process;
 use crate::world::network::Delivery;
@@ -167,6 +167,10 @@ impl<A: App> World<A> {
         let leader = host.running().and_then(|running| running.replica.raft().leader());
         match (host.running(), leader.and_then(|id| self.machine_of_node(id))) {
             (Some(running), _) if leader == Some(host.id) => {
+                let process = self.process_on(machine);
+                if let Some(held) = &mut self.held_changes {
+                    return held.push(HeldChange { leader: process, request, applicant });
+                }
                 let leaving = match request {
                     ChangeRequest::Remove(id) => {
                         id.filter(|id| self.is_certainly_member(machine, *id))
@@ -381,7 +385,7 @@ impl<A: App> World<A> {
         }
     }
 
-    fn process_on(&self, machine: Machine) -> ProcessId {
+    pub(super) fn process_on(&self, machine: Machine) -> ProcessId {
         ProcessId { machine, incarnation: self.hosts[machine].incarnation }
     }
 

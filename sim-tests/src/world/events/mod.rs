@@ -52,5 +52,6 @@ mod value_checks;
 mod values;
 
 pub(super) use checks_between_faults::{CalmPeriod, LeaderlessPeriod};
+pub(crate) use drills::testbed::*;
 pub(super) use final_checks::RecoveryCheck;
 pub(super) use space::Filler;

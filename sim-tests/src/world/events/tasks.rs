@@ -162,7 +162,11 @@ impl<A: App> World<A> {
 
     /// Stores a task and schedules its next step, which for a new task is the first step. The step
     /// runs after `timeout`, or earlier if a result is delivered under the returned id.
-    fn schedule_task_step(&mut self, active_task: ActiveTask<A>, timeout: Duration) -> CallId {
+    pub(super) fn schedule_task_step(
+        &mut self,
+        active_task: ActiveTask<A>,
+        timeout: Duration,
+    ) -> CallId {
         self.last_call_id.0 += 1;
         let id = self.last_call_id;
         self.tasks.insert(id, active_task);
@@ -220,7 +224,13 @@ impl<A: App> World<A> {
 
     /// Hands the request directly to the node: an operator does not use the links between the
     /// machines.
-    fn ask_as_operator(&mut self, id: CallId, to: Machine, request: A::Request, timeout: Duration) {
+    pub(super) fn ask_as_operator(
+        &mut self,
+        id: CallId,
+        to: Machine,
+        request: A::Request,
+        timeout: Duration,
+    ) {
         let host = &self.hosts[to];
         if host.running().is_none() || self.now < host.paused_until {
             return self.record_task_result(id, CallInput::NothingSent);

@@ -11,6 +11,8 @@ mod last_copy;
 mod old_copy;
 mod recovery;
 mod second_cluster;
+#[cfg_attr(not(feature = "kv"), expect(dead_code, reason = "only the service has such drills"))]
+pub(super) mod testbed;
 
 use std::time::Duration;
 
@@ -57,6 +59,7 @@ impl<A: App> World<A> {
                     Drill::SecondCluster => self.drill_second_cluster()?,
                     Drill::HungState => self.drill_hung_state()?,
                     Drill::LastCopy => self.drill_last_copy()?,
+                    Drill::Locks | Drill::Reservations => self.drill_application(drill)?,
                     // The replicas stay different.
                     Drill::Comparison => return self.drill_comparison(),
                 },

@@ -1,0 +1,21 @@
+//! Adds the drills of the application.
+
+use std::time::Duration;
+
+use super::sequences::add;
+use super::*;
+use crate::rng::Rng;
+
+pub(super) fn add_app_drills(script: &mut Script) {
+    let mut rng = Rng::stream(script.plan.seed, "application drills", 0);
+    // After the other drills, except for the one that has to be last.
+    let at = script.plan.fault_phase - Duration::from_micros(1500);
+    for (drill, one_in) in [(Drill::Locks, 8), (Drill::Reservations, 4)] {
+        let is_possible =
+            script.plan.clusters == 1 && (drill == Drill::Locks || 0 < script.plan.spares);
+        if rng.below(one_in) == 0 && is_possible {
+            add(script, at, AddedFault::Drill { drill });
+        }
+    }
+    script.faults.sort_by_key(|fault| fault.at);
+}
