@@ -164,7 +164,9 @@ async fn carry_out(
     match (step, &watched) {
         (Step::Serve(request), _) => {
             let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
-            return serve(Arc::clone(context), origin, request).await.map(Input::Answered);
+            // The contender needs no value here, so damage only makes it query again.
+            let result = serve(Arc::clone(context), origin, request).await?;
+            return Ok(Input::Answered(result.map_err(Into::into)));
         }
         (Step::Execute(command), _) => return execute(context, command).await.map(Input::Answered),
         (Step::Watch(key), _) => *watched = Some(watch(context, KeyRange::of_key(&key))),
@@ -182,17 +184,20 @@ async fn execute(context: &Arc<Context>, command: Command) -> Served {
     // A query runs on the thread that serves it, and visits the whole queue.
     let is_slow = command.only_reads();
     let serving = serve(Arc::clone(context), RequestOrigin::default(), command.into_request());
-    context.run_in_background_if(is_slow, serving).await
-}
-
-async fn serve(context: Arc<Context>, origin: RequestOrigin, request: Request) -> Served {
-    context.check_request_access(&request)?;
-    match context.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin).await
-    {
+    match context.run_in_background_if(is_slow, serving).await? {
         Ok(answer) => Ok(Ok(answer)),
         Err(Fault::Failure(failure)) => Ok(Err(failure)),
         Err(damage) => Err(status_from_failure(damage)),
     }
+}
+
+async fn serve(
+    context: Arc<Context>,
+    origin: RequestOrigin,
+    request: Request,
+) -> Result<Result<Answer, Fault>, Status> {
+    context.check_request_access(&request)?;
+    Ok(context.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin).await)
 }
 
 async fn find_leader(context: Arc<Context>, name: &[u8]) -> Result<LeaderResponse, Status> {
