@@ -106,19 +106,17 @@ impl KvNode {
                     Some(result) => break result,
                     None => Input::WrongCluster,
                 },
-                Step::Propose(command) if needs_upload(&command, Some(&call), Layout::STANDARD) => {
-                    let outcome =
-                        Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
-                            .await;
-                    Input::Proposed(outcome.map_err(|it| not_applied_failure(call.request(), it))?)
-                }
                 Step::Propose(command) => {
                     if let Request::SetMap { map_json, .. } = call.request() {
                         self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
                     }
-                    Input::Proposed(
-                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
-                    )
+                    Input::Proposed(if needs_upload(&command, Some(&call), Layout::STANDARD) {
+                        let upload =
+                            Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline));
+                        upload.await.map_err(|it| not_applied_failure(call.request(), it))?
+                    } else {
+                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await
+                    })
                 }
                 Step::ReadBarrier => Input::ReadBarrier(
                     with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,

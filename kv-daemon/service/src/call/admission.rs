@@ -6,7 +6,7 @@ use std::time::Duration;
 use carp::ShardMap;
 use raft_core::types::Time;
 
-use super::{Call, Input, LocalView, Stage, Step};
+use super::{Call, Input, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step};
 use crate::fault::Fault;
 use crate::quota::{Meter, needs_more_memory};
 use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
@@ -40,8 +40,9 @@ impl Admission<'_> {
         if matches!(input, Input::Waited)
             && call.has_waited_for_move()
             && call.request.is_write()
-            && now < call.wait_deadline
+            && view.phase != Phase::Stopping
             && self.store.paused_at().is_some()
+            && now < *call.pause_deadline.get_or_insert(call.deadline.min(now + LEADER_WAIT_MAX))
         {
             return call.poll(now);
         }

@@ -108,6 +108,8 @@ pub struct Call {
     /// The time at which the call gives up waiting for a leader, a move or another cluster. Never,
     /// until the first wait.
     wait_deadline: Time,
+    /// Until when a write waits for the pause of a backup to end.
+    pause_deadline: Option<Time>,
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
     may_use_relay: bool,
@@ -145,6 +147,7 @@ impl Call {
             stage: Stage::New,
             barrier_term: None,
             wait_deadline: Time::NEVER,
+            pause_deadline: None,
             wait_reason: Reason::NoLeader,
             may_use_relay: false,
             orders_values: false,

@@ -14,9 +14,13 @@ use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 
 use super::*;
 use crate::call::{Call, ForwardResult, Input, Limits, LocalView, Phase, Step};
+use crate::internal::Admission;
+use crate::quota::Meter;
 use crate::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Record};
 use crate::store::LeaseCommand;
 use crate::store::command::{KeyOrRange, Operation, Refusal};
+use crate::store::control::{CONTROL_LEVEL, Control};
+use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 
 const ME: NodeId = NodeId(1);
@@ -755,4 +759,33 @@ fn the_probe_for_a_list_is_one_that_several_clusters_refuse() {
         panic!("the probe is not a reading transaction")
     };
     assert!(Command::decode(&command).unwrap().mixes_multi_slot_range_with_others());
+}
+
+#[test]
+fn a_write_waits_out_a_pause_in_its_own_time_unless_the_node_stops() {
+    let mut store = SharedStore::new();
+    for (index, command) in [(1, encode_raise(CONTROL_LEVEL)), (2, Control::Pause.encode())] {
+        store.apply(LogPosition::new(Index(index), Term(1)), &command);
+    }
+    let request = delete("k");
+    let frozen = store.apply(LogPosition::new(Index(3), Term(1)), &encode_as_command(&request));
+    let admission = Admission {
+        store: &store,
+        quota: &Meter::new(u64::MAX),
+        answer_bytes_max: u64::MAX,
+        is_out_of_memory: false,
+        is_raising_level: false,
+        comes_from_ac9c422: false,
+    };
+    let (mut call, leading) = (new_call(request.clone()), view_with_leader(Some(ME)));
+    let mut step = |millis, view, input| admission.step(&mut call, ms(millis), &view, input);
+    step(0, view_with_leader(None), Input::Begin);
+    assert_eq!(step(1500, leading, Input::Waited), propose(&request));
+    step(1500, leading, proposal_applied(frozen));
+    assert_eq!(step(1600, leading, Input::Waited), wait_until_ms(1601));
+    assert_eq!(step(2500, leading, Input::Waited), wait_until_ms(2501));
+    assert_eq!(
+        step(2501, view_in_phase(Phase::Stopping), Input::Waited),
+        write_failed(Reason::ShuttingDown, Outcome::NotApplied)
+    );
 }
