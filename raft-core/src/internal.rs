@@ -19,7 +19,7 @@ use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
 use crate::storage::snapshot::SnapshotStore;
 use crate::types::Time;
-use crate::values::ValueStore;
+use crate::values::{ValueId, ValueStore};
 
 /// Makes a new replica watch out for damage in its directory, and for being an old copy.
 pub fn guard_disk<S: StateMachine>(
@@ -84,6 +84,11 @@ pub fn set_values_of_command(
     values_of: impl Fn(&Bytes) -> Vec<Bytes> + Send + Sync + 'static,
 ) {
     store.sources().values_of_command = Some(Arc::new(values_of));
+}
+
+/// Whether a value is known to be damaged or missing. Reads no file.
+pub fn is_value_wanted(store: &ValueStore, id: ValueId) -> bool {
+    store.table().wanted.contains(&id)
 }
 
 /// Lets a store take the values that no peer has from the directory that its node replaces.

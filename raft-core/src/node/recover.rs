@@ -20,6 +20,7 @@ use super::errors::OpenError;
 use super::forming::check_can_form;
 use super::{NodeFailure, Remains, random_bits};
 use crate::bootstrap::cluster_id_of;
+use crate::integrity::Findings;
 use crate::membership::{Member, Membership};
 use crate::repair::Source;
 use crate::state_machine::{Malformed, RestoreStep, StateMachine, next_valid_piece};
@@ -137,7 +138,7 @@ impl StoppedNode {
             .into());
         }
         if let Some(own) = state.stored_types() {
-            let stored = types_file::load(&*self.disk)?.in_use(has_snapshot);
+            let stored = types_file::load(&*self.disk, &Findings::default())?.in_use(has_snapshot);
             types_file::check(&*self.disk, &own, &stored)?;
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Fetches a snapshot from one peer, and then the values that it names from all. The file gets its name
-//! only when they are durable, because it replaces the entries that had them.
+//! only when they are durable, because it replaces the entries that had them. But if a peer that has the
+//! snapshot lacks some too, the node starts without those that nobody has sent, and asks for them later.
 
 use std::sync::Arc;
 
@@ -29,6 +30,8 @@ pub(super) struct Transfer {
     packs: Packs,
     pin: ValuePin,
     last_asked: Option<ValueId>,
+    /// Whether a peer was asked for all missing values, and had the snapshot afterwards.
+    is_rest_lost: bool,
 }
 
 impl Transfer {
@@ -52,6 +55,7 @@ impl Transfer {
             packs,
             pin,
             last_asked: None,
+            is_rest_lost: false,
         })
     }
 
@@ -68,9 +72,12 @@ impl Transfer {
                 true if !ids.is_empty() => {
                     return Some((peer, Query::Values(ValueMessage::Request(ids).to_bytes())));
                 }
-                _ => self.peers.pop(),
-            };
-            (self.attempts, self.last_asked) = (0, None);
+                true if !self.is_rest_lost && !self.packs.store().table().wanted.is_empty() => {
+                    let last_byte = self.meta.body_bytes - 1;
+                    return Some((peer, Query::Chunk(self.meta.position, last_byte)));
+                }
+                _ => self.turn_to_next_peer(),
+            }
         }
     }
 
@@ -79,6 +86,11 @@ impl Transfer {
         let Some(bytes) = answer else { return Ok(()) };
         if self.meta.body_bytes <= self.offset {
             self.last_asked = self.next_ids().pop();
+            if self.last_asked.is_none() {
+                self.is_rest_lost = !bytes.is_empty();
+                self.turn_to_next_peer();
+                return Ok(());
+            }
             if let Ok(ValueMessage::Answer(values)) = ValueMessage::decode(&bytes) {
                 values.iter().for_each(|value| self.packs.store().accept_fetched(value));
             }
@@ -99,7 +111,13 @@ impl Transfer {
     pub fn finish(&self) -> Result<bool, StorageError> {
         let fetched = self.packs.store().table().unpacked.keys().copied().collect();
         Packer::of_unpacked(&self.packs, fetched).finish()?;
-        Ok(self.pin.is_durable() && is_accepted(self.snapshots.finish_receive(&self.meta))?)
+        Ok((self.pin.is_durable() || self.is_rest_lost)
+            && is_accepted(self.snapshots.finish_receive(&self.meta))?)
+    }
+
+    fn turn_to_next_peer(&mut self) {
+        self.peers.pop();
+        (self.attempts, self.last_asked) = (0, None);
     }
 
     fn next_ids(&self) -> Vec<ValueId> {

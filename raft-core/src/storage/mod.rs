@@ -571,9 +571,10 @@ fn read_log_and_snapshot(
     let mut examined_log = examine_log(disk, owner)?;
     snapshots.check_owners_and_formats()?;
     let verify = |mark: &SnapshotMeta| snapshots.verify_marked(mark);
+    let (folder, findings) = (disk.display_path(WAL_DIR), snapshots.findings());
     let recovered = RecoveredState {
         hard_state: examined_log.state.hard_state,
-        snapshot: choose_snapshot(&disk.display_path(WAL_DIR), &examined_log.state, verify)?,
+        snapshot: choose_snapshot(&folder, &examined_log.state, verify, findings)?,
         log_start: examined_log.state.positions.start(),
         entries: std::mem::take(&mut examined_log.entries),
     };

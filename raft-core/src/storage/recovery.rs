@@ -22,6 +22,7 @@ use super::format::{
 use super::records::{LogRecord, LogState};
 use super::segment::{WAL_DIR, is_temporary, read_segment, segment_path, sequence_of};
 use super::snapshot::FileOwner;
+use crate::integrity::Findings;
 use crate::types::{Entry, Index, LogPosition};
 use crate::write::SnapshotMeta;
 
@@ -159,6 +160,7 @@ pub(super) fn choose_snapshot(
     folder: &str,
     state: &LogState,
     verify: impl Fn(&SnapshotMeta) -> Result<(), StorageError>,
+    findings: &Findings,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
     let mut snapshots: Vec<&SnapshotMeta> = state.marked_snapshots.iter().collect();
     snapshots.sort_by_key(|snapshot| snapshot.position.index);
@@ -180,7 +182,10 @@ pub(super) fn choose_snapshot(
             Ok(()) => {
                 if let Some(damage) = first_damage {
                     let why = damage.message_without_advice();
-                    log::warn!("starting from the older snapshot {}: {why}", snapshot.position);
+                    findings.note(format!(
+                        "{why}; starting from the older snapshot {}",
+                        snapshot.position
+                    ));
                 }
                 return Ok(Some(snapshot.clone()));
             }
@@ -193,7 +198,7 @@ pub(super) fn choose_snapshot(
     if log_start == LogPosition::ORIGIN && log_reaches_newest {
         if let Some(damage) = first_damage {
             let why = damage.message_without_advice();
-            log::warn!("starting without a snapshot, from the whole log: {why}");
+            findings.note(format!("{why}; starting without a snapshot, from the whole log"));
         }
         return Ok(None);
     }

@@ -167,11 +167,7 @@ impl Scrubber {
     fn read_values(&self, pack: u32, ids: &mut impl Iterator<Item = ValueId>) -> bool {
         let (store, mut bytes) = (self.snapshots.packs().expect("the pack was listed").store(), 0);
         ids.any(|id| {
-            if store.scrub(id, pack) {
-                self.findings().note(format!(
-                    "value {id} in pack {pack} is damaged; it is fetched from a peer"
-                ));
-            }
+            store.scrub(id, pack);
             yield_if_due();
             bytes += id.length() as u64;
             STEP_BYTES <= bytes

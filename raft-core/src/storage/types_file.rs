@@ -7,6 +7,7 @@
 
 use super::disk::Disk;
 use super::error::StorageError;
+use crate::integrity::Findings;
 use crate::state_machine::Malformed;
 use crate::typed::{StoredTypes, from_bincode, to_bincode};
 
@@ -14,7 +15,7 @@ const FILE: &str = "TYPES";
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Empty if the file is missing or damaged: the next [`update`] writes it again.
-pub(crate) fn load(disk: &dyn Disk) -> Result<StoredTypes, StorageError> {
+pub(crate) fn load(disk: &dyn Disk, findings: &Findings) -> Result<StoredTypes, StorageError> {
     let Some(bytes) = disk.read_small(FILE, FILE_BYTES_MAX)? else {
         return Ok(StoredTypes::default());
     };
@@ -22,7 +23,9 @@ pub(crate) fn load(disk: &dyn Disk) -> Result<StoredTypes, StorageError> {
         bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it).to_le_bytes() == **crc);
     Ok(checked.and_then(|(it, _)| from_bincode(it).ok()).unwrap_or_else(|| {
         let file = disk.display_path(FILE);
-        log::warn!("{file} is damaged, so the types of this program are not checked this time");
+        findings.note(format!(
+            "{file} is damaged, so the types of this program are not checked this time"
+        ));
         StoredTypes::default()
     }))
 }

@@ -60,8 +60,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! If no member has a good copy of a value, reading it fails, and a follower that lacks it cannot
-//! install a snapshot. Both end when the state drops the reference, or adds the same bytes again.
+//! If no member that answers has a good copy of a value, reading it fails, and nothing else does. The
+//! nodes keep asking for it until the state drops the reference, or adds the same bytes again.
 
 mod cache;
 mod id;
@@ -184,7 +184,7 @@ impl ValueStore {
     /// Makes a reference from encoded ids: those of a snapshot that is being restored, or of other
     /// references. Never touches the disk, and accepts ids whose values are missing.
     pub fn hold(&self, ids: &[u8]) -> Bytes {
-        self.for_each(ValueId::list(ids), |table, id| table.update(id, |it| it.holders += 1));
+        self.for_each(ValueId::list(ids), Table::hold);
         Bytes::from_owner(Holder { store: self.clone(), ids: ids.into() })
     }
 
@@ -229,17 +229,13 @@ impl ValueStore {
         self.load_from_disk(id, fills_cache)
     }
 
-    /// Checks the copy of a value in this pack, unless it is dead. Returns whether it is newly found
-    /// to be damaged.
-    pub(crate) fn scrub(&self, id: ValueId, pack: u32) -> bool {
+    /// Checks the copy of a value in this pack, unless it is dead.
+    pub(crate) fn scrub(&self, id: ValueId, pack: u32) {
         let entry = || self.table().entries.get(&id).copied();
         let is_live = |it: Entry| !it.is_damaged && it.place.is_some_and(|it| it.pack == pack);
-        let is_damaged = entry().is_some_and(is_live)
-            && self.load_from_disk(id, false).is_err()
-            && entry().is_some();
+        let is_damaged = entry().is_some_and(is_live) && self.load_from_disk(id, false).is_err();
         let cached = is_damaged.then(|| lock(&self.0.cache).get(id)).flatten();
         cached.inspect(|value| _ = self.table().supply(id, value));
-        is_damaged
     }
 
     /// Sets where to look for a value that no peer has: in the directory that this node replaces.
@@ -275,7 +271,7 @@ impl ValueStore {
                 if !entry.is_damaged && (entry.place.is_some() || entry.holders != 0) {
                     table.note_damage(id);
                     drop(table);
-                    log::error!("value {id} cannot be read: {why}");
+                    self.report(format!("value {id} is damaged: {why}; it is fetched from a peer"));
                     self.wake();
                 }
                 return Err(UnreadableValue { id });
@@ -306,17 +302,26 @@ impl ValueStore {
             return false;
         };
         drop(table);
-        let is_intact = reader.read(id, place).is_ok();
-        let mut is_kept = false;
+        let damage = reader.read(id, place).err();
+        let (mut is_kept, mut is_new_damage) = (false, false);
         self.for_each([id], |table, id| match place_in(table) == Some(place) {
-            true if is_intact => {
+            true if damage.is_none() => {
                 table.set_place(id, place);
                 is_kept = true;
             }
-            true => table.update(id, |entry| entry.is_damaged = true),
+            true => table.update(id, |it| is_new_damage = !mem::replace(&mut it.is_damaged, true)),
             false => {}
         });
+        if let Some(why) = damage.filter(|_| is_new_damage) {
+            self.report(format!("value {id} is damaged: {why}; it is written anew"));
+        }
         is_kept
+    }
+
+    /// Logs and counts damage, with what is done about it.
+    pub(crate) fn report(&self, what: String) {
+        let findings = self.table().findings.clone();
+        findings.note(what);
     }
 
     /// Takes a value from a peer, if its hash is that of a wanted one.

@@ -60,6 +60,7 @@ impl ValuePin {
         self.store.for_each(ids, |table, id| table.update(id, |it| it.pins |= 1 << self.slot));
     }
 
+    /// Whether all its values are in packs, except for the lost ones.
     pub(crate) fn is_durable(&self) -> bool {
         self.store.table().pins.slots[self.slot].not_durable == 0
     }

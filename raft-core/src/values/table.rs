@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::pin::Pins;
 use super::{PackReader, ValueId, ValueStats};
+use crate::integrity::Findings;
 use crate::types::{ClusterId, NodeId};
 
 pub const PACK_BYTES_MAX: u64 = 32 << 20;
@@ -37,6 +38,9 @@ pub struct Table {
 
     /// Wanted values for which a reader waits.
     pub urgent: Vec<ValueId>,
+    pub findings: Findings,
+    /// How many values have got a reference although no pack has them, and are not reported yet.
+    pub missing_count: u64,
     pub pins: Pins,
     pub counts: ValueStats,
     pub packs: BTreeMap<u32, Pack>,
@@ -57,6 +61,8 @@ pub struct Entry {
     /// A damaged value keeps its place until it has a better one: the error may be transient.
     pub place: Option<Place>,
     pub is_damaged: bool,
+    /// Whether the sender of a snapshot lacks it too. No snapshot waits for it while it is wanted.
+    pub is_lost: bool,
     pub is_unpacked: bool,
     pub is_due: bool,
 }
@@ -102,6 +108,10 @@ impl Entry {
     fn is_wanted(&self) -> bool {
         self.is_live() && !self.is_durable() && !self.is_unpacked
     }
+
+    fn holds_up_snapshots(&self) -> bool {
+        !self.is_durable() && (self.is_unpacked || !self.is_lost)
+    }
 }
 
 impl Table {
@@ -131,6 +141,16 @@ impl Table {
         }
     }
 
+    /// Adds a holder to a value that should be here already.
+    pub fn hold(&mut self, id: ValueId) {
+        let mut is_missing = false;
+        self.update(id, |entry| {
+            is_missing = entry.holders == 0 && entry.place.is_none() && !entry.is_unpacked;
+            entry.holders += 1;
+        });
+        self.missing_count += u64::from(is_missing);
+    }
+
     /// Keeps the bytes of a value if it is wanted, and returns whether it was.
     pub fn supply(&mut self, id: ValueId, value: &Bytes) -> bool {
         if !self.wanted.contains(&id) {
@@ -156,6 +176,10 @@ impl Table {
         if self.urgent.len() < URGENT_MAX {
             self.urgent.push(id);
         }
+    }
+
+    pub fn note_loss(&mut self, id: ValueId) {
+        self.update(id, |entry| entry.is_lost |= entry.is_wanted());
     }
 
     pub fn pack_mut(&mut self, number: u32) -> &mut Pack {
@@ -222,7 +246,7 @@ impl Table {
         let mut bits = entry.pins;
         while bits != 0 {
             let slot = &mut self.pins.slots[bits.trailing_zeros() as usize];
-            apply(&mut slot.not_durable, u64::from(!entry.is_durable()));
+            apply(&mut slot.not_durable, u64::from(entry.holds_up_snapshots()));
             apply(&mut slot.unheld_bytes, bytes_if(!is_held));
             apply(&mut slot.unheld_wanted, u64::from(!is_held && entry.is_wanted()));
             bits &= bits - 1;

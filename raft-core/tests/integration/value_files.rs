@@ -513,7 +513,7 @@ fn damage_is_repaired_at_once_although_a_peer_is_down() {
 }
 
 #[test]
-fn a_lost_value_holds_up_a_follower_until_it_is_deleted_or_written_again() {
+fn a_lost_value_holds_up_no_follower_and_ends_when_it_is_deleted_or_written_again() {
     for (command, keys) in [(vec![8], 0..8), (put(8), 0..9)] {
         let mut cluster = Cluster::new(3);
         let [leader, follower, behind] = cluster.stop_follower();
@@ -523,11 +523,32 @@ fn a_lost_value_holds_up_a_follower_until_it_is_deleted_or_written_again() {
         cluster.run(20_000);
         assert_eq!(cluster.map(leader).unreadable(), [8]);
         assert!(cluster.stats(leader).reads < 100, "retries back off");
-        cluster.map(behind).assert_has([]);
+        assert_eq!(cluster.map(behind).unreadable(), [8]);
         cluster.apply([command]);
         cluster.catch_up(behind);
         (0..3).for_each(|node| cluster.map(node).assert_has(keys.clone()));
     }
+}
+
+#[test]
+fn a_follower_catches_up_while_the_last_copy_is_on_a_member_that_is_down() {
+    let mut cluster = Cluster::new(3);
+    let [leader, keeper, behind] = cluster.stop_follower();
+    cluster.pack(0..9);
+    damage(&cluster.disks[leader], 8);
+    cluster.running.remove(&keeper);
+    cluster.start(behind);
+    cluster.catch_up(behind);
+    cluster.pack(9..12);
+    cluster.start(behind);
+    cluster.catch_up(behind);
+    assert_eq!(
+        (cluster.map(behind).references.len(), cluster.map(behind).unreadable()),
+        (12, vec![8])
+    );
+    cluster.start(keeper);
+    cluster.until(|it| it.stats(leader).damaged + it.stats(behind).damaged == 0);
+    [leader, behind].into_iter().for_each(|node| cluster.map(node).assert_has(0..12));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use super::{MEMBER_CHANGE_ANSWER_TIMEOUT, MEMBER_CHANGE_TIMEOUT, MemberNode};
 use crate::bootstrap::Identity;
 use crate::cluster::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, RaftView};
 use crate::consensus::event::MembershipRefusal;
+use crate::integrity::Findings;
 use crate::node::{Handle, UpgradeError, lock, upgrade};
 use crate::replica::MembershipFailure;
 use crate::state_machine::StateMachine;
@@ -42,7 +43,7 @@ pub(super) fn answer_request<S: StateMachine, T: MemberTransport>(
             Ok(it) => Answer::Levels { level_max: it.level_max(), prepared: it.prepared() },
             Err(why) => Answer::TryLater(why.to_string()),
         },
-        Request::StoredTypes => match types_file::load(&*member.disk) {
+        Request::StoredTypes => match types_file::load(&*member.disk, &Findings::default()) {
             Ok(types) if types == StoredTypes::default() => {
                 Answer::StoredTypes(member.types.clone().unwrap_or(types))
             }

@@ -134,7 +134,7 @@ impl Values {
 }
 
 /// The snapshots that keep too much alive that has no reference any more. A single such value is too
-/// much if it is lost, because no follower could install the snapshot.
+/// much if it is lost, because the search for it would go on.
 fn wasteful_snapshots(table: &Table, state_bytes: u64, is_short: bool) -> Vec<LogPosition> {
     let (counts, slack_bytes) = (&table.counts, table.pack_bytes() / 8);
     let bytes_max = if is_short {

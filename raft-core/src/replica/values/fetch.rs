@@ -33,6 +33,8 @@ pub(super) struct Fetcher {
     timeout_doublings: u32,
     /// How many values were wanted when the logs were last searched, and the first of them.
     searched_for: (usize, Vec<ValueId>),
+    /// Whether every peer has been asked in vain, and this node's logs have been searched.
+    pub has_tried_all: bool,
 }
 
 struct Round {
@@ -47,6 +49,11 @@ impl Fetcher {
     /// Begins anew with the leader.
     pub fn restart(&mut self) {
         *self = Fetcher { last_request_id: self.last_request_id, ..Fetcher::default() };
+    }
+
+    /// Call this when no job is left that may supply a value.
+    pub fn note_jobs_done(&mut self) {
+        self.has_tried_all = self.searched_for.0 != 0;
     }
 
     pub fn note_answer(&mut self, now: Time, id: u64) {
@@ -134,9 +141,8 @@ impl Values {
             && let Some(id) = ids.first()
         {
             log::error!(
-                "no member that answers has {count} of the values, such as {id}. They cannot be \
-                 read here, and no snapshot that names them can be installed. Start a member that \
-                 has them, or delete or rewrite what refers to them"
+                "no member that answers has {count} of the values, such as {id}. Start a member \
+                 that has them, or delete or rewrite what refers to them"
             );
         }
         fetcher.paused_until = now + FIRST_PAUSE * (1 << fetcher.failure_count.min(DOUBLINGS_MAX));

@@ -114,6 +114,9 @@ impl<S: StateMachine> Replica<S> {
         let Some(values) = &mut self.values else { return };
         let (raft, usage) = (&self.raft, usage.as_ref());
         values.take_reports(now, raft);
+        if is_settled {
+            values.report_missing();
+        }
         let ready_chunk = values.tend_transfers(now, raft, usage);
         values.fetch(now, raft, usage);
         if values.store.table().is_empty() {
@@ -164,6 +167,7 @@ impl Values {
     fn receive(&mut self, now: Time, message: Message, contents: ValueMessage) {
         match contents {
             ValueMessage::Request(ids) if self.serving_count < WAITING_MESSAGES_MAX => {
+                self.note_request(&message, &ids);
                 self.start(Task::Serve(message, ids));
             }
             ValueMessage::Answer(values) if self.accepting_count < WAITING_MESSAGES_MAX => {
@@ -183,6 +187,14 @@ impl Values {
         self.jobs.push(ValueJob { task, reports: Arc::clone(&self.reports) });
     }
 
+    fn report_missing(&self) {
+        let count = mem::take(&mut self.store.table().missing_count);
+        if count != 0 {
+            self.store
+                .report(format!("{count} values are in no pack; they are fetched from a peer"));
+        }
+    }
+
     fn take_reports(&mut self, now: Time, raft: &Raft) {
         for report in mem::take(&mut *lock(&self.reports)) {
             match report {
@@ -196,6 +208,9 @@ impl Values {
                 Report::Accepted => self.accepting_count -= 1,
                 Report::Upkeep { has_failed } => self.collector.note_end(now, has_failed),
             }
+        }
+        if self.accepting_count == 0 {
+            self.fetcher.note_jobs_done();
         }
     }
 }

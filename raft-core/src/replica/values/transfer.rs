@@ -3,6 +3,10 @@
 //! A follower pins the ids at the head of the snapshot, which makes the missing ones wanted. It holds
 //! back the chunk in which they end until all are durable; to the leader, that looks like a slow
 //! disk. The leader keeps the snapshot, and so its values, for as long as the follower makes progress.
+//!
+//! The follower does not wait for a value that the leader itself asks for, once it has found no copy
+//! elsewhere. An empty answer would not prove that the value is lost: the leader may have dropped it
+//! together with that snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -119,6 +123,17 @@ impl Values {
         incoming.held_chunk = None;
         incoming.is_delivered |= offset.saturating_add(data.len() as u64) == meta.body_bytes;
         false
+    }
+
+    /// Looks at a peer's request for values, which shows that the peer lacks them.
+    pub(super) fn note_request(&self, request: &Message, ids: &[ValueId]) {
+        let held = self.transfers.incoming.as_ref().and_then(|it| it.held_chunk.as_ref());
+        let is_from_sender =
+            held.is_some_and(|it| (it.from, it.term) == (request.from, request.term));
+        // Installing the snapshot discards the log, which may have the last copy.
+        if is_from_sender && self.fetcher.has_tried_all {
+            self.store.for_each(ids, |table, id| table.note_loss(*id));
+        }
     }
 
     /// Brings the pins up to date. Returns the chunk that was held back, once its values are durable.

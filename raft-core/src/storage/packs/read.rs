@@ -71,12 +71,14 @@ impl Packs {
         let header = read(&*file, 0, HEADER_BYTES).unwrap_or_default();
         let has_header = format::check_header(&header, self.owner, &display_path)?;
         if !has_header {
-            log::error!("{display_path} is damaged at byte 0, and will be rewritten");
+            self.store.report(format!("{display_path} is damaged at byte 0; it is rewritten"));
         }
         let index = read_index(&*file, file_bytes);
         let was_scanned = index.is_none();
         let contents = index.unwrap_or_else(|| {
-            log::error!("{display_path} has a damaged index before byte {file_bytes}: scanning it");
+            self.store.report(format!(
+                "{display_path} has a damaged index before byte {file_bytes}; it is rewritten"
+            ));
             let mut bytes = vec![0; file_bytes.min(FILE_BYTES_MAX) as usize];
             for (number, page) in bytes.chunks_mut(PAGE).enumerate() {
                 // An unreadable page costs only the values in it.

@@ -32,7 +32,7 @@ pub use self::write::{SealedSnapshot, SnapshotWriter};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::packs::Packs;
-use crate::integrity::Findings;
+use crate::integrity::{FileId, Findings};
 use crate::types::{Index, LogPosition};
 use crate::write::SnapshotMeta;
 
@@ -250,11 +250,11 @@ impl SnapshotStore {
             Ok(data)
         };
         try_read().unwrap_or_else(|error| {
-            log::warn!(
-                "snapshot {} cannot be sent: {}",
-                meta.position,
-                error.message_without_advice()
-            );
+            let why = error.message_without_advice();
+            log::warn!("snapshot {} cannot be sent: {why}", meta.position);
+            if error.is_damage() {
+                self.findings().add(FileId::Snapshot(meta.position), &why);
+            }
             None
         })
     }

@@ -35,6 +35,7 @@ impl SnapshotStore {
 
     /// Makes the packs readable through `store`. Without a replica, nothing is ever collected.
     pub fn open_values_read_only(&self, store: &ValueStore) -> Result<ValuePin, StorageError> {
+        store.table().findings = self.findings().clone();
         let (packs, found) = Packs::open(Arc::clone(&self.shared.disk), self.owner(), store)?;
         assert!(self.shared.packs.set(packs).is_ok(), "the values are opened only once");
         Ok(found)
