@@ -13,6 +13,7 @@ use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
@@ -22,7 +23,7 @@ pub use raft_core::storage::simulated_disk::{
     BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,
 };
 use raft_core::storage::simulated_disk::{FileEncoding, SimulatedDisk};
-use raft_core::values::ValueId;
+use raft_core::values::{ValueId, ValueMessage};
 
 use crate::plan::{DiskError, DiskLatency, WrongFileOrigin};
 use crate::rng::Rng;
@@ -304,6 +305,15 @@ impl MachineDisk {
     pub(crate) fn has_reliable_packs(&self) -> bool {
         let extras = self.extras();
         extras.rotted_values.is_empty() && extras.rotted_packs.is_empty() && !extras.had_read_error
+    }
+
+    /// A snapshot may come without the values that its sender cannot read.
+    pub(crate) fn excuse_losses_of(&self, sender: &MachineDisk, request: &Bytes) {
+        if let Ok(ValueMessage::Request(mut ids)) = ValueMessage::decode(request) {
+            let had_read_error = sender.extras().had_read_error;
+            ids.retain(|id| had_read_error || sender.may_have_rotted(*id));
+            self.extras().rotted_values.extend(ids);
+        }
     }
 
     pub(crate) fn may_have_rotted(&self, id: ValueId) -> bool {

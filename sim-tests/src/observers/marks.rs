@@ -423,6 +423,8 @@ described_enum! {
     ReplicaOutvoted,
     /// all members healed from the last copy of a value
     HealedFromLastCopy,
+    /// a member caught up without a value that its peers had lost
+    CaughtUpWithoutValue,
 
     // The marks below are about the code of the state machine.
     /// a snapshot was installed while entries were being applied

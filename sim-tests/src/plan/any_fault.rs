@@ -101,6 +101,8 @@ pub enum Drill {
     SecondCluster,
     /// A value has one good copy left.
     LastCopy,
+    /// A member needs a snapshot, one of whose values its peers have lost.
+    LostValue,
     /// State machines hang.
     HungState,
     /// Replicas differ. No drill follows this one.

@@ -28,9 +28,14 @@ pub(super) fn add_damage(script: &mut Script) {
         add(script, at + Duration::from_millis(1), Fault::Stop { target, down: time });
     }
     use Drill::*;
-    for (order, drill) in
-        [(5, LastCopy), (4, RecentCopy), (3, SecondCluster), (2, LoneCopy), (1, Comparison)]
-    {
+    for (order, drill) in [
+        (5, LastCopy),
+        (4, RecentCopy),
+        (3, SecondCluster),
+        (2, LoneCopy),
+        (1, Comparison),
+        (6, LostValue),
+    ] {
         if rng.below(3) == 0 {
             add(script, end - Duration::from_millis(order), AddedFault::Drill { drill });
         }

@@ -534,10 +534,14 @@ impl<A: App> World<A> {
         let Some(running) = self.hosts[machine].running() else { return };
         let mut frame = self.spare_frame_buffers.pop().unwrap_or_default();
         encode_frame(running.cluster, message, &mut frame);
+        let leads = running.replica.raft().leader() == Some(message.from);
         self.counts.messages += 1;
         self.hash.add_frame(&frame);
         self.emit_on_machine(machine, MachineEvent::Sent(message));
         let Some(to) = self.machine_of_node(message.to) else { return };
+        if let Some(request) = message.body.value_message().filter(|_| leads) {
+            self.hosts[to].disk.excuse_losses_of(&self.hosts[machine].disk, request);
+        }
         let is_control = StreamKind::of(&message.body) == Some(StreamKind::Control);
         let queued_bytes = if is_control { 0 } else { frame.len() as u64 };
         match self.network.route(self.now, machine, to, queued_bytes) {

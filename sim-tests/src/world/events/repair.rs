@@ -118,7 +118,10 @@ impl<A: App> World<A> {
         }
         match Query::decode(query) {
             Ok((_, Query::Chunk(..))) => self.marks.hit_added(AddedMark::RepairFetchedSnapshot),
-            Ok((_, Query::Values(_))) => self.marks.hit_added(AddedMark::RepairFetchedValues),
+            Ok((_, Query::Values(request))) => {
+                self.hosts[from].disk.excuse_losses_of(&peer.disk, &request);
+                self.marks.hit_added(AddedMark::RepairFetchedValues);
+            }
             _ => {}
         }
         let (source, replica) =

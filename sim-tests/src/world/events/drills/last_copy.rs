@@ -75,7 +75,7 @@ impl<A: App> World<A> {
         self.take_snapshots(&members)
     }
 
-    fn value_ids(&self, machine: Machine) -> BTreeSet<ValueId> {
+    pub(super) fn value_ids(&self, machine: Machine) -> BTreeSet<ValueId> {
         BTreeSet::from_iter(self.state_on(machine).snapshot().value_ids())
     }
 }

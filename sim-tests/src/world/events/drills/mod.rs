@@ -8,6 +8,7 @@
 mod comparison;
 mod hung_state;
 mod last_copy;
+mod lost_value;
 mod old_copy;
 mod recovery;
 mod second_cluster;
@@ -59,6 +60,7 @@ impl<A: App> World<A> {
                     Drill::SecondCluster => self.drill_second_cluster()?,
                     Drill::HungState => self.drill_hung_state()?,
                     Drill::LastCopy => self.drill_last_copy()?,
+                    Drill::LostValue => self.drill_lost_value()?,
                     Drill::Locks | Drill::Reservations => self.drill_application(drill)?,
                     // The replicas stay different.
                     Drill::Comparison => return self.drill_comparison(),

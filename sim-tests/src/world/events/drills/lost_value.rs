@@ -1,0 +1,104 @@
+//! A member needs a snapshot, and one of its values has rotted on all peers that run. The last copy is on
+//! a member that is down, or in the log that the snapshot replaces.
+
+use raft_core::state_machine::StateMachine;
+use raft_core::values::ValueId;
+
+use crate::app::App;
+use crate::disk::{BitRot, FileKind};
+use crate::observers::marks::AddedMark;
+use crate::plan::Machine;
+use crate::world::World;
+
+/// How many snapshots are taken at most, until a value has left the logs.
+const SNAPSHOTS_MAX: usize = 6;
+
+impl<A: App> World<A> {
+    pub(super) fn drill_lost_value(&mut self) -> Option<()> {
+        let members = self.members();
+        if self.values.is_none() || self.voters().len() < 3 {
+            return Some(());
+        }
+        let without = |gone: &[Machine]| {
+            Vec::from_iter(members.iter().copied().filter(|it| !gone.contains(it)))
+        };
+        let (behind, turn) = (*self.rng.pick(&members), self.rng.below(3));
+        let ahead = without(&[behind]);
+        let keeper = if turn == 0 { behind } else { *self.rng.pick(&ahead) };
+        self.write(ahead[0], 3)?;
+        self.settle()?;
+        let older = self.value_ids(behind);
+        self.kill(&[behind]);
+        let damaged = without(&[behind, keeper]);
+
+        let mut found = None;
+        for _ in 0..SNAPSHOTS_MAX {
+            self.expect("the others agree", |world| world.agree(&ahead))?;
+            self.write(ahead[0], 2)?;
+            self.take_snapshots(&ahead)?;
+            self.expect("the others agree", |world| world.agree(&ahead))?;
+            found = self.value_ids(ahead[0]).into_iter().find(|id| {
+                let store = self.state_on(ahead[0]).value_store().expect("the run has values");
+                let Ok(value) = store.read_once(*id) else { return false };
+                let is_packed = |it: &Machine| !self.hosts[*it].disk.places_of(*id).is_empty();
+                8 <= value.len()
+                    && older.contains(id) == (keeper == behind)
+                    && (keeper != behind || self.has_in_log(behind, &value) && !is_packed(&behind))
+                    && ahead.iter().all(is_packed)
+                    && !damaged.iter().any(|it| self.has_in_log(*it, &value))
+            });
+            if found.is_some() {
+                break;
+            }
+        }
+        let Some(id) = found else {
+            self.start(behind);
+            return Some(());
+        };
+
+        self.kill(&ahead);
+        damaged.iter().for_each(|it| self.rot_value(*it, id));
+        if turn == 1 {
+            let host = &mut self.hosts[behind];
+            host.must_repair = true;
+            (0..3).for_each(|_| _ = host.disk.inject_rot(BitRot::Flip, FileKind::Snapshot));
+        }
+        let running = if keeper == behind { members.clone() } else { without(&[keeper]) };
+        self.start_all(&running);
+        self.expect("all have caught up without a value", |world| world.agree(&running))?;
+        if keeper != behind {
+            self.write(behind, 2)?;
+            self.take_snapshots(&running)?;
+            if self.lacks_value(behind, id) {
+                self.marks.hit_added(AddedMark::CaughtUpWithoutValue);
+            }
+            self.start(keeper);
+        }
+        self.settle()?;
+        self.expect("all have healed from the last copy of a value", |world| {
+            !members.iter().any(|it| world.lacks_value(*it, id))
+        })?;
+        self.take_snapshots(&members)
+    }
+
+    fn rot_value(&self, machine: Machine, id: ValueId) {
+        let disk = &self.hosts[machine].disk;
+        for (path, offset) in disk.places_of(id) {
+            disk.note_rot_in_pack(&path, offset..offset + 1);
+            disk.flip_bit(&path, 8 * (disk.header_bytes() + offset));
+        }
+    }
+
+    /// The read makes the node notice damage.
+    fn lacks_value(&self, machine: Machine, id: ValueId) -> bool {
+        let store = self.state_on(machine).value_store().expect("the run has values");
+        store.read_once(id).is_err() && self.value_ids(machine).contains(&id)
+    }
+
+    fn has_in_log(&self, machine: Machine, value: &[u8]) -> bool {
+        let disk = &self.hosts[machine].disk;
+        let logs = disk.paths().into_iter().filter(|it| it.ends_with(".log"));
+        logs.filter_map(|it| disk.contents(&it))
+            .any(|it| it.windows(value.len()).any(|it| it == value))
+    }
+}
