@@ -36,6 +36,7 @@ use raft_core::types::{Index, LogPosition, Term};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
+use crate::fault::Fault;
 use crate::request::Reason;
 use crate::store::Store;
 use crate::store::files::Layout;
@@ -202,6 +203,11 @@ impl BackupEncoder {
         self.offset += out.len() as u64;
         Ok(Some(out.into()))
     }
+}
+
+/// Like [`BackupEncoder::read_next_piece`], with the key of a damaged value.
+pub(crate) fn next_piece_or_fault(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Fault> {
+    encoder.read_next_piece().map_err(|_| Fault::damaged(encoder.snapshot.last_key()))
 }
 
 /// Appends a block to `out`, which begins at byte `out_offset` of the file.

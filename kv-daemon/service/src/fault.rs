@@ -1,6 +1,8 @@
 //! Why a request has failed, inside a node. [`Reason`] cannot get a variant for a damaged value, because
 //! programs match it exhaustively and older nodes decode it.
 
+use bytes::Bytes;
+
 use crate::request::{Failure, Outcome, Reason};
 
 /// A [`Failure`], or what becomes one only when it leaves the node.
@@ -8,16 +10,26 @@ use crate::request::{Failure, Outcome, Reason};
 pub enum Fault {
     /// Any other failure.
     Failure(Failure),
-    /// A value cannot be read, and no member has sent a good copy. With the outcome, for a write.
-    DamagedValue(Option<Outcome>),
+    /// A value cannot be read, and no member has sent a good copy.
+    DamagedValue {
+        /// The value's key, if it is known. It does not reach other nodes.
+        key: Option<Bytes>,
+        /// For a write.
+        outcome: Option<Outcome>,
+    },
 }
 
 impl Fault {
+    /// The value of this key cannot be read.
+    pub fn damaged(key: Option<Bytes>) -> Fault {
+        Fault::DamagedValue { key, outcome: None }
+    }
+
     /// The error of a released function that reads files, such as `Records::load`. For a valid request,
     /// they use [`Reason::Invalid`] for nothing but damage.
     pub fn of_reading(reason: Reason) -> Fault {
         match reason {
-            Reason::Invalid { .. } => Fault::DamagedValue(None),
+            Reason::Invalid { .. } => Fault::damaged(None),
             reason => reason.into(),
         }
     }
@@ -25,7 +37,7 @@ impl Fault {
     /// Decodes the failure that another node has sent.
     pub fn from_wire(failure: Failure) -> Fault {
         match failure.reason.is_damaged_value() {
-            true => Fault::DamagedValue(failure.outcome),
+            true => Fault::damaged(None).with_outcome(failure.outcome),
             false => Fault::Failure(failure),
         }
     }
@@ -34,7 +46,7 @@ impl Fault {
     pub fn with_outcome(self, outcome: Option<Outcome>) -> Fault {
         match self {
             Fault::Failure(failure) => Fault::Failure(Failure { outcome, ..failure }),
-            Fault::DamagedValue(_) => Fault::DamagedValue(outcome),
+            Fault::DamagedValue { key, .. } => Fault::DamagedValue { key, outcome },
         }
     }
 
@@ -60,7 +72,9 @@ impl From<Fault> for Failure {
     fn from(fault: Fault) -> Failure {
         match fault {
             Fault::Failure(failure) => failure,
-            Fault::DamagedValue(outcome) => Failure { reason: Reason::damaged_value(), outcome },
+            Fault::DamagedValue { outcome, .. } => {
+                Failure { reason: Reason::damaged_value(), outcome }
+            }
         }
     }
 }

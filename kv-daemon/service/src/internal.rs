@@ -1,22 +1,36 @@
 //! For the other crates of this workspace. Nothing here is offered to programs, and any release may
 //! change or remove it.
 
+use bytes::Bytes;
+
 pub use crate::admin::map_attempts::{
     is_report_behind, may_start_over, needs_current_map, refuse_new_member,
 };
 pub use crate::admin::roster::Roster;
+use crate::backup::BackupEncoder;
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
 pub use crate::fault::Fault;
 pub use crate::sharding::scatter::{
     ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, page_of,
     pause_before_restart,
 };
+use crate::store::Store;
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
 pub use crate::watch::subscription::*;
+
+/// The next bytes of a backup. May wait for the disk, and can be called again after an error.
+pub fn next_backup_piece(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Fault> {
+    crate::backup::next_piece_or_fault(encoder)
+}
+
+/// The first key whose value is known to be damaged. Visits all keys, and reads no file.
+pub fn first_damaged_key(store: &Store) -> Option<Bytes> {
+    store.first_damaged_key()
+}
 
 /// The queue of a lock or an election.
 pub mod lock {

@@ -103,6 +103,12 @@ pub trait Records {
     /// Calls `visit` with each record.
     fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record));
 
+    /// The first key that still has a reference, if the result has keys.
+    #[doc(hidden)]
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        None
+    }
+
     /// Loads the values that take neither a read nor a copy. Returns the size of the others.
     fn load_cached(&mut self, values: &ValueStore) -> u64 {
         let mut missing_bytes = 0;
@@ -151,17 +157,29 @@ impl<T: Records> Records for Vec<T> {
     fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
         self.iter_mut().for_each(|it| it.for_each_record(visit));
     }
+
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        self.iter().find_map(T::first_unloaded_key)
+    }
 }
 
 impl Records for Event {
     fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
         self.record.iter_mut().chain(&mut self.previous).for_each(visit);
     }
+
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        self.record.iter().chain(&self.previous).any(Record::is_reference).then(|| self.key.clone())
+    }
 }
 
 impl Records for ListResult {
     fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
         self.items.iter_mut().for_each(|(_, record)| visit(record));
+    }
+
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        self.items.iter().find(|(_, record)| record.is_reference()).map(|(key, _)| key.clone())
     }
 }
 
@@ -185,5 +203,9 @@ impl Records for Answer {
             Answer::Transaction(result) => result.for_each_record(visit),
             _ => {}
         }
+    }
+
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        if let Answer::Listed(listed) = self { listed.first_unloaded_key() } else { None }
     }
 }

@@ -26,9 +26,7 @@ use super::record::Key;
 use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
 use crate::reference::Records;
-use crate::request::{
-    IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Reason, Record, TransactionResult,
-};
+use crate::request::{IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Record, TransactionResult};
 use crate::shard_messages::AnswerPosition;
 use crate::store::command::Reply;
 
@@ -310,13 +308,13 @@ impl SavedAnswers {
     }
 
     /// The same answers with values instead of references. May wait for the disk.
-    pub fn loaded(&self, values: &ValueStore) -> Result<SavedAnswers, Reason> {
+    pub fn loaded(&self, values: &ValueStore) -> SavedAnswers {
         let mut loaded = self.clone();
         for (position, mut answer) in self.decoded() {
-            answer.load(values)?;
+            answer.load_or_void(values);
             loaded.by_position.insert(position.clone(), PackedAnswer::new(&position.1, answer));
         }
-        Ok(loaded)
+        loaded
     }
 
     /// The answers that may have references.
@@ -398,6 +396,15 @@ impl Records for SavedAnswer {
 }
 
 impl SavedAnswer {
+    /// Replaces references by values, for another cluster. If one is damaged, the answer no longer matches
+    /// its command: a retry is refused, so the write is still not carried out twice.
+    pub fn load_or_void(&mut self, values: &ValueStore) {
+        if self.load(values).is_err() {
+            self.command_fingerprint = !self.command_fingerprint;
+            self.for_each_record(&mut |record| _ = record.take_reference());
+        }
+    }
+
     pub fn has_references(&mut self) -> bool {
         let mut has_references = false;
         self.for_each_record(&mut |record| has_references |= record.is_reference());

@@ -149,7 +149,7 @@ impl SnapshotEncoder {
     pub fn read_next_piece(&mut self) -> Result<Option<Bytes>, Reason> {
         if let Some(values) = &self.inlined {
             if !self.has_encoded_preamble {
-                self.view.saved_answers = self.view.saved_answers.loaded(values)?;
+                self.view.saved_answers = self.view.saved_answers.loaded(values);
             }
             let next_id = ValueId::list(&self.unread_ids).next();
             if let Some(id) = next_id.filter(|_| self.overflow.is_empty()) {
@@ -158,6 +158,11 @@ impl SnapshotEncoder {
             }
         }
         Ok(self.next_piece())
+    }
+
+    /// The key of the record that is being encoded.
+    pub fn last_key(&self) -> Option<Bytes> {
+        self.last_key.as_ref().map(Key::to_bytes)
     }
 
     /// The buffer size for a piece: the estimated size of the whole snapshot, but at most

@@ -15,7 +15,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use carp::moves::MoveId;
-use raft_core::internal::set_values_of_command;
+use raft_core::internal::{is_value_wanted, set_values_of_command};
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 
@@ -208,6 +208,16 @@ impl Store {
                 && ValueId::list(&stored.value).any(|id| files.values.read_once(id).is_err())
         });
         damaged.map(|(key, _)| key.to_bytes()).collect()
+    }
+
+    /// The first key whose value is known to be damaged. Visits all keys, and reads no file.
+    pub(crate) fn first_damaged_key(&self) -> Option<Bytes> {
+        let values = &self.files.as_ref()?.values;
+        let is_damaged = |stored: &StoredRecord| {
+            stored.is_reference()
+                && ValueId::list(&stored.value).any(|id| is_value_wanted(values, id))
+        };
+        self.map.iter().find(|(_, stored)| is_damaged(stored)).map(|(key, _)| key.to_bytes())
     }
 
     pub(super) fn apply_file_command(

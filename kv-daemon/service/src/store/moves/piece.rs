@@ -17,7 +17,7 @@ use raft_core::values::ValueStore;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::reference::{REFERENCE_BIT, Records, read_value};
+use crate::reference::{REFERENCE_BIT, read_value};
 use crate::request::{KEY_BYTES_MAX, Reason, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use crate::shard_messages::Cursor;
 use crate::store::answers::{AnswerList, is_valid_idempotency_key};
@@ -95,7 +95,8 @@ impl Piece {
             (stored.value, stored.marked_version) =
                 (read_value(values, &stored.value)?, stored.version());
         }
-        self.answers.iter_mut().try_for_each(|(_, answer)| answer.load(values))
+        self.answers.iter_mut().for_each(|(_, answer)| answer.load_or_void(values));
+        Ok(())
     }
 
     /// Puts references in the place of the values that were [taken](with_values_taken).
