@@ -137,7 +137,7 @@ groups:
       # A node that was repaired or replaced at its start begins with 1.
       - alert: KvDamageFound
         expr: |
-          increase(kv_damage_found_total[1h]) > 0 or increase(kv_values_repaired_total[1h]) > 0
+          increase(kv_damage_found_total[1h]) > 0
             or (kv_damage_found_total > 0 unless kv_damage_found_total offset 1h)
         labels: {severity: warning}
         annotations:
@@ -146,7 +146,7 @@ groups:
           runbook: docs/damage.md#what-you-see
 
       - alert: KvDamageNotHealed
-        expr: kv_damage_unhealed > 0 or kv_values_damaged > 0
+        expr: kv_damage_unhealed > 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -20,8 +20,7 @@ use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::observe::etcd_calls::EtcdCallMetrics;
 use crate::spawn;
 use kv_client::reloadable::Reloadable;
-use kv_service::backup::BackupEncoder;
-use kv_service::internal::Fault;
+use kv_service::internal::{Fault, first_damaged_key, next_backup_piece};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
 use kv_service::store::Store;
@@ -119,16 +118,13 @@ impl Shared {
         // Damage that is known gets its own error, instead of a connection that breaks off.
         if raft.store.values().stats().damaged != 0 {
             let view = store.clone();
-            let check = move || {
-                view.damaged_keys().is_empty().then_some(()).ok_or(Fault::DamagedValue(None))
-            };
+            let check =
+                move || first_damaged_key(&view).map_or(Ok(()), |it| Err(Fault::damaged(Some(it))));
             raft.reader.for_sorting().run(check).await?;
         }
         let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit);
         let chunks = stream::try_unfold(state, |(encoder, reader, permit)| async move {
-            let read = reader.run_with(encoder, |it| {
-                it.with(BackupEncoder::read_next_piece).transpose().map_err(Fault::of_reading)
-            });
+            let read = reader.run_with(encoder, |it| it.with(next_backup_piece).transpose());
             let (encoder, piece) = read.await.map_err(|fault| unreadable("a backup", &fault))?;
             let piece = piece.ok_or_else(|| cancelled("a backup"))?;
             Ok(piece.map(|piece| (piece, (encoder, reader, permit))))
@@ -158,9 +154,14 @@ pub fn cancelled(reader: &str) -> io::Error {
 
 /// Logs that a reader cannot get a value, and returns the error that ends its response.
 pub fn unreadable(reader: &str, fault: &Fault) -> io::Error {
-    let cause =
-        if let Fault::DamagedValue(_) = fault { "is damaged" } else { "was not read in time" };
-    let why = format!("{reader} was ended, because a value {cause}");
+    let cause = match fault {
+        Fault::DamagedValue { key: Some(key), .. } => {
+            format!("the value of \"{}\" is damaged", key.escape_ascii())
+        }
+        Fault::DamagedValue { key: None, .. } => "a value is damaged".to_owned(),
+        Fault::Failure(_) => "a value was not read in time".to_owned(),
+    };
+    let why = format!("{reader} was ended, because {cause}");
     log::warn!("{why}");
     io::Error::other(why)
 }

@@ -2,6 +2,8 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
+use bytes::Bytes;
+
 use super::KvNode;
 
 #[derive(Default)]
@@ -10,6 +12,10 @@ pub struct Integrity {
     pub repair: Option<String>,
     /// The damage because of which this node replaces another.
     pub replaced: Option<String>,
+    /// The first key whose value is damaged.
+    pub damaged_key: Option<Bytes>,
+    /// How many chunks were damaged when none of them belonged to the current value of a key.
+    pub spare_chunk_count: u64,
     pub comparison_count: u64,
     pub difference_count: u64,
     /// What the last comparison of the replicas has found.
@@ -18,10 +24,13 @@ pub struct Integrity {
 }
 
 impl KvNode {
-    /// A token may read `/health` without access to all keys, so with tokens only the log names the keys that differ.
+    /// A token may read `/health` without access to all keys, so with tokens only the log names keys.
+    pub fn has_secret_keys(&self) -> bool {
+        self.settings["tokens"] == true
+    }
+
     pub fn without_secret_keys(&self, text: String) -> String {
-        match text.find(" from \"").zip(text.rfind('"')).filter(|_| self.settings["tokens"] == true)
-        {
+        match text.find(" from \"").zip(text.rfind('"')).filter(|_| self.has_secret_keys()) {
             Some((start, end)) => {
                 format!("{} that the log names{}", &text[..start], &text[end + 1..])
             }

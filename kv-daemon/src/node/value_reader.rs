@@ -69,7 +69,7 @@ impl ValueReader {
         }
         let values = self.values.clone();
         let loading = self.run_with((result, memory), move |(result, _)| {
-            result.load(&values).map_err(Fault::of_reading)
+            result.load(&values).map_err(|_| Fault::damaged(result.first_unloaded_key()))
         });
         let ((mut result, memory), ()) = loading.await?;
         if kib != 0 {
@@ -112,7 +112,7 @@ impl ValueReader {
             });
             let result;
             (result, state, work) = task.await.map_err(|_| Reason::ShuttingDown)?;
-            if !matches!(result, Err(Fault::DamagedValue(_)))
+            if !matches!(result, Err(Fault::DamagedValue { .. }))
                 || REPAIR_TIMEOUT <= damaged_since.get_or_insert_with(Instant::now).elapsed()
             {
                 return Ok((state, result?));

@@ -6,20 +6,28 @@ use crate::telemetry::prometheus::MetricsWriter;
 /// What is wrong now.
 pub fn warning(node: &KvNode) -> Option<String> {
     let raft = node.raft()?;
-    let chunks = Some(raft.store.values().stats().damaged).filter(|count| *count != 0);
-    let values = chunks.map(|count| {
-        format!(
-            "{count} chunks of values are damaged here, and no peer has sent them yet: start the \
-             other members, or write those keys again; kv recover lists them"
-        )
-    });
-    let file = raft.handle.damage_report().unhealed.pop();
+    let (file, values) = (raft.handle.damage_report().unhealed.pop(), damaged_values(node));
     node.integrity()
         .differences
         .first()
         .map(|it| node.without_secret_keys(it.clone()))
         .or(file)
         .or(values)
+}
+
+fn damaged_values(node: &KvNode) -> Option<String> {
+    let (count, known) = (node.raft()?.store.values().stats().damaged, node.integrity());
+    let key =
+        known.damaged_key.as_ref().map_or(String::new(), |key| match node.has_secret_keys() {
+            true => ", such as the one that the log names".to_owned(),
+            false => format!(", such as \"{}\"", key.escape_ascii()),
+        });
+    (known.spare_chunk_count < count).then(|| {
+        format!(
+            "{count} chunks of values are damaged here, and no peer has sent them yet: start the \
+             other members, or delete or write their keys{key}"
+        )
+    })
 }
 
 /// What has been found since the start, and what was done about it.
@@ -36,13 +44,15 @@ pub fn history(node: &KvNode) -> Option<String> {
 
 pub fn add_families(text: &mut MetricsWriter, node: &KvNode) {
     let report = node.raft().map(|it| it.handle.damage_report()).unwrap_or_default();
-    let known = node.integrity();
+    let (values, known) = (damaged_values(node), node.integrity());
     let is_replacing = known.replaced.is_some() && node.raft().is_none();
-    let unhealed = report.unhealed.len() + usize::from(known.repair.is_some() || is_replacing);
+    let unhealed = report.unhealed.len()
+        + usize::from(values.is_some())
+        + usize::from(known.repair.is_some() || is_replacing);
     let found = report.found + u64::from(known.replaced.is_some() || known.repair.is_some());
     text.counter("kv_scrub_passes_total", "How often all files were read.", report.passes);
-    text.counter("kv_damage_found_total", "Damage found at the start or by scrubbing.", found);
-    text.gauge("kv_damage_unhealed", "Damaged files that the node still needs.", unhealed);
+    text.counter("kv_damage_found_total", "Damage found at the start or since.", found);
+    text.gauge("kv_damage_unhealed", "Damaged data that the node still needs.", unhealed);
     text.counter(
         "kv_comparisons_total",
         "Comparisons with other replicas.",

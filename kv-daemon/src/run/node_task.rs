@@ -23,7 +23,7 @@ use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
 use crate::spawn;
 use crate::tasks::first_level::{self, Founder};
 use crate::tasks::{
-    compare, disk_reports, import, joining, map_sync, membership, own_urls, upkeep,
+    compare, damaged_keys, disk_reports, import, joining, map_sync, membership, own_urls, upkeep,
 };
 use crate::telemetry::log_lines::node_names;
 
@@ -123,6 +123,7 @@ impl NodeTask {
         }
         spawn::task(map_sync::run(Arc::clone(&self.node)));
         spawn::task(own_urls::run(Arc::clone(&self.node), first_addresses));
+        spawn::task(damaged_keys::run(Arc::clone(&self.node)));
         spawn::task(import::run(Arc::clone(&self.node)));
         let retention = self.added.retention(self.config.quota_bytes());
         spawn::task(upkeep::run(Arc::clone(&self.node), retention));

@@ -156,7 +156,7 @@ async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> In
         clusters::send_request(node, source, request.into(), Instant::now() + timeout).await;
     match result.map_err(Fault::from_wire) {
         Ok(Answer::Shard(answer)) => Input::Answered(answer),
-        Err(Fault::DamagedValue(_)) => {
+        Err(Fault::DamagedValue { .. }) => {
             log::warn!(
                 "slots cannot move from cluster {}, because a value is damaged there: write or \
                  delete its key, which kv debug keys names",

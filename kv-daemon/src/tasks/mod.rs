@@ -1,6 +1,7 @@
 //! What a running node does in the background.
 
 pub mod compare;
+pub mod damaged_keys;
 pub mod disk_reports;
 pub mod first_level;
 pub mod import;

@@ -63,6 +63,7 @@ mod load_check;
 #[cfg(target_os = "linux")]
 mod lock_jobs;
 mod locks;
+mod lost_values;
 mod membership;
 mod membership_load;
 mod memory;

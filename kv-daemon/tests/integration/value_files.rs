@@ -17,38 +17,38 @@ use crate::support::wait_until;
 /// Longer than two parts of an upload, and no multiple of a chunk.
 const STREAMED_BYTES: usize = 4_500_000;
 
-fn value(seed: u64, length: usize) -> Vec<u8> {
+pub fn value(seed: u64, length: usize) -> Vec<u8> {
     Random::new(seed + 1).bytes(length)
 }
 
-fn start(node_count: usize, flags: &[&str]) -> Cluster {
+pub fn start(node_count: usize, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::start(node_count, flags);
     (0..node_count).for_each(|i| cluster.daemon(i).wait_ready());
     cluster
 }
 
-fn metric(cluster: &Cluster, i: usize, name: &str) -> u64 {
+pub fn metric(cluster: &Cluster, i: usize, name: &str) -> u64 {
     cluster.call(i, &Request::get("/metrics")).metric(name)
 }
 
-fn pack_dir(cluster: &mut Cluster, i: usize) -> PathBuf {
+pub fn pack_dir(cluster: &mut Cluster, i: usize) -> PathBuf {
     cluster.node_setup_mut(i).data_dir.join("values")
 }
 
 /// Afterwards the node has its values only in files.
-fn snapshot_and_kill(cluster: &mut Cluster, i: usize) {
+pub fn snapshot_and_kill(cluster: &mut Cluster, i: usize) {
     cluster.wait_caught_up(i);
     let snapshot = Request::post("/cluster/snapshot", b"");
     wait_until("a snapshot is taken", || cluster.call(i, &snapshot).status == 200);
     cluster.kill(i);
 }
 
-fn restart(cluster: &mut Cluster, i: usize) {
+pub fn restart(cluster: &mut Cluster, i: usize) {
     cluster.start_node(i);
     cluster.daemon(i).wait_ready();
 }
 
-fn damage(cluster: &mut Cluster, i: usize, value: &[u8]) {
+pub fn damage(cluster: &mut Cluster, i: usize, value: &[u8]) {
     let position = read_all(&pack_dir(cluster, i)).into_iter().find_map(|(file, bytes)| {
         let offset = bytes.windows(32).position(|it| it == &value[..32])? as u64;
         Some(FilePosition { file: pack_dir(cluster, i).join(file), offset })

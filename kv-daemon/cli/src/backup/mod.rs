@@ -90,10 +90,17 @@ async fn stream(session: &Session, mut out: impl Write) -> Result<(), CliError> 
             "there are {count} clusters, and each needs its own backup: specify a regular file"
         )));
     };
-    while let Some(bytes) = backup.next_chunk().await? {
-        out.write_all(&bytes)?;
+    loop {
+        match backup.next_chunk().await {
+            Ok(Some(bytes)) => out.write_all(&bytes)?,
+            Ok(None) => return Ok(out.flush()?),
+            // A response that breaks off has no reason. A server that has found damage tells it next time.
+            Err(error) => {
+                let refusal = moment::begin(session, &mut Sources::default()).await.err();
+                return Err(refusal.unwrap_or(error.into()));
+            }
+        }
     }
-    Ok(out.flush()?)
 }
 
 fn print_summary(session: &Session, path: &Path, backup: &Backup) -> Result<(), CliError> {

@@ -14,12 +14,18 @@ use kv_service::request::{Failure, Outcome, Reason};
 /// twice.
 pub fn status_from_failure(fault: impl Into<Fault>) -> Status {
     let fault = fault.into();
-    let is_damage = matches!(fault, Fault::DamagedValue(_));
+    let damaged_key = match &fault {
+        Fault::DamagedValue { key, .. } => Some(key.clone()),
+        Fault::Failure(_) => None,
+    };
     let Failure { reason, outcome } = fault.into();
     match (outcome, reason) {
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
         (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
-        (_, Reason::Invalid { why }) if is_damage => Status::new(Code::Internal, why),
+        (_, Reason::Invalid { why }) if damaged_key.is_some() => {
+            let key = damaged_key.flatten().map(|key| format!(": \"{}\"", key.escape_ascii()));
+            Status::new(Code::Internal, format!("{why}{}", key.unwrap_or_default()))
+        }
         (_, reason) => status_from_reason(reason),
     }
 }

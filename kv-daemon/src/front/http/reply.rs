@@ -222,15 +222,19 @@ impl From<Failure> for Box<Problem> {
 
 impl From<Fault> for Box<Problem> {
     fn from(fault: Fault) -> Box<Problem> {
-        let outcome = match fault {
+        let (key, outcome) = match fault {
             Fault::Failure(failure) => return failure.into(),
-            Fault::DamagedValue(outcome) => outcome,
+            Fault::DamagedValue { key, outcome } => (key, outcome),
         };
+        let key = key.map_or(String::new(), |key| format!(" \"{}\"", key.escape_ascii()));
         let problem = Problem::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             "value-damaged",
             "a value is damaged, and no member has sent a good copy",
-            "Try again when all members are up, or write the key anew. The node's log names the file.",
+            format!(
+                "Try again when all members are up, or delete or write the key{key}. The node's log \
+                 names the file."
+            ),
         );
         Box::new(Problem { outcome, ..*problem })
     }

@@ -153,7 +153,7 @@ impl Watcher {
             let events = call.context.require_serving()?.reader.load(events).await;
             let events = match events {
                 Ok(events) => events.into_iter().map(to_etcd_event).collect(),
-                Err(fault @ Fault::DamagedValue(_)) => {
+                Err(fault @ Fault::DamagedValue { .. }) => {
                     return Ok(ended(&status_from_failure(fault).message));
                 }
                 // After this error, clients resume their watches.
