@@ -99,3 +99,12 @@ pub fn set_replaced_dir(store: &ValueStore, disk: Arc<dyn Disk>) {
 pub fn enable_direct_io(disk: &SimulatedDisk) {
     disk.enable_direct_io();
 }
+
+/// Makes the reads of these pages of a simulated file fail with `EIO`, and of no others.
+pub fn set_unreadable_pages(
+    disk: &SimulatedDisk,
+    path: &str,
+    pages: impl IntoIterator<Item = u64>,
+) {
+    disk.set_unreadable_pages(path, pages);
+}

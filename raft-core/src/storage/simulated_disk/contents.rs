@@ -6,7 +6,7 @@
 //! on the number of unsynced sectors. Nothing here is random: `crash.rs` or the caller decides
 //! which sectors a crash loses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -47,6 +47,8 @@ pub(super) struct File {
     pub(super) stale_from: Option<(u64, u64)>,
     /// Whether simulated bit rot (`bit_rot.rs`) has damaged the file.
     pub(super) is_damaged: bool,
+    /// The numbers of the pages whose reads fail with `EIO`.
+    pub(super) unreadable_pages: BTreeSet<u64>,
     /// The number of handles to this file that running processes hold.
     pub(super) open_handle_count: u32,
 }
@@ -176,6 +178,7 @@ impl File {
         File {
             path: self.path.clone(),
             is_damaged: self.is_damaged,
+            unreadable_pages: self.unreadable_pages.clone(),
             ..File::from_durable(surviving)
         }
     }
@@ -223,6 +226,7 @@ impl File {
             overwritten_sectors: BTreeMap::new(),
             stale_from: None,
             is_damaged: false,
+            unreadable_pages: BTreeSet::new(),
             open_handle_count: 0,
         }
     }

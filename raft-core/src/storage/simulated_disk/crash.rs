@@ -135,7 +135,8 @@ fn power_failure(state: &mut State, may_damage: bool) -> CrashEffects {
         let file = state.files.get_mut(inode).expect("every name refers to a file");
         if !file.is_durable() {
             let contents = contents_after_crash(file, pattern, may_damage, rng, &mut effects);
-            *file = File { is_damaged: file.is_damaged, ..File::from_durable(contents) };
+            let (is_damaged, unreadable_pages) = (file.is_damaged, file.unreadable_pages.clone());
+            *file = File { is_damaged, unreadable_pages, ..File::from_durable(contents) };
         }
         file.path = path.as_str().into();
     }

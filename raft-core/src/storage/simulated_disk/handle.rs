@@ -11,6 +11,7 @@ use super::state::{Failure, State, disk_full_error};
 use super::tree::{Change, not_found_error, parent_dir};
 use super::{OpKind, SimulatedDisk};
 use crate::storage::disk::{Disk, DiskFile};
+use crate::storage::format::PAGE;
 
 struct OpenFile {
     disk: SimulatedDisk,
@@ -150,11 +151,15 @@ impl DiskFile for OpenFile {
         let mut state = self.disk.state();
         state.check_running(self.process)?;
         state.check_planned_faults(OpKind::Read)?;
-        let File { live, stale_from, .. } = state.file(self.inode);
+        let File { live, stale_from, unreadable_pages, .. } = state.file(self.inode);
         let end = offset.checked_add(buf.len() as u64);
         if end.is_none_or(|end| live.len < end) {
             let text = "the file ends before the end of the read";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
+        }
+        let pages = offset / PAGE as u64..(offset + buf.len() as u64).div_ceil(PAGE as u64);
+        if !buf.is_empty() && unreadable_pages.range(pages).next().is_some() {
+            return Err(rustix::io::Errno::IO.into());
         }
         live.read(offset, buf);
         if let Some((_, from)) = stale_from.filter(|(writer, _)| *writer != self.process) {

@@ -285,6 +285,10 @@ impl SimulatedDisk {
         self.state().has_direct_io = true;
     }
 
+    pub(crate) fn set_unreadable_pages(&self, path: &str, pages: impl IntoIterator<Item = u64>) {
+        self.state().live_file(path).unreadable_pages = pages.into_iter().collect();
+    }
+
     /// Creates a durable file, replacing any file with this name.
     pub fn put_file(&self, path: &str, contents: &[u8]) {
         self.state().put_durable_file(path, contents);
