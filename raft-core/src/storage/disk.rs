@@ -12,7 +12,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use self::open_file::OpenFile;
-use super::error::StorageError;
+use super::error::{StorageError, is_unreadable};
+use super::format::PAGE;
 
 /// A large file is written, or truncated, in steps of this size, with a sync after each step.
 ///
@@ -101,7 +102,7 @@ impl dyn Disk + '_ {
         };
         let length = file.len().map_err(self.error_mapper("read", path))?.min(bytes_max as u64 + 1);
         let mut contents = vec![0; length as usize];
-        file.read_at(0, &mut contents).map_err(self.error_mapper("read", path))?;
+        file.read_up_to_damage(&self.display_path(path), 0, &mut contents)?;
         Ok(Some(contents))
     }
 
@@ -164,6 +165,27 @@ pub trait DiskFile: Send {
 }
 
 impl dyn DiskFile + '_ {
+    /// Like [`DiskFile::read_at`]. An unreadable page is damage at its offset, and `buf` then has the
+    /// bytes before it.
+    pub(super) fn read_up_to_damage(
+        &self,
+        display_path: &str,
+        mut offset: u64,
+        mut buf: &mut [u8],
+    ) -> Result<(), StorageError> {
+        let error_at = |offset| move |error| StorageError::of_read(display_path, offset, error);
+        match self.read_at(offset, buf) {
+            Err(error) if is_unreadable(&error) => {}
+            result => return result.map_err(error_at(offset)),
+        }
+        while !buf.is_empty() {
+            let (part, rest) = buf.split_at_mut(buf.len().min(PAGE - offset as usize % PAGE));
+            self.read_at(offset, part).map_err(error_at(offset))?;
+            (offset, buf) = (offset + part.len() as u64, rest);
+        }
+        Ok(())
+    }
+
     /// Like [`DiskFile::write_zeroes`], in steps that delay a sync of the log only a little. Calls `rest`
     /// between them, with the number of bytes that are left.
     pub(super) fn write_zeroes_in_steps(

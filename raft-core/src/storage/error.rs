@@ -122,12 +122,16 @@ impl StorageError {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 StorageError::NoSpace { file }
             }
-            _ if op == "read"
-                && source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) =>
-            {
-                StorageError::damage(file, 0, "readable sectors from here on", source.to_string())
-            }
+            _ if op == "read" && is_unreadable(&source) => StorageError::of_read(file, 0, source),
             _ => StorageError::Io { file, op, source: Arc::new(source) },
+        }
+    }
+
+    /// The error of a read at `offset`.
+    pub(super) fn of_read(file: impl Into<String>, offset: u64, source: io::Error) -> StorageError {
+        match is_unreadable(&source) {
+            true => StorageError::damage(file, offset, "a readable sector", source.to_string()),
+            false => StorageError::io(file, "read", source),
         }
     }
 
@@ -252,4 +256,9 @@ impl Error for StorageError {
             _ => None,
         }
     }
+}
+
+/// Whether a read has failed because of the sectors that it asked for.
+pub(super) fn is_unreadable(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }

@@ -21,13 +21,15 @@ pub enum Founding {
 }
 
 impl Founding {
-    /// Reads the file. Text that is no cluster id still fences the node.
+    /// Reads the file. A damaged one still fences the node.
     pub fn load(disk: &dyn Disk) -> Result<Founding, StorageError> {
         let parse = |bytes| hex_id::parse(str::from_utf8(bytes).ok()?).map(ClusterId);
-        Ok(match &disk.read_small(FILE, 16)? {
-            None => Founding::Deliberate,
-            Some(bytes) if bytes.is_empty() => Founding::Alone,
-            Some(bytes) => Founding::Fenced(parse(bytes).unwrap_or(ClusterId(0))),
+        Ok(match &disk.read_small(FILE, 16) {
+            Ok(None) => Founding::Deliberate,
+            Ok(Some(bytes)) if bytes.is_empty() => Founding::Alone,
+            Ok(Some(bytes)) => Founding::Fenced(parse(bytes).unwrap_or(ClusterId(0))),
+            Err(error) if error.is_damage() => Founding::Fenced(ClusterId(0)),
+            Err(error) => return Err(error.clone()),
         })
     }
 

@@ -65,7 +65,7 @@ pub(crate) fn owner_of(disk: &Arc<dyn Disk>) -> Option<FileOwner> {
         return Some(FileOwner { cluster: meta.cluster?, node: meta.node_id });
     }
     let in_log = segments(&**disk).ok()?.into_iter().find_map(|sequence| {
-        let page = disk.read_small(&segment_path(sequence), PAGE).ok()??;
+        let page = disk.read_small(&segment_path(sequence), PAGE - 1).ok()??;
         Some(SegmentHeader::decode(page.get(..PAGE)?).ok()?.owner)
     });
     in_log.or_else(|| {

@@ -113,7 +113,7 @@ pub(super) fn read_segment(
     bytes.resize(header.length as usize, 0);
     // The log is written past the cache, where outdated zeroes would look like its end.
     file.forget_cached();
-    file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", &segment_path(sequence)))?;
+    file.read_up_to_damage(&disk.display_path(&segment_path(sequence)), 0, &mut bytes)?;
     Ok((header, bytes))
 }
 
@@ -132,7 +132,7 @@ pub(super) fn open_segment(
         return Err(StorageError::damage(display_path, 0, "a segment header of 4096 bytes", found));
     }
     let mut bytes = vec![0; PAGE];
-    file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", &path))?;
+    file.read_up_to_damage(&display_path, 0, &mut bytes)?;
 
     let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
         HeaderError::Damaged(damage) => {

@@ -15,8 +15,10 @@ const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Empty if the file is missing or damaged: the next [`update`] writes it again.
 pub(crate) fn load(disk: &dyn Disk) -> Result<StoredTypes, StorageError> {
-    let Some(bytes) = disk.read_small(FILE, FILE_BYTES_MAX)? else {
-        return Ok(StoredTypes::default());
+    let bytes = match disk.read_small(FILE, FILE_BYTES_MAX).transpose() {
+        None => return Ok(StoredTypes::default()),
+        Some(Err(error)) if error.is_damage() => Vec::new(),
+        Some(bytes) => bytes?,
     };
     let checked =
         bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it).to_le_bytes() == **crc);

@@ -177,6 +177,19 @@ fn a_damaged_or_missing_record_of_the_types_is_written_again() {
     }
 }
 
+#[test]
+fn an_unreadable_record_of_the_types_is_written_again() {
+    let (network, disk) = (InMemoryNetwork::new(), SimulatedDisk::default());
+    let open = || {
+        let (options, transport) = (MemberOptions::form(["d:1"]), network.bind("d:1"));
+        Node::open_member_on(disk.start_process(), options, program::<Original, ()>(), transport)
+    };
+    drop(open().unwrap());
+    raft_core::internal::set_unreadable_pages(&disk, "TYPES", [0]);
+    drop(open().unwrap());
+    disk.start_process().open("TYPES").unwrap().read_at(0, &mut [0]).unwrap();
+}
+
 /// Stores its commands as JSON, and still reads those of `Program<Original>`.
 #[derive(Default, Serialize, Deserialize)]
 struct JsonProgram(u32, Option<()>);

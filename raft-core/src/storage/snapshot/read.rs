@@ -83,7 +83,7 @@ impl SnapshotReader {
                 ));
             }
             let mut bytes = vec![0; length];
-            file.read_at(0, &mut bytes).map_err(disk.error_mapper("read", path))?;
+            file.read_up_to_damage(&display_path, 0, &mut bytes)?;
             Ok(bytes)
         };
         let page = read_prefix(PAGE_BYTES)?;
@@ -222,8 +222,7 @@ impl SnapshotReader {
             return Ok(None);
         };
         let mut bytes = vec![0; length];
-        let result = self.file.read_at(self.header_length + offset, &mut bytes);
-        result.map_err(|error| StorageError::io(self.display_path.clone(), "read", error))?;
+        self.file.read_up_to_damage(&self.display_path, self.header_length + offset, &mut bytes)?;
         Ok(Some(bytes.into()))
     }
 
@@ -276,8 +275,14 @@ impl SnapshotReader {
         let new_buffer_bytes = bytes_left.min(BUFFER_BYTES.max(needed_bytes as u64));
         self.buffer.resize(new_buffer_bytes as usize, 0);
         let file_offset = self.header_length + self.body_offset + buffered_bytes as u64;
-        let result = self.file.read_at(file_offset, &mut self.buffer[buffered_bytes..]);
-        result.map_err(|error| StorageError::io(self.display_path.clone(), "read", error))
+        let unread = &mut self.buffer[buffered_bytes..];
+        self.file.read_up_to_damage(&self.display_path, file_offset, unread).or_else(|error| {
+            // Damage in the bytes that are only read ahead does not concern this part.
+            let end =
+                if let StorageError::Damage { offset, .. } = error { offset } else { file_offset };
+            self.buffer.truncate(buffered_bytes + (end - file_offset) as usize);
+            if needed_bytes <= self.buffer.len() { Ok(()) } else { Err(error) }
+        })
     }
 
     fn advance(&mut self, bytes: usize) {

@@ -98,9 +98,12 @@ impl SnapshotReceiver {
             return Err(ReceiveError::Invalid(Malformed::new(text)));
         }
         self.temp_file.sync()?;
-        let mut reader = SnapshotReader::open(&self.snapshots, self.temp_file.path(), Vec::new())?;
-        match self.snapshots.pin_manifest(&mut reader).and_then(|pin| reader.verify().map(|_| pin))
-        {
+        let reader = SnapshotReader::open(&self.snapshots, self.temp_file.path(), Vec::new());
+        let verified = reader.and_then(|mut reader| {
+            let pin = self.snapshots.pin_manifest(&mut reader)?;
+            reader.verify().map(|_| pin)
+        });
+        match verified {
             Ok(Some(pin)) if !pin.is_durable() => {
                 return Err(ReceiveError::Invalid(Malformed::new(
                     "some of its values are missing",
