@@ -43,6 +43,10 @@ impl DataDirOpener {
         let disk: Arc<dyn Disk> = Arc::new(FileDisk::read_only(dir));
         match meta::is_encrypted(&*disk)? {
             true => self.with_encryption(disk),
+            // Without its KEY, an encrypted directory seems to have a damaged META.
+            false if load_meta(&*disk).is_err_and(|it| it.is_damage()) => {
+                Ok(self.with_encryption(Arc::clone(&disk)).unwrap_or(disk))
+            }
             false => Ok(disk),
         }
     }
@@ -52,7 +56,9 @@ impl DataDirOpener {
         let Some(secret) = &self.secret else { return Ok(disk) };
         let open = |secret: &[u8]| EncryptedDisk::open(disk.clone(), secret);
         let opened = open(secret).or_else(|error| match error {
-            StorageError::WrongSecret { .. } => {
+            StorageError::WrongSecret { .. }
+            | StorageError::NotEncrypted { .. }
+            | StorageError::Damage { .. } => {
                 other_forms(secret).iter().find_map(|it| open(it.as_bytes()).ok()).ok_or(error)
             }
             error => Err(error),

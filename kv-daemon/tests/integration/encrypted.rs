@@ -93,6 +93,27 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     assert_eq!(daemon.read_value("/kv/color").as_deref(), Some(PLAINTEXT.as_bytes()));
 }
 
+#[test]
+fn a_directory_that_has_lost_its_key_file_is_recovered_and_started() {
+    let sandbox = Sandbox::new();
+    let key_path = write_key_file(&sandbox, "key", 7);
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
+    setup.flags = encryption_flags(&key_path);
+    let mut daemon = setup.start();
+    daemon.wait_ready();
+    daemon.put("/kv/color", PLAINTEXT.as_bytes());
+    daemon.kill();
+    fs::remove_file(setup.data_dir.join("KEY")).expect("the file exists");
+
+    let (data_dir, key) = (setup.data_dir.display().to_string(), key_path.display().to_string());
+    let output = kv(&["recover", &data_dir, "--yes", "--encryption-key-file", &key]);
+    assert!(output.code == Some(0) && !output.stderr.contains("META"), "{output:?}");
+    assert!(!setup.data_dir.join("KEY").exists(), "a recovery changes no directory that it reads");
+    let mut daemon = setup.start();
+    daemon.wait_ready();
+    assert_eq!(daemon.read_value("/kv/color").as_deref(), Some(PLAINTEXT.as_bytes()));
+}
+
 /// A node whose log is damaged sets its data directory aside and rejoins with a new one. The new
 /// directory must be encrypted too.
 #[test]

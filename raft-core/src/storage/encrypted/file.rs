@@ -19,8 +19,9 @@
 //! two, the file ends somewhere between its old and its new end. Callers already handle that case,
 //! because a crash can do the same to an unencrypted file.
 //!
-//! The header needs no checksum. A damaged header makes reads return wrong bytes, and the checksums
-//! inside the contents reveal the damage.
+//! The header needs no checksum: its damage appears as damage to the contents, whose checksums reveal
+//! it. A wrong length changes only where in the last stored sector the file ends. A wrong salt garbles
+//! every sector that is not zero, and an unreadable header makes those sectors unreadable.
 
 use std::cell::{Cell, OnceCell};
 use std::io;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use super::Secrets;
 use super::cipher::{FileCipher, Salt};
 use crate::storage::disk::DiskFile;
+use crate::storage::error::is_unreadable;
 use crate::storage::format::{PAGE, SECTOR, is_zero, u64_at};
 
 /// Where the contents begin in the stored file.
@@ -38,6 +40,10 @@ pub const HEADER_PAGE_BYTES: u64 = PAGE as u64;
 /// How many bytes are encrypted and written at once. This limits the extra memory for the encrypted
 /// copy of the data.
 const WRITE_PART_BYTES: u64 = 256 << 10;
+
+/// A handle gives up on an unreadable header after this many reads. Each may take a disk seconds, and
+/// a salvage would try once for each page.
+const HEADER_FAILURES_MAX: u8 = 2;
 
 const SECTOR_BYTES: u64 = SECTOR as u64;
 const LENGTH_OFFSET: usize = SECTOR;
@@ -58,13 +64,14 @@ pub(super) struct EncryptedFile {
     /// offset need not read the length from the header. Log files are preallocated with zeroes, so
     /// writes to the log benefit from this shortcut.
     known_length_min: Cell<u64>,
+    header_failures: Cell<u8>,
     buffer: Vec<u8>,
 }
 
 impl EncryptedFile {
     pub(super) fn new(inner: Box<dyn DiskFile>, secrets: Arc<Secrets>) -> EncryptedFile {
-        let (cipher, known_length_min) = (OnceCell::new(), Cell::new(0));
-        EncryptedFile { inner, secrets, cipher, known_length_min, buffer: Vec::new() }
+        let (cipher, known_length_min, header_failures, buffer) = Default::default();
+        EncryptedFile { inner, secrets, cipher, known_length_min, header_failures, buffer }
     }
 
     fn read_header(&self) -> io::Result<Header> {
@@ -73,10 +80,17 @@ impl EncryptedFile {
         if stored_bytes < bytes.len() as u64 {
             return Ok(Header::default());
         }
-        self.inner.read_at(0, &mut bytes)?;
-        let header = Header::decode(&bytes, stored_bytes);
-        self.known_length_min.set(header.length);
-        Ok(header)
+        while self.header_failures.get() < HEADER_FAILURES_MAX {
+            match self.inner.read_at(0, &mut bytes) {
+                Err(error) if is_unreadable(&error) => self.header_failures.update(|it| it + 1),
+                result => {
+                    let header = result.map(|()| Header::decode(&bytes, stored_bytes))?;
+                    self.known_length_min.set(header.length);
+                    return Ok(header);
+                }
+            }
+        }
+        Err(rustix::io::Errno::IO.into())
     }
 
     fn cipher(&self) -> io::Result<&FileCipher> {
@@ -85,6 +99,14 @@ impl EncryptedFile {
         }
         let salt = self.read_header()?.salt;
         Ok(self.cipher.get_or_init(|| FileCipher::new(&self.secrets.secret, &salt)))
+    }
+
+    /// Sectors of zeroes need no salt.
+    fn decrypt(&self, first_sector: u64, sectors: &mut [u8]) -> io::Result<()> {
+        if !is_zero(sectors) {
+            self.cipher()?.decrypt(first_sector, sectors);
+        }
+        Ok(())
     }
 
     /// Makes sure that the header has a salt, and a length of at least `end`.
@@ -132,7 +154,7 @@ impl EncryptedFile {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok([0; SECTOR]),
             read => read?,
         }
-        self.cipher()?.decrypt(sector_number, &mut sector);
+        self.decrypt(sector_number, &mut sector)?;
         Ok(sector)
     }
 
@@ -170,6 +192,10 @@ impl DiskFile for EncryptedFile {
     }
 
     fn bypass_cache(&mut self) -> bool {
+        // Writes are coming, and must not depend on a header that is damaged by then.
+        if self.len().is_ok_and(|length| 0 < length) {
+            let _ = self.cipher();
+        }
         self.inner.bypass_cache()
     }
 
@@ -193,7 +219,7 @@ impl DiskFile for EncryptedFile {
         let (whole_sectors, partial_last) = rest.split_at_mut(rest.len() / SECTOR * SECTOR);
         if !whole_sectors.is_empty() {
             self.inner.read_at(sector_offset(sector_number), whole_sectors)?;
-            self.cipher()?.decrypt(sector_number, whole_sectors);
+            self.decrypt(sector_number, whole_sectors)?;
             sector_number += (whole_sectors.len() / SECTOR) as u64;
         }
         if !partial_last.is_empty() {
@@ -238,7 +264,10 @@ impl DiskFile for EncryptedFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.read_header()?.length)
+        match self.read_header() {
+            Err(error) if is_unreadable(&error) => self.inner.len().map(bytes_in_sectors),
+            header => header.map(|it| it.length),
+        }
     }
 }
 
@@ -253,15 +282,16 @@ impl Header {
         bytes
     }
 
-    /// Decodes the header of a file that occupies `stored_bytes` on disk. The length is limited to
-    /// the sectors that are really stored. If a crash has lost the salt, the file is empty.
+    /// Decodes the header of a file that occupies `stored_bytes` on disk. The file ends in the last
+    /// sector that is really stored. If a crash has lost the salt, the file is empty.
     fn decode(bytes: &[u8; Header::BYTES], stored_bytes: u64) -> Header {
         let salt = *bytes.first_chunk().expect("the salt comes first");
         if salt == Salt::default() {
             return Header::default();
         }
-        let sector_count = stored_bytes.saturating_sub(HEADER_PAGE_BYTES) / SECTOR_BYTES;
-        Header { salt, length: u64_at(bytes, LENGTH_OFFSET).min(sector_count * SECTOR_BYTES) }
+        let length_max = bytes_in_sectors(stored_bytes);
+        let length_min = length_max.saturating_sub(SECTOR_BYTES - 1);
+        Header { salt, length: u64_at(bytes, LENGTH_OFFSET).clamp(length_min, length_max) }
     }
 }
 
@@ -284,6 +314,11 @@ pub fn encrypt_file(secret: &[u8], salt: [u8; 32], contents: &[u8]) -> Vec<u8> {
     sectors.resize(contents.len().next_multiple_of(SECTOR), 0);
     FileCipher::new(secret, &salt).encrypt(0, &mut sectors);
     [&header[..], &[0; PAGE - Header::BYTES], &sectors].concat()
+}
+
+/// The size of the whole sectors of contents in a file that occupies `stored_bytes` on disk.
+fn bytes_in_sectors(stored_bytes: u64) -> u64 {
+    stored_bytes.saturating_sub(HEADER_PAGE_BYTES) / SECTOR_BYTES * SECTOR_BYTES
 }
 
 /// Where a sector of the contents is in the stored file.

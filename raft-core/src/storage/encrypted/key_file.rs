@@ -2,8 +2,8 @@
 //! which the directory was encrypted. Despite its name, the file contains no key.
 //!
 //! KEY is written once, before any other file: first under a temporary name, then synced and
-//! renamed. No encryption key is derived from KEY. So a lost KEY can be replaced with a copy from
-//! any other directory that uses the same secret.
+//! renamed. No encryption key is derived from KEY. So a lost KEY can be written again, or replaced
+//! with a copy from any other directory that uses the same secret.
 //!
 //! ```text
 //! KEY         0  magic         8  "RAFT-KEY"

@@ -30,6 +30,7 @@ use self::key_file::KeyFile;
 use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::meta::{self, KEY_FILE};
+use super::salvage;
 
 /// The minimum length of a secret. The secret must be random, not a password: there is no key
 /// stretching, so a password could be found by brute force.
@@ -74,7 +75,8 @@ impl EncryptedDisk {
     ///
     /// Fails if the secret is too short ([`StorageError::ShortSecret`]), if it is the wrong one for
     /// this directory ([`StorageError::WrongSecret`]), or if the directory has unencrypted files
-    /// ([`StorageError::NotEncrypted`]). In these cases nothing is changed.
+    /// ([`StorageError::NotEncrypted`]). In these cases nothing is changed. A KEY that is damaged or
+    /// lost is written again, if the secret decrypts the files of a cluster's member.
     pub fn open(inner: Arc<dyn Disk>, secret: &[u8]) -> Result<EncryptedDisk, StorageError> {
         let mut salt_seed = [0; 32];
         getrandom::fill(&mut salt_seed).map_err(|error| {
@@ -100,18 +102,48 @@ impl EncryptedDisk {
             return Err(StorageError::ShortSecret { bytes, bytes_min });
         }
         let secrets = Secrets { secret: secret.to_vec(), salt_seed, salt_count: AtomicU64::new(0) };
-        let key_file = match KeyFile::load(&*inner)? {
-            Some(key_file) => key_file,
-            None => create_key_file(&*inner, &secrets)?,
-        };
-        if !key_file.matches_secret(secret) {
-            return Err(StorageError::WrongSecret { file: inner.display_path(KEY_FILE) });
-        }
+        let disk = EncryptedDisk { inner, secrets: Arc::new(secrets) };
+        disk.check_secret().or_else(|error| disk.repair_key_file(error))?;
         // KEY has to be durable before the first encrypted file is written. Otherwise a crash could
         // leave encrypted files in a directory that looks unencrypted. Sync even if KEY existed:
         // the process that created KEY may have died before it synced the directory.
-        inner.sync_dir("").map_err(inner.error_mapper("sync", KEY_FILE))?;
-        Ok(EncryptedDisk { inner, secrets: Arc::new(secrets) })
+        disk.inner.sync_dir("").map_err(disk.inner.error_mapper("sync", KEY_FILE))?;
+        Ok(disk)
+    }
+
+    fn check_secret(&self) -> Result<(), StorageError> {
+        let key_file = match KeyFile::load(&*self.inner)? {
+            Some(key_file) => key_file,
+            None => create_key_file(&*self.inner, &self.secrets)?,
+        };
+        match key_file.matches_secret(&self.secrets.secret) {
+            true => Ok(()),
+            false => Err(StorageError::WrongSecret { file: self.display_path(KEY_FILE) }),
+        }
+    }
+
+    /// KEY only checks the secret, and a file that has valid checksums after its decryption does that
+    /// as well. Without such a file, `error` stands.
+    fn repair_key_file(&self, error: StorageError) -> Result<(), StorageError> {
+        let file = self.display_path(KEY_FILE);
+        let why = match &error {
+            StorageError::Damage { .. } => error.message_without_advice(),
+            StorageError::WrongSecret { .. } => format!("{file} is that of another secret"),
+            StorageError::NotEncrypted { .. } | StorageError::Locked { .. } => {
+                format!("{file} is missing")
+            }
+            _ => return Err(error),
+        };
+        let (inner, secrets) = (Arc::clone(&self.inner), Arc::clone(&self.secrets));
+        let files: Arc<dyn Disk> = Arc::new(EncryptedDisk { inner, secrets });
+        salvage::owner_of(&files).ok_or(error)?;
+        let key_file = KeyFile::new(&self.secrets.secret, self.secrets.new_salt());
+        match meta::lock(&*self.inner).and_then(|_lock| key_file.store(&*self.inner)) {
+            Ok(()) => log::warn!("{why}; it was written anew"),
+            // The directory may be read-only, or in use.
+            Err(error) => log::warn!("{why}; the data is read without it: {error}"),
+        }
+        Ok(())
     }
 
     fn wrap_file(&self, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
