@@ -77,6 +77,7 @@ impl ValueJob {
             }
             Task::Reread { ids, searches_logs } => {
                 ids.iter().for_each(|id| store.reread(*id));
+                packs.search_scanned();
                 if *searches_logs {
                     salvage::supply_values(snapshots.disk(), snapshots.owner(), store);
                     let search_other_log = store.sources().search_other_log.clone();

@@ -28,6 +28,8 @@ struct Shared {
 struct State {
     /// Segments and snapshots. The value store knows the packs.
     files: Vec<FileId>,
+    /// For each of `files`: the salt of the segment, or the digest of the snapshot.
+    fingerprints: Vec<u64>,
     /// Those of `files` that were removed to free their values.
     retired: Vec<FileId>,
     /// The current segment, and how much of it is synced.
@@ -86,13 +88,13 @@ impl Findings {
 
     pub(crate) fn set_files(
         &self,
-        files: impl Iterator<Item = FileId> + Clone,
+        files: impl Iterator<Item = (FileId, u64)> + Clone,
         log_end: (u64, u64),
     ) {
         let state = &mut *self.state();
         state.log_end = log_end;
-        if !files.clone().eq(state.files.iter().copied()) {
-            state.files = files.collect();
+        if !files.clone().eq(state.files.iter().copied().zip(state.fingerprints.iter().copied())) {
+            (state.files, state.fingerprints) = files.unzip();
             state.retired.retain(|file| state.files.contains(file));
             state.damaged.retain(|file, _| state.files.contains(file));
             if state.damaged.is_empty() && self.0.has_any.swap(false, Ordering::Relaxed) {
@@ -108,6 +110,11 @@ impl Findings {
 
     pub(crate) fn files(&self) -> Vec<FileId> {
         self.state().files.clone()
+    }
+
+    pub(crate) fn fingerprint(&self, file: FileId) -> Option<u64> {
+        let state = self.state();
+        state.files.iter().position(|it| *it == file).map(|at| state.fingerprints[at])
     }
 
     pub(crate) fn is_worth_reading(&self, file: FileId) -> bool {

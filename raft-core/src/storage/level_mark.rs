@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::meta::{META_FILE, Meta, format_of_level};
+use super::salvage;
 use crate::level::LevelReport;
 use crate::types::NodeId;
 
@@ -79,12 +80,27 @@ impl LevelMark {
         Ok(changed)
     }
 
-    /// Writes META again if it is damaged, and then returns the damage.
+    /// Writes META again if it is damaged, missing or another one, and then returns the damage.
     pub(super) fn scrub(&self) -> Option<StorageError> {
         let stored = self.lock();
         let (disk, meta) = stored.as_ref()?;
-        disk.open(META_FILE).ok()?.forget_cached();
-        let damage = Meta::load_up_to_level(&**disk, u32::MAX).err().filter(|it| it.is_damage())?;
+        let _ = disk.open(META_FILE).map(|file| file.forget_cached());
+        let wrong = |found| {
+            StorageError::damage(disk.display_path(META_FILE), 0, "this node's identity", found)
+        };
+        let damage = match Meta::load_up_to_level(&**disk, u32::MAX) {
+            // An update that has failed may have stored its higher format.
+            Ok(Some(found))
+                if Meta { format: found.format.min(meta.format), ..found.clone() } == *meta =>
+            {
+                return None;
+            }
+            Ok(Some(_)) => wrong("another one"),
+            // A directory that is being deleted is left alone.
+            Ok(None) if salvage::segments(&**disk).ok()?.is_empty() => return None,
+            Ok(None) => wrong("no such file"),
+            Err(error) => Some(error).filter(StorageError::is_damage)?,
+        };
         meta.store(&**disk).ok().map(|()| damage)
     }
 

@@ -541,7 +541,8 @@ impl Storage {
 
     /// Tells the scrubber which files are needed.
     fn list_files(&self) {
-        let snapshots = self.state.marked_snapshots.iter().map(|it| FileId::Snapshot(it.position));
+        let marks = self.state.marked_snapshots.iter();
+        let snapshots = marks.map(|it| (FileId::Snapshot(it.position), it.digest));
         self.snapshots.findings().set_files(self.wal.files().chain(snapshots), self.wal.end());
     }
 }

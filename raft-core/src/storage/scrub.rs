@@ -1,5 +1,6 @@
 //! Reads all files of a running node again and again, so that damage is found while the node still
-//! has its state. The scrubber only reports to [`Findings`]: a new snapshot retires a damaged segment
+//! has its state. Each file is checked against its own checksums, and against what the node knows of
+//! it, so that another valid file cannot pass for it. The scrubber only reports to [`Findings`]: a new snapshot retires a damaged segment
 //! or snapshot, and peers replace a damaged value.
 
 use std::time::Duration;
@@ -111,21 +112,34 @@ impl Scrubber {
     fn open(&self, id: FileId) -> Result<Cursor, StorageError> {
         let disk = self.snapshots.disk();
         let forget_cached = |path: String| _ = disk.open(&path).map(|file| file.forget_cached());
+        let check = |path: String, name: &str, found: u64| match self.findings().fingerprint(id) {
+            Some(known) if known != found => {
+                let [known, found] = [known, found].map(|it| format!("the {name} {it:016x}"));
+                Err(StorageError::damage(disk.display_path(&path), 0, known, found))
+            }
+            _ => Ok(()),
+        };
         Ok(match id {
             FileId::Segment(sequence) => {
                 forget_cached(segment_path(sequence));
                 let (header, file) = open_segment(disk, self.snapshots.owner(), sequence)?;
+                // The log may be replacing an empty segment by a larger one.
+                if (PAGE as u64) < self.findings().synced_bytes(sequence) {
+                    check(segment_path(sequence), "salt", header.salt)?;
+                }
                 Cursor::Segment { file, header, offset: PAGE as u64 }
             }
             FileId::Snapshot(position) => {
                 forget_cached(snapshot::path_of(position));
-                Cursor::Snapshot(Box::new(self.snapshots.reader(position)?))
+                let reader = self.snapshots.reader(position)?;
+                check(snapshot::path_of(position), "digest", reader.meta().digest)?;
+                Cursor::Snapshot(Box::new(reader))
             }
             FileId::Pack(number) => {
-                let ids = self.snapshots.packs().expect("the pack was listed").begin_scrub(number);
-                let ids =
-                    ids.map_err(|why| self.findings().note(format!("{why}; it is rewritten")));
-                Cursor::Pack(number, ids.unwrap_or_default().into_iter())
+                let packs = self.snapshots.packs().expect("the pack was listed");
+                let (ids, damage) = packs.begin_scrub(number);
+                damage.inspect(|why| self.findings().note(format!("{why}; it is rewritten")));
+                Cursor::Pack(number, ids.into_iter())
             }
         })
     }

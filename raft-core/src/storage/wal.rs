@@ -389,8 +389,9 @@ impl Wal {
         StorageStats { segments: self.segments.len(), wal_bytes: segment_lengths.chain(next).sum() }
     }
 
-    pub fn files(&self) -> impl Iterator<Item = FileId> + Clone {
-        self.segments.iter().map(|info| FileId::Segment(info.header.sequence))
+    /// The segments, each with its salt.
+    pub fn files(&self) -> impl Iterator<Item = (FileId, u64)> + Clone {
+        self.segments.iter().map(|info| (FileId::Segment(info.header.sequence), info.header.salt))
     }
 
     pub fn current_file(&self) -> FileId {

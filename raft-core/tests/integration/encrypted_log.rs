@@ -13,7 +13,7 @@ use raft_core::storage::simulated_disk::SimulatedDisk;
 
 const SECRET: &[u8] = &[3; 32];
 
-const ENCRYPTED: FileEncoding = FileEncoding {
+pub const ENCRYPTED: FileEncoding = FileEncoding {
     open: open_encrypted,
     header_bytes: HEADER_PAGE_BYTES,
     decode: |stored| decrypt_file(SECRET, stored),

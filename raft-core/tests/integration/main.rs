@@ -10,6 +10,8 @@ mod codec_golden;
 mod codec_props;
 mod core_props;
 #[cfg(feature = "encryption")]
+mod damaged_files;
+#[cfg(feature = "encryption")]
 mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;

@@ -1,7 +1,5 @@
 //! The repair of one log from a peer: for damage at every place, and a crash after every operation.
 
-use std::sync::Arc;
-
 use raft_core::cluster::Settings;
 use raft_core::config::Config;
 use raft_core::integrity::Notice;
@@ -19,9 +17,9 @@ use crate::node_support::CommandList;
 use crate::wal_support::*;
 
 /// A log of several segments with a truncation and two votes. Its last batch has only the last vote.
-fn sample_disk() -> SimulatedDisk {
+pub fn sample_disk() -> SimulatedDisk {
     let disk = formed_disk();
-    meta().store(&*disk.start_process()).unwrap();
+    meta().store(&*stored::open_node_disk(&disk).unwrap()).unwrap();
     let (mut storage, _) = open_storage(&disk).unwrap();
     let replacing = Write {
         hard_state: Some(voted_in_term(2)),
@@ -38,7 +36,7 @@ fn sample_disk() -> SimulatedDisk {
 }
 
 /// `None` if the repair has to wait.
-fn open_or_repair(
+pub fn open_or_repair(
     disk: &SimulatedDisk,
     peer: &SimulatedDisk,
 ) -> Result<Option<RecoveredState>, StorageError> {
@@ -46,11 +44,11 @@ fn open_or_repair(
         Err(error) if error.is_damage() => error,
         result => return result.map(|it| Some(it.1)),
     };
-    let dir = DataDir::open(disk.start_process(), None, 0)?;
+    let dir = DataDir::open(stored::open_node_disk(disk)?, None, 0)?;
     let mut repair =
         Repair::begin(&dir, &damage, options(99), (String::new(), Settings::default()), Time(0))?;
     repair.add_peer("peer:1".to_owned());
-    let source = Source::new(Arc::new(peer.clone()));
+    let source = Source::new(stored::open_node_disk(peer)?);
     loop {
         match repair.step(Time(0))? {
             repair::Step::Ask(_, query, _) => repair.on_answer(source.answer(&query, None))?,

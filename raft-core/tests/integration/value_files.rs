@@ -1,6 +1,9 @@
 //! Values in files, with a small map as the state machine: packing, collection, crashes, damage,
 //! catching up and recovery.
 
+#[cfg(feature = "encryption")]
+mod damaged_packs;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,6 +29,7 @@ use raft_core::types::{AdminRequestId, ClusterId, Index, ProposalId, Term, Time}
 use raft_core::values::{ValueId, ValueMessage, ValueStats, ValueStore};
 
 use crate::node_support::{TIMEOUT, member, options};
+use crate::wal_support::stored::open_node_disk;
 
 const VALUE_BYTES: u64 = 500;
 
@@ -139,7 +143,8 @@ fn damage(disk: &SimulatedDisk, key: u8) -> String {
 /// The state in a directory, with everything in its log applied.
 fn stored(disk: &SimulatedDisk) -> Map {
     let mut map = Map::new();
-    StoppedNode::open(Arc::new(disk.image_with_all_changes())).unwrap().restore(&mut map).unwrap();
+    let image = open_node_disk(&disk.image_with_all_changes()).unwrap();
+    StoppedNode::open(image).unwrap().restore(&mut map).unwrap();
     map
 }
 
@@ -201,7 +206,7 @@ impl Cluster {
     fn start(&mut self, node: usize) {
         self.running.remove(&node);
         let (id, me) = member(node as u64 + 1);
-        let disk = self.disks[node].start_process();
+        let disk = open_node_disk(&self.disks[node]).unwrap();
         let mut dir = DataDir::open(disk.clone(), Some(&me.name), id.0).unwrap();
         if dir.meta().cluster.is_none() {
             let membership = Membership::of_voters((1..=self.disks.len() as u64).map(member));

@@ -87,27 +87,57 @@ impl Packs {
         let needs_rewrite = was_scanned || !has_header;
         Ok((Pack { file_bytes, needs_rewrite, was_scanned, ..Pack::default() }, contents))
     }
-}
 
-impl Packs {
-    /// The values in a pack, for the scrubber. A pack with a damaged header or index is rewritten
-    /// instead, which reads them too.
-    pub(in crate::storage) fn begin_scrub(&self, number: u32) -> Result<Vec<ValueId>, String> {
-        let path = path_of(number);
-        let read_ids = || {
+    /// Looks for wanted values in the packs whose index was unreadable at the start, since that error
+    /// may have passed. What is found waits in memory, so one call takes no more than two packs hold.
+    pub(crate) fn search_scanned(&self) {
+        let table = self.store.table();
+        let scanned = table.packs.iter().filter(|(_, pack)| pack.was_scanned);
+        let (numbers, reader) = (Vec::from_iter(scanned.map(|it| *it.0)), table.reader.clone());
+        drop(table);
+        for pack in numbers {
+            let file = self.disk.open(&path_of(pack)).ok();
+            let index = file.and_then(|file| read_index(&*file, file.len().ok()?));
+            for (id, offset) in index.unwrap_or_default() {
+                let table = self.store.table();
+                if 2 * table.pack_bytes() <= table.due_bytes {
+                    return;
+                }
+                let reader = reader.as_ref().filter(|_| table.wanted.contains(&id));
+                drop(table);
+                if let Some(Ok(value)) = reader.map(|it| it.read(id, Place { pack, offset })) {
+                    self.store.table().supply(id, &value);
+                }
+            }
+        }
+    }
+
+    /// The live values that a pack should have, for the scrubber, and whether its header or its index
+    /// is newly found to be wrong. Such a pack is rewritten.
+    pub(in crate::storage) fn begin_scrub(&self, number: u32) -> (Vec<ValueId>, Option<String>) {
+        let (path, mut live) = (path_of(number), Vec::new());
+        self.store.scan(
+            |entry| entry.place.is_some_and(|place| place.pack == number),
+            |_, (id, entry)| live.extend(entry.place.map(|place| (place.offset, id))),
+        );
+        live.sort_unstable();
+        let check = || {
             let file = self.disk.open(&path).ok()?;
             file.forget_cached();
             let header = read(&*file, 0, HEADER_BYTES).ok()?;
             format::check_header(&header, self.owner, &path).ok().filter(|is_valid| *is_valid)?;
-            Some(read_index(&*file, file.len().ok()?)?.into_iter().map(|(id, _)| id).collect())
+            let mut index = read_index(&*file, file.len().ok()?)?.into_iter();
+            live.iter().all(|(offset, id)| index.any(|it| it == (*id, *offset))).then_some(())
         };
-        match (read_ids().or_else(read_ids), self.store.table().packs.get_mut(&number)) {
+        let damage = match (check().or_else(check), self.store.table().packs.get_mut(&number)) {
             (None, Some(pack)) if pack.live_bytes != 0 && !pack.needs_rewrite => {
                 pack.needs_rewrite = true;
-                Err(format!("{} has a damaged header or index", self.disk.display_path(&path)))
+                let file = self.disk.display_path(&path);
+                Some(format!("{file} is missing, or has a wrong header or index"))
             }
-            (ids, _) => Ok(ids.unwrap_or_default()),
-        }
+            _ => None,
+        };
+        (live.into_iter().map(|(_, id)| id).collect(), damage)
     }
 }
 

@@ -23,15 +23,15 @@ pub struct FileEncoding {
     pub encode: fn(&[u8], &[u8]) -> Vec<u8>,
 }
 
+pub const PLAIN: FileEncoding = FileEncoding {
+    open: |disk| Ok(Arc::new(disk.clone())),
+    header_bytes: 0,
+    decode: <[u8]>::to_vec,
+    encode: |_, contents| contents.to_vec(),
+};
+
 thread_local! {
-    static ENCODING: Cell<FileEncoding> = const {
-        Cell::new(FileEncoding {
-            open: |disk| Ok(Arc::new(disk.clone())),
-            header_bytes: 0,
-            decode: <[u8]>::to_vec,
-            encode: |_, contents| contents.to_vec(),
-        })
-    };
+    static ENCODING: Cell<FileEncoding> = const { Cell::new(PLAIN) };
 }
 
 /// Sets how files are stored for the rest of the current test.

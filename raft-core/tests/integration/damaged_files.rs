@@ -1,0 +1,287 @@
+//! Damage to the log, to snapshots and to the small files has the same result with and without
+//! encryption. A read error is damage at its place, and the scrubber compares files with what the node
+//! knows of them. `value_files/damaged_packs.rs` has the same for packs.
+
+use raft_core::internal::set_unreadable_pages;
+use raft_core::storage::disk::Disk;
+use raft_core::storage::encrypted::EncryptedDisk;
+use raft_core::storage::error::StorageError;
+use raft_core::storage::format::{PAGE, SECTOR};
+use raft_core::storage::meta::{DataDir, KEY_FILE, META_FILE, Meta};
+use raft_core::storage::simulated_disk::SimulatedDisk;
+use raft_core::storage::{Founding, Scrubber, Storage};
+use raft_core::types::{ClusterId, NodeId};
+use raft_core::write::{SnapshotWrite, Write};
+
+use crate::encrypted_log::ENCRYPTED;
+use crate::repair::{open_or_repair, sample_disk};
+use crate::wal_support::stored::{PLAIN, open_node_disk, set_encoding};
+use crate::wal_support::*;
+
+/// Damage to a stored file. Page 0 of an encrypted file is its head page.
+#[derive(Clone, Copy, Debug)]
+pub enum Damage {
+    UnreadablePage(u64),
+    FlippedByte(u64),
+    ZeroedSector(u64),
+    CutTo(u64),
+    Removed,
+}
+
+impl Damage {
+    /// Each kind, at the start of each page and of its second sector.
+    pub fn all(disk: &SimulatedDisk, path: &str) -> Vec<Damage> {
+        let length = disk.contents(path).unwrap().len() as u64;
+        let pages = (0..length.div_ceil(PAGE as u64)).map(Damage::UnreadablePage);
+        let offsets = (0..length).step_by(PAGE).flat_map(|it| [it, it + SECTOR as u64]);
+        let others = offsets.filter(|it| *it < length).flat_map(|offset| {
+            [Damage::FlippedByte, Damage::ZeroedSector, Damage::CutTo].map(|kind| kind(offset))
+        });
+        pages.chain(others).chain([Damage::Removed]).collect()
+    }
+
+    pub fn apply(self, disk: &SimulatedDisk, path: &str) {
+        match self {
+            Damage::UnreadablePage(page) => set_unreadable_pages(disk, path, [page]),
+            Damage::FlippedByte(offset) => disk.flip_bit(path, 8 * offset + 3),
+            Damage::ZeroedSector(offset) => {
+                let rest = disk.contents(path).unwrap().len() - offset as usize;
+                disk.overwrite(path, offset, &vec![0; rest.min(SECTOR)]);
+            }
+            Damage::CutTo(length) => disk.truncate(path, length),
+            Damage::Removed => disk.remove(path).unwrap(),
+        }
+    }
+}
+
+/// Runs `test` without and with encryption. Its argument says whether files are encrypted.
+pub fn in_both_encodings<T>(test: impl Fn(bool) -> T) -> [T; 2] {
+    [false, true].map(|is_encrypted| {
+        set_encoding(if is_encrypted { ENCRYPTED } else { PLAIN });
+        test(is_encrypted)
+    })
+}
+
+/// Makes one pass of the scrubber, and returns the latest damage.
+pub fn scrub(storage: &Storage, dir: &DataDir) -> Option<String> {
+    let snapshots = storage.snapshots();
+    let mut scrubber =
+        Scrubber::new(snapshots.clone(), dir.level_mark().clone(), Scrubber::INTERVAL);
+    assert!((0..1000).any(|_| scrubber.step() == Scrubber::INTERVAL));
+    snapshots.findings().report().latest
+}
+
+/// A log of several segments, of which the last is not in use yet.
+fn log_with_unused_segment() -> SimulatedDisk {
+    let disk = sample_disk();
+    let (mut storage, _) = open_storage(&disk).unwrap();
+    storage.segment_job().unwrap().run().unwrap();
+    let temporary = disk.paths().into_iter().find(|it| it.ends_with(".tmp")).unwrap();
+    disk.rename(&temporary, &format!("wal/{:010}.log", segments(&disk).len() + 1)).unwrap();
+    disk.sync_dir("wal").unwrap();
+    disk.durable_image()
+}
+
+fn segments(disk: &SimulatedDisk) -> Vec<String> {
+    disk.paths().into_iter().filter(|it| it.ends_with(".log")).collect()
+}
+
+/// Whether the node keeps its directory. If so, it has the state of `intact`.
+fn is_repaired(intact: &SimulatedDisk, damage: impl Fn(&SimulatedDisk)) -> bool {
+    let (disk, expected) =
+        (intact.durable_image(), open_storage(&intact.durable_image()).unwrap().1);
+    damage(&disk);
+    open_or_repair(&disk, intact).unwrap().inspect(|it| assert!(*it == expected)).is_some()
+}
+
+fn offset_of(error: StorageError) -> u64 {
+    let StorageError::Damage { offset, .. } = error else { panic!("{error}") };
+    offset
+}
+
+#[test]
+fn an_unreadable_page_of_the_log_is_reported_at_its_place_and_repaired_like_wrong_bytes() {
+    let [plain, encrypted] = in_both_encodings(|is_encrypted| {
+        let (intact, mut results) = (log_with_unused_segment(), Vec::new());
+        for path in segments(&intact) {
+            for page in 0..(stored::contents(&intact, &path).len() / PAGE) as u64 {
+                let (stored_page, disk) = (page + u64::from(is_encrypted), intact.durable_image());
+                set_unreadable_pages(&disk, &path, [stored_page]);
+                assert_eq!(offset_of(open_storage(&disk).err().unwrap()), page * PAGE as u64);
+                let result =
+                    is_repaired(&intact, |it| set_unreadable_pages(it, &path, [stored_page]));
+                let garble =
+                    |it: &SimulatedDisk| it.overwrite(&path, stored_page * PAGE as u64, &[9; PAGE]);
+                assert_eq!(result, is_repaired(&intact, garble), "page {page} of {path}");
+                results.push(result);
+            }
+        }
+        results
+    });
+    assert_eq!(plain, encrypted);
+}
+
+/// The salt is needed for all bytes that are not zero. The length is never needed.
+#[test]
+fn damage_to_the_head_page_is_repaired_unless_it_hits_the_salt_of_the_last_segment_in_use() {
+    set_encoding(ENCRYPTED);
+    let intact = log_with_unused_segment();
+    let paths = segments(&intact);
+    for path in &paths {
+        let is_last_in_use = *path == paths[paths.len() - 2];
+        for damage in [Damage::UnreadablePage(0), Damage::FlippedByte(0), Damage::ZeroedSector(0)] {
+            let result = is_repaired(&intact, |it| damage.apply(it, path));
+            assert_eq!(result, !is_last_in_use, "{damage:?} in {path}");
+        }
+    }
+}
+
+#[test]
+fn a_wrong_length_of_an_encrypted_segment_is_repaired() {
+    set_encoding(ENCRYPTED);
+    let intact = log_with_unused_segment();
+    for path in &segments(&intact) {
+        assert!(is_repaired(&intact, |it| Damage::ZeroedSector(512).apply(it, path)), "{path}");
+        for bit in 8 * 512..8 * 515 {
+            assert!(is_repaired(&intact, |it| it.flip_bit(path, bit)), "bit {bit} of {path}");
+        }
+    }
+}
+
+#[test]
+fn a_running_log_is_written_although_its_first_pages_have_become_unreadable() {
+    in_both_encodings(|_| {
+        let disk = log_with_unused_segment();
+        let (mut storage, _) = open_storage(&disk).unwrap();
+        segments(&disk).iter().for_each(|path| set_unreadable_pages(&disk, path, [0]));
+        for index in 14..24 {
+            storage.write(&[append_write(index, 3, index, index, 30)]).unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_key_file_with_any_damage_is_written_again_if_the_secret_fits_the_data() {
+    set_encoding(ENCRYPTED);
+    let intact = sample_disk();
+    for damage in Damage::all(&intact, KEY_FILE) {
+        let disk = intact.durable_image();
+        damage.apply(&disk, KEY_FILE);
+        assert!(EncryptedDisk::open(disk.start_process(), &[4; 32]).is_err(), "{damage:?}");
+        assert_eq!(disk.op_count(), u64::from(matches!(damage, Damage::Removed)), "{damage:?}");
+        assert_eq!(Meta::load(&*open_node_disk(&disk).unwrap()).unwrap(), Some(meta()));
+        let refusal = EncryptedDisk::open(disk.durable_image().start_process(), &[4; 32]).err();
+        assert!(matches!(refusal, Some(StorageError::WrongSecret { .. })), "{damage:?}");
+    }
+}
+
+#[test]
+fn an_unreadable_fence_still_fences() {
+    in_both_encodings(|_| {
+        let disk = SimulatedDisk::default();
+        let files = open_node_disk(&disk).unwrap();
+        Founding::Fenced(ClusterId(5)).store(&*files).unwrap();
+        set_unreadable_pages(&disk, "ALONE", [0]);
+        assert!(matches!(Founding::load(&*files), Ok(Founding::Fenced(_))));
+    });
+}
+
+/// A node with a snapshot of ten pieces of `byte`, and the path of that snapshot.
+fn node_with_snapshot(byte: u8) -> (SimulatedDisk, Storage, String) {
+    let disk = sample_disk();
+    let (mut storage, _) = open_storage(&disk).unwrap();
+    let mut writer = storage.snapshots().new_writer(at(13, 2), &membership()).unwrap();
+    (0..10).for_each(|_| writer.write_piece(&[byte; 2000]).unwrap());
+    let snapshots = vec![SnapshotWrite::RecordInLog(writer.finish().unwrap())];
+    storage.write(&[Write { snapshots, ..empty_write(1) }]).unwrap();
+    let path = disk.paths().into_iter().find(|it| it.ends_with(".snap")).unwrap();
+    (disk, storage, path)
+}
+
+#[test]
+fn the_pieces_before_an_unreadable_page_of_a_snapshot_are_read() {
+    in_both_encodings(|is_encrypted| {
+        let (disk, storage, path) = node_with_snapshot(1);
+        set_unreadable_pages(&disk, &path, [4 + u64::from(is_encrypted)]);
+        let mut reader = storage.snapshots().reader(at(13, 2)).unwrap();
+        (0..6).for_each(|_| assert_eq!(reader.next_piece().unwrap().unwrap(), [1; 2000][..]));
+        (0..2)
+            .for_each(|_| assert_eq!(offset_of(reader.next_piece().unwrap_err()), 4 * PAGE as u64));
+    });
+}
+
+#[test]
+fn a_received_snapshot_with_an_unreadable_header_is_refused_and_the_log_goes_on() {
+    in_both_encodings(|is_encrypted| {
+        let disk = formed_disk();
+        let (mut storage, _) = open_storage(&disk).unwrap();
+        let (meta, data) = leader_snapshot(at(5, 1));
+        let snapshots = vec![SnapshotWrite::Chunk { meta: meta.clone(), offset: 0, data }];
+        storage.write(&[Write { snapshots, ..empty_write(1) }]).unwrap();
+        set_unreadable_pages(&disk, "snap/received.tmp", [u64::from(is_encrypted)]);
+        let install = Write { snapshots: vec![SnapshotWrite::Install(meta)], ..empty_write(2) };
+        assert_eq!(storage.write(&[install]).unwrap().mismatched_snapshots, [at(5, 1)]);
+    });
+}
+
+#[test]
+fn the_scrubber_finds_a_snapshot_that_is_replaced_by_another_valid_one() {
+    in_both_encodings(|_| {
+        let ((disk, storage, path), (other, ..)) = (node_with_snapshot(1), node_with_snapshot(2));
+        let dir = DataDir::open(open_node_disk(&disk).unwrap(), None, 0).unwrap();
+        assert_eq!(scrub(&storage, &dir), None);
+        disk.put_file(&path, &other.contents(&path).unwrap());
+        assert!(scrub(&storage, &dir).unwrap().contains(&path));
+    });
+}
+
+#[test]
+fn the_scrubber_finds_a_segment_that_is_replaced_by_another_valid_one() {
+    in_both_encodings(|_| {
+        let [(disk, storage), (other, _)] = [1, 2].map(|seed| {
+            let disk = formed_disk();
+            let files = open_node_disk(&disk).unwrap();
+            let (mut storage, _) = Storage::open(files, &meta(), options(10 + seed)).unwrap();
+            for index in 2..20 {
+                storage.write(&[append_write(index, 1, index, index, 30 + seed as usize)]).unwrap();
+            }
+            meta().store(&*open_node_disk(&disk).unwrap()).unwrap();
+            (disk, storage)
+        });
+        let dir = DataDir::open(open_node_disk(&disk).unwrap(), None, 0).unwrap();
+        assert_eq!(scrub(&storage, &dir), None);
+        let path = &segments(&disk)[1];
+        disk.put_file(path, &other.contents(path).unwrap());
+        assert!(scrub(&storage, &dir).unwrap().contains(path));
+    });
+}
+
+#[test]
+fn the_scrubber_writes_meta_again_if_it_is_unreadable_missing_or_replaced() {
+    let damages: [fn(&SimulatedDisk); 4] = [
+        |disk| set_unreadable_pages(disk, META_FILE, [0]),
+        |disk| {
+            Meta { node_id: NodeId(8), ..meta() }.store(&*open_node_disk(disk).unwrap()).unwrap()
+        },
+        |disk| Meta { cluster: None, ..meta() }.store(&*open_node_disk(disk).unwrap()).unwrap(),
+        |disk| disk.remove(META_FILE).unwrap(),
+    ];
+    in_both_encodings(|_| {
+        for (number, damage) in damages.iter().enumerate() {
+            let (disk, storage, _) = node_with_snapshot(1);
+            let dir = DataDir::open(open_node_disk(&disk).unwrap(), None, 0).unwrap();
+            damage(&disk);
+            assert!(scrub(&storage, &dir).is_some_and(|it| it.contains(META_FILE)), "{number}");
+            assert_eq!(Meta::load(&**dir.disk()).unwrap(), Some(meta()));
+        }
+    });
+}
+
+/// The server notices a deleted directory by its missing META.
+#[test]
+fn the_scrubber_leaves_a_deleted_directory_empty() {
+    let (disk, storage, _) = node_with_snapshot(1);
+    let dir = DataDir::open(disk.start_process(), None, 0).unwrap();
+    disk.paths().iter().for_each(|path| disk.remove(path).unwrap());
+    assert!(scrub(&storage, &dir).is_some() && disk.paths().is_empty());
+}
