@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use raft_core::internal::set_unreadable_pages;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::format::{
     PAGE, RecordKind, SECTOR, SegmentChecksum, SegmentHeader, read_batch_header, read_records,
@@ -88,9 +89,10 @@ impl<A: App> World<A> {
                 .for_each(|it| _ = copy_counts.entry(*it).and_modify(|count| *count -= 1));
             let disk = &self.hosts[machine].disk;
             let offset = disk.header_bytes() + self.rng.range(bytes);
-            match self.rng.coin() {
-                true => disk.flip_bit(&path, 8 * offset + self.rng.below(8)),
-                false => disk.overwrite(&path, offset - offset % SECTOR as u64, &[0; SECTOR]),
+            match self.rng.below(3) {
+                0 => disk.flip_bit(&path, 8 * offset + self.rng.below(8)),
+                1 => disk.overwrite(&path, offset - offset % SECTOR as u64, &[0; SECTOR]),
+                _ => set_unreadable_pages(disk, &path, [offset / PAGE as u64]),
             }
         }
         true

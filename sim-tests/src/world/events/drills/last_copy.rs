@@ -1,8 +1,10 @@
 //! One value rots on all members but for a single copy, from which all have to heal. That copy is in a
-//! pack whose index is damaged, in one that is unreadable for a while, or only in a log.
+//! pack whose index is damaged, in one that is unreadable for a while, or only in a log. Or the
+//! first page of every pack is unreadable: on one member for a while, and on the others for good.
 
 use std::collections::BTreeSet;
 
+use raft_core::internal::set_unreadable_pages;
 use raft_core::state_machine::StateMachine;
 use raft_core::values::ValueId;
 
@@ -14,11 +16,14 @@ use crate::world::World;
 impl<A: App> World<A> {
     pub(super) fn drill_last_copy(&mut self) -> Option<()> {
         let members = self.members();
-        let (keeper, turn) = (*self.rng.pick(&members), self.rng.below(3));
+        let (keeper, turn) = (*self.rng.pick(&members), self.rng.below(4));
         let older = self.value_ids(keeper);
         self.write(keeper, 2)?;
         self.take_snapshots(&members)?;
         self.settle()?;
+        if turn == 3 {
+            return self.lose_first_pages(keeper, &members);
+        }
         let mut ids = Vec::from_iter(self.value_ids(keeper));
         ids.retain(|id| older.contains(id) != (turn == 0) && 8 <= id.length());
         if ids.is_empty() {
@@ -63,16 +68,40 @@ impl<A: App> World<A> {
             let disk = &self.hosts[keeper].disk;
             flipped.retain(|(contents, path, _)| disk.contents(path) == *contents);
             flipped.iter().for_each(|(_, path, bit)| disk.flip_bit(path, *bit));
-            // The block of the cipher may have reached into the index, which only a start reads again.
-            if self.plan.encrypted && !self.run_until(self.a_while() * 4, is_healed)? {
-                self.restart(keeper)?;
-                self.settle()?;
-            }
         }
         self.marks.hit_added(AddedMark::HealedFromLastCopy);
         self.expect("all have healed from the last copy of a value", is_healed)?;
         // The value is in memory now, and has yet to reach a pack.
         self.take_snapshots(&members)
+    }
+
+    /// With encryption, the first page has the salt, without which nothing in the file is readable.
+    fn lose_first_pages(&mut self, keeper: Machine, members: &[Machine]) -> Option<()> {
+        self.kill(members);
+        for machine in members {
+            let disk = &self.hosts[*machine].disk;
+            for path in disk.pack_paths() {
+                disk.note_rot_in_pack(&path, 0..u64::MAX);
+                set_unreadable_pages(disk, &path, [0]);
+            }
+        }
+        self.start_all(members);
+        self.settle()?;
+        let is_healed = |world: &Self| {
+            members.iter().all(|it| {
+                let store = world.state_on(*it).value_store();
+                let lacks = |id: &ValueId| store.is_some_and(|it| it.read_once(*id).is_err());
+                world.value_ids(*it).into_iter().filter(lacks).count() == 0
+            })
+        };
+        // There is time to remove a pack that seems to have nothing.
+        if !self.run_until(self.a_while(), is_healed)? {
+            self.marks.hit_added(AddedMark::HealedFromLastCopy);
+        }
+        let disk = &self.hosts[keeper].disk;
+        disk.pack_paths().iter().for_each(|path| set_unreadable_pages(disk, path, []));
+        self.expect("all have healed from packs that were unreadable", is_healed)?;
+        self.take_snapshots(members)
     }
 
     fn value_ids(&self, machine: Machine) -> BTreeSet<ValueId> {
