@@ -12,6 +12,7 @@ pub use crate::repair::witness::Witness;
 use crate::replica::Replica;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
+use crate::space::DiskUsage;
 use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
@@ -33,6 +34,11 @@ pub fn guard_disk<S: StateMachine>(
 /// request a change of threads.
 pub fn call_state_in_passes(node: &mut OpenedNode) {
     node.is_state_called_in_passes = true;
+}
+
+/// Whether the log in memory admits only commands that free space, because snapshots fail.
+pub fn is_log_full(usage: &DiskUsage) -> bool {
+    usage.demand.log_priority_min.is_some()
 }
 
 /// What the simulator needs to drive a replica as a node does. See `replica/state_calls.rs`.

@@ -1,5 +1,7 @@
 //! Shows where the space of the disk goes, and warns before it is full.
 
+use raft_core::internal::is_log_full;
+
 use crate::node::RunningRaft;
 use crate::telemetry::prometheus::MetricsWriter;
 
@@ -28,7 +30,7 @@ pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
 pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
     let usage = raft.handle.space_gauge().usage()?;
     let percent = usage.needed_bytes().saturating_mul(100) / usage.capacity_bytes().max(1);
-    (WARN_PERCENT <= percent).then(|| {
+    let of_disk = (WARN_PERCENT <= percent).then(|| {
         let parts = usage.parts().into_iter().chain([("free", usage.free_bytes())]);
         let parts = Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
         format!(
@@ -36,5 +38,10 @@ pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
              about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk",
             parts.join(", ")
         )
+    });
+    of_disk.or_else(|| {
+        let warning = "no snapshot can be written, and the log has used up its memory, so the node \
+                       accepts only deletes: remove the cause that its log names";
+        is_log_full(&usage).then(|| warning.to_owned())
     })
 }

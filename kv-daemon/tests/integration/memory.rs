@@ -1,9 +1,9 @@
 //! Each part of a node stays within its share of the memory. With a small quota, the limit is
 //! 512 MiB.
 
-use std::thread;
+use std::{fs, thread};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request};
 use crate::support::one_node::OneNode;
 use crate::support::{TIMEOUT, wait_until};
@@ -117,4 +117,33 @@ fn saved_answers_stay_within_their_share() {
     assert_eq!(delete("/kv/a?prev", "idempotency-key: 2").status, 200);
     assert_eq!(delete("/kv/b", "idempotency-key: 3").problem_kind(), "idempotency-keys-full");
     assert_eq!(delete("/kv/b", "idempotency-key: 1").status, 200, "a retry needs no room");
+}
+
+/// The leader has room, but no majority has.
+#[test]
+fn while_snapshots_fail_the_log_keeps_its_share_and_deletes_work() {
+    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT, &["--quota=128MiB"]].concat());
+    let leader = cluster.wait_leader();
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    // No folder can be made where a file has its name.
+    let obstacles = followers.map(|i| cluster.node_setup_mut(i).data_dir.join("values"));
+    obstacles.iter().for_each(|path| fs::write(path, "").unwrap());
+    let status = |request: Request<'_>| cluster.call(leader, &request).status;
+    assert!(status(Request::post("/leases", br#"{"ttl":"1h","id":7}"#)) < 300);
+    let put = |key: u8| status(Request::put(&format!("/kv/{key}?timeout=1m"), &vec![key; MIB]));
+    assert_eq!((0..72).map(put).find(|status| *status != 201), Some(507));
+    for i in followers {
+        let metrics = cluster.call(i, &Request::get("/metrics"));
+        assert!(metrics.metric("kv_memory_used_bytes{part=\"log\"}") <= 64 << 20);
+    }
+    let warns = |i| cluster.call(i, &Request::get("/health")).text().contains("no snapshot");
+    assert!(followers.into_iter().any(warns));
+    assert_eq!(status(Request::new("DELETE", "/kv/0?timeout=1m")), 200);
+    assert!(status(Request::new("DELETE", "/leases/7?timeout=1m")) < 300);
+
+    for (i, obstacle) in followers.into_iter().zip(obstacles) {
+        fs::remove_file(obstacle).unwrap();
+        cluster.call(i, &Request::post("/cluster/snapshot", b""));
+    }
+    wait_until("writes are accepted again", || put(0) == 201);
 }

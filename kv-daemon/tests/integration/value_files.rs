@@ -177,6 +177,30 @@ fn a_streamed_put_has_all_options_and_leaves_no_chunks() {
 }
 
 #[test]
+fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
+    let mut cluster = start(3, &["--scrub-interval=1h"]);
+    let follower = (cluster.wait_leader() + 1) % 3;
+    let dir = cluster.node_setup_mut(follower).data_dir.clone();
+    let write_and_snapshot = |key| {
+        cluster.put(follower, &format!("/kv/{key}"), &value(key, 5000));
+        cluster.get(follower, &format!("/kv/{key}"));
+        let response = cluster.call(follower, &Request::post("/cluster/snapshot", b""));
+        assert_eq!(response.status, 200, "{}", response.text());
+    };
+    write_and_snapshot(0);
+    for (key, folder) in [(1, "values"), (2, "snap")] {
+        std::fs::remove_dir_all(dir.join(folder)).unwrap();
+        write_and_snapshot(key);
+    }
+    let lost = value(0, 5000);
+    wait_until("the lost value is in a pack again", || {
+        let files = std::fs::read_dir(dir.join("values")).unwrap().flatten();
+        let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());
+        contents.any(|bytes| bytes.windows(lost.len()).any(|it| it == lost))
+    });
+}
+
+#[test]
 fn a_flipped_bit_is_repaired_from_a_peer() {
     let mut cluster = start(3, &[]);
     let value = value(0, 50_000);

@@ -7,6 +7,8 @@
 //! - On a leader, proposals wait for their turn. A follower ignores appends, which the leader
 //!   repeats like lost ones.
 //! - Entries that are kept only for slow followers get what is left of the limit.
+//! - While snapshots fail, waiting makes no room. Near its limit the log is then *full*, and works
+//!   like a full disk: only commands that free space are admitted, from a reserve.
 //! - A small state does not get a large log, and an idle node gives the memory of its log back.
 //!
 //! No node waits for room that only further entries could make: a follower counts only committed
@@ -23,7 +25,7 @@ use crate::consensus::event::{Event, ProposalRefusal, RoleName};
 use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::proposals::Outcome;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{SpacePriority, StateMachine};
 use crate::types::{Index, LogPosition, Payload, ProposalId, Time};
 
 /// The memory of an entry beyond `Entry::size`: its allocation, and spare capacity in the log.
@@ -46,6 +48,9 @@ const SMALL_LOG_BYTES: u64 = 256 << 20;
 /// After this long without an entry, a snapshot disturbs nobody.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
+/// The reserve of a full log is half of its limit, and at least this.
+const RESERVE_BYTES_MIN: u64 = 1 << 20;
+
 #[derive(Default)]
 pub(super) struct LogLimit {
     allowed_bytes: Option<u64>,
@@ -55,8 +60,8 @@ pub(super) struct LogLimit {
     applied_since: (Index, Time),
     /// The last entry of the newest snapshot that this replica has begun.
     pub snapshot_index: Index,
-    /// Whether a snapshot is needed but cannot begin, for example because the last one has failed.
-    is_snapshot_missing: bool,
+    /// The last entry at the time when the log became full. Later ones take from the reserve.
+    full_at: Option<Index>,
     /// The request with which a restore begins, until there is memory for the new state.
     pub first_piece: Option<PieceRequest>,
     /// The time that the entries admitted so far take at their rate.
@@ -70,6 +75,10 @@ pub(super) struct LogLimit {
 impl LogLimit {
     pub fn deadline(&self) -> Time {
         if self.waiting.is_empty() { Time::NEVER } else { self.recheck_at }
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        (self.allowed_bytes.unwrap_or(0) / 2).max(RESERVE_BYTES_MIN)
     }
 }
 
@@ -219,9 +228,33 @@ impl<S: StateMachine> Replica<S> {
 
     /// Called after a snapshot had its chance to begin.
     pub(super) fn note_missing_snapshot(&mut self) {
-        self.log_limit.is_snapshot_missing = !self.is_writing_snapshot
+        let Some(bytes_max) = self.log_limit.bytes_max else { return };
+        let newest = Some(self.raft.newest_snapshot());
+        if !self.is_writing_snapshot
             && !self.is_snapshot_waiting_for_room()
-            && self.snapshot_for_room().is_some();
+            && self.snapshot_for_room().is_some()
+        {
+            self.failed_after_snapshot = newest;
+        }
+        let log = self.raft.log();
+        let is_full = self.failed_after_snapshot == newest
+            && bytes_max - bytes_max / 8
+                <= self.bytes_between(log.snapshot().position.index, self.last_counted());
+        self.log_limit.full_at =
+            is_full.then(|| self.log_limit.full_at.unwrap_or(log.last().index));
+    }
+
+    /// Whether the log is not full, or its reserve has `bytes` more for commands of this priority.
+    pub(super) fn log_admits(&self, priority: SpacePriority, bytes: u64) -> bool {
+        let Some(full_at) = self.log_limit.full_at else { return true };
+        let eighths = match priority {
+            SpacePriority::Ordinary => return false,
+            SpacePriority::FreesLittle => 4,
+            SpacePriority::FreesSpace => 7,
+            SpacePriority::Essential => 8,
+        };
+        self.bytes_between(full_at, self.raft.log().last().index) + bytes
+            <= self.log_limit.reserve_bytes() / 8 * eighths
     }
 
     /// A snapshot that is being written keeps the old state alive, so a restore waits for it.
@@ -259,11 +292,8 @@ impl<S: StateMachine> Replica<S> {
 
     /// By how many bytes per second the log may grow now; `None` for any number.
     fn growth_rate(&self) -> Option<u64> {
-        // Without a snapshot, waiting makes no room, and it may take entries to free the disk.
-        let bytes_max = self.log_limit.bytes_max.filter(|_| !self.log_limit.is_snapshot_missing)?;
-        let log = self.raft.log();
-        let is_leader = self.raft.role_name() == RoleName::Leader;
-        let end = if is_leader { log.last().index } else { log.committed() };
+        let bytes_max = self.log_limit.bytes_max?;
+        let (log, end) = (self.raft.log(), self.last_counted());
         let snapshot_index = log.snapshot().position.index;
         let mut room = bytes_max.saturating_sub(self.bytes_between(snapshot_index, end));
         if self.is_writing_snapshot {
@@ -275,12 +305,20 @@ impl<S: StateMachine> Replica<S> {
             self.values.as_ref().map_or((0, false), |it| it.outgoing(self.now));
         let is_transfer_long = bytes_max < log.snapshot().body_bytes + value_bytes
             && (is_fetched || self.raft.is_transfer_advancing());
+        // The reserve of a follower has to last until the leader learns that the log is full.
+        let rate_of_reserve = self.log_limit.full_at.map(|_| self.log_limit.reserve_bytes() / 8);
         let rates = [
-            rate_for_room(room, bytes_max / 4),
+            rate_of_reserve.or_else(|| rate_for_room(room, bytes_max / 4)),
             rate_of_state,
             is_transfer_long.then_some(RATE_DURING_TRANSFER),
         ];
         rates.into_iter().flatten().min()
+    }
+
+    /// The last entry that counts towards the limit.
+    fn last_counted(&self) -> Index {
+        let log = self.raft.log();
+        if self.raft.role_name() == RoleName::Leader { log.last().index } else { log.committed() }
     }
 
     /// The memory of the entries with `low < index <= high`.

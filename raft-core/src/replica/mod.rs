@@ -85,7 +85,7 @@ pub struct Replica<S: StateMachine> {
     is_writing_snapshot: bool,
     /// No automatic snapshot starts before this time. It is set after a snapshot has failed.
     snapshot_retry_at: Time,
-    /// The newest snapshot at the time when the next one failed.
+    /// The newest snapshot at the time when the next one failed, or could not begin.
     failed_after_snapshot: Option<LogPosition>,
     is_snapshot_confirmed: bool,
     /// An operator's snapshot request, until the snapshot file has been written.

@@ -1,5 +1,5 @@
-//! The replica's part of [`crate::space`]: which proposals and entries the disks have room for, and
-//! when a snapshot is taken or sent to make room.
+//! The replica's part of [`crate::space`]: which proposals and entries the disks and logs have room for,
+//! and when a snapshot is taken or sent to make room.
 //!
 //! Writes are carried out in order, so an entry that does not fit would hold up the votes and the
 //! marks of snapshots behind it. Therefore a follower drops such entries before the core sees them,
@@ -14,7 +14,7 @@ use super::Replica;
 use crate::consensus::quorum::highest_reached;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
-use crate::space::{Demand, DiskReport, DiskUsage, SpaceGauge};
+use crate::space::{Demand, DiskReport, DiskUsage, PAGE_BYTES, SpaceGauge, lowest_priority};
 use crate::state_machine::{SpacePriority, StateMachine};
 use crate::types::{Entry, Index, LogPosition, NodeId, Payload, Term, Time};
 use crate::write::SnapshotMeta;
@@ -96,6 +96,11 @@ impl<S: StateMachine> Replica<S> {
             self.space.usage.is_some() && self.space.estimated_at != Some(self.applied);
         let is_restored = snapshot.position.index <= self.applied;
         let estimate = (is_outdated && is_restored).then(|| self.snapshot_bytes()).flatten();
+        self.space.demand.log_priority_min =
+            (!self.log_admits(SpacePriority::Ordinary, 0)).then(|| {
+                // What is left of a share counts as used up once a command of a page does not fit.
+                lowest_priority(|priority| self.log_admits(priority, PAGE_BYTES))
+            });
         let space = &mut self.space;
         let Some(gauge) = &space.gauge else { return };
         space.demand.state_bytes -= space.unpacked_bytes;
@@ -138,10 +143,17 @@ impl<S: StateMachine> Replica<S> {
 
     /// Whether this node and a quorum have room for a proposal; `None` until its priority is known.
     pub(super) fn has_room_for(&mut self, command: &Bytes) -> Option<bool> {
-        let Some(usage) = &self.space.usage else { return Some(self.disk_has_room) };
+        let usage = self.space.usage.as_ref();
+        if usage.is_none() && !self.disk_has_room {
+            return Some(false);
+        }
         let bytes = self.unwritten_bytes() + command.len() as u64;
         let priority_min = self.priority_min_of_quorum();
-        let admits = |priority| priority_min <= priority && usage.admits_proposal(priority, bytes);
+        let admits = |priority| {
+            priority_min <= priority
+                && self.log_admits(priority, command.len() as u64)
+                && usage.is_none_or(|it| it.admits_proposal(priority, bytes))
+        };
         let is_committing = self
             .space
             .uncommitted_since
@@ -170,9 +182,11 @@ impl<S: StateMachine> Replica<S> {
         highest_reached(self.raft.log().membership(), priority_min_of).map_or(strictest, |it| it.0)
     }
 
-    /// Cuts a message down to what the disk has room for. Returns whether anything is left of it.
+    /// Cuts a message down to what disk and log have room for. Returns whether anything is left of it.
     pub(super) fn fit_message(&mut self, message: &mut Message) -> bool {
-        if self.space.usage.is_none() || message.term < self.raft.term() {
+        let is_unlimited =
+            self.space.usage.is_none() && self.log_admits(SpacePriority::Ordinary, 0);
+        if is_unlimited || message.term < self.raft.term() {
             return true;
         }
         if matches!(message.body, Body::Append { .. } | Body::InstallSnapshot { .. }) {
@@ -201,7 +215,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// `None` until the priorities of the entries are known.
     fn fit_entries(&mut self, entries: &mut Vec<Entry>, leader_commit: Index) -> Option<bool> {
-        let Some(usage) = &self.space.usage else { return Some(true) };
+        let usage = self.space.usage.as_ref();
         let held_count = entries.iter().take_while(|entry| self.holds(entry.position)).count();
         let Some(first) = entries.get(held_count) else { return Some(true) };
         // The leader sends the entry again and has not committed it: it cannot do without us.
@@ -210,10 +224,15 @@ impl<S: StateMachine> Replica<S> {
             && self.raft.log().membership().is_voter(self.raft.common.config.id);
         let priority_min =
             if is_needed { SpacePriority::FreesSpace } else { SpacePriority::Ordinary };
-        let (mut bytes, mut kept_count) = (self.unwritten_bytes(), held_count);
+        let (unwritten_bytes, mut bytes, mut kept_count) = (self.unwritten_bytes(), 0, held_count);
         for entry in &entries[held_count..] {
             bytes += entry.size();
-            if !usage.admits_append(bytes) {
+            let fits_disk = usage.is_none_or(|it| it.admits_append(unwritten_bytes + bytes));
+            // Without the leader's no-op and the entries before it, nobody could read.
+            let fits_log = self.log_admits(SpacePriority::Ordinary, bytes)
+                || !matches!(entry.payload, Payload::Command(_))
+                || is_needed && entry.term() < self.raft.term();
+            if !(fits_disk && fits_log) {
                 let priority = match &entry.payload {
                     Payload::Command(command) => self.priority_of(command),
                     _ => Some(SpacePriority::Essential),
@@ -226,7 +245,11 @@ impl<S: StateMachine> Replica<S> {
                     }
                     return None;
                 };
-                if !usage.admits_proposal(priority.max(priority_min), bytes) {
+                let priority = priority.max(priority_min);
+                let admits = |it: &DiskUsage| it.admits_proposal(priority, unwritten_bytes + bytes);
+                if !(fits_disk || usage.is_none_or(admits))
+                    || !(fits_log || self.log_admits(priority, bytes))
+                {
                     break;
                 }
             }

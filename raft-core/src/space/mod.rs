@@ -22,7 +22,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::usage::DiskUsage;
-pub(crate) use self::usage::{Demand, FileSizes, PAGE_BYTES};
+pub(crate) use self::usage::{Demand, FileSizes, PAGE_BYTES, lowest_priority};
 use crate::state_machine::SpacePriority;
 use crate::types::{NodeId, Time};
 

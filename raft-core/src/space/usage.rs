@@ -85,6 +85,14 @@ pub(crate) struct Demand {
     pub pack_bytes: u64,
     /// Whether there was no room for the last entry or snapshot from the leader.
     pub is_refusing_leader: bool,
+    /// If the log in memory is full, the lowest priority that its reserve has room for.
+    pub log_priority_min: Option<SpacePriority>,
+}
+
+/// The lowest priority that is admitted; the highest if none is.
+pub(crate) fn lowest_priority(admits: impl Fn(SpacePriority) -> bool) -> SpacePriority {
+    use SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
+    [Ordinary, FreesLittle, FreesSpace].into_iter().find(|it| admits(*it)).unwrap_or(Essential)
 }
 
 impl DiskReport {
@@ -136,15 +144,15 @@ impl DiskUsage {
 
     /// What the leader should know.
     pub fn report(&self) -> DiskReport {
-        use SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
-        let admits = |priority: &SpacePriority| self.admits_proposal(*priority, 0);
+        let admits = |priority| {
+            self.demand.log_priority_min <= Some(priority) && self.admits_proposal(priority, 0)
+        };
         let margin_bytes = (FULL_MARGIN_UNITS + 1) * self.unit_bytes();
         let lasting_bytes = self.capacity_bytes.saturating_sub(margin_bytes) / 2;
-        let priority_min = [Ordinary, FreesLittle, FreesSpace].into_iter().find(admits);
         DiskReport {
             capacity_bytes: self.capacity_bytes,
             snapshot_bytes_max: self.snapshot_room_bytes().min(lasting_bytes),
-            priority_min: priority_min.unwrap_or(Essential),
+            priority_min: lowest_priority(admits),
             needs_snapshot: self.demand.is_refusing_leader && self.demand.own_snapshot_bytes == 0,
         }
     }

@@ -1,4 +1,4 @@
-//! A replica keeps its log within a limit, however long a snapshot takes.
+//! A replica keeps its log within a limit, however long a snapshot takes, and however often it fails.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use crate::support::node::Hold;
 use crate::support::story::new_cluster_with;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
+use raft_core::replica::Input;
 use raft_core::types::{NodeId, Time};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -109,4 +110,52 @@ fn a_restore_waits_for_the_snapshot_that_holds_the_old_state() {
     cluster.node(follower).set_held(&[Hold::Snapshot], false);
     cluster.run(10 * SECOND);
     assert_eq!(cluster.replica(follower).applied(), cluster.replica(leader).applied());
+}
+
+/// Proposes a command, while each snapshot of these nodes fails. Returns whether it is applied.
+fn write_without_snapshots(cluster: &mut Cluster, failing: &[NodeId], command: &str) -> bool {
+    let leader = cluster.wait_for_leader();
+    // The checks tell commands apart by their text.
+    let command = format!("{command} {}", cluster.proposal_outcomes.len());
+    let id = cluster.propose(leader, command, cluster.now + SECOND);
+    for node in failing {
+        cluster.node(*node).set_held(&[Hold::Snapshot], true);
+        if cluster.node(*node).is_writing_snapshot() {
+            cluster.node(*node).jobs.clear();
+            cluster.step(*node, Input::SnapshotFailed("no such folder".to_owned()));
+        }
+    }
+    cluster.run(SECOND / 2);
+    are_applied(cluster, &[id])
+}
+
+#[test]
+fn while_snapshots_fail_writes_stop_and_deletes_have_a_bounded_reserve() {
+    let (mut cluster, leader) = limited_cluster();
+    let (all, put, delete) = (cluster.ids(), "x".repeat(100), "delete".repeat(10_000));
+    let mut count_applied = |command: &str, count| {
+        (0..count).filter(|_| write_without_snapshots(&mut cluster, &all, command)).count()
+    };
+    let put_count = count_applied(&put, 60);
+    assert!(20 < put_count && put_count < 45, "{put_count} puts");
+    assert_eq!(count_applied(&delete, 20), 15, "the reserve has 1 MiB");
+    assert!(all.iter().all(|id| cluster.replica(*id).log_bytes() < 1 << 20));
+
+    cluster.crash(leader);
+    let others = Vec::from_iter(all.iter().copied().filter(|id| *id != leader));
+    cluster.run(5 * SECOND);
+    assert!(write_without_snapshots(&mut cluster, &others, "delete"));
+    others.iter().for_each(|id| cluster.node(*id).set_held(&[Hold::Snapshot], false));
+    cluster.run(15 * SECOND);
+    assert!(write_without_snapshots(&mut cluster, &[], &put));
+}
+
+#[test]
+fn a_follower_whose_snapshots_fail_keeps_its_limit_and_delays_nobody() {
+    let (mut cluster, leader) = limited_cluster();
+    let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    for _ in 0..60 {
+        assert!(write_without_snapshots(&mut cluster, &[follower], &"x".repeat(100)));
+        assert!(cluster.replica(follower).log_bytes() < LIMIT + ENTRY_BYTES);
+    }
 }

@@ -266,7 +266,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::NoSpace => Problem::new(
             StatusCode::INSUFFICIENT_STORAGE,
             "no-space",
-            "the leader's disk is full, or those of too many followers",
+            "the leader or too many followers have a full disk, or cannot write snapshots",
             "Delete keys, large ones or many at once, or free some space. Reads still work.",
         )
         .with_retry_after(5 * SECOND),

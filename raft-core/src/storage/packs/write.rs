@@ -94,12 +94,19 @@ impl NewPack {
         table.last_pack = number;
         let is_first = table.packs.is_empty();
         drop(table);
-        if is_first {
+        let path = temporary_path_of(number);
+        let file = match (!is_first).then(|| disk.create(&path)) {
+            Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => None,
+            file => file,
+        };
+        if file.is_none() {
             let created = disk.create_dir(PACK_DIR).and_then(|()| disk.sync_dir(""));
             created.map_err(disk.error_mapper("create", PACK_DIR))?;
+            // Any packs are gone with their folder. Rewriting them fetches their values.
+            packs.store.table().packs.values_mut().for_each(|pack| pack.needs_rewrite = true);
         }
-        let path = temporary_path_of(number);
-        let file = disk.create(&path).map_err(disk.error_mapper("create", &path))?;
+        let file = file.unwrap_or_else(|| disk.create(&path));
+        let file = file.map_err(disk.error_mapper("create", &path))?;
         let pack = Pack { is_being_written: true, ..Pack::default() };
         packs.store.table().packs.insert(number, pack);
         Ok(NewPack {

@@ -3,6 +3,7 @@
 //! divided into short calls, so that the caller can pause or stop between them.
 
 use std::hash::Hasher;
+use std::io::ErrorKind;
 
 use twox_hash::XxHash64;
 
@@ -202,7 +203,15 @@ impl TemporaryFile {
     ) -> Result<TemporaryFile, StorageError> {
         let disk = snapshots.disk();
         disk.remove_if_exists(&path).map_err(disk.error_mapper("remove", &path))?;
-        let file = disk.create(&path).map_err(disk.error_mapper("create", &path))?;
+        let file = disk.create(&path).or_else(|error| match error.kind() {
+            // Somebody has removed the folder.
+            ErrorKind::NotFound => {
+                disk.create_dir(SNAPSHOT_DIR).and_then(|()| disk.sync_dir(""))?;
+                disk.create(&path)
+            }
+            _ => Err(error),
+        });
+        let file = file.map_err(disk.error_mapper("create", &path))?;
         let snapshots = snapshots.clone();
         Ok(TemporaryFile {
             snapshots,

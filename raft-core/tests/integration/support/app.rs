@@ -3,7 +3,9 @@
 //! order.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+use raft_core::state_machine::{
+    Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
+};
 use raft_core::types::{Index, LogPosition, Term};
 
 /// The commands that one node has applied.
@@ -39,6 +41,13 @@ impl StateMachine for App {
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         Box::new(self.snapshot_pieces().into_iter())
+    }
+
+    fn space_priority(&self, command: &Bytes) -> SpacePriority {
+        match command.starts_with(b"delete") {
+            true => SpacePriority::FreesSpace,
+            false => SpacePriority::Ordinary,
+        }
     }
 
     /// Refuses a snapshot that contains the command `bad`, so that tests can make a restore fail.
