@@ -6,8 +6,13 @@
 //!
 //! One quota covers all keys and values. With a second one for the disk, values in files count
 //! against that instead.
+//!
+//! A large write holds its room from its admission to its outcome. A streamed one is judged by its
+//! last request, which names the key. Its parts count against no quota, but wait for their turn while
+//! too many are staged.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -24,6 +29,9 @@ const KEY_OVERHEAD_BYTES: u64 = 200;
 
 /// The memory that a chunk in a file takes: its id, and its place.
 const CHUNK_OVERHEAD_BYTES: u64 = 200;
+
+/// Unfinished uploads get the unused quota, and the quota once more, but at most this much more.
+const STAGED_BEYOND_QUOTA_BYTES_MAX: u64 = 64 << 20;
 
 /// What a quota counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,15 +50,33 @@ pub struct Meter {
     used_bytes: AtomicU64,
     /// The size of the last refused write, until there is room for it.
     refused_bytes: AtomicU64,
+    /// The sum of all [`Reservation`]s.
+    reserved_bytes: Arc<AtomicU64>,
     measure: Measure,
     disk: Option<Box<Meter>>,
+}
+
+/// Keeps room for a write until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    reserved_bytes: Arc<AtomicU64>,
+    bytes: u64,
+    _of_disk_quota: Option<Arc<Reservation>>,
+}
+
+/// Why a write is not admitted.
+pub(crate) enum Shortage {
+    /// The store has no room for it.
+    Full,
+    /// Writes that are under way have the room.
+    Taken,
 }
 
 impl Meter {
     /// A meter for an empty store.
     pub fn new(bytes_max: u64) -> Meter {
-        let (used_bytes, refused_bytes) = Default::default();
-        Meter { bytes_max, used_bytes, refused_bytes, measure: Measure::All, disk: None }
+        let (used_bytes, refused_bytes, reserved_bytes, disk) = Default::default();
+        Meter { bytes_max, used_bytes, refused_bytes, reserved_bytes, measure: Measure::All, disk }
     }
 
     /// Counts values in files against a quota of their own.
@@ -65,12 +91,12 @@ impl Meter {
         self.disk.as_deref()
     }
 
-    /// The real usage.
+    /// The real usage, without unfinished uploads.
     pub fn measure(&self, store: &SharedStore) -> u64 {
         store.with_store(|store| match self.measure {
-            Measure::All => store.used_bytes(),
+            Measure::All => store.used_bytes() - store.staged_bytes(),
             Measure::Memory => store.memory_bytes(),
-            Measure::Files => store.file_bytes(),
+            Measure::Files => store.filed.bytes,
         })
     }
 
@@ -110,27 +136,63 @@ impl Meter {
     /// Adds a write to the estimate. Returns `false` and adds nothing if the store has reached its
     /// quota and the write needs more memory.
     pub fn try_reserve(&self, request: &Request, store: &SharedStore) -> bool {
-        if self.disk().is_some_and(|disk| !disk.try_reserve(request, store)) {
-            return false;
-        }
+        self.reserve(request, store).is_ok()
+    }
+
+    /// Admits a write. The caller keeps the result until the write has an outcome.
+    pub(crate) fn reserve(
+        &self,
+        request: &Request,
+        store: &SharedStore,
+    ) -> Result<Option<Arc<Reservation>>, Shortage> {
+        let of_disk = self.disk().map_or(Ok(None), |disk| disk.reserve(request, store))?;
         let mut bytes = written_bytes_max(request);
-        // A correction forgets the writes that are under way, which matters if they are large.
-        if self.bytes_max / 1024 < bytes {
-            self.used_bytes.fetch_max(self.measure(store), Ordering::Relaxed);
+        match file_command_of(request) {
+            Some(FileCommand::Stage { upload, .. }) => {
+                let has_turn = self.has_turn(upload, bytes, store);
+                return if has_turn { Ok(of_disk) } else { Err(Shortage::Taken) };
+            }
+            Some(FileCommand::Finish(it)) => {
+                bytes += store.with_store(|store| store.staged_bytes_of(it.upload));
+            }
+            _ => {}
         }
-        let exceeds_quota = self.would_be_reached_by(bytes) && {
-            // Refresh the estimate: keys may have been deleted a moment ago.
-            self.set_used_bytes(self.measure(store));
-            let added_bytes = added_bytes_if_growing(request, store, self.measure);
-            bytes = bytes.min(added_bytes.unwrap_or(bytes));
-            self.would_be_reached_by(bytes) && added_bytes.is_some()
-        };
-        if exceeds_quota {
-            self.refused_bytes.store(bytes, Ordering::Relaxed);
-        } else if bytes != 0 {
+        // For a small write far from the quota, the estimate is enough.
+        if bytes <= self.bytes_max / 1024
+            && !self.would_be_reached_by(bytes + self.reserved_bytes.load(Ordering::Relaxed))
+        {
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+            return Ok(of_disk);
         }
-        !exceeds_quota
+        let Some(added_bytes) = added_bytes_if_growing(request, store, self.measure) else {
+            return Ok(of_disk);
+        };
+        let (bytes, reserved_bytes) = (bytes.min(added_bytes), Arc::clone(&self.reserved_bytes));
+        // Before the store is measured, so that a write that ends meanwhile is in one of the two.
+        let taken_bytes = reserved_bytes.fetch_add(bytes, Ordering::SeqCst);
+        let reservation = Reservation { reserved_bytes, bytes, _of_disk_quota: of_disk };
+        let used_bytes = self.measure(store);
+        self.set_used_bytes(used_bytes);
+        if self.bytes_max <= used_bytes + bytes {
+            self.refused_bytes.store(bytes, Ordering::Relaxed);
+            return Err(Shortage::Full);
+        }
+        if self.bytes_max <= used_bytes + bytes + taken_bytes {
+            return Err(Shortage::Taken);
+        }
+        self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(Some(Arc::new(reservation)))
+    }
+
+    /// Whether an upload may stage `bytes` more. The one that has staged most always may, so uploads
+    /// never wait for each other in a circle.
+    fn has_turn(&self, upload: u64, bytes: u64, store: &SharedStore) -> bool {
+        let room_bytes = (self.bytes_max.saturating_sub(self.measure(store)))
+            .saturating_add(self.bytes_max.min(STAGED_BEYOND_QUOTA_BYTES_MAX));
+        let largest = || store.view().uploads().into_iter().max_by_key(|(_, chunks)| *chunks);
+        self.measure == Measure::Memory
+            || store.with_store(Store::staged_bytes) + bytes <= room_bytes
+            || largest().is_none_or(|(largest, _)| largest == upload)
     }
 
     /// Whether a piece of the slots that move to this cluster stays within the quota.
@@ -142,6 +204,12 @@ impl Meter {
     pub fn has_room_for_value(&self, length: usize, store: &SharedStore) -> bool {
         self.measure(store) + self.measure.of_value(length, store.layout()) <= self.bytes_max
             && self.disk().is_none_or(|disk| disk.has_room_for_value(length, store))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.reserved_bytes.fetch_sub(self.bytes, Ordering::SeqCst);
     }
 }
 
@@ -177,8 +245,8 @@ impl Store {
     }
 
     /// The bytes that these operations add, if that is more than they free. Bytes freed by range
-    /// deletes are not counted.
-    fn growth(&self, operations: &[Operation], measure: Measure) -> Option<u64> {
+    /// deletes are not counted. `staged` is the length of a value that was sent ahead.
+    fn growth(&self, operations: &[Operation], staged: usize, measure: Measure) -> Option<u64> {
         let (mut added_bytes, mut freed_bytes, mut nested_bytes) = (0, 0, 0);
         let bytes_of =
             |key: &[u8], length| measure.of_key(key) + measure.of_value(length, self.layout());
@@ -192,12 +260,13 @@ impl Store {
             match operation {
                 Operation::Put { key, value }
                 | Operation::PutKeepingExpiry { key, value: Some(value) } => {
-                    added_bytes += bytes_of(key, value.len());
+                    added_bytes += bytes_of(key, value.len() + staged);
                     freed_bytes += bytes_freed_by(key);
                 }
                 Operation::Delete(KeyOrRange::One(key)) => freed_bytes += bytes_freed_by(key),
                 Operation::Transaction(inner) => {
-                    nested_bytes += self.growth_of_either_branch(inner, measure).unwrap_or(0);
+                    nested_bytes +=
+                        self.growth_of_either_branch(inner, staged, measure).unwrap_or(0);
                 }
                 _ => {}
             }
@@ -205,8 +274,14 @@ impl Store {
         (freed_bytes < added_bytes || nested_bytes != 0).then_some(added_bytes + nested_bytes)
     }
 
-    fn growth_of_either_branch(&self, command: &Command, measure: Measure) -> Option<u64> {
-        self.growth(&command.then, measure).max(self.growth(&command.otherwise, measure))
+    fn growth_of_either_branch(
+        &self,
+        command: &Command,
+        staged: usize,
+        measure: Measure,
+    ) -> Option<u64> {
+        let growth = |operations| self.growth(operations, staged, measure);
+        growth(&command.then).max(growth(&command.otherwise))
     }
 }
 
@@ -225,6 +300,11 @@ pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
     added_bytes_if_growing(request, store, Measure::All).is_some()
 }
 
+fn file_command_of(request: &Request) -> Option<FileCommand> {
+    let Request::Transaction { command, .. } = request else { return None };
+    FileCommand::decode(command)?.ok()
+}
+
 fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measure) -> Option<u64> {
     // A retry of a write that was already applied needs no memory: the store only repeats the
     // answer that it has saved under the request's idempotency key.
@@ -238,12 +318,20 @@ fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measu
         |key: &Bytes, value: &Bytes| Operation::Put { key: key.clone(), value: value.clone() };
     match request {
         Request::Put { key, value, .. } => {
-            store.with_store(|store| store.growth(&[put_operation(key, value)], measure))
+            store.with_store(|store| store.growth(&[put_operation(key, value)], 0, measure))
         }
         Request::Transaction { command, only_reads: false, .. } => {
             match Entry::decode(command).ok()? {
                 Entry::Command(LogCommand::Transaction(command, _)) => {
-                    store.with_store(|store| store.growth_of_either_branch(&command, measure))
+                    store.with_store(|store| store.growth_of_either_branch(&command, 0, measure))
+                }
+                Entry::File(FileCommand::Finish(finish)) => {
+                    let mut command = LogCommand::decode(&finish.command).ok()?;
+                    let command = command.transaction_mut()?;
+                    store.with_store(|store| {
+                        let staged = store.staged_bytes_of(finish.upload) as usize;
+                        store.growth_of_either_branch(command, staged, measure)
+                    })
                 }
                 Entry::File(FileCommand::Stage { .. }) => {
                     Some(measure.of_value(command.len(), store.layout()))

@@ -177,6 +177,30 @@ fn a_streamed_put_has_all_options_and_leaves_no_chunks() {
 }
 
 #[test]
+fn overwrites_that_stream_into_a_nearly_full_store_all_succeed() {
+    let cluster = start(1, &["--quota=29MiB"]);
+    let length = 4 << 20;
+    (0..6).for_each(|key| cluster.put(0, &format!("/kv/{key}"), &value(key, length)));
+    let mut clients = Vec::from_iter((0..6).map(|key| {
+        let mut client = Connection::to_port(cluster.ports()[0]);
+        let head = format!(
+            "PUT /kv/{key}?timeout=1m HTTP/1.1\r\nhost: test\r\ncontent-length: {length}\r\n\
+             expect: 100-continue\r\n\r\n"
+        );
+        client.send(head.as_bytes()).unwrap();
+        assert!(client.read_head().unwrap().0.contains("100"));
+        client
+    }));
+    clients.iter_mut().for_each(|client| client.send(&vec![7; length - 1]).unwrap());
+    wait_until("parts are staged", || 0 < metric(&cluster, 0, "kv_values_staged_bytes"));
+    assert_eq!(cluster.call(0, &Request::put("/kv/new", &value(9, 1 << 20))).status, 201);
+    for mut client in clients {
+        client.send(&[7]).unwrap();
+        assert_eq!(client.receive("PUT").unwrap().status, 200);
+    }
+}
+
+#[test]
 fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
     let mut cluster = start(3, &["--scrub-interval=1h"]);
     let follower = (cluster.wait_leader() + 1) % 3;

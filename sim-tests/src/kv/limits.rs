@@ -60,9 +60,10 @@ impl KvLimiter {
 
     /// The meter that counts large values, and what it should show.
     fn bulk_quota(&self) -> (&Meter, u64) {
-        match self.quota.disk().filter(|_| self.store.layout().is_some()) {
-            Some(disk) => (disk, self.store.view().file_bytes()),
-            None => (&self.quota, self.store.used_bytes()),
+        let view = self.store.view();
+        match self.quota.disk().filter(|_| view.layout().is_some()) {
+            Some(disk) => (disk, view.file_bytes() - view.staged_bytes()),
+            None => (&self.quota, view.used_bytes() - view.staged_bytes()),
         }
     }
 

@@ -8,7 +8,7 @@ use raft_core::types::Time;
 
 use super::{Call, Input, LocalView, Stage, Step};
 use crate::fault::Fault;
-use crate::quota::{Meter, needs_more_memory};
+use crate::quota::{Meter, Shortage, needs_more_memory};
 use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
 use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
@@ -16,6 +16,9 @@ use crate::upload::Proposal;
 
 /// How often a call looks at a state that lasts for a few commits.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// How often a write looks for room that other writes have taken. Each look encodes its command.
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What a node knows beyond its [`LocalView`].
 pub struct Admission<'a> {
@@ -36,6 +39,7 @@ pub struct Admission<'a> {
 impl Admission<'_> {
     /// Like [`Call::step`], with these rules.
     pub fn step(&self, call: &mut Call, now: Time, view: &LocalView<'_>, input: Input) -> Step {
+        call.reservation = None;
         // Each attempt during the pause of a backup would only lengthen the log.
         if matches!(input, Input::Waited)
             && call.has_waited_for_move()
@@ -43,7 +47,7 @@ impl Admission<'_> {
             && now < call.wait_deadline
             && self.store.paused_at().is_some()
         {
-            return call.poll(now);
+            return call.poll(now + POLL_INTERVAL);
         }
         let step = call.step(now, view, input);
         if !matches!(step, Step::Propose(_)) {
@@ -54,9 +58,22 @@ impl Admission<'_> {
             && let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request
         {
             call.wait_reason = Reason::Deadline;
-            return call.poll(now);
+            return call.poll(now + POLL_INTERVAL);
         }
-        self.refusal(&call.request).map_or(step, |reason| call.fail(reason, Outcome::NotApplied))
+        if let Some(reason) = self.refusal(&call.request) {
+            return call.fail(reason, Outcome::NotApplied);
+        }
+        match self.quota.reserve(&call.request, self.store) {
+            Ok(reservation) => {
+                call.reservation = reservation;
+                step
+            }
+            Err(Shortage::Full) => call.fail(Reason::Quota, Outcome::NotApplied),
+            Err(Shortage::Taken) => {
+                call.wait_reason = Reason::Busy;
+                call.poll(call.deadline.min(now + ROOM_POLL_INTERVAL))
+            }
+        }
     }
 
     fn refusal(&self, request: &Request) -> Option<Reason> {
@@ -73,7 +90,7 @@ impl Admission<'_> {
             Request::Put { .. } => !is_retry(),
             _ => needs_more_memory(request, store),
         };
-        if self.is_out_of_memory && allocates() || !self.quota.try_reserve(request, store) {
+        if self.is_out_of_memory && allocates() {
             return Some(Reason::Quota);
         }
         let Request::SetMap { map_json, .. } = request else { return None };
@@ -119,8 +136,8 @@ pub fn failure_of_loading(request: &Request, fault: Fault) -> Fault {
 }
 
 impl Call {
-    fn poll(&mut self, now: Time) -> Step {
+    fn poll(&mut self, until: Time) -> Step {
         self.stage = Stage::Waiting;
-        Step::WaitToRetry { until: now + POLL_INTERVAL }
+        Step::WaitToRetry { until }
     }
 }

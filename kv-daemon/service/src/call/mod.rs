@@ -43,6 +43,7 @@ mod interface;
 mod relay;
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,6 +56,7 @@ pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
 use crate::fault::Fault;
+use crate::quota::Reservation;
 use crate::reference::Records;
 use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
@@ -103,8 +105,8 @@ pub struct Call {
     /// this cluster.
     target_cluster: Option<ClusterName>,
     stage: Stage,
-    /// This node's term as leader when the read barrier began; `None` if this node did not lead.
-    barrier_term: Option<Term>,
+    /// This node's term as leader when the read barrier began; 0 if this node did not lead.
+    barrier_term: Term,
     /// The time at which the call gives up waiting for a leader, a move or another cluster. Never,
     /// until the first wait.
     wait_deadline: Time,
@@ -114,6 +116,8 @@ pub struct Call {
     orders_values: bool,
     /// The member that was last probed.
     relay: NodeId,
+    /// The room in the quota for the proposal that is under way.
+    reservation: Option<Arc<Reservation>>,
 }
 
 /// The step whose result is expected next.
@@ -143,12 +147,13 @@ impl Call {
             client_epoch: None,
             target_cluster: None,
             stage: Stage::New,
-            barrier_term: None,
+            barrier_term: Term(0),
             wait_deadline: Time::NEVER,
             wait_reason: Reason::NoLeader,
             may_use_relay: false,
             orders_values: false,
             relay: NodeId(0),
+            reservation: None,
         }
     }
 
@@ -290,7 +295,7 @@ impl Call {
                 unreachable!("a write is never answered from the store")
             }
         };
-        let term = self.barrier_term.unwrap_or_default();
+        let term = self.barrier_term;
         store
             .show_or_renew_lease(id, now, term, should_renew)
             .map(Answer::Lease)
@@ -380,7 +385,7 @@ impl Call {
             return self.wait_for_leader(now, view);
         }
         if !self.request.is_write() && (leader == view.me || !self.request.is_leader_only_read()) {
-            self.barrier_term = view.leader_term;
+            self.barrier_term = view.leader_term.unwrap_or_default();
             self.stage = Stage::AtBarrier;
             return Step::ReadBarrier;
         }
@@ -536,7 +541,8 @@ impl Call {
             // Only the leader may serve this request. This node has lost or gained the leadership
             // since the barrier began, so another leader may have confirmed it. Start over.
             Ok(_)
-                if self.request.is_leader_only_read() && view.leader_term != self.barrier_term =>
+                if self.request.is_leader_only_read()
+                    && view.leader_term.unwrap_or_default() != self.barrier_term =>
             {
                 return self.attempt(now, view);
             }

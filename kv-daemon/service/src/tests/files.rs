@@ -20,7 +20,7 @@ use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 use crate::upload::{CHUNKS_PER_ENTRY_MAX, Pace, Proposal, StreamedPut};
 
-const LAYOUT: Layout = Layout { threshold_bytes: 2, chunk_bytes: 16 };
+pub(super) const LAYOUT: Layout = Layout { threshold_bytes: 2, chunk_bytes: 16 };
 
 fn apply(store: &mut SharedStore, command: &Bytes) -> Reply {
     let mut reply = store.apply(position_at(1), command);
@@ -30,7 +30,7 @@ fn apply(store: &mut SharedStore, command: &Bytes) -> Reply {
     reply
 }
 
-fn apply_request(store: &mut SharedStore, request: &Request) -> Reply {
+pub(super) fn apply_request(store: &mut SharedStore, request: &Request) -> Reply {
     match request {
         Request::Transaction { command, .. } => apply(store, command),
         _ => propose(store, &encode_as_command(request)),
@@ -49,7 +49,7 @@ fn propose(store: &mut SharedStore, command: &Bytes) -> Reply {
     }
 }
 
-fn store_with(layout: Option<Layout>) -> SharedStore {
+pub(super) fn store_with(layout: Option<Layout>) -> SharedStore {
     let mut store = SharedStore::new();
     apply(&mut store, &encode_raise(FILES_LEVEL));
     if let Some(layout) = layout {

@@ -79,6 +79,13 @@ impl Store {
         uploads
     }
 
+    /// The size of the chunks of one upload.
+    pub(crate) fn staged_bytes_of(&self, upload: u64) -> u64 {
+        let (Some(files), first) = (&self.files, (upload, 0)) else { return 0 };
+        let chunks = files.staged.range(Bound::Included(&first));
+        chunks.take_while(|(place, _)| place.0 == upload).map(|it| length_of(it.1) as u64).sum()
+    }
+
     pub(super) fn finish_upload(&mut self, position: LogPosition, finish: Finish) -> Applied {
         let prepared = self.files.as_ref().and_then(|files| files.prepare(&finish));
         let reply = match (prepared, LogCommand::decode(&finish.command)) {
