@@ -20,7 +20,7 @@ use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
 use crate::storage::snapshot::SnapshotStore;
 use crate::types::Time;
-use crate::values::ValueStore;
+use crate::values::{ValueId, ValueStore};
 
 /// Makes a new replica watch out for damage in its directory, and for being an old copy.
 pub fn guard_disk<S: StateMachine>(
@@ -82,6 +82,13 @@ impl<S: StateMachine> ReplicaDriver for Replica<S> {
 /// The next piece, or whatever is wrong with the source.
 pub fn next_valid_piece(source: &mut dyn SnapshotSource) -> Result<Option<Bytes>, Malformed> {
     crate::state_machine::next_valid_piece(source)
+}
+
+/// How many bytes of a reference's values are in memory, because they wait for a pack.
+pub fn unpacked_bytes(store: &ValueStore, reference: &[u8]) -> u64 {
+    let table = store.table();
+    let unpacked = ValueId::list(reference).filter(|id| table.unpacked.contains_key(id));
+    unpacked.map(|id| id.length() as u64).sum()
 }
 
 /// Tells a store which values a command may add, so that the log can replace a damaged one.

@@ -1,6 +1,8 @@
 //! For the other crates of this workspace. Nothing here is offered to programs, and any release may
 //! change or remove it.
 
+use raft_core::space::DiskUsage;
+
 pub use crate::admin::map_attempts::{
     is_report_behind, may_start_over, needs_current_map, refuse_new_member,
 };
@@ -11,8 +13,10 @@ pub use crate::sharding::scatter::{
     ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, page_of,
     pause_before_restart,
 };
+use crate::store::Store;
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
+use crate::store::shared::SharedStore;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
@@ -21,4 +25,19 @@ pub use crate::watch::subscription::*;
 /// The queue of a lock or an election.
 pub mod lock {
     pub use crate::lock::*;
+}
+
+/// Cancels the readers that keep too much of this disk from being freed. Call it regularly.
+pub fn limit_pinned_files(store: &SharedStore, disk: &DiskUsage) {
+    store.pins().limit_files(&store.view(), disk);
+}
+
+/// About how much of the files only readers keep alive.
+pub fn pinned_file_bytes(store: &SharedStore) -> u64 {
+    store.pins().file_bytes()
+}
+
+/// About how much memory the history takes, without its values in files.
+pub fn history_memory_bytes(store: &SharedStore) -> u64 {
+    store.with_store(Store::history_memory_bytes)
 }

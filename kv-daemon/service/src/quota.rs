@@ -244,6 +244,12 @@ impl Store {
         self.used_bytes() - self.file_bytes() + CHUNK_OVERHEAD_BYTES * self.filed.chunk_count
     }
 
+    /// The size of the history, without the contents of values in files.
+    pub(crate) fn history_memory_bytes(&self) -> u64 {
+        let filed = self.history.old_filed;
+        self.history.bytes() - filed.bytes + CHUNK_OVERHEAD_BYTES * filed.chunk_count
+    }
+
     /// The bytes that these operations add, if that is more than they free. Bytes freed by range
     /// deletes are not counted. `staged` is the length of a value that was sent ahead.
     fn growth(&self, operations: &[Operation], staged: usize, measure: Measure) -> Option<u64> {

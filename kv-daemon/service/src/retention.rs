@@ -84,7 +84,7 @@ impl Retention {
         let (oldest, revision, data_bytes) =
             store.with_store(|it| (it.oldest_revision(), it.revision(), it.bytes()));
         let allowed_by_disks =
-            disks.iter().map(|disk| bytes_allowed_by(disk, data_bytes)).min().unwrap_or(u64::MAX);
+            disks.iter().map(|disk| bytes_allowed_by(disk, store)).min().unwrap_or(u64::MAX);
         let bytes_max = allowed_by_disks.min(self.bytes_max);
         let aged_bytes_max = self.small_bytes.max(data_bytes / 4);
         if oldest == revision {
@@ -115,18 +115,21 @@ impl Retention {
 
 /// Whether a follower should send its report: its disk is full, or may soon limit the history.
 pub fn concerns_leader(disk: &DiskReport, store: &SharedStore, history_bytes_max: u64) -> bool {
-    let (data_bytes, (_, history_bytes)) = store.with_store(|it| (it.bytes(), it.history_size()));
-    disk.is_full() || bytes_allowed_by(disk, data_bytes) < history_bytes_max.min(4 * history_bytes)
+    let (_, history_bytes) = store.history_size();
+    disk.is_full() || bytes_allowed_by(disk, store) < history_bytes_max.min(4 * history_bytes)
 }
 
-/// The history for which a disk has room. The files take about six times a snapshot.
-fn bytes_allowed_by(disk: &DiskReport, data_bytes: u64) -> u64 {
+/// The history for which a disk has room. The files take about six times a snapshot, and twice the
+/// values that are in no snapshot.
+fn bytes_allowed_by(disk: &DiskReport, store: &SharedStore) -> u64 {
+    let (data_bytes, filed_bytes) = store.with_store(|it| (it.bytes(), it.filed.bytes));
+    let for_snapshot = disk.capacity_bytes.saturating_sub(2 * filed_bytes) / 8;
     let least_bytes = disk.capacity_bytes / 64;
     // If the data alone is too large, an even shorter history would only hurt the other members.
     let bytes = match disk.is_full() {
         true if disk.snapshot_bytes_max < data_bytes => least_bytes,
         true => least_bytes.min(disk.snapshot_bytes_max / 8),
-        false => least_bytes.max((disk.capacity_bytes / 8).saturating_sub(data_bytes)),
+        false => least_bytes.max(for_snapshot.saturating_sub(data_bytes - filed_bytes)),
     };
     bytes.max(HISTORY_BYTES_MIN)
 }

@@ -150,7 +150,7 @@ impl Shared {
 pub fn cancelled(reader: &str) -> io::Error {
     let why = format!(
         "{reader} was cancelled, because the data that changed meanwhile no longer fits into \
-         memory: read it faster, or while fewer keys are overwritten"
+         memory or onto the disk: read it faster, or while fewer keys are overwritten"
     );
     log::warn!("{why}");
     io::Error::other(why)

@@ -1,5 +1,6 @@
 //! Shows where the space of the disk goes, and warns before it is full.
 
+use kv_service::internal::pinned_file_bytes;
 use raft_core::internal::is_log_full;
 
 use crate::node::RunningRaft;
@@ -9,6 +10,11 @@ use crate::telemetry::prometheus::MetricsWriter;
 const WARN_PERCENT: u64 = 80;
 
 pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
+    text.gauge(
+        "kv_values_pinned_bytes",
+        "Overwritten values in files that only slow readers still need.",
+        pinned_file_bytes(&raft.store),
+    );
     let Some(usage) = raft.handle.space_gauge().usage() else { return };
     text.start_family("kv_disk_bytes", "gauge", "Size of the files that this node keeps.");
     for (part, bytes) in usage.parts() {

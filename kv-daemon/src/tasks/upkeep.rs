@@ -1,6 +1,6 @@
 //! Periodic maintenance. The leader proposes maintenance commands, such as ending expired leases
 //! and compacting history; `upkeep` and `retention` of `kv_service` decide which are due. Every node
-//! measures how full the store is, drops abandoned checkpoints (copies of the store kept for
+//! measures how full the store and the disk are, drops abandoned checkpoints (copies of the store kept for
 //! `kv check consistency`), and ends its watches when the shard map gains or loses a cluster. The
 //! leader also starts the rounds of `reservations` from here.
 
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::node::KvNode;
 use crate::node::ticks::next_tick;
+use kv_service::internal::limit_pinned_files;
 use kv_service::retention::Retention;
 use kv_service::store::files::Layout;
 use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
@@ -85,6 +86,9 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
             (Some(index), _) => seen_checkpoint = Some((index, Instant::now())),
         }
         node.quota.update(&raft.store);
+        if let Some(disk) = raft.handle.space_gauge().usage() {
+            limit_pinned_files(&raft.store, &disk);
+        }
         retention.observe(raft.store.revision(), raft.handle.now());
         // The rest of the loop runs only on a leader that has committed an entry of its own term.
         if !status.core.is_ready_leader || status.is_restoring {

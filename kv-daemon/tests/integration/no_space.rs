@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::etcd::post_json;
-use crate::support::http::Request;
+use crate::support::http::{Connection, Request};
 use crate::support::kv::kv;
 use crate::support::wait_until;
 
@@ -150,6 +150,45 @@ fn writes_resume_when_another_program_frees_space() {
     add_keys_until_refused(&cluster, 0);
     fs::remove_file(disks[0].root.join("filler")).unwrap();
     insist(&cluster, &Request::put("/kv/large", &Vec::from_iter((0..64).flat_map(value))));
+}
+
+/// Each reader keeps a fifth of the disk from being freed.
+#[test]
+fn stalled_readers_of_overwritten_files_are_cancelled_before_writes_are_refused() {
+    let Some((_disks, cluster)) = start_on_disks(&[80]) else { return };
+    let range = json!({ "key": "AA==", "range_end": "AA==" }).to_string();
+    let backup = "GET /backup HTTP/1.1\r\nhost: test\r\n\r\n".to_owned();
+    let range = format!(
+        "POST /v3/kv/range HTTP/1.1\r\nhost: test\r\ncontent-length: {}\r\n\r\n{range}",
+        range.len()
+    );
+    let (mut readers, mut pinned_bytes) = (Vec::new(), 0);
+    for (round, request) in (0..5).zip([backup, range].iter().cycle()) {
+        for key in 0..256 {
+            let (target, value) = (format!("/kv/{key}"), value(256 * round + key));
+            // A write may have to wait for a snapshot, but never for a reader.
+            wait_until("the write is accepted", || {
+                let [needed, capacity] = ["kv_disk_needed_bytes", "kv_disk_capacity_bytes"];
+                let is_accepted = cluster.call(0, &Request::put(&target, &value)).status < 300;
+                assert!(
+                    is_accepted
+                        || metric(&cluster, 0, needed) < metric(&cluster, 0, capacity) / 10 * 9
+                        || 0 < metric(&cluster, 0, "kv_memory_cancelled_readers_total"),
+                    "the disk is full in round {round}"
+                );
+                is_accepted
+            });
+            if key % 64 == 0 && 0 < round {
+                pinned_bytes = pinned_bytes.max(metric(&cluster, 0, "kv_values_pinned_bytes"));
+            }
+        }
+        let mut reader = Connection::to_port(cluster.ports()[0]);
+        reader.send(request.as_bytes()).unwrap();
+        assert!(reader.read_head().unwrap().0.contains("200"));
+        readers.push(reader);
+    }
+    assert!(0 < metric(&cluster, 0, "kv_memory_cancelled_readers_total"));
+    assert!(1 << 20 < pinned_bytes);
 }
 
 /// The smallest disk falls behind, and the second one ends the writes, whoever leads.

@@ -225,6 +225,14 @@ fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
 }
 
 #[test]
+fn old_values_in_files_do_not_count_as_memory() {
+    let cluster = start(1, &[]);
+    (0..2).for_each(|seed| cluster.put(0, "/kv/a", &value(seed, 100_000)));
+    assert!(100_000 < metric(&cluster, 0, "kv_store_history_bytes"));
+    assert!(metric(&cluster, 0, "kv_memory_used_bytes{part=\"history\"}") < 2000);
+}
+
+#[test]
 fn a_flipped_bit_is_repaired_from_a_peer() {
     let mut cluster = start(3, &[]);
     let value = value(0, 50_000);

@@ -1,15 +1,20 @@
-//! Limits the memory that slow readers keep alive. A backup holds a view of the store, and a
-//! download holds a value. Both share their memory with the store, until a value is overwritten and
-//! then leaves the history. From there on only the reader *pins* it.
+//! Limits the memory and the files that slow readers keep alive. A backup holds a view of the store,
+//! and a download holds a value. Both share their values with the store, until one is overwritten and
+//! then leaves the history. From there on only the reader *pins* it, in memory or in a file.
 //!
-//! At half of the limit, writes are slowed down, so that readers can finish. Beyond the limit, the
-//! readers that pin most are cancelled. None of this is replicated, or changes what `apply` does.
+//! At half of the limit of memory, writes are slowed down, so that readers can finish. Beyond either
+//! limit, the readers that pin most are cancelled. None of this is replicated, or changes what `apply`
+//! does.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use raft_core::internal::unpacked_bytes;
+use raft_core::space::DiskUsage;
+
 use super::Store;
+use super::record::StoredRecord;
 use crate::request::EventId;
 
 /// A write copies the leaf of its key if a view shares it. These describe an average leaf.
@@ -21,9 +26,12 @@ const LEAF_BYTES: u64 = 3 << 10;
 pub struct Pins {
     /// The quota, and what readers may pin besides its unused part. Without them, there is no limit.
     limit: OnceLock<(u64, u64)>,
+    /// What readers may pin in files, once the disk is measured.
+    file_bytes_max: Mutex<Option<u64>>,
     readers: Mutex<BTreeMap<Subject, Readers>>,
     next_id: AtomicU64,
     bytes: AtomicU64,
+    file_bytes: AtomicU64,
     is_short: AtomicBool,
     is_store_large: AtomicBool,
     cancelled_count: AtomicU64,
@@ -39,8 +47,16 @@ enum Subject {
 
 #[derive(Default)]
 struct Readers {
-    value_bytes: u64,
+    own: Size,
+    /// What any readers have come to pin since these began, with each value counted once.
+    of_all: Size,
     cancel_by_id: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Size {
+    memory_bytes: u64,
+    file_bytes: u64,
 }
 
 /// Counts a reader until it is dropped.
@@ -90,6 +106,10 @@ impl Pins {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file_bytes.load(Ordering::Relaxed)
+    }
+
     /// How many readers were cancelled.
     pub fn cancelled_count(&self) -> u64 {
         self.cancelled_count.load(Ordering::Relaxed)
@@ -121,29 +141,35 @@ impl Pins {
         if readers.is_empty() {
             return;
         }
+        let mut pinned = Size::default();
         let changes = old.history.changes_from(EventId::default());
         for (id, change) in changes.take_while(|(id, _)| id.revision < new.oldest_revision()) {
             let Some(before) = &change.before else { continue };
-            let (address, bytes) = (before.value.as_ptr().addr(), before.value.len() as u64);
-            if let Some(readers) = readers.get_mut(&Subject::Value { address }) {
-                readers.value_bytes = before.value_length() as u64;
-            }
-            let first = Subject::View { revision: before.mod_revision, has_history: false };
-            for (subject, readers) in readers.range_mut(first..) {
+            let value = Subject::Value { address: before.value.as_ptr().addr() };
+            let first_view = Subject::View { revision: before.mod_revision, has_history: false };
+            let mut size = None;
+            let mut charge = |readers: &mut Readers| {
+                readers.own.add(*size.get_or_insert_with(|| Size::of(before, old)));
+            };
+            readers.get_mut(&value).into_iter().for_each(&mut charge);
+            for (subject, readers) in readers.range_mut(first_view..) {
                 if let Subject::View { revision, has_history } = *subject
                     && (has_history || revision < id.revision)
                 {
-                    readers.value_bytes += bytes;
+                    charge(readers);
                 }
             }
+            pinned.add(size.unwrap_or_default());
         }
+        readers.values_mut().for_each(|it| it.of_all.add(pinned));
     }
 
-    /// Cancels readers until the others are within the limit.
+    /// Cancels readers until the others are within the limits.
     pub(super) fn enforce_limit(&self, store: &Store) {
         let Some((quota_bytes, bytes_max)) = self.limit.get() else { return };
         self.is_store_large.store(quota_bytes / 16 < store.memory_bytes(), Ordering::Relaxed);
         let bytes_max = bytes_max + quota_bytes.saturating_sub(store.memory_bytes());
+        let file_bytes_max = lock(&self.file_bytes_max).unwrap_or(u64::MAX);
         let leaf_bytes = |subject: &Subject| match subject {
             Subject::Value { .. } => 0,
             Subject::View { revision, .. } => {
@@ -151,21 +177,42 @@ impl Pins {
                 LEAF_BYTES * write_count.min(store.key_count() / KEYS_PER_LEAF)
             }
         };
-        let cost = |(subject, readers): (&Subject, &Readers)| {
-            (readers.value_bytes + leaf_bytes(subject), *subject)
-        };
         loop {
             let mut readers = lock(&self.readers);
+            // Both are upper bounds: readers may share values, and some may have ended.
+            let total = |part: fn(Size) -> u64| {
+                let sum: u64 = readers.values().map(|it| part(it.own)).sum();
+                sum.min(readers.values().map(|it| part(it.of_all)).max().unwrap_or(0))
+            };
             // What the quota charges for each key covers one more copy of the leaves.
-            let covered_bytes = readers.keys().map(leaf_bytes).max().unwrap_or(0);
-            let bytes = readers.iter().map(|it| cost(it).0).sum::<u64>() - covered_bytes;
+            let leaves = || readers.keys().map(leaf_bytes);
+            let bytes =
+                total(|it| it.memory_bytes) + leaves().sum::<u64>() - leaves().max().unwrap_or(0);
+            let file_bytes = total(|it| it.file_bytes);
             self.bytes.store(bytes, Ordering::Relaxed);
+            self.file_bytes.store(file_bytes, Ordering::Relaxed);
             self.is_short.store(bytes_max / 2 < bytes, Ordering::Relaxed);
-            let largest = readers.iter().map(cost).max().filter(|_| bytes_max < bytes);
-            let Some(largest) = largest.and_then(|(_, it)| readers.remove(&it)) else { return };
+            let largest = if bytes_max < bytes {
+                readers.iter().max_by_key(|(subject, it)| it.own.memory_bytes + leaf_bytes(subject))
+            } else if file_bytes_max < file_bytes {
+                readers.iter().max_by_key(|(_, it)| it.own.file_bytes)
+            } else {
+                None
+            };
+            let largest = largest.map(|(subject, _)| *subject);
+            let Some(largest) = largest.and_then(|it| readers.remove(&it)) else { return };
             drop(readers);
             self.cancel(largest);
         }
+    }
+
+    /// Lets readers pin as much in files as they leave to writes.
+    pub(crate) fn limit_files(&self, store: &Store, disk: &DiskUsage) {
+        // Even on a full disk, a backup survives the end of a few leases.
+        let least_bytes = self.limit.get().map_or(0, |it| it.1).min(disk.capacity_bytes() / 64);
+        let room_bytes = disk.capacity_bytes().saturating_sub(disk.needed_bytes());
+        *lock(&self.file_bytes_max) = Some(room_bytes.max(least_bytes));
+        self.enforce_limit(store);
     }
 
     /// Cancels all readers.
@@ -186,6 +233,26 @@ impl Pins {
     }
 }
 
+impl Size {
+    /// A value that no snapshot has named is still in memory, and now stays there. It counts for the
+    /// disk too, which keeps room for it.
+    fn of(stored: &StoredRecord, store: &Store) -> Size {
+        let length = stored.value_length() as u64;
+        match store.files.as_ref().filter(|_| stored.is_reference()) {
+            Some(files) => {
+                let memory_bytes = unpacked_bytes(&files.values, &stored.value);
+                Size { memory_bytes, file_bytes: length }
+            }
+            None => Size { memory_bytes: length, file_bytes: 0 },
+        }
+    }
+
+    fn add(&mut self, other: Size) {
+        self.memory_bytes += other.memory_bytes;
+        self.file_bytes += other.file_bytes;
+    }
+}
+
 impl Drop for PinGuard {
     fn drop(&mut self) {
         let mut readers = lock(&self.pins.readers);
@@ -195,6 +262,7 @@ impl Drop for PinGuard {
         }
         if readers.is_empty() {
             self.pins.bytes.store(0, Ordering::Relaxed);
+            self.pins.file_bytes.store(0, Ordering::Relaxed);
             self.pins.is_short.store(false, Ordering::Relaxed);
         }
         // `_cancel` may be the last owner of a view, which takes a while to free.

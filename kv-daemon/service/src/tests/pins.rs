@@ -3,6 +3,7 @@
 use raft_core::state_machine::{RestoreStep, StateMachine};
 use raft_core::types::{LogPosition, Time};
 
+use super::files::{LAYOUT, store_with};
 use super::{bytes, encode_as_command, put};
 use crate::call::{Call, Limits};
 use crate::request::{Answer, ReadLevel, Reason, Request};
@@ -68,4 +69,19 @@ fn a_restore_frees_the_old_keys_and_no_read_takes_them_for_deleted() {
     });
     assert_eq!(overlapping_read, None);
     assert!(matches!(call.read(Time(0), &store), Some(Ok(Answer::Got { record: Some(_), .. }))));
+}
+
+/// No snapshot names these values, so they never reach a file.
+#[test]
+fn values_that_are_overwritten_before_they_reach_a_file_count_as_memory_once() {
+    let mut store = store_with(Some(LAYOUT));
+    store.pins().limit(0, 250);
+    ["a", "b", "c"].iter().for_each(|key| overwrite(&mut store, key));
+    let older_view = store.pins().view(store.view(), |view| view);
+    overwrite(&mut store, "d");
+    let view = store.pins().view(store.view(), |view| view);
+    overwrite(&mut store, "a");
+    assert_eq!(store.pins().bytes(), 100);
+    ["b", "c"].iter().for_each(|key| overwrite(&mut store, key));
+    assert!(older_view.get().is_none() && view.get().is_none());
 }

@@ -5,11 +5,13 @@ use std::time::Duration;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::Time;
 
+use super::files::store_with;
 use super::snapshot::position_at;
 use super::*;
 use crate::request::EventId;
 use crate::retention::Retention;
 use crate::store::command::{KeyOrRange, Operation};
+use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 use crate::watch::Watch;
 
@@ -90,4 +92,22 @@ fn watchers_get_time_for_a_delete_beyond_the_limit() {
     store.apply(position_at(1), &Command { then, ..Command::default() }.encode());
     assert!(1_000_000 < settle(&mut retention, &mut store, second(100)));
     assert!(settle(&mut retention, &mut store, second(130)) < 1000);
+}
+
+/// The disk has room for twice the values in files, and eight times the history.
+#[test]
+fn values_in_files_do_not_count_as_if_they_were_in_each_snapshot() {
+    let mut store = store_with(Some(Layout::STANDARD));
+    write(&mut store, 70);
+    let due_on = |capacity_bytes: u64| {
+        let disk = serde_json::json!({
+            "capacity_bytes": capacity_bytes,
+            "snapshot_bytes_max": 1_000_000,
+            "priority_min": "ordinary",
+            "needs_snapshot": false,
+        });
+        let disks = [serde_json::from_value(disk).unwrap()];
+        Retention::new(u64::MAX, AGE, SMALL_BYTES).due_command(&store, &disks)
+    };
+    assert!(due_on(4_200_000).is_none() && due_on(3_500_000).is_some());
 }

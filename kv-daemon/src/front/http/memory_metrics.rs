@@ -1,5 +1,7 @@
 //! The metrics that show where the memory goes: each share, and how much of it is used.
 
+use kv_service::internal::history_memory_bytes;
+
 use crate::front::shared::Shared;
 use crate::telemetry::prometheus::MetricsWriter;
 
@@ -9,7 +11,7 @@ pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     let store = &raft.store;
     let parts = [
         ("store", store.view().memory_bytes(), shares.store),
-        ("history", store.history_size().1, shares.history),
+        ("history", history_memory_bytes(store), shares.history),
         ("log", raft.handle.log_bytes(), shares.log),
         ("pinned", store.pins().bytes(), shares.pinned),
         ("cache", store.values().stats().cached_bytes, shares.values),
@@ -32,7 +34,7 @@ pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     );
     text.counter(
         "kv_memory_cancelled_readers_total",
-        "Backups, lists, checkpoints and downloads that kept too much old data in memory.",
+        "Backups, lists, checkpoints and downloads that kept too much old data in memory or on disk.",
         store.pins().cancelled_count(),
     );
 }
