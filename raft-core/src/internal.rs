@@ -12,6 +12,7 @@ pub use crate::repair::witness::Witness;
 use crate::replica::Replica;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
+use crate::space::DiskUsage;
 use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
@@ -33,6 +34,11 @@ pub fn guard_disk<S: StateMachine>(
 /// request a change of threads.
 pub fn call_state_in_passes(node: &mut OpenedNode) {
     node.is_state_called_in_passes = true;
+}
+
+/// Whether the log in memory admits only commands that free space, because snapshots fail.
+pub fn is_log_full(usage: &DiskUsage) -> bool {
+    usage.demand.log_priority_min.is_some()
 }
 
 /// What the simulator needs to drive a replica as a node does. See `replica/state_calls.rs`.
@@ -76,6 +82,13 @@ impl<S: StateMachine> ReplicaDriver for Replica<S> {
 /// The next piece, or whatever is wrong with the source.
 pub fn next_valid_piece(source: &mut dyn SnapshotSource) -> Result<Option<Bytes>, Malformed> {
     crate::state_machine::next_valid_piece(source)
+}
+
+/// How many bytes of a reference's values are in memory, because they wait for a pack.
+pub fn unpacked_bytes(store: &ValueStore, reference: &[u8]) -> u64 {
+    let table = store.table();
+    let unpacked = ValueId::list(reference).filter(|id| table.unpacked.contains_key(id));
+    unpacked.map(|id| id.length() as u64).sum()
 }
 
 /// Tells a store which values a command may add, so that the log can replace a damaged one.

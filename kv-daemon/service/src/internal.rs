@@ -2,6 +2,7 @@
 //! change or remove it.
 
 use bytes::Bytes;
+use raft_core::space::DiskUsage;
 
 pub use crate::admin::map_attempts::{
     is_report_behind, may_start_over, needs_current_map, refuse_new_member,
@@ -17,6 +18,7 @@ pub use crate::sharding::scatter::{
 use crate::store::Store;
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
+use crate::store::shared::SharedStore;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
@@ -35,4 +37,19 @@ pub fn first_damaged_key(store: &Store) -> Option<Bytes> {
 /// The queue of a lock or an election.
 pub mod lock {
     pub use crate::lock::*;
+}
+
+/// Cancels the readers that keep too much of this disk from being freed. Call it regularly.
+pub fn limit_pinned_files(store: &SharedStore, disk: &DiskUsage) {
+    store.pins().limit_files(&store.view(), disk);
+}
+
+/// About how much of the files only readers keep alive.
+pub fn pinned_file_bytes(store: &SharedStore) -> u64 {
+    store.pins().file_bytes()
+}
+
+/// About how much memory the history takes, without its values in files.
+pub fn history_memory_bytes(store: &SharedStore) -> u64 {
+    store.with_store(Store::history_memory_bytes)
 }

@@ -1,5 +1,8 @@
 //! Shows where the space of the disk goes, and warns before it is full.
 
+use kv_service::internal::pinned_file_bytes;
+use raft_core::internal::is_log_full;
+
 use crate::node::RunningRaft;
 use crate::telemetry::prometheus::MetricsWriter;
 
@@ -7,6 +10,11 @@ use crate::telemetry::prometheus::MetricsWriter;
 const WARN_PERCENT: u64 = 80;
 
 pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
+    text.gauge(
+        "kv_values_pinned_bytes",
+        "Overwritten values in files that only slow readers still need.",
+        pinned_file_bytes(&raft.store),
+    );
     let Some(usage) = raft.handle.space_gauge().usage() else { return };
     text.start_family("kv_disk_bytes", "gauge", "Size of the files that this node keeps.");
     for (part, bytes) in usage.parts() {
@@ -28,7 +36,7 @@ pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
 pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
     let usage = raft.handle.space_gauge().usage()?;
     let percent = usage.needed_bytes().saturating_mul(100) / usage.capacity_bytes().max(1);
-    (WARN_PERCENT <= percent).then(|| {
+    let of_disk = (WARN_PERCENT <= percent).then(|| {
         let parts = usage.parts().into_iter().chain([("free", usage.free_bytes())]);
         let parts = Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
         format!(
@@ -36,5 +44,10 @@ pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
              about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk",
             parts.join(", ")
         )
+    });
+    of_disk.or_else(|| {
+        let warning = "no snapshot can be written, and the log has used up its memory, so the node \
+                       accepts only deletes: remove the cause that its log names";
+        is_log_full(&usage).then(|| warning.to_owned())
     })
 }

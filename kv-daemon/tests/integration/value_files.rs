@@ -177,6 +177,62 @@ fn a_streamed_put_has_all_options_and_leaves_no_chunks() {
 }
 
 #[test]
+fn overwrites_that_stream_into_a_nearly_full_store_all_succeed() {
+    let cluster = start(1, &["--quota=29MiB"]);
+    let length = 4 << 20;
+    (0..6).for_each(|key| cluster.put(0, &format!("/kv/{key}"), &value(key, length)));
+    let mut clients = Vec::from_iter((0..6).map(|key| {
+        let mut client = Connection::to_port(cluster.ports()[0]);
+        let head = format!(
+            "PUT /kv/{key}?timeout=1m HTTP/1.1\r\nhost: test\r\ncontent-length: {length}\r\n\
+             expect: 100-continue\r\n\r\n"
+        );
+        client.send(head.as_bytes()).unwrap();
+        assert!(client.read_head().unwrap().0.contains("100"));
+        client
+    }));
+    clients.iter_mut().for_each(|client| client.send(&vec![7; length - 1]).unwrap());
+    wait_until("parts are staged", || 0 < metric(&cluster, 0, "kv_values_staged_bytes"));
+    assert_eq!(cluster.call(0, &Request::put("/kv/new", &value(9, 1 << 20))).status, 201);
+    for mut client in clients {
+        client.send(&[7]).unwrap();
+        assert_eq!(client.receive("PUT").unwrap().status, 200);
+    }
+}
+
+#[test]
+fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
+    let mut cluster = start(3, &["--scrub-interval=1h"]);
+    let follower = (cluster.wait_leader() + 1) % 3;
+    let dir = cluster.node_setup_mut(follower).data_dir.clone();
+    let write_and_snapshot = |key| {
+        cluster.put(follower, &format!("/kv/{key}"), &value(key, 5000));
+        cluster.get(follower, &format!("/kv/{key}"));
+        let response = cluster.call(follower, &Request::post("/cluster/snapshot", b""));
+        assert_eq!(response.status, 200, "{}", response.text());
+    };
+    write_and_snapshot(0);
+    for (key, folder) in [(1, "values"), (2, "snap")] {
+        std::fs::remove_dir_all(dir.join(folder)).unwrap();
+        write_and_snapshot(key);
+    }
+    let lost = value(0, 5000);
+    wait_until("the lost value is in a pack again", || {
+        let files = std::fs::read_dir(dir.join("values")).unwrap().flatten();
+        let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());
+        contents.any(|bytes| bytes.windows(lost.len()).any(|it| it == lost))
+    });
+}
+
+#[test]
+fn old_values_in_files_do_not_count_as_memory() {
+    let cluster = start(1, &[]);
+    (0..2).for_each(|seed| cluster.put(0, "/kv/a", &value(seed, 100_000)));
+    assert!(100_000 < metric(&cluster, 0, "kv_store_history_bytes"));
+    assert!(metric(&cluster, 0, "kv_memory_used_bytes{part=\"history\"}") < 2000);
+}
+
+#[test]
 fn a_flipped_bit_is_repaired_from_a_peer() {
     let mut cluster = start(3, &[]);
     let value = value(0, 50_000);
