@@ -61,6 +61,10 @@ impl Admission<'_> {
             call.wait_reason = Reason::Deadline;
             return call.poll(now + POLL_INTERVAL);
         }
+        if self.store.claims().delays(call, now) {
+            call.wait_reason = Reason::Busy;
+            return call.poll(now + POLL_INTERVAL);
+        }
         if let Some(reason) = self.refusal(&call.request) {
             return call.fail(reason, Outcome::NotApplied);
         }

@@ -22,6 +22,7 @@
 //!   is forwarded at most [`HOPS_MAX`] times.
 //! - A write waits for the end of a backup's pause, and is refused if its node has no room for it
 //!   (`admission`).
+//! - A write whose entries have no effect is proposed only a few times (`contention`).
 //! - A node that is cut off from its leader serves through a member that is not (`relay`).
 //!
 //! ```text
@@ -39,6 +40,7 @@
 //! ```
 
 pub(crate) mod admission;
+pub(crate) mod contention;
 mod interface;
 mod relay;
 
@@ -52,6 +54,7 @@ use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{self, UnknownOutcomeCause};
 use raft_core::types::{Index, NodeId, Term, Time};
 
+use self::contention::{Claim, UNPREPARED_MAX};
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
@@ -102,8 +105,8 @@ pub struct Call {
     /// The epoch (version number) of the client's own shard map, if the client keeps one.
     client_epoch: Option<NonZeroU64>,
     /// The other cluster that the request was last forwarded to; `None` if it went to the leader of
-    /// this cluster.
-    target_cluster: Option<ClusterName>,
+    /// this cluster. Boxed, to keep the future of each request small.
+    target_cluster: Option<Box<ClusterName>>,
     stage: Stage,
     /// This node's term as leader when the read barrier began; 0 if this node did not lead.
     barrier_term: Term,
@@ -116,6 +119,9 @@ pub struct Call {
     wait_reason: Reason,
     may_use_relay: bool,
     orders_values: bool,
+    /// How many of its entries were not prepared for the state that they met.
+    unprepared_count: u8,
+    claim: Option<Arc<Claim>>,
     /// The member that was last probed.
     relay: NodeId,
     /// The room in the quota for the proposal that is under way.
@@ -155,6 +161,8 @@ impl Call {
             wait_reason: Reason::NoLeader,
             may_use_relay: false,
             orders_values: false,
+            unprepared_count: 0,
+            claim: None,
             relay: NodeId(0),
             reservation: None,
         }
@@ -459,7 +467,7 @@ impl Call {
         if HOPS_MAX <= self.hops {
             return self.fail(Reason::TooManyHops, Outcome::NotApplied);
         }
-        self.target_cluster = cluster;
+        self.target_cluster = cluster.map(Box::new);
         self.stage = Stage::Forwarding;
         make_step(self.hops + 1)
     }
@@ -472,16 +480,27 @@ impl Call {
     ) -> Step {
         match outcome {
             proposals::Outcome::Applied { reply, .. } => match reply.into() {
+                // The chunks are gone, or in the wrong cluster, and only the client can send them
+                // again.
+                Applied::Unprepared
+                | Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere))
+                    if self.request.is_part_of_upload() =>
+                {
+                    self.fail(Reason::Busy, Outcome::NotApplied)
+                }
+                Applied::Unprepared => {
+                    self.unprepared_count += 1;
+                    // A claim that has run out is made anew.
+                    self.claim.take_if(|claim| claim.until <= now);
+                    match self.unprepared_count < UNPREPARED_MAX {
+                        true => self.attempt(now, view),
+                        false => self.fail(Reason::Busy, Outcome::NotApplied),
+                    }
+                }
                 // The key's slot may have moved after the command was proposed. `view` shows the new
                 // owner.
-                Applied::Unprepared
-                | Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere)) => {
-                    // The chunks are gone, or in the wrong cluster, and only the client can send them
-                    // again.
-                    match self.request.is_part_of_upload() {
-                        true => self.fail(Reason::Busy, Outcome::NotApplied),
-                        false => self.attempt(now, view),
-                    }
+                Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere)) => {
+                    self.attempt(now, view)
                 }
                 Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen)) => {
                     self.wait_for_move(now)
@@ -577,7 +596,7 @@ impl Call {
             }
             // Nothing was sent, or the request is a read, so it is safe to send the request again.
             ForwardResult::NothingSent | ForwardResult::Unanswered => {
-                match self.target_cluster.clone() {
+                match self.target_cluster.as_deref().cloned() {
                     Some(cluster) => {
                         self.wait_for_other_cluster(now, Reason::Unreachable { cluster })
                     }
@@ -679,7 +698,7 @@ impl Call {
     }
 
     fn finish(&mut self, result: Result<Answer, Failure>) -> Step {
-        self.stage = Stage::Finished;
+        (self.stage, self.claim) = (Stage::Finished, None);
         Step::Answer(result)
     }
 }

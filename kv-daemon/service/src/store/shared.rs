@@ -17,6 +17,7 @@ use raft_core::state_machine::{
 use raft_core::types::{Index, LogPosition, Term, Time};
 use raft_core::values::ValueStore;
 
+use crate::call::contention::Claims;
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
 use crate::store::entry::Entry;
@@ -59,6 +60,7 @@ pub struct SharedStore {
     /// The last comparison, until it is taken.
     comparison: Arc<Mutex<Option<Pinned<Fingerprinter>>>>,
     pins: Arc<Pins>,
+    claims: Arc<Claims>,
     values: ValueStore,
     /// How many revisions uploads have made since the start of the process.
     upload_revisions: Arc<AtomicU64>,
@@ -94,6 +96,7 @@ impl SharedStore {
             checkpoint: Arc::default(),
             comparison: Arc::default(),
             pins: Arc::default(),
+            claims: Arc::default(),
             values: ValueStore::default(),
             upload_revisions: Arc::default(),
             vacancy_changes: Arc::default(),
@@ -203,6 +206,10 @@ impl SharedStore {
     #[doc(hidden)]
     pub fn pins(&self) -> &Arc<Pins> {
         &self.pins
+    }
+
+    pub(crate) fn claims(&self) -> &Claims {
+        &self.claims
     }
 
     /// Where references are [loaded](crate::reference::Records) from.
@@ -472,6 +479,7 @@ impl Clone for SharedStore {
             checkpoint: Arc::clone(&self.checkpoint),
             comparison: Arc::clone(&self.comparison),
             pins: Arc::clone(&self.pins),
+            claims: Arc::clone(&self.claims),
             values: self.values.clone(),
             upload_revisions: Arc::clone(&self.upload_revisions),
             vacancy_changes: Arc::clone(&self.vacancy_changes),

@@ -7,6 +7,7 @@ mod backup;
 mod call;
 mod codec;
 mod command;
+mod contention;
 mod files;
 mod fingerprint;
 mod folders;

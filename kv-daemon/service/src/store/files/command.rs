@@ -174,6 +174,19 @@ impl FileCommand {
     }
 }
 
+impl Command {
+    /// Decodes the command of a [`Request::Transaction`], also if it finishes an upload.
+    pub(crate) fn decode_within_upload(command: &Bytes) -> Option<Command> {
+        match FileCommand::decode(command) {
+            None => Command::decode(command).ok(),
+            Some(Ok(FileCommand::Finish(finish))) => {
+                LogCommand::decode(&finish.command).ok()?.transaction_mut().map(std::mem::take)
+            }
+            Some(_) => None,
+        }
+    }
+}
+
 impl Request {
     /// Whether the request carries a [`FileCommand`] to the leader, in the place of a transaction.
     #[doc(hidden)]

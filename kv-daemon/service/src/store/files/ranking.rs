@@ -1,7 +1,7 @@
 //! Orders values without reading them. Equality needs only the ids. For `<`, `>` and sorting by
 //! value, the leader first reads every value that the transaction might order, and attaches a
 //! *ranking*: their hashes, the lowest value first. If `apply` meets a value that is not ranked,
-//! it changes nothing, and the leader tries again.
+//! it changes nothing, and the leader tries again (`call::contention`).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
