@@ -1,6 +1,7 @@
 //! The rules of a call that depend on its node and its store, above all whether a write may be
 //! proposed now. They refuse or delay, and never change what a command does.
 
+use std::mem;
 use std::time::Duration;
 
 use carp::ShardMap;
@@ -46,9 +47,13 @@ impl Admission<'_> {
             && call.request.is_write()
             && view.phase != Phase::Stopping
             && self.store.paused_at().is_some()
-            && now < *call.pause_deadline.get_or_insert(call.deadline.min(now + LEADER_WAIT_MAX))
         {
-            return call.poll(now + POLL_INTERVAL);
+            if !mem::replace(&mut call.has_met_pause, true) {
+                call.wait_deadline = call.deadline.min(now + LEADER_WAIT_MAX);
+            }
+            if now < call.wait_deadline {
+                return call.poll(now + POLL_INTERVAL);
+            }
         }
         let step = call.step(now, view, input);
         if !matches!(step, Step::Propose(_)) {

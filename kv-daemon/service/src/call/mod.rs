@@ -113,8 +113,8 @@ pub struct Call {
     /// The time at which the call gives up waiting for a leader, a move or another cluster. Never,
     /// until the first wait.
     wait_deadline: Time,
-    /// Until when a write waits for the pause of a backup to end.
-    pause_deadline: Option<Time>,
+    /// Whether it has waited for the pause of a backup, which renews `wait_deadline` once.
+    has_met_pause: bool,
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
     may_use_relay: bool,
@@ -157,7 +157,7 @@ impl Call {
             stage: Stage::New,
             barrier_term: Term(0),
             wait_deadline: Time::NEVER,
-            pause_deadline: None,
+            has_met_pause: false,
             wait_reason: Reason::NoLeader,
             may_use_relay: false,
             orders_values: false,
