@@ -30,8 +30,8 @@ impl Client {
     /// `kv_service::backup` can parse the downloaded bytes.
     ///
     /// # Errors
-    /// [`Error::Denied`] if the client has no admin token, and [`Error::Unavailable`] if no server
-    /// sends a backup.
+    /// [`Error::Denied`] if the client has no admin token, [`Error::NotApplied`] if a value has no good
+    /// copy, and [`Error::Unavailable`] if no server sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
         self.backup_in_set(None).await
     }
@@ -69,6 +69,7 @@ impl Client {
                     });
                     match problem.status {
                         401 | 403 => return Err(Error::Denied(problem)),
+                        500 if problem.kind == "value-damaged" => Error::NotApplied(problem),
                         _ => Error::Unavailable(format!("{server}: {problem}")),
                     }
                 }

@@ -55,7 +55,9 @@ pub async fn begin(session: &Session, sources: &mut Sources) -> Result<Vec<Begun
             Err(Miss::Moment(_)) => {}
             Err(Miss::Node(error)) => {
                 failure_count += 1;
-                if failure_count == ATTEMPTS_MAX || matches!(error, Error::Denied(_)) {
+                let is_final = matches!(error, Error::Denied(_))
+                    || matches!(&error, Error::NotApplied(it) if it.kind == "value-damaged");
+                if failure_count == ATTEMPTS_MAX || is_final {
                     return Err(error.into());
                 }
                 sources.prefer_other_nodes();
