@@ -54,21 +54,14 @@ impl KvNode {
         }
     }
 
-    /// What operators should know about this node's memory and values.
+    /// What operators should know about this node's memory.
     pub fn memory_warning(&self) -> Option<String> {
         let out_of_memory = self.is_out_of_memory.load(Ordering::Relaxed).then(|| {
             "the process has nearly used up its memory, and refuses writes that need more: delete \
              keys, or add memory"
                 .to_owned()
         });
-        let damaged_count = self.raft().map_or(0, |raft| raft.store.values().stats().damaged);
-        let damage = (damaged_count != 0).then(|| {
-            format!(
-                "{damaged_count} chunks of values are damaged, and no member has sent a good copy: \
-                 start all members, or write those keys anew"
-            )
-        });
-        out_of_memory.or(damage).or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
+        out_of_memory.or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
     }
 
     /// Whether a quota, the memory or the disk of a member has no room for writes.

@@ -32,10 +32,10 @@ fn damaged_values(node: &KvNode) -> Option<String> {
 
 /// What has been found since the start, and what was done about it.
 pub fn history(node: &KvNode) -> Option<String> {
-    let (latest, known) =
-        (node.raft().and_then(|it| it.handle.damage_report().latest), node.integrity());
+    let report = node.raft().map(|it| it.handle.damage_report()).unwrap_or_default();
+    let (latest, known) = (report.latest.filter(|_| 1 < report.found), node.integrity());
     let replaced = known.replaced.as_ref().map(|why| format!("{why}; a new node takes its place"));
-    [replaced, latest, known.last_difference.clone()]
+    [replaced, report.first, latest, known.last_difference.clone()]
         .into_iter()
         .flatten()
         .map(|it| node.without_secret_keys(it))

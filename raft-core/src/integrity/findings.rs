@@ -46,6 +46,8 @@ pub struct DamageReport {
     pub passes: u64,
     /// How often damage was found.
     pub found: u64,
+    /// The first damage, and what was done about it.
+    pub first: Option<String>,
     /// The latest damage, and what was done about it.
     pub latest: Option<String>,
     /// The damage in segments and snapshots that are still needed.
@@ -68,6 +70,7 @@ impl Findings {
     pub fn note(&self, what: String) {
         log::warn!("{what}");
         let report = &mut self.state().report;
+        report.first.get_or_insert_with(|| what.clone());
         (report.found, report.latest) = (report.found + 1, Some(what));
     }
 

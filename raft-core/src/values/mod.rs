@@ -256,7 +256,7 @@ impl ValueStore {
     }
 
     fn load_from_disk(&self, id: ValueId, fills_cache: bool) -> Result<Bytes, UnreadableValue> {
-        let (mut failed_place, mut why) = (None, "no pack has it".to_owned());
+        let (mut failed_place, mut why) = (None, None);
         // A merge may move the value and remove its pack during a read. So a failure counts only if
         // the value is still in the same place afterwards.
         loop {
@@ -271,7 +271,12 @@ impl ValueStore {
                 if !entry.is_damaged && (entry.place.is_some() || entry.holders != 0) {
                     table.note_damage(id);
                     drop(table);
-                    self.report(format!("value {id} is damaged: {why}; it is fetched from a peer"));
+                    // The replica reports the values that have no place.
+                    if let Some(why) = why {
+                        self.report(format!(
+                            "value {id} is damaged: {why}; it is fetched from a peer"
+                        ));
+                    }
                     self.wake();
                 }
                 return Err(UnreadableValue { id });
@@ -288,7 +293,7 @@ impl ValueStore {
                     }
                     return Ok(value);
                 }
-                Err(error) => (failed_place, why) = (Some(place), error),
+                Err(error) => (failed_place, why) = (Some(place), Some(error)),
             }
         }
     }
