@@ -106,17 +106,18 @@ impl KvNode {
                     Some(result) => break result,
                     None => Input::WrongCluster,
                 },
+                Step::Propose(command) if needs_upload(&command, Some(&call), Layout::STANDARD) => {
+                    self.warn_of_new_map(raft, call.request());
+                    let outcome =
+                        Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
+                            .await;
+                    Input::Proposed(outcome.map_err(|it| not_applied_failure(call.request(), it))?)
+                }
                 Step::Propose(command) => {
-                    if let Request::SetMap { map_json, .. } = call.request() {
-                        self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
-                    }
-                    Input::Proposed(if needs_upload(&command, Some(&call), Layout::STANDARD) {
-                        let upload =
-                            Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline));
-                        upload.await.map_err(|it| not_applied_failure(call.request(), it))?
-                    } else {
-                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await
-                    })
+                    self.warn_of_new_map(raft, call.request());
+                    Input::Proposed(
+                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
+                    )
                 }
                 Step::ReadBarrier => Input::ReadBarrier(
                     with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
@@ -168,6 +169,12 @@ impl KvNode {
             Box::pin(raft.reader.load(answer))
         };
         loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
+    }
+
+    fn warn_of_new_map(&self, raft: &RunningRaft, request: &Request) {
+        if let Request::SetMap { map_json, .. } = request {
+            self.sharding.identity.warn_of_empty_slots(&raft.store, map_json);
+        }
     }
 
     /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
