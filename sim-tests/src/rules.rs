@@ -71,7 +71,8 @@ described_enum! {
     /// reading the disk again gives the same (checked at one start
     /// in six); a start refuses a wrong file, or a directory that is too new, and does not change
     /// it; a restored state equals the one from which the snapshot was taken; a value that the
-    /// state, an old view or a kept snapshot names can be read, unless it has rotted
+    /// state, an old view or a kept snapshot names can be read, unless it has rotted here or on the node
+    /// that sent the snapshot
     I14,
     /// a lease ends only if it was not renewed for its whole time, or if a client ends it
     I15,

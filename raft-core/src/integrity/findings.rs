@@ -74,6 +74,11 @@ impl Findings {
         (report.found, report.latest) = (report.found + 1, Some(what));
     }
 
+    /// Takes over what was found while the directory was only being read.
+    pub(crate) fn begin_with(&self, report: DamageReport) {
+        self.state().report = report;
+    }
+
     pub(crate) fn has(&self, file: FileId) -> bool {
         self.has_any() && self.state().damaged.contains_key(&file)
     }

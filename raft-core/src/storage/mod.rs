@@ -256,7 +256,9 @@ impl Storage {
         let snapshots = SnapshotStore::open_read_only(disk.clone(), owner);
         let (examined_log, recovered) = read_log_and_snapshot(&*disk, &snapshots, owner)?;
 
+        let report = snapshots.findings().report();
         let snapshots = SnapshotStore::open(disk, owner)?;
+        snapshots.findings().begin_with(report);
         let mut state = examined_log.state.clone();
         let wal = Wal::open(factory, examined_log)?;
         let marked_positions: Vec<LogPosition> =
