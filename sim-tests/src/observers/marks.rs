@@ -365,8 +365,6 @@ described_enum! {
     ValuesConverted,
     /// an upload came to its end after its chunks were dropped
     UploadLackedChunks,
-    /// an upload waited for its turn
-    UploadWaitedForTurn,
     /// a piece of a move reached the log in chunks
     PieceUploaded,
     /// a transaction ordered values that are in files
@@ -449,6 +447,10 @@ described_enum! {
     MovedDuringInvitation,
     /// a member was to be removed before it had claimed its reservation
     RemovedBeforeClaim,
+
+    // New marks come last, because programs can see their numbers.
+    /// an upload waited for its turn
+    UploadWaitedForTurn,
 }
 
 /// A bit set of the marks that one or more runs have hit.
