@@ -17,7 +17,7 @@ use serde_json::{Deserializer, Value};
 use crate::TxnRequest;
 use crate::status::{Code, Status};
 
-const FRAME_HEADER_BYTES: usize = 5;
+pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 
 /// The maximum number of compares (conditions) and operations in a transaction, including those of
 /// nested transactions.
@@ -168,7 +168,9 @@ fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
 
 /// Advances `message` past its next length-delimited field, skipping fields of other types. Returns
 /// the number and the content of that field.
-fn next_length_delimited<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
+pub(crate) fn next_length_delimited<'a>(
+    message: &mut &'a [u8],
+) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
         let (field_number, wire_type) = decode_key(message).map_err(Status::invalid)?;
         let before_skip = *message;

@@ -10,6 +10,8 @@
 pub mod authority;
 pub mod encoding;
 #[doc(hidden)]
+pub mod internal;
+#[doc(hidden)]
 pub mod range_parts;
 #[doc(hidden)]
 pub mod snapshot;

@@ -50,6 +50,13 @@ impl Fault {
         }
     }
 
+    /// The same fault, if it kept the answer to a write from being sent. The write has been applied,
+    /// so its client must not hear "busy, try again".
+    pub fn after_write(self) -> Fault {
+        let fault = if self.is_busy() { Reason::Deadline.into() } else { self };
+        fault.with_outcome(Some(Outcome::Unknown))
+    }
+
     /// Whether the node had no thread or no memory to spare.
     pub fn is_busy(&self) -> bool {
         matches!(self, Fault::Failure(Failure { reason: Reason::Busy, .. }))

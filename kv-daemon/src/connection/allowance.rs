@@ -125,4 +125,14 @@ mod tests {
         drop(large);
         assert!(rest_of_budget.resize(148 << 20));
     }
+
+    #[test]
+    fn one_connection_leaves_a_quarter_of_the_budget_for_responses_to_others() {
+        let budget = MemoryBudget::new(32 << 20).with_spare();
+        let [greedy, other] =
+            [(); 2].map(|()| ConnectionAllowance::new(&MemoryBudget::new(1 << 20), &budget));
+        let unread = Vec::from_iter(std::iter::from_fn(|| greedy.reserve(1 << 20)));
+        assert_eq!(unread.len(), 24);
+        assert!(other.reserve(2 << 20).is_some() && other.reserve(3 << 20).is_none());
+    }
 }

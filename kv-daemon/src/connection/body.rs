@@ -57,6 +57,8 @@ pub enum BodyError {
 pub struct MemoryBudget {
     free_units: Arc<Semaphore>,
     pub bytes_max: u64,
+    /// The part that those who hold much must leave free.
+    spare_bytes: u64,
     /// With these, the budget is exceeded only as far as the process has memory.
     shares: Option<Shares>,
     /// If set, uploads wait for memory. The one with this permit continues beyond the budget. So one
@@ -68,7 +70,7 @@ pub struct MemoryBudget {
 
 /// A request body and its share of the budget. Dropping the `Body` releases the share. Only bytes
 /// that have arrived count, so a slow client cannot use up the budget by announcing a large body.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Body {
     pub bytes: Bytes,
     /// How long the body took to arrive after the headers.
@@ -107,6 +109,7 @@ impl MemoryBudget {
         MemoryBudget {
             free_units: Arc::new(Semaphore::new(units)),
             bytes_max: units as u64 * UNIT_BYTES,
+            spare_bytes: 0,
             shares: None,
             overdraft: None,
             waiting_uploads: Arc::new(Semaphore::new(units / UNITS_PER_WAITING_UPLOAD)),
@@ -122,6 +125,17 @@ impl MemoryBudget {
         }
     }
 
+    /// Keeps a quarter of the budget for those who hold at most a sixteenth of it, so that no
+    /// response and no connection can take all of it.
+    pub fn with_spare(self) -> MemoryBudget {
+        MemoryBudget { spare_bytes: self.bytes_max / UNIT_BYTES / 4 * UNIT_BYTES, ..self }
+    }
+
+    /// The most that one response counts. Two that are larger do not fit together.
+    pub fn charge_bytes_max(&self) -> u64 {
+        self.bytes_max - 2 * self.spare_bytes
+    }
+
     pub fn used_bytes(&self) -> u64 {
         self.bytes_max - self.free_units.available_permits() as u64 * UNIT_BYTES
     }
@@ -131,11 +145,11 @@ impl MemoryBudget {
         self.shares.as_ref().is_none_or(|shares| memory::has_headroom(shares, bytes))
     }
 
-    /// How much of the budget a response of this size takes. One that is larger than the budget
-    /// takes all of it, or else a large value could never be read.
+    /// How much of the budget a response of this size takes. One that is too large counts less than
+    /// its size, or else a large value could never be read.
     pub(super) fn charge_for(&self, bytes: u64) -> Result<u64, BodyError> {
-        let fits = bytes <= self.bytes_max || self.has_headroom(bytes);
-        if fits { Ok(bytes.min(self.bytes_max)) } else { Err(BodyError::Busy) }
+        let fits = bytes <= self.charge_bytes_max() || self.has_headroom(bytes);
+        if fits { Ok(bytes.min(self.charge_bytes_max())) } else { Err(BodyError::Busy) }
     }
 
     /// Enlarges the share of an upload that has `bytes` so far, if there is room now.
@@ -218,6 +232,9 @@ impl MemoryBudget {
         let missing_units = u32::try_from(missing_units).map_err(|_| BodyError::Busy)?;
         let extra_share = Arc::clone(&self.free_units).try_acquire_many_owned(missing_units);
         let extra_share = extra_share.map_err(|_| BodyError::Busy)?;
+        if self.spare_bytes / 4 < bytes && self.bytes_max - self.spare_bytes < self.used_bytes() {
+            return Err(BodyError::Busy);
+        }
         match share {
             Some(share) => share.merge(extra_share),
             None => *share = Some(extra_share),

@@ -38,7 +38,8 @@ pub struct Shared {
     /// Limits the memory of all large uploads together.
     pub body_budget: MemoryBudget,
     /// Limits the memory of all large JSON responses and large messages of etcd's API together.
-    /// Values sent as plain bytes count only if they come from a file or from another node.
+    /// Values sent as plain bytes count only if they come from a file or from another node. Values
+    /// that are sent in pieces (`large_values`) do not count.
     pub response_budget: MemoryBudget,
     /// Limits the memory of all calls, watches and small messages of etcd's API together.
     pub call_budget: MemoryBudget,
@@ -67,7 +68,8 @@ impl Shared {
         Shared {
             node,
             body_budget: MemoryBudget::for_share(shares, shares.requests, bytes_max),
-            response_budget: MemoryBudget::for_share(shares, shares.responses, bytes_max),
+            response_budget: MemoryBudget::for_share(shares, shares.responses, bytes_max)
+                .with_spare(),
             call_budget: MemoryBudget::new(shares.calls),
             unauthenticated_budget: MemoryBudget::new(
                 UNAUTHENTICATED_BYTES_MAX.min(shares.calls / 4),
@@ -159,7 +161,7 @@ pub fn unreadable(reader: &str, fault: &Fault) -> io::Error {
             format!("the value of \"{}\" is damaged", key.escape_ascii())
         }
         Fault::DamagedValue { key: None, .. } => "a value is damaged".to_owned(),
-        Fault::Failure(_) => "a value was not read in time".to_owned(),
+        Fault::Failure(_) => "a value could not be read".to_owned(),
     };
     let why = format!("{reader} was ended, because {cause}");
     log::warn!("{why}");

@@ -8,10 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use carp::Ownership;
+use futures_util::FutureExt;
 use kv_service::call::{
     Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
-use kv_service::internal::{Admission, Fault, failure_of_loading, needs_upload, read_answer};
+use kv_service::internal::{
+    Admission, Fault, failure_of_loading, needs_upload, read_answer, replace_copies,
+};
 use kv_service::reference::Records;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::files::Layout;
@@ -21,6 +24,7 @@ use raft_core::types::{NodeId, Time};
 use super::{KvNode, RECHECK_INTERVAL, RunningRaft};
 use crate::cluster::transport::Service;
 use crate::connection::batched_wake::with_batched_wake;
+use crate::connection::body::SMALL_BODY_BYTES;
 use crate::sharding::read_details::ReadDetails;
 
 /// How long past the deadline this node waits for the answer to a forwarded request. The other node
@@ -163,10 +167,15 @@ impl KvNode {
         self.count_if_delayed_by_move(&call);
         let loading = {
             let mut answer = result?;
-            if takes_references || answer.load_cached(raft.store.values()) == 0 {
-                return Ok(answer);
+            match takes_references {
+                true if has_copies(raft, &mut answer) => {
+                    without_copies(raft, call.request().clone(), answer).boxed()
+                }
+                false if answer.load_cached(raft.store.values()) != 0 => {
+                    raft.reader.load(answer).boxed()
+                }
+                _ => return Ok(answer),
             }
-            Box::pin(raft.reader.load(answer))
         };
         loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
     }
@@ -352,6 +361,29 @@ async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result
     let (call, store) = (call.clone(), raft.store.clone());
     let read = move || read_answer(&call, now, &store).transpose();
     raft.reader.for_sorting().run(read).await.transpose()
+}
+
+/// Whether the answer to a transaction has large values that this node may have in its files.
+fn has_copies(raft: &RunningRaft, answer: &mut Answer) -> bool {
+    let Answer::Transaction(result) = answer else { return false };
+    let mut has_large_value = false;
+    result.for_each_record(&mut |record| {
+        has_large_value |= !record.is_reference() && SMALL_BODY_BYTES < record.value.len() as u64;
+    });
+    has_large_value && raft.store.layout().is_some()
+}
+
+async fn without_copies(
+    raft: &RunningRaft,
+    request: Request,
+    answer: Answer,
+) -> Result<Answer, Fault> {
+    let view = raft.store.view();
+    let replacing = raft.reader.run_with(answer, move |answer| {
+        replace_copies(&view, &request, answer, SMALL_BODY_BYTES as usize);
+        Ok(())
+    });
+    Ok(replacing.await?.0)
 }
 
 /// The failure for a request that had no effect. Only the failure of a write has an outcome.

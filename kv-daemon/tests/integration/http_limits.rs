@@ -132,14 +132,15 @@ fn json_responses_that_nobody_reads_take_limited_memory() {
         config.http.total_body_bytes_max = 40 << 20;
         config.http.write_timeout = TIMEOUT;
     });
-    // The value is too large for the socket buffers, so an unread response stays in memory.
+    // The list takes 21 MiB, too much for the socket buffers, so an unread response stays in memory.
+    for number in 0..56 {
+        assert_eq!(node.put(&format!("/kv/k{number}"), &vec![1; 64 << 10]).status, 201);
+    }
     let value = vec![b'7'; 20 << 20];
     assert_eq!(node.put("/kv/large", &value).status, 201);
-    let get_as_json = || node.request("GET", "/kv/large", &["accept: application/json"], b"");
+    let get_as_json = || node.get("/kv?prefix=k");
     let mut slow_client = node.connect();
-    slow_client
-        .send(b"GET /kv/large HTTP/1.1\r\nhost: test\r\naccept: application/json\r\n\r\n")
-        .unwrap();
+    slow_client.send(b"GET /kv?prefix=k HTTP/1.1\r\nhost: test\r\n\r\n").unwrap();
     slow_client.read_head().unwrap();
     let refusal = get_as_json();
     assert_eq!((refusal.status, refusal.header("retry-after")), (429, "1"));

@@ -89,6 +89,7 @@ mod release_ac9c422;
 mod releases;
 mod secure;
 mod shutdown;
+mod slow_readers;
 mod support;
 mod transcript;
 mod unreadable_map;

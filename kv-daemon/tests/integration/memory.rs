@@ -35,7 +35,8 @@ fn begin_get(port: u16, target: &str, accept: &str) -> Connection {
 #[test]
 fn unread_lists_stay_within_the_share_for_responses() {
     let node = start("--quota 16MiB");
-    put(&node, "a", &vec![b'x'; 12 * MIB]);
+    // Larger values would stream. In JSON, these take 11 MiB.
+    (0..30).for_each(|number| put(&node, &number.to_string(), &vec![1; 64 << 10]));
     let unread = [(); 2].map(|()| {
         let mut client = begin_get(node.port(), "/kv?timeout=1m", "*/*");
         let head = client.read_head().unwrap().0;
@@ -43,7 +44,7 @@ fn unread_lists_stay_within_the_share_for_responses() {
         client
     });
     assert_eq!(node.get("/kv").status, 429);
-    let read = br#"{"success":[{"get":{"key":"a"}}]}"#;
+    let read = br#"{"success":[{"list":{}}]}"#;
     assert_eq!(node.request("POST", "/txn", &[], read).status, 429);
     assert_eq!(node.get("/kv?keys").status, 200);
     drop(unread);

@@ -137,12 +137,7 @@ pub fn read_answer(call: &Call, now: Time, store: &SharedStore) -> Option<Result
 
 /// The failure of a request that was carried out, but whose values could not be loaded.
 pub fn failure_of_loading(request: &Request, fault: Fault) -> Fault {
-    if !request.is_write() {
-        return fault;
-    }
-    // The write has been applied, so its client must not hear "busy, try again".
-    let fault = if fault.is_busy() { Reason::Deadline.into() } else { fault };
-    fault.with_outcome(Some(Outcome::Unknown))
+    if request.is_write() { fault.after_write() } else { fault }
 }
 
 impl Call {

@@ -8,10 +8,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::context::Context;
+use super::errors::status_from_failure;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
+use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
 use kv_proto::encoding::{Encoding, Message};
+use kv_proto::internal::frame_with_lengths;
 use kv_proto::status::{Code, Status};
+use kv_service::internal::Fault;
 
 /// A message above this size is encoded or decoded on a background thread. This applies to all
 /// responses, and to the request of a unary call (a call with one request and one response).
@@ -34,6 +38,12 @@ pub trait Transport: Send {
     fn canceled(&mut self) -> BoxFuture<'_, ()>;
     /// Gives up a response of which a part is sent, so that the client tries again.
     fn break_off(&mut self) {}
+}
+
+/// The encoded response of a call that has only one.
+pub enum OnlyResponse {
+    Whole(Bytes),
+    InPieces(Pieces, Arc<Reservation>),
 }
 
 /// A call in progress, as its handler sees it.
@@ -74,6 +84,23 @@ impl<'a> Call<'a> {
         })
     }
 
+    /// Like [`serve_unary`](Call::serve_unary), for a response that may have large values.
+    pub fn serve_with_values<Q, R, F>(
+        mut self,
+        handler: fn(Arc<Context>, Q) -> F,
+    ) -> BoxFuture<'a, Result<(), Status>>
+    where
+        Q: Message,
+        R: Message,
+        F: Future<Output = Result<(R, LargeValues), Status>> + Send + 'static,
+    {
+        Box::pin(async move {
+            let (request, _inflight) = self.only_request().await?;
+            let response = handler(Arc::clone(&self.context), request).await?;
+            self.respond_with_values(response).await
+        })
+    }
+
     /// The request of a call that has only one. The call is in progress until the second result is
     /// dropped.
     pub async fn only_request<Q: Message>(&mut self) -> Result<(Q, Arc<()>), Status> {
@@ -89,7 +116,54 @@ impl<'a> Call<'a> {
 
     /// Sends the response of a call that has only one.
     pub async fn respond(&mut self, response: impl Message) -> Result<(), Status> {
-        self.transport.send(encode_only_response(&self.context, response).await?).await
+        self.respond_with_values((response, LargeValues::default())).await
+    }
+
+    pub async fn respond_with_values(
+        &mut self,
+        (response, large_values): (impl Message, LargeValues),
+    ) -> Result<(), Status> {
+        let response = encode_only_response(&self.context, response, large_values).await?;
+        self.send_only_response(response).await
+    }
+
+    pub async fn send_only_response(&mut self, response: OnlyResponse) -> Result<(), Status> {
+        match response {
+            OnlyResponse::Whole(bytes) => self.transport.send(bytes).await,
+            OnlyResponse::InPieces(pieces, memory) => {
+                let result = Box::pin(self.send_pieces(pieces, &memory)).await;
+                result.inspect_err(|status| self.give_up_response(status))
+            }
+        }
+    }
+
+    /// Sends a response, or a part of one, whose memory is reserved.
+    pub async fn send_pieces(
+        &mut self,
+        mut pieces: Pieces,
+        memory: &Arc<Reservation>,
+    ) -> Result<(), Status> {
+        while let Some(piece) = pieces.next().await.map_err(|it| self.status_of_loading(it))? {
+            self.transport.send(with_reservation(piece, Arc::clone(memory))).await?;
+        }
+        Ok(())
+    }
+
+    fn status_of_loading(&self, fault: Fault) -> Status {
+        status_from_failure(if self.context.method.may_write() {
+            fault.after_write()
+        } else {
+            fault
+        })
+    }
+
+    /// Called if a response fails after a part of it was sent. Only a read may be tried again.
+    pub fn give_up_response(&mut self, status: &Status) {
+        if matches!(status.code, Code::Unavailable | Code::ResourceExhausted)
+            && !self.context.method.may_write()
+        {
+            self.transport.break_off();
+        }
     }
 
     /// The next request of a stream. Nothing is lost if the future is dropped.
@@ -131,13 +205,22 @@ impl<'a> Call<'a> {
 pub async fn encode_only_response(
     context: &Context,
     response: impl Message,
-) -> Result<Bytes, Status> {
+    large_values: LargeValues,
+) -> Result<OnlyResponse, Status> {
     let bytes = memory_bytes_of(context.encoding, &response);
-    let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
-        true => None,
-        false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_response)?),
-    };
-    Ok(encode(context, response, reservation).await)
+    let reserve = |bytes| context.allowance.reserve(bytes).ok_or_else(no_memory_for_response);
+    if large_values.is_empty() {
+        let memory = (UNRESERVED_RESPONSE_BYTES_MAX < bytes).then(|| reserve(bytes)).transpose()?;
+        return Ok(OnlyResponse::Whole(encode(context, response, memory).await));
+    }
+    // The limit on connections bounds the pieces of JSON, but not those of gRPC's many streams.
+    let is_grpc = context.encoding == Encoding::Grpc;
+    let memory = Arc::new(reserve(bytes + if is_grpc { 3 * PIECE_BYTES } else { 0 })?);
+    let mut encoded = encode(context, response, ()).await;
+    if is_grpc {
+        encoded = frame_with_lengths(&encoded, &large_values.lengths_in(&encoded)).into();
+    }
+    Ok(OnlyResponse::InPieces(large_values.insert_into(encoded), memory))
 }
 
 /// About how much memory a message takes until it is sent. JSON counts as twice the protobuf size.

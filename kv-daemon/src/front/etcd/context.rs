@@ -15,13 +15,16 @@ use crate::admin::Admin;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::access::{Access, Role, write_audit_log};
+use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
 use crate::node::{RequestOrigin, RunningRaft};
 use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
+use kv_service::internal::Fault;
 use kv_service::key_range::KeyRange;
+use kv_service::reference::Records;
 use kv_service::request::{Answer, ReadLevel, Request};
 use kv_service::store::Store;
 use kv_service::store::command::routing_key;
@@ -183,20 +186,22 @@ impl Context {
         Ok(Admin { token: self.authorization.as_ref(), is_forwarded: self.is_forwarded, ..admin })
     }
 
-    /// Serves a request, if the client is allowed to send it.
-    pub fn serve_request(&self, request: Request) -> impl Future<Output = Result<Answer, Status>> {
-        self.serve_from(RequestOrigin::default(), request)
-    }
-
-    pub async fn serve_from(
-        &self,
-        origin: RequestOrigin,
-        request: Request,
-    ) -> Result<Answer, Status> {
+    /// Serves a request, if the client is allowed to send it. The answer may have references.
+    pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
         self.check_request_access(&request)?;
+        let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
         let answer =
             self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
         answer.await.map_err(status_from_failure)
+    }
+
+    /// Prepares a result of this node's store for the response; see [`LargeValues::take`].
+    pub fn load<T: Records + Send + 'static>(
+        &self,
+        result: T,
+    ) -> impl Future<Output = Result<(T, LargeValues), Fault>> {
+        let form = if self.encoding == Encoding::Grpc { Form::Raw } else { Form::Base64 };
+        LargeValues::take(&self.shared.node, result, form)
     }
 
     /// Returns a view (a read-only clone) of the store, as fresh as `level` requires. The calling

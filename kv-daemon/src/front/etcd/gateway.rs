@@ -134,6 +134,10 @@ impl Transport for JsonTransport {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        // A client that reads slowly must not keep the memory for requests.
+        if !self.is_stream {
+            self.body = Body::default();
+        }
         self.responses.send(response).map(|sent| sent.map_err(|_| canceled())).boxed()
     }
 

@@ -162,6 +162,10 @@ impl Transport for GrpcStream<'_> {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        // A client that reads slowly must not keep the memory for requests.
+        if !self.context.method.is_stream {
+            let _ = self.request_memory.resize(0);
+        }
         // Fast path: if the response fits into the client's flow-control window, send it at once.
         if let Ok(body) = self.response_sender.open_body() {
             body.reserve_capacity(response.len());

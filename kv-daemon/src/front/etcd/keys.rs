@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::context::Context;
 use super::errors::unexpected_answer;
 use super::{convert, transaction};
+use crate::front::large_values::LargeValues;
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
 use kv_proto::status::Status;
@@ -15,10 +16,15 @@ use kv_proto::{
 };
 use kv_service::request::{Answer, Condition, ReadLevel, Request};
 
-pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutResponse, Status> {
+pub async fn put(
+    context: Arc<Context>,
+    request: PutRequest,
+) -> Result<(PutResponse, LargeValues), Status> {
     if request.lease != 0 || request.prev_kv || request.ignore_value || request.ignore_lease {
         return match Box::pin(execute_as_transaction(context, Op::RequestPut(request))).await? {
-            (header, Response::ResponsePut(response)) => Ok(PutResponse { header, ..response }),
+            (header, Response::ResponsePut(response), large_values) => {
+                Ok((PutResponse { header, ..response }, large_values))
+            }
             _ => Err(unexpected_answer()),
         };
     }
@@ -27,33 +33,35 @@ pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutRespon
     let Answer::Put { revision, .. } = context.serve_request(put).await? else {
         return Err(unexpected_answer());
     };
-    Ok(PutResponse { header: context.response_header_at(revision), prev_kv: None })
+    let header = context.response_header_at(revision);
+    Ok((PutResponse { header, prev_kv: None }, LargeValues::default()))
 }
 
 pub async fn delete_range(
     context: Arc<Context>,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, Status> {
+) -> Result<(DeleteRangeResponse, LargeValues), Status> {
     match execute_as_transaction(context, Op::RequestDeleteRange(request)).await? {
-        (header, Response::ResponseDeleteRange(response)) => {
-            Ok(DeleteRangeResponse { header, ..response })
+        (header, Response::ResponseDeleteRange(response), large_values) => {
+            Ok((DeleteRangeResponse { header, ..response }, large_values))
         }
         _ => Err(unexpected_answer()),
     }
 }
 
-/// Executes one operation as a transaction. Returns the transaction's header and the operation's
-/// response.
+/// Executes one operation as a transaction. Returns the transaction's header, the operation's
+/// response, and its large values.
 pub async fn execute_as_transaction(
     context: Arc<Context>,
     operation: Op,
-) -> Result<(Option<ResponseHeader>, Response), Status> {
+) -> Result<(Option<ResponseHeader>, Response, LargeValues), Status> {
     let success = vec![RequestOp { request: Some(operation) }];
-    let mut result =
+    let (mut result, large_values) =
         transaction::txn(context, TxnRequest { success, ..Default::default() }).await?;
     Ok((
         result.header,
         result.responses.pop().and_then(|it| it.response).ok_or_else(unexpected_answer)?,
+        large_values,
     ))
 }
 

@@ -11,7 +11,7 @@ use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{canceled, status_from_failure, unexpected_answer};
 use super::transaction::MEMORY_PER_OPERATION_BYTES;
-use super::{convert, keys, range};
+use super::{convert, keys};
 use crate::node::RequestOrigin;
 use crate::node::watches::WatchRegistration;
 use crate::spawn;
@@ -27,8 +27,8 @@ use kv_service::internal::lock::{
     CHECK_INTERVAL, Contender, Input, LockError, Place, Step, Won, proclaimed_at, queue_range,
 };
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Failure, Request};
-use kv_service::store::command::Command;
+use kv_service::request::{Answer, Failure, OperationResult, Request};
+use kv_service::store::command::{Command, Operation};
 
 /// About the memory of a contender's task.
 const TASK_BYTES: usize = 8 << 10;
@@ -48,7 +48,7 @@ pub async fn unlock(
     request: UnlockRequest,
 ) -> Result<HeaderResponse, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..Default::default() };
-    Ok(HeaderResponse { header: keys::delete_range(context, delete).await?.header })
+    Ok(HeaderResponse { header: keys::delete_range(context, delete).await?.0.header })
 }
 
 pub async fn campaign(mut call: Call<'_>) -> Result<(), Status> {
@@ -204,8 +204,15 @@ async fn find_leader(context: Arc<Context>, name: &[u8]) -> Result<LeaderRespons
     let KeyRange { start: key, end: range_end } = queue_range(name);
     let sort_target = SortTarget::Create.into();
     let oldest = RangeRequest { key, range_end, sort_target, limit: 1, ..Default::default() };
-    let mut found = range::query_as_transaction(context, oldest).await?;
-    Ok(LeaderResponse { header: found.header, kv: found.kvs.pop() })
+    let then = vec![Operation::Query(Box::new(convert::query(&oldest)?))];
+    let answer = execute(&context, Command { then, ..Command::default() }).await?;
+    if let Answer::Transaction(mut result) = answer.map_err(status_from_failure)?
+        && let Some(OperationResult::Listed(mut found)) = result.operations.pop()
+    {
+        let kv = found.items.pop().map(convert::key_value);
+        return Ok(LeaderResponse { header: context.response_header_at(result.revision), kv });
+    }
+    Err(unexpected_answer())
 }
 
 fn watch(context: &Context, range: KeyRange) -> WatchRegistration {

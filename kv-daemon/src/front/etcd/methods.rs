@@ -38,9 +38,11 @@ pub struct Method {
 /// The table is searched linearly, so the most frequent methods come first.
 static METHODS: &[Method] = &[
     unary("KV/Range", "kv/range", Some(Read), |it| range::range(it).boxed()),
-    unary("KV/Put", "kv/put", Some(Write), |it| it.serve_unary(keys::put)),
-    unary("KV/Txn", "kv/txn", Some(Read), |it| it.serve_unary(transaction::txn)),
-    unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| it.serve_unary(keys::delete_range)),
+    unary("KV/Put", "kv/put", Some(Write), |it| it.serve_with_values(keys::put)),
+    unary("KV/Txn", "kv/txn", Some(Read), |it| it.serve_with_values(transaction::txn)),
+    unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| {
+        it.serve_with_values(keys::delete_range)
+    }),
     unary("KV/Compact", "kv/compaction", Some(Admin), |it| it.serve_unary(keys::compact)),
     stream("Watch/Watch", "watch", Some(Read), |it| watch::watch(it).boxed()),
     unary("Lease/LeaseGrant", "lease/grant", Some(Write), |it| it.serve_unary(leases::grant)),

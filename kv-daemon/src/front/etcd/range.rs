@@ -12,10 +12,10 @@ use super::convert;
 use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
 use super::keys::execute_as_transaction;
 use crate::connection::allowance::Reservation;
-use crate::connection::body::with_reservation;
+use crate::front::large_values::{LargeValues, PIECE_BYTES, is_large};
 use crate::front::shared::cancelled;
-use crate::node::RequestOrigin;
 use kv_proto::encoding::Encoding;
+use kv_proto::internal::message_with_lengths;
 use kv_proto::range_parts::{RangeEncoder, pair_length};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -34,7 +34,7 @@ const PART_BYTES: usize = 256 << 10;
 type Item = (Bytes, Record);
 
 enum Found {
-    Small(RangeResponse),
+    Small((RangeResponse, LargeValues)),
     Large(Box<Parts>),
     /// Another node has to answer.
     Elsewhere,
@@ -55,19 +55,19 @@ pub async fn range(mut call: Call<'_>) -> Result<(), Status> {
     }
     let context = &*call.context;
     let (mut record, revision) = get(context, &request.key, level_of(&request)).await?;
-    let mut permit = None;
+    let (mut permit, mut large_values) = (None, LargeValues::default());
     if let Some(reference) = record.take_if(|it| it.is_reference()) {
         // Until its response has a reservation, a loaded value counts against no limit of the connection.
         if SHORT_MESSAGE_BYTES_MAX < reference.value_length() {
             permit = Some(context.allowance.slow_call_permits.acquire().await);
         }
-        let loading = Box::pin(context.require_serving()?.reader.load(reference));
-        record = Some(loading.await.map_err(status_from_failure)?);
+        let loaded = Box::pin(context.load(reference)).await.map_err(status_from_failure)?;
+        (record, large_values) = (Some(loaded.0), loaded.1);
     }
     let response = convert::get_response(context.response_header_at(revision), request.key, record);
-    let response = encode_only_response(context, response).await?;
+    let response = encode_only_response(context, response, large_values).await?;
     drop(permit);
-    call.transport.send(response).await
+    call.send_only_response(response).await
 }
 
 /// The record of a key, which may be a reference, and the store's revision.
@@ -77,8 +77,7 @@ pub async fn get(
     level: ReadLevel,
 ) -> Result<(Option<Record>, u64), Status> {
     let get = Request::Get { key: convert::checked_key(key)?, revision: None, level };
-    let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
-    match context.serve_from(origin, get).await? {
+    match context.serve_request(get).await? {
         Answer::Got { record, revision } => Ok((record, revision)),
         _ => Err(unexpected_answer()),
     }
@@ -103,13 +102,13 @@ async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), St
         context.run_in_background(find(Arc::clone(&context), query)).await?
     };
     match found {
-        Found::Small(response) => call.respond(response).await,
-        Found::Large(parts) => parts.send(&mut call).await.inspect_err(|status| {
-            if matches!(status.code, Code::Unavailable | Code::ResourceExhausted) {
-                call.transport.break_off();
-            }
-        }),
-        Found::Elsewhere => call.respond(query_as_transaction(context, request).await?).await,
+        Found::Small(response) => call.respond_with_values(response).await,
+        Found::Large(parts) => {
+            parts.send(&mut call).await.inspect_err(|it| call.give_up_response(it))
+        }
+        Found::Elsewhere => {
+            call.respond_with_values(query_as_transaction(context, request).await?).await
+        }
     }
 }
 
@@ -138,17 +137,20 @@ async fn find(context: Arc<Context>, query: Query) -> Result<Found, Status> {
         return Ok(Found::Large(Box::new(Parts::new(&context, store, listed)?)));
     }
     drop(store);
-    let listed = reader.load(listed).await.map_err(status_from_failure)?;
-    Ok(Found::Small(convert::range_response(context.response_header_at(listed.revision), listed)))
+    let (listed, large_values) = context.load(listed).await.map_err(status_from_failure)?;
+    let header = context.response_header_at(listed.revision);
+    Ok(Found::Small((convert::range_response(header, listed), large_values)))
 }
 
 /// Transactions are forwarded to a node that can answer.
-pub async fn query_as_transaction(
+async fn query_as_transaction(
     context: Arc<Context>,
     request: RangeRequest,
-) -> Result<RangeResponse, Status> {
+) -> Result<(RangeResponse, LargeValues), Status> {
     match execute_as_transaction(context, Op::RequestRange(request)).await? {
-        (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
+        (header, Response::ResponseRange(response), large_values) => {
+            Ok((RangeResponse { header, ..response }, large_values))
+        }
         _ => Err(unexpected_answer()),
     }
 }
@@ -173,10 +175,10 @@ impl Parts {
         Ok(Parts { encoder, start, items, memory })
     }
 
-    async fn send(self, Call { context, transport }: &mut Call<'_>) -> Result<(), Status> {
+    async fn send(self, call: &mut Call<'_>) -> Result<(), Status> {
         let Parts { mut encoder, start, items, memory } = self;
         let memory = Arc::new(memory);
-        transport.send(start.into()).await?;
+        call.transport.send(start.into()).await?;
         loop {
             let part = items.with(|items| {
                 let count = first_part_len(items.as_slice());
@@ -185,19 +187,21 @@ impl Parts {
             let lost = || Status::new(Code::Unavailable, cancelled("a range").to_string());
             let part = ListResult { items: part.ok_or_else(lost)?, ..ListResult::default() };
             if part.items.is_empty() {
-                return transport.send(encoder.end().into()).await;
+                return call.transport.send(encoder.end().into()).await;
             }
-            let reader = context.require_serving()?.reader.clone();
-            let encoding = context.shared.run_in_background(async move {
-                let items = reader.load(part).await?.items;
-                Ok::<_, Fault>((
-                    encoder.pairs(items.into_iter().map(convert::key_value).collect()),
-                    encoder,
-                ))
+            let context = Arc::clone(&call.context);
+            let encoding = call.context.shared.run_in_background(async move {
+                let (part, large_values) = context.load(part).await?;
+                let mut pairs =
+                    encoder.pairs(part.items.into_iter().map(convert::key_value).collect());
+                if context.encoding == Encoding::Grpc && !large_values.is_empty() {
+                    pairs = message_with_lengths(&pairs, &large_values.lengths_in(&pairs));
+                }
+                Ok::<_, Fault>((large_values.insert_into(pairs.into()), encoder))
             });
-            let bytes;
-            (bytes, encoder) = encoding.await.map_err(status_from_failure)?;
-            transport.send(with_reservation(bytes.into(), Arc::clone(&memory))).await?;
+            let pieces;
+            (pieces, encoder) = encoding.await.map_err(status_from_failure)?;
+            call.send_pieces(pieces, &memory).await?;
         }
     }
 }
@@ -213,7 +217,8 @@ fn first_part_len(items: &[Item]) -> usize {
 }
 
 fn memory_bytes((key, record): &Item) -> usize {
-    size_of::<Item>() + key.len() + record.value_length()
+    let value_bytes = if is_large(record) { PIECE_BYTES } else { record.value_length() };
+    size_of::<Item>() + key.len() + value_bytes
 }
 
 fn encoded_length((key, record): &Item) -> usize {

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use super::call::SHORT_MESSAGE_BYTES_MAX;
 use super::context::Context;
 use super::convert;
-use super::errors::unexpected_answer;
+use super::errors::{status_from_failure, unexpected_answer};
+use crate::front::large_values::LargeValues;
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -49,7 +50,10 @@ struct BranchLayouts {
     otherwise: Vec<ResultLayout>,
 }
 
-pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnResponse, Status> {
+pub async fn txn(
+    context: Arc<Context>,
+    request: TxnRequest,
+) -> Result<(TxnResponse, LargeValues), Status> {
     let memory_bytes = MEMORY_PER_OPERATION_BYTES * count_operations(&request);
     let _reservation = context.reserve(memory_bytes)?;
     let is_large = SHORT_MESSAGE_BYTES_MAX < memory_bytes;
@@ -62,11 +66,13 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
     let (request, branches) = translation.await?;
     // `serve_request` executes a read-only transaction on the calling thread. Call it on a
     // background thread in that case, because the current thread also serves other connections.
-    let (task_context, is_slow) = (Arc::clone(&context), is_large || !request.is_write());
-    let execution = context.run_in_background_if(is_slow, async move {
+    let (task_context, is_write) = (Arc::clone(&context), request.is_write());
+    let execution = context.run_in_background_if(is_large || !is_write, async move {
         let Answer::Transaction(result) = task_context.serve_request(request).await? else {
             return Err(unexpected_answer());
         };
+        let (result, large_values) = (task_context.load(result).await)
+            .map_err(|it| status_from_failure(if is_write { it.after_write() } else { it }))?;
         let has_changes = result.operations.iter().any(changes_store);
         let mut builder = ResponseBuilder {
             remaining_results: result.operations.into_iter(),
@@ -75,11 +81,8 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
             revision: result.revision.saturating_sub(has_changes.into()),
             final_revision: result.revision,
         };
-        builder.build_txn_response(
-            branches,
-            result.succeeded,
-            task_context.response_header_at(result.revision),
-        )
+        let header = task_context.response_header_at(result.revision);
+        Ok((builder.build_txn_response(branches, result.succeeded, header)?, large_values))
     });
     execution.await
 }

@@ -248,9 +248,8 @@ fn is_audited(route: &Route, method: &Method) -> bool {
 }
 
 /// Counts a large JSON response against the memory budget, because the client may take long to read
-/// it. If the budget is exhausted, a GET or HEAD request is refused. The answer to a write is sent
-/// anyway, because the write has already been applied. This covers reports such as the shard map;
-/// responses with stored values reserve their memory earlier, in `json_body.rs`.
+/// it. This covers reports such as the shard map; responses with stored values reserve their memory
+/// earlier, in `json_body.rs`.
 fn reserve_memory(
     api: &HttpApi,
     method: &Method,
@@ -258,14 +257,9 @@ fn reserve_memory(
 ) -> Result<Response, HttpError> {
     let bytes = response.body().size_hint().lower();
     if SMALL_BODY_BYTES < bytes && response.headers().get(CONTENT_TYPE) == Some(&reply::JSON) {
-        let memory = match api.shared.response_budget.reserve(bytes) {
-            Ok(memory) => memory,
-            Err(_) if matches!(*method, Method::GET | Method::HEAD) => {
-                return Err(Problem::too_many_responses());
-            }
-            Err(_) => None,
-        };
-        if let Some(memory) = memory {
+        let is_write = !matches!(*method, Method::GET | Method::HEAD);
+        let memory = api.shared.response_budget.reserve(bytes);
+        if let Some(memory) = memory.map_err(|_| Problem::no_memory_for_response(is_write))? {
             response.extensions_mut().insert(memory);
         }
     }

@@ -86,7 +86,7 @@ fn from_memory(
 ) -> Result<Response, HttpError> {
     if is_remote {
         let memory = context.api.shared.response_budget.reserve(value.len() as u64);
-        let memory = memory.map_err(|_| Problem::too_many_responses())?;
+        let memory = memory.map_err(|_| Problem::no_memory_for_response(false))?;
         return Ok(whole_body(with_reservation(value.slice(part), memory)));
     }
     let (pin, cancellation) = pin(context, &value)?;

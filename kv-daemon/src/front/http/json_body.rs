@@ -1,11 +1,13 @@
 //! Builds JSON that contains stored values, and so can be large. Its memory is reserved from the
-//! budget for responses before it is used, and stays reserved until the client has read it.
+//! budget for responses before it is used, and stays reserved until the client has read it. Large
+//! values are not part of that memory, but are added while it is sent.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
 use std::mem;
 
 use futures_util::stream;
+use kv_client::json::ValueEncoding;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use warp::Reply;
@@ -15,27 +17,23 @@ use warp::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use super::reply::{self, Problem, Response};
 use super::request::HttpError;
 use crate::connection::body::{MemoryBudget, ReservedMemory, SMALL_BODY_BYTES};
-use kv_service::request::Outcome;
+use crate::front::large_values::{Form, LargeValues};
+use crate::front::shared::unreadable;
 
 const CHUNK_BYTES: usize = SMALL_BODY_BYTES as usize;
 
 pub struct JsonBody<'a> {
     budget: &'a MemoryBudget,
     share: Option<OwnedSemaphorePermit>,
-    /// The answer to a write may exceed the budget, because the write cannot be taken back.
-    answers_write: bool,
+    is_write: bool,
     full_chunks: Vec<Vec<u8>>,
     chunk: Vec<u8>,
 }
 
 impl JsonBody<'_> {
-    pub fn for_read(budget: &MemoryBudget) -> JsonBody<'_> {
+    pub fn new(budget: &MemoryBudget, is_write: bool) -> JsonBody<'_> {
         let (full_chunks, chunk) = (Vec::new(), Vec::with_capacity(128));
-        JsonBody { budget, share: None, answers_write: false, full_chunks, chunk }
-    }
-
-    pub fn for_write(budget: &MemoryBudget) -> JsonBody<'_> {
-        JsonBody { answers_write: true, ..JsonBody::for_read(budget) }
+        JsonBody { budget, share: None, is_write, full_chunks, chunk }
     }
 
     /// Like [`reply::json`], but fails if there is no memory for the response.
@@ -43,6 +41,7 @@ impl JsonBody<'_> {
         mut self,
         status: StatusCode,
         value: &impl Serialize,
+        large_values: LargeValues,
         pretty: bool,
     ) -> Result<Response, HttpError> {
         let written = match pretty {
@@ -50,14 +49,25 @@ impl JsonBody<'_> {
             false => serde_json::to_writer(&mut self, value),
         };
         if written.is_err() || self.write_all(b"\n").is_err() {
-            return Err(self.no_memory_error());
+            return Err(Problem::no_memory_for_response(self.is_write));
         }
-        if self.full_chunks.is_empty() {
+        if self.full_chunks.is_empty() && large_values.is_empty() {
             return Ok(reply::with_content_type(status, &reply::JSON, self.chunk));
         }
-        let length = self.full_chunks.len() * CHUNK_BYTES + self.chunk.len();
-        let chunks = self.full_chunks.into_iter().chain([self.chunk]).map(Ok::<_, Infallible>);
-        let mut response = warp::reply::stream(stream::iter(chunks)).into_response();
+        self.full_chunks.push(self.chunk);
+        let (length, mut response) = if large_values.is_empty() {
+            let length = self.full_chunks.iter().map(Vec::len).sum();
+            let chunks = self.full_chunks.into_iter().map(Ok::<_, Infallible>);
+            (length, warp::reply::stream(stream::iter(chunks)).into_response())
+        } else {
+            let pieces = large_values.insert_into(self.full_chunks.concat().into());
+            let length = pieces.length();
+            let pieces = stream::try_unfold(pieces, |mut pieces| async move {
+                let piece = pieces.next().await.map_err(|it| unreadable("a response", &it))?;
+                io::Result::Ok(piece.map(|piece| (piece, pieces)))
+            });
+            (length, warp::reply::stream(pieces).into_response())
+        };
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, reply::JSON.clone());
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
@@ -70,25 +80,14 @@ impl JsonBody<'_> {
     #[cold]
     fn begin_chunk(&mut self) -> io::Result<()> {
         let (budget, bytes) = (self.budget, ((self.full_chunks.len() + 2) * CHUNK_BYTES) as u64);
-        let is_reserved = budget.enlarge(&mut self.share, bytes.min(budget.bytes_max)).is_ok();
-        let fits = is_reserved && bytes <= budget.bytes_max
-            || (is_reserved || self.answers_write) && budget.has_headroom(CHUNK_BYTES as u64);
+        let charge = bytes.min(budget.charge_bytes_max());
+        let fits = budget.enlarge(&mut self.share, charge).is_ok()
+            && (charge == bytes || budget.has_headroom(CHUNK_BYTES as u64));
         if !fits {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         self.full_chunks.push(mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES)));
         Ok(())
-    }
-
-    fn no_memory_error(&self) -> HttpError {
-        let mut problem = Problem::too_many_responses();
-        if self.answers_write {
-            problem.status = StatusCode::SERVICE_UNAVAILABLE;
-            problem.detail =
-                "The write was executed, but there is no memory for its answer.".into();
-            (problem.outcome, problem.retry_after) = (Some(Outcome::Unknown), None);
-        }
-        problem
     }
 }
 
@@ -105,6 +104,14 @@ impl Write for JsonBody<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// How JSON with this encoding has its values.
+pub fn form_of(encoding: ValueEncoding) -> Form {
+    match encoding {
+        ValueEncoding::Text => Form::Text,
+        ValueEncoding::Base64 => Form::Base64,
     }
 }
 

@@ -22,6 +22,7 @@ use crate::front::http::negotiation::{accepts, prefers};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::{download, upload, watch};
+use crate::front::large_values::LargeValues;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
@@ -129,13 +130,12 @@ async fn json_response(
     key: &Bytes,
     record: Record,
 ) -> Result<Response, HttpError> {
-    let record = &if record.is_reference() { context.load(record).await? } else { record };
-    context.json_with_values(&ItemJson {
-        key: Some(key),
-        record,
-        with_value: true,
-        encoding: context.encoding,
-    })
+    let (record, large_values) = context.load(record).await?;
+    let (key, encoding) = (Some(&key[..]), context.encoding);
+    context.json_with_values(
+        &ItemJson { key, record: &record, with_value: true, encoding },
+        large_values,
+    )
 }
 
 /// Runs `KvNode::serve_request` on a thread that serves no connections. This is for slow requests:
@@ -202,7 +202,7 @@ async fn put_streamed(
     }
     let transaction = |value| transaction_of(&put(value), &key, with_previous, expiry);
     let answer = upload::write(&mut context, transaction).await?;
-    transaction_response(&context, &key, answer, with_previous)
+    transaction_response(context, &key, answer, with_previous).await
 }
 
 fn put_response(
@@ -238,7 +238,7 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     let request = Request::Delete { key: context.key()?, condition };
     context.check_access(&request)?;
     if with_previous {
-        return write_by_transaction(context, request, with_previous, Expiry::Never).await;
+        return Box::pin(write_by_transaction(context, request, true, Expiry::Never)).await;
     }
     match context.node.serve_request(request, context.deadline, context.origin()?).await? {
         Answer::Deleted { deleted, revision } => {
@@ -285,7 +285,8 @@ async fn write_by_transaction(
     with_previous: bool,
     expiry: Expiry,
 ) -> Result<Response, HttpError> {
-    let (key, origin) = (context.key()?, context.origin()?);
+    let key = context.key()?;
+    let origin = RequestOrigin { takes_references: true, ..context.origin()? };
     let transaction = transaction_of(&request, &key, with_previous, expiry);
     let answer = match &request {
         Request::Put { value, .. } if SMALL_VALUE_BYTES_MAX < value.len() => {
@@ -293,7 +294,7 @@ async fn write_by_transaction(
         }
         _ => context.node.serve_request(transaction, context.deadline, origin).await?,
     };
-    transaction_response(&context, &key, answer, with_previous)
+    transaction_response(context, &key, answer, with_previous).await
 }
 
 fn transaction_of(request: &Request, key: &Bytes, with_previous: bool, expiry: Expiry) -> Request {
@@ -307,8 +308,8 @@ fn transaction_of(request: &Request, key: &Bytes, with_previous: bool, expiry: E
     command.into_request().with_idempotency_key(request.idempotency_key().cloned())
 }
 
-fn transaction_response(
-    context: &RequestContext<'_>,
+async fn transaction_response(
+    context: RequestContext<'_>,
     key: &[u8],
     answer: Answer,
     with_previous: bool,
@@ -317,7 +318,7 @@ fn transaction_response(
         return Err(internal_error());
     };
     let mut results = operations.into_iter();
-    let mut previous = None;
+    let (mut previous, mut large_values) = (None, LargeValues::default());
     // The results begin with a read of the key in two cases. With `?prev`, the read was inserted
     // above. If the condition failed, the transaction has read the key instead of writing it, so
     // that the error can report the key's current revision.
@@ -329,25 +330,28 @@ fn transaction_response(
             let current = record.map(|record| record.mod_revision);
             return Err(Problem::condition_failed(current, revision));
         }
+        let loading = context.load(Vec::from_iter(record));
+        let records;
+        (records, large_values) = loading.await.map_err(Fault::after_write)?;
         let item =
             |record| ItemJson { key: None, record, with_value: true, encoding: context.encoding };
-        previous = Some(json!(record.as_ref().map(item)));
+        previous = Some(json!(records.first().map(item)));
     }
     // A client that asks for the previous record needs the body, so `Prefer: return=minimal` is
     // ignored.
-    let minimal = minimal_response(context).filter(|_| !with_previous);
-    let json = JsonBody::for_write(&context.api.shared.response_budget);
+    let minimal = minimal_response(&context).filter(|_| !with_previous);
+    let json = JsonBody::new(&context.api.shared.response_budget, true);
     let is_put = matches!(results.as_slice().first(), Some(OperationResult::Put { .. }));
     let mut response = match (minimal, results.next()) {
         (Some(response), _) => response,
         (_, Some(OperationResult::Put { created, version })) => {
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
             let body = WrittenKey { created, key: KeyJson::new(key), previous, revision, version };
-            json.respond(status, &body, context.pretty)?
+            json.respond(status, &body, large_values, context.pretty)?
         }
         (_, Some(OperationResult::Deleted { deleted })) => {
             let body = DeletedKeys { cluster: None, deleted, previous, revision };
-            json.respond(StatusCode::OK, &body, context.pretty)?
+            json.respond(StatusCode::OK, &body, large_values, context.pretty)?
         }
         _ => return Err(internal_error()),
     };

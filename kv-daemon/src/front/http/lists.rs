@@ -11,17 +11,17 @@ use warp::Reply;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::json_body::json_length;
+use super::json_body::{form_of, json_length};
 use super::keys::{add_freshness_headers, serve_in_background, take_read_level};
 use super::negotiation::accepts;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::connection::body::with_reservation;
+use crate::front::large_values::{LargeValues, Pieces};
 use crate::front::shared::{Shared, cancelled, unreadable};
-use crate::node::KvNode;
 use crate::node::scatter::Scatter;
-use crate::node::value_reader::ValueReader;
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
+use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, FolderPageJson};
@@ -84,6 +84,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         Scatter::new(context.node, context.deadline, origin).await?.list(query, level).await?
     } else {
         let request = Request::List { query, revision, level };
+        let origin = RequestOrigin { takes_references: true, ..origin };
         let answer = match revision {
             None => context.node.serve_request(request, context.deadline, origin).await?,
             Some(_) => serve_in_background(&context, request, origin).await?,
@@ -91,10 +92,11 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         let Answer::Listed(listed) = answer else { return Err(internal_error()) };
         listed
     };
+    let (listed, large_values) = context.load(listed).await?;
     let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
     let cluster = ownership.as_deref().map(Ownership::cluster);
     let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
-    let mut response = context.json_with_values(&page)?;
+    let mut response = context.json_with_values(&page, large_values)?;
     add_freshness_headers(context.node, response.headers_mut(), level, listed.revision);
     Ok(response)
 }
@@ -108,13 +110,11 @@ async fn list_folder(
     level: ReadLevel,
 ) -> Result<Response, HttpError> {
     let store = context.api.shared.view(context.deadline, level).await?;
-    let (page, with_value) = (
-        context.load(store.list_folder(&query, separator)).await?,
-        query.shape == ListShape::Items,
-    );
+    let (page, large_values) = context.load(store.list_folder(&query, separator)).await?;
+    let with_value = query.shape == ListShape::Items;
     let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
     body.cluster = ownership_if_sharded(context.node).map(|it| it.cluster().clone());
-    let mut response = context.json_with_values(&body)?;
+    let mut response = context.json_with_values(&body, large_values)?;
     add_freshness_headers(context.node, response.headers_mut(), level, store.revision());
     Ok(response)
 }
@@ -135,11 +135,10 @@ async fn stream_ndjson(
     let (revision, encoding) = (store.revision(), context.encoding);
     let view = context.require_serving()?.store.pins().view(store.without_history(), |view| view);
     let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
-    let reader = context.require_serving()?.reader.clone();
-    let lines = Lines { shared, reader, view, query, lines_left, encoding };
+    let lines = Lines { shared, view, query, lines_left, encoding, chunk: Pieces::default() };
     let chunks = stream::try_unfold((lines, permit), |(mut lines, permit)| async move {
         tokio::task::yield_now().await;
-        io::Result::Ok(lines.next_chunk().await?.map(|chunk| (chunk, (lines, permit))))
+        io::Result::Ok(lines.next_piece().await?.map(|piece| (piece, (lines, permit))))
     });
     let mut response = warp::reply::stream(chunks).into_response();
     response.headers_mut().insert(CONTENT_TYPE, NDJSON.clone());
@@ -156,19 +155,28 @@ async fn stream_ndjson(
 /// What an NDJSON response has not sent yet.
 struct Lines {
     shared: Arc<Shared>,
-    reader: ValueReader,
     view: Pinned<Store>,
     query: ListQuery,
     lines_left: u64,
     encoding: ValueEncoding,
+    /// The rest of the lines that are being sent.
+    chunk: Pieces,
 }
 
 impl Lines {
-    /// Waits until there is memory for the next lines, and encodes them. `None` at the end.
-    async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        if self.lines_left == 0 {
-            return Ok(None);
+    /// `None` at the end.
+    async fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
+        loop {
+            let piece = self.chunk.next().await.map_err(|fault| unreadable("a list", &fault))?;
+            if piece.is_some() || self.lines_left == 0 {
+                return Ok(piece);
+            }
+            self.chunk = self.next_chunk().await?;
         }
+    }
+
+    /// Waits until there is memory for the next lines, and encodes them.
+    async fn next_chunk(&mut self) -> io::Result<Pieces> {
         self.query.limit = self.lines_left.min(LINES_PER_CHUNK.into()) as u32;
         let mut page = self.view.get().ok_or_else(|| cancelled("a list"))?.list(&self.query);
         // Load only the values that this chunk can take.
@@ -178,7 +186,8 @@ impl Lines {
             value_bytes += record.value_length();
             fits
         });
-        let page = self.reader.load(page).await.map_err(|fault| unreadable("a list", &fault))?;
+        let loaded = LargeValues::take(&self.shared.node, page, form_of(self.encoding)).await;
+        let (page, large_values) = loaded.map_err(|fault| unreadable("a list", &fault))?;
         let (with_value, encoding) = (self.query.shape == ListShape::Items, self.encoding);
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, record) in &page.items {
@@ -207,7 +216,7 @@ impl Lines {
             serde_json::to_writer(&mut chunk, &item)?;
             chunk.push(b'\n');
         }
-        Ok(Some(with_reservation(chunk.into(), memory)))
+        Ok(large_values.insert_into(with_reservation(chunk.into(), memory)))
     }
 }
 

@@ -149,15 +149,24 @@ impl Problem {
         Box::new(Problem { mod_revision, revision: Some(revision), ..*problem })
     }
 
-    /// 429: the memory budget for responses is used up by responses that clients have not read yet.
-    pub fn too_many_responses() -> Box<Problem> {
-        Problem::new(
+    /// The memory budget for responses is used up by responses that clients have not read yet: 429
+    /// for a read, and 503 for a write, which cannot be taken back.
+    pub fn no_memory_for_response(is_write: bool) -> Box<Problem> {
+        let mut problem = Problem::new(
             StatusCode::TOO_MANY_REQUESTS,
             "busy",
             "too many large responses at the same time",
             "Try again in a moment, lower ?limit=, or request the raw value.",
-        )
-        .with_retry_after(Duration::from_secs(1))
+        );
+        if !is_write {
+            return problem.with_retry_after(Duration::from_secs(1));
+        }
+        (problem.status, problem.outcome) =
+            (StatusCode::SERVICE_UNAVAILABLE, Some(Outcome::Unknown));
+        problem.detail = "The write was executed, but there is no memory for its answer. Read \
+                          the keys, or repeat it with the same Idempotency-Key."
+            .into();
+        problem
     }
 
     /// Tells the client when to try again.

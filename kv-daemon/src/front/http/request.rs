@@ -17,17 +17,19 @@ use warp::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::condition;
 use super::events::EventStreams;
-use super::json_body::JsonBody;
+use super::json_body::{JsonBody, form_of};
 use super::metrics::HttpMetrics;
 use super::reply::{self, Problem, Response};
 use crate::admin::Admin;
 use crate::connection::body::{self, Body, BodyStream};
 use crate::front::access::{Access, Role};
+use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
 use kv_service::admin::AdminError;
+use kv_service::internal::Fault;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::reference::Records;
@@ -123,13 +125,12 @@ impl<'a> RequestContext<'a> {
         raft.map_err(|reason| Failure::from_reason(reason).into())
     }
 
-    /// Replaces the references in a result of this node's store by their values.
+    /// Prepares a result of this node's store for JSON; see [`LargeValues::take`].
     pub fn load<T: Records + Send + 'static>(
         &self,
         result: T,
-    ) -> BoxFuture<'a, Result<T, HttpError>> {
-        let raft = self.require_serving();
-        Box::pin(async move { Ok(raft?.reader.load(result).await?) })
+    ) -> BoxFuture<'a, Result<(T, LargeValues), Fault>> {
+        Box::pin(LargeValues::take(self.node, result, form_of(self.encoding)))
     }
 
     /// Begins an administrative call that a follower forwards to the leader.
@@ -161,12 +162,13 @@ impl<'a> RequestContext<'a> {
     }
 
     /// The JSON response to a read of stored values.
-    pub fn json_with_values(&self, value: &impl serde::Serialize) -> Result<Response, HttpError> {
-        JsonBody::for_read(&self.api.shared.response_budget).respond(
-            StatusCode::OK,
-            value,
-            self.pretty,
-        )
+    pub fn json_with_values(
+        &self,
+        value: &impl serde::Serialize,
+        large_values: LargeValues,
+    ) -> Result<Response, HttpError> {
+        let body = JsonBody::new(&self.api.shared.response_budget, false);
+        body.respond(StatusCode::OK, value, large_values, self.pretty)
     }
 
     /// Reads the body. The deadline is extended by the time spent reading, because the upload has

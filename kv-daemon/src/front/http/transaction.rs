@@ -7,10 +7,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::json_body::JsonBody;
+use super::json_body::{JsonBody, form_of};
 use super::reply::{Problem, Response};
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::front::access::Access;
+use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use kv_client::headers::REVISION;
@@ -57,14 +58,18 @@ async fn parse_and_execute(
     if let Some(access) = access {
         access.check_request(&request)?;
     }
-    let body = match request.is_write() {
-        true => JsonBody::for_write(&shared.response_budget),
-        false => JsonBody::for_read(&shared.response_budget),
-    };
+    let (is_write, origin) =
+        (request.is_write(), RequestOrigin { takes_references: true, ..origin });
     let answer = shared.node.serve_request(request, deadline, origin).await?;
     let Answer::Transaction(result) = answer else { return Err(internal_error()) };
-    let mut response =
-        body.respond(StatusCode::OK, &TransactionResultJson(&result, encoding), is_pretty)?;
+    let loaded = LargeValues::take(&shared.node, result, form_of(encoding)).await;
+    let (result, large_values) =
+        loaded.map_err(|it| if is_write { it.after_write() } else { it })?;
+    let (body, json) = (
+        JsonBody::new(&shared.response_budget, is_write),
+        TransactionResultJson(&result, encoding),
+    );
+    let mut response = body.respond(StatusCode::OK, &json, large_values, is_pretty)?;
     response.headers_mut().insert(&REVISION, HeaderValue::from(result.revision));
     Ok(response)
 }

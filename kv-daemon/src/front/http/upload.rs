@@ -48,11 +48,13 @@ pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {
 }
 
 /// Carries out the write that `request_with` makes of a value. The timeout applies to each part.
+/// The answer may have references.
 pub async fn write(
     context: &mut RequestContext<'_>,
     request_with: impl Fn(Bytes) -> Request,
 ) -> Result<Answer, HttpError> {
-    let (request, origin) = (request_with(Bytes::new()), context.origin()?);
+    let request = request_with(Bytes::new());
+    let origin = RequestOrigin { takes_references: true, ..context.origin()? };
     request.validate().map_err(|why| StreamedPut::failure_of_part(Reason::invalid(why)))?;
     let (shared, length) = (Arc::clone(&context.api.shared), declared_length(context.headers));
     let timeout = context.deadline.saturating_duration_since(Instant::now());

@@ -16,10 +16,12 @@
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `name_server` | a simulated host with a name server that the test controls |
 //! | `heavy` | a limit on the tests that keep the processor busy |
+//! | `cgroup` | a limit on the memory of a process |
 //! | `files`, `random` | damaged files, random numbers |
 //! | `command`, `process`, `log`, `sandbox` | from `kv-harness`: any process, its output, a directory and ports |
 
 pub mod browser;
+pub mod cgroup;
 pub mod cluster;
 pub mod daemon;
 pub mod dev;

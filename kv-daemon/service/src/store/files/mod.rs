@@ -4,9 +4,11 @@
 //! - `staging`: the chunks of uploads, until a command names them.
 //! - `ranking`: how `apply` orders values without reading them.
 //! - `conversion`: the values that were written before the start.
+//! - `copies`: the values in the answers of other nodes.
 
 mod command;
 mod conversion;
+pub(crate) mod copies;
 mod layout;
 mod ranking;
 mod staging;

@@ -168,7 +168,7 @@ impl Store {
     }
 
     /// The values in the query's range, now and at its revision.
-    fn values_of<'a>(&'a self, query: &'a Query) -> impl Iterator<Item = Value<'a>> {
+    pub(super) fn values_of<'a>(&'a self, query: &'a Query) -> impl Iterator<Item = Value<'a>> {
         let revision = query.revision.filter(|revision| *revision < self.revision);
         let old = revision.and_then(|it| self.old_records_at(&query.range, it).ok());
         let current = self.range(&query.range).map(|(_, stored)| stored);
