@@ -19,6 +19,7 @@ use crate::store::Store;
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 pub use crate::store::files::copies::replace_copies;
+use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
@@ -33,6 +34,11 @@ pub fn next_backup_piece(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, F
 /// The first key whose value is known to be damaged. Visits all keys, and reads no file.
 pub fn first_damaged_key(store: &Store) -> Option<Bytes> {
     store.first_damaged_key()
+}
+
+/// For a simulation whose cluster has, or will have, another layout than the standard one.
+pub fn expect_layout(store: &SharedStore, layout: Layout) {
+    layout.explain_log_to(store.values());
 }
 
 /// The queue of a lock or an election.

@@ -45,9 +45,11 @@ impl KvUploader {
         let stall_time = plan.settings.election_timeout_min * 2 + plan.disk.sync_max * 10;
         let entry_limits = plan.machines().map(|it| plan.settings_of(it).entry_bytes_max);
         let entry_bytes_max = entry_limits.min().unwrap_or_default() as usize;
+        let layout = Layout { threshold_bytes, chunk_bytes };
+        internal::expect_layout(store, layout);
         KvUploader {
             store: store.clone(),
-            layout: Layout { threshold_bytes, chunk_bytes },
+            layout,
             upkeep: Upkeep {
                 history_bytes_max: 0,
                 answers_kept_for: 2 * stall_time,

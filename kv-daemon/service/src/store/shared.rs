@@ -90,6 +90,9 @@ impl SharedStore {
 
     /// An empty store that knows only the levels up to `level_max`, as in an older program.
     pub fn up_to_level(level_max: u32) -> SharedStore {
+        // The log can have values before the state has a layout.
+        let values = ValueStore::default();
+        Layout::STANDARD.explain_log_to(&values);
         SharedStore {
             store: Arc::default(),
             listener: Arc::default(),
@@ -97,7 +100,7 @@ impl SharedStore {
             comparison: Arc::default(),
             pins: Arc::default(),
             claims: Arc::default(),
-            values: ValueStore::default(),
+            values,
             upload_revisions: Arc::default(),
             vacancy_changes: Arc::default(),
             leader_timers: Arc::default(),

@@ -12,6 +12,8 @@
 //! | 5 finish | upload, fingerprint, list of chunk counts, ranking, command |
 
 use bytes::Bytes;
+use raft_core::internal::set_values_of_command;
+use raft_core::values::ValueStore;
 use raft_core::state_machine::Malformed;
 use raft_core::values::VALUE_BYTES_MAX;
 
@@ -65,8 +67,13 @@ pub struct Finish {
 }
 
 impl Layout {
+    /// Lets `values` take a lost chunk from the commands in the log.
+    pub(crate) fn explain_log_to(self, values: &ValueStore) {
+        set_values_of_command(values, move |command| self.chunks_in(command));
+    }
+
     /// The chunks that a command of any kind may have put into files.
-    pub(super) fn chunks_in(self, command: &Bytes) -> Vec<Bytes> {
+    fn chunks_in(self, command: &Bytes) -> Vec<Bytes> {
         let mut chunks = Vec::new();
         let add = |value: &mut Bytes| {
             chunks.extend(self.chunks(value).filter(|_| self.is_filed(value.len())));

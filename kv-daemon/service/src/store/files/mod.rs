@@ -17,7 +17,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use carp::moves::MoveId;
-use raft_core::internal::{is_value_wanted, set_values_of_command};
+use raft_core::internal::is_value_wanted;
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 
@@ -106,7 +106,7 @@ impl Filed {
 
 impl Files {
     pub fn new(values: ValueStore, layout: Layout) -> Files {
-        set_values_of_command(&values, move |command| layout.chunks_in(command));
+        layout.explain_log_to(&values);
         let (conversion, staged) = (Conversion::Done, OrderedMap::default());
         Files { values, layout, conversion, staged, staged_bytes: 0 }
     }

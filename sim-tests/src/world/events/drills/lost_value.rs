@@ -30,11 +30,6 @@ impl<A: App> World<A> {
         let older = self.value_ids(behind);
         self.kill(&[behind]);
         let damaged = without(&[behind, keeper]);
-        // A state finds values in the log only if the snapshot that it starts from has files.
-        if keeper == behind && self.hosts[behind].disk.pack_paths().is_empty() {
-            self.start(behind);
-            return Some(());
-        }
 
         let mut found = None;
         for _ in 0..SNAPSHOTS_MAX {
