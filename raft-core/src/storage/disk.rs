@@ -29,6 +29,9 @@ const DIR_MODE: u32 = 0o700;
 /// The buffer from which `write_zeroes` writes.
 static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
 
+/// See [`DiskFile::set_label`].
+type Label = [u8; 32];
+
 /// A data directory.
 pub trait Disk: Send + Sync + 'static {
     /// Creates a new, empty file; fails if it exists.
@@ -69,6 +72,15 @@ impl dyn Disk + '_ {
         match self.remove(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// Makes the next reads of a file come from the device, and fails if it has hidden damage.
+    pub(super) fn prepare_scrub(&self, path: &str) -> Result<(), StorageError> {
+        let file = self.open(path).inspect(|file| file.forget_cached());
+        match file.is_ok_and(|file| file.has_hidden_damage()) {
+            true => Err(StorageError::damage(self.display_path(path), 0, "a head page", "damage")),
+            false => Ok(()),
         }
     }
 
@@ -156,6 +168,19 @@ pub trait DiskFile: Send {
     /// Takes the space for the first `bytes` of the file without writing it, and grows the file if need
     /// be. After `false` the file may have grown halfway, and the caller writes zeroes instead.
     fn try_allocate(&mut self, _bytes: u64) -> bool {
+        false
+    }
+    /// Stores a few bytes beside the contents, where damage to those does not reach. They may be lost.
+    #[doc(hidden)]
+    fn set_label(&mut self, _label: &Label) {}
+    /// See [`DiskFile::set_label`].
+    #[doc(hidden)]
+    fn label(&self) -> Option<Label> {
+        None
+    }
+    /// Whether the file is damaged in a part that its contents do not show.
+    #[doc(hidden)]
+    fn has_hidden_damage(&self) -> bool {
         false
     }
     /// Whether the file holds nothing.

@@ -84,11 +84,11 @@ impl LevelMark {
     pub(super) fn scrub(&self) -> Option<StorageError> {
         let stored = self.lock();
         let (disk, meta) = stored.as_ref()?;
-        let _ = disk.open(META_FILE).map(|file| file.forget_cached());
         let wrong = |found| {
             StorageError::damage(disk.display_path(META_FILE), 0, "this node's identity", found)
         };
-        let damage = match Meta::load_up_to_level(&**disk, u32::MAX) {
+        let found = disk.prepare_scrub(META_FILE).and_then(|()| Meta::load_up_to_level(&**disk, u32::MAX));
+        let damage = match found {
             // An update that has failed may have stored its higher format.
             Ok(Some(found))
                 if Meta { format: found.format.min(meta.format), ..found.clone() } == *meta =>

@@ -111,7 +111,6 @@ impl Scrubber {
 
     fn open(&self, id: FileId) -> Result<Cursor, StorageError> {
         let disk = self.snapshots.disk();
-        let forget_cached = |path: String| _ = disk.open(&path).map(|file| file.forget_cached());
         let check = |path: String, name: &str, found: u64| match self.findings().fingerprint(id) {
             Some(known) if known != found => {
                 let [known, found] = [known, found].map(|it| format!("the {name} {it:016x}"));
@@ -121,7 +120,7 @@ impl Scrubber {
         };
         Ok(match id {
             FileId::Segment(sequence) => {
-                forget_cached(segment_path(sequence));
+                disk.prepare_scrub(&segment_path(sequence))?;
                 let (header, file) = open_segment(disk, self.snapshots.owner(), sequence)?;
                 // The log may be replacing an empty segment by a larger one.
                 if (PAGE as u64) < self.findings().synced_bytes(sequence) {
@@ -130,7 +129,7 @@ impl Scrubber {
                 Cursor::Segment { file, header, offset: PAGE as u64 }
             }
             FileId::Snapshot(position) => {
-                forget_cached(snapshot::path_of(position));
+                disk.prepare_scrub(&snapshot::path_of(position))?;
                 let reader = self.snapshots.reader(position)?;
                 check(snapshot::path_of(position), "digest", reader.meta().digest)?;
                 Cursor::Snapshot(Box::new(reader))

@@ -121,19 +121,37 @@ fn an_unreadable_page_of_the_log_is_reported_at_its_place_and_repaired_like_wron
     assert_eq!(plain, encrypted);
 }
 
-/// The salt is needed for all bytes that are not zero. The length is never needed.
 #[test]
-fn damage_to_the_head_page_is_repaired_unless_it_hits_the_salt_of_the_last_segment_in_use() {
+fn damage_to_the_head_page_of_a_segment_costs_no_entry_and_is_reported() {
     set_encoding(ENCRYPTED);
     let intact = log_with_unused_segment();
-    let paths = segments(&intact);
+    let (paths, expected) = (segments(&intact), open_storage(&intact.durable_image()).unwrap().1);
     for path in &paths {
-        let is_last_in_use = *path == paths[paths.len() - 2];
         for damage in [Damage::UnreadablePage(0), Damage::FlippedByte(0), Damage::ZeroedSector(0)] {
-            let result = is_repaired(&intact, |it| damage.apply(it, path));
-            assert_eq!(result, !is_last_in_use, "{damage:?} in {path}");
+            let disk = intact.durable_image();
+            damage.apply(&disk, path);
+            assert!(open_storage(&disk).unwrap().1 == expected, "{damage:?} in {path}");
         }
     }
+    let (storage, _) = open_storage(&intact).unwrap();
+    let dir = DataDir::open(open_node_disk(&intact).unwrap(), None, 0).unwrap();
+    Damage::FlippedByte(0).apply(&intact, &paths[0]);
+    assert!(scrub(&storage, &dir).unwrap().contains(&paths[0]));
+}
+
+#[test]
+fn an_encrypted_file_that_is_copied_over_another_one_is_read_with_its_own_salt() {
+    set_encoding(ENCRYPTED);
+    let disk = SimulatedDisk::default();
+    let files = open_node_disk(&disk).unwrap();
+    for name in ["a", "b"] {
+        let mut file = files.create(name).unwrap();
+        file.write_at(0, name.as_bytes()).and_then(|()| file.sync()).unwrap();
+    }
+    disk.overwrite("b", 0, &disk.contents("a").unwrap());
+    let mut byte = [0];
+    files.open("b").unwrap().read_at(0, &mut byte).unwrap();
+    assert_eq!(&byte, b"a");
 }
 
 #[test]

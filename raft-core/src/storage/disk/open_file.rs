@@ -5,11 +5,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::DiskFile;
+use super::{DiskFile, Label};
 use crate::storage::format::PAGE;
 
 /// Limits the buffer for direct writes.
 const PART_BYTES: usize = 1 << 20;
+
+/// The extended attribute that holds the label.
+const LABEL_NAME: &str = "user.raft-kv.label";
 
 pub(super) struct OpenFile {
     file: File,
@@ -56,6 +59,18 @@ impl DiskFile for OpenFile {
     #[cfg(target_os = "linux")]
     fn try_allocate(&mut self, bytes: u64) -> bool {
         rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, bytes).is_ok()
+    }
+
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    fn set_label(&mut self, label: &Label) {
+        let _ = rustix::fs::fsetxattr(&self.file, LABEL_NAME, label, rustix::fs::XattrFlags::empty());
+    }
+
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    fn label(&self) -> Option<Label> {
+        let mut label = Label::default();
+        let length = rustix::fs::fgetxattr(&self.file, LABEL_NAME, &mut label[..]).ok()?;
+        (length == label.len()).then_some(label)
     }
 
     fn bypass_cache(&mut self) -> bool {

@@ -19,9 +19,8 @@
 //! two, the file ends somewhere between its old and its new end. Callers already handle that case,
 //! because a crash can do the same to an unencrypted file.
 //!
-//! The header needs no checksum: its damage appears as damage to the contents, whose checksums reveal
-//! it. A wrong length changes only where in the last stored sector the file ends. A wrong salt garbles
-//! every sector that is not zero, and an unreadable header makes those sectors unreadable.
+//! A wrong length changes only where in the last stored sector the file ends. A wrong salt would garble
+//! every sector, so the file's label has a second copy of it.
 
 use std::cell::{Cell, OnceCell};
 use std::io;
@@ -53,6 +52,8 @@ const LENGTH_OFFSET: usize = SECTOR;
 struct Header {
     salt: Salt,
     length: u64,
+    /// Whether the salt comes from the label, because the stored one is damaged.
+    is_damaged: bool,
 }
 
 pub(super) struct EncryptedFile {
@@ -84,13 +85,18 @@ impl EncryptedFile {
             match self.inner.read_at(0, &mut bytes) {
                 Err(error) if is_unreadable(&error) => self.header_failures.update(|it| it + 1),
                 result => {
-                    let header = result.map(|()| Header::decode(&bytes, stored_bytes))?;
+                    result?;
+                    let spare = self.inner.label().filter(|salt| is_damaged(&bytes, salt));
+                    spare.inspect(|salt| bytes[..salt.len()].copy_from_slice(salt));
+                    let is_damaged = spare.is_some();
+                    let header = Header { is_damaged, ..Header::decode(&bytes, stored_bytes) };
                     self.known_length_min.set(header.length);
                     return Ok(header);
                 }
             }
         }
-        Err(rustix::io::Errno::IO.into())
+        let salt = self.inner.label().ok_or(rustix::io::Errno::IO)?;
+        Ok(Header { salt, length: bytes_in_sectors(stored_bytes), is_damaged: true })
     }
 
     fn cipher(&self) -> io::Result<&FileCipher> {
@@ -123,8 +129,11 @@ impl EncryptedFile {
         if is_new || header.length < end {
             self.zero_after_end(header.length)?;
             header.length = header.length.max(end);
-            let write_offset = if is_new { 0 } else { LENGTH_OFFSET };
+            let write_offset = if is_new || header.is_damaged { 0 } else { LENGTH_OFFSET };
             self.inner.write_at(write_offset as u64, &header.encode()[write_offset..])?;
+            if is_new {
+                self.inner.set_label(&header.salt);
+            }
             self.known_length_min.set(header.length);
         }
         Ok(())
@@ -189,6 +198,10 @@ impl EncryptedFile {
 impl DiskFile for EncryptedFile {
     fn forget_cached(&self) {
         self.inner.forget_cached();
+    }
+
+    fn has_hidden_damage(&self) -> bool {
+        self.read_header().is_ok_and(|header| header.is_damaged)
     }
 
     fn bypass_cache(&mut self) -> bool {
@@ -291,8 +304,17 @@ impl Header {
         }
         let length_max = bytes_in_sectors(stored_bytes);
         let length_min = length_max.saturating_sub(SECTOR_BYTES - 1);
-        Header { salt, length: u64_at(bytes, LENGTH_OFFSET).clamp(length_min, length_max) }
+        let length = u64_at(bytes, LENGTH_OFFSET).clamp(length_min, length_max);
+        Header { salt, length, is_damaged: false }
     }
+}
+
+/// Whether a header is a damaged form of one with the salt `label`. An intact header with an unrelated
+/// salt is right, and the label is outdated: copying a file over another one keeps the old label.
+fn is_damaged(header: &[u8; Header::BYTES], label: &Salt) -> bool {
+    let (salt, padding) = header[..LENGTH_OFFSET].split_at(label.len());
+    let equal_count = salt.iter().zip(label).filter(|(a, b)| a == b).count();
+    salt != label && (is_zero(salt) || !is_zero(padding) || label.len() / 4 <= equal_count)
 }
 
 /// Decrypts a whole stored file, for tests and simulations that inspect a disk.
@@ -309,7 +331,7 @@ pub fn decrypt_file(secret: &[u8], stored: &[u8]) -> Vec<u8> {
 /// The stored form of a file, for tests and simulations that put files on a disk. Each file needs
 /// its own salt.
 pub fn encrypt_file(secret: &[u8], salt: [u8; 32], contents: &[u8]) -> Vec<u8> {
-    let header = Header { salt, length: contents.len() as u64 }.encode();
+    let header = Header { salt, length: contents.len() as u64, is_damaged: false }.encode();
     let mut sectors = contents.to_vec();
     sectors.resize(contents.len().next_multiple_of(SECTOR), 0);
     FileCipher::new(secret, &salt).encrypt(0, &mut sectors);

@@ -49,6 +49,8 @@ pub(super) struct File {
     pub(super) is_damaged: bool,
     /// The numbers of the pages whose reads fail with `EIO`.
     pub(super) unreadable_pages: BTreeSet<u64>,
+    /// Survives every crash that the file survives.
+    pub(super) label: Option<[u8; 32]>,
     /// The number of handles to this file that running processes hold.
     pub(super) open_handle_count: u32,
 }
@@ -179,6 +181,7 @@ impl File {
             path: self.path.clone(),
             is_damaged: self.is_damaged,
             unreadable_pages: self.unreadable_pages.clone(),
+            label: self.label,
             ..File::from_durable(surviving)
         }
     }
@@ -227,6 +230,7 @@ impl File {
             stale_from: None,
             is_damaged: false,
             unreadable_pages: BTreeSet::new(),
+            label: None,
             open_handle_count: 0,
         }
     }

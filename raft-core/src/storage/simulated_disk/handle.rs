@@ -224,6 +224,18 @@ impl DiskFile for OpenFile {
         }
     }
 
+    fn set_label(&mut self, label: &[u8; 32]) {
+        let mut state = self.disk.state();
+        if state.is_running(self.process) {
+            state.file(self.inode).label = Some(*label);
+        }
+    }
+
+    fn label(&self) -> Option<[u8; 32]> {
+        let mut state = self.disk.state();
+        state.is_running(self.process).then(|| state.file(self.inode).label)?
+    }
+
     fn try_allocate(&mut self, bytes: u64) -> bool {
         let has_direct_io = self.disk.state().has_direct_io;
         has_direct_io

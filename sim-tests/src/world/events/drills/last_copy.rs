@@ -75,7 +75,6 @@ impl<A: App> World<A> {
         self.take_snapshots(&members)
     }
 
-    /// With encryption, the first page has the salt, without which nothing in the file is readable.
     fn lose_first_pages(&mut self, keeper: Machine, members: &[Machine]) -> Option<()> {
         self.kill(members);
         for machine in members {
