@@ -18,8 +18,8 @@ pub use crate::sharding::scatter::{
 use crate::store::Store;
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
-pub use crate::store::files::copies::replace_copies;
 use crate::store::files::Layout;
+pub use crate::store::files::copies::replace_copies;
 use crate::store::shared::SharedStore;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};

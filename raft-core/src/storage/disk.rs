@@ -274,17 +274,18 @@ impl FileDisk {
         }
     }
 
-    /// Opens the lock file. Returns `None` if this disk is read-only and the file does not exist,
-    /// in which case no process is using the directory.
-    fn open_lock_file(&self, path: &str) -> io::Result<Option<File>> {
-        if !self.read_only {
-            let mut options = OpenOptions::new();
-            options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
-            return options.open(self.full_path(path)).map(Some);
-        }
-        match File::open(self.full_path(path)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some),
+    /// Opens the lock file, and says whether it is writable. Returns `None` if this disk is read-only
+    /// and the file does not exist, in which case no process is using the directory.
+    fn open_lock_file(&self, path: &str) -> io::Result<Option<(File, bool)>> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(!self.read_only).truncate(false).mode(FILE_MODE);
+        match options.open(self.full_path(path)) {
+            Ok(file) => Ok(Some((file, true))),
+            Err(error) if !self.read_only => Err(error),
+            Err(_) => match File::open(self.full_path(path)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                opened => opened.map(|file| Some((file, false))),
+            },
         }
     }
 }
@@ -371,8 +372,12 @@ impl Disk for FileDisk {
     }
 
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
-        let Some(mut file) = self.open_lock_file(path)? else { return Ok(Box::new(())) };
-        match file.try_lock() {
+        let Some((mut file, is_writable)) = self.open_lock_file(path)? else {
+            return Ok(Box::new(()));
+        };
+        // NFS grants an exclusive lock only on a file that is open for writing. A shared one keeps a
+        // node out just as well.
+        match if is_writable { file.try_lock() } else { file.try_lock_shared() } {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut holder_note = Vec::new();

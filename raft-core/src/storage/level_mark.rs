@@ -87,7 +87,8 @@ impl LevelMark {
         let wrong = |found| {
             StorageError::damage(disk.display_path(META_FILE), 0, "this node's identity", found)
         };
-        let found = disk.prepare_scrub(META_FILE).and_then(|()| Meta::load_up_to_level(&**disk, u32::MAX));
+        let found =
+            disk.prepare_scrub(META_FILE).and_then(|()| Meta::load_up_to_level(&**disk, u32::MAX));
         let damage = match found {
             // An update that has failed may have stored its higher format.
             Ok(Some(found))

@@ -63,7 +63,8 @@ impl DiskFile for OpenFile {
 
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     fn set_label(&mut self, label: &Label) {
-        let _ = rustix::fs::fsetxattr(&self.file, LABEL_NAME, label, rustix::fs::XattrFlags::empty());
+        let _ =
+            rustix::fs::fsetxattr(&self.file, LABEL_NAME, label, rustix::fs::XattrFlags::empty());
     }
 
     #[cfg(any(target_os = "linux", target_os = "macos"))]

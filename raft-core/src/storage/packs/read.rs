@@ -69,8 +69,8 @@ impl Packs {
         let file = disk.open(&path).map_err(disk.error_mapper("open", &path))?;
         let file_bytes = file.len().map_err(disk.error_mapper("read", &path))?;
         let header = read(&*file, 0, HEADER_BYTES).unwrap_or_default();
-        let has_header = format::check_header(&header, self.owner, &display_path)?
-            && !file.has_hidden_damage();
+        let has_header =
+            format::check_header(&header, self.owner, &display_path)? && !file.has_hidden_damage();
         if !has_header {
             self.store.report(format!("{display_path} is damaged at byte 0; it is rewritten"));
         }
@@ -127,7 +127,8 @@ impl Packs {
         let check = || {
             let file = self.disk.open(&path).ok()?;
             file.forget_cached();
-            let header = read(&*file, 0, HEADER_BYTES).ok().filter(|_| !file.has_hidden_damage())?;
+            let header =
+                read(&*file, 0, HEADER_BYTES).ok().filter(|_| !file.has_hidden_damage())?;
             format::check_header(&header, self.owner, &path).ok().filter(|is_valid| *is_valid)?;
             let mut index = read_index(&*file, file.len().ok()?)?.into_iter();
             live.iter().all(|(offset, id)| index.any(|it| it == (*id, *offset))).then_some(())

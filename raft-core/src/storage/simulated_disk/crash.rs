@@ -136,7 +136,12 @@ fn power_failure(state: &mut State, may_damage: bool) -> CrashEffects {
         if !file.is_durable() {
             let contents = contents_after_crash(file, pattern, may_damage, rng, &mut effects);
             let (is_damaged, unreadable_pages) = (file.is_damaged, file.unreadable_pages.clone());
-            *file = File { is_damaged, unreadable_pages, label: file.label, ..File::from_durable(contents) };
+            *file = File {
+                is_damaged,
+                unreadable_pages,
+                label: file.label,
+                ..File::from_durable(contents)
+            };
         }
         file.path = path.as_str().into();
     }

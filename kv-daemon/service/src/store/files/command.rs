@@ -13,9 +13,9 @@
 
 use bytes::Bytes;
 use raft_core::internal::set_values_of_command;
-use raft_core::values::ValueStore;
 use raft_core::state_machine::Malformed;
 use raft_core::values::VALUE_BYTES_MAX;
+use raft_core::values::ValueStore;
 
 use super::Layout;
 use crate::reader::{Reader, put_varint};
