@@ -3,7 +3,7 @@
 //! `Storage` is the entry point. It carries out the [`Write`]s of the Raft core: all waiting
 //! writes go into one batch, with one sync. At startup it returns the state that it finds on disk
 //! ([`RecoveredState`]). It makes no Raft decisions and runs no threads. It never retries a failed
-//! write or sync: after a failure nobody knows what is durable, so all further writes are refused.
+//! sync, nor a write unless the disk was full: after a failure nobody knows what is durable, so all further writes are refused.
 //!
 //! A snapshot is used only if the log contains its *mark*: a record that names the snapshot.
 //!
@@ -392,11 +392,19 @@ impl Storage {
             false => self.state.batch_state_record().encode(),
         });
         let record_count_before = records.len();
+        let has_marks = writes.iter().any(|write| !write.snapshots.is_empty());
+        let old_marks = has_marks.then(|| self.state.marked_snapshots.clone());
+        let old_log = (self.state.hard_state, self.state.positions.clone());
         for write in writes {
             self.add_records(write, &not_installed, &mut records);
         }
         let (bytes, sync_duration) = if record_count_before < records.len() {
-            self.wal.append(&records)?
+            self.wal.append(&records).inspect_err(|_| {
+                (self.state.hard_state, self.state.positions) = old_log;
+                if let Some(marks) = old_marks {
+                    self.state.marked_snapshots = marks;
+                }
+            })?
         } else {
             (0, Duration::ZERO)
         };

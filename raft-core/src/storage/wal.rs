@@ -56,6 +56,9 @@ pub(super) struct Wal {
     /// `false` if the last batch contains data, and no later batch proves yet that it was synced.
     /// A batch without data needs no proof, and neither does the last batch of a newly opened log.
     is_last_batch_proven: bool,
+    /// The length of a batch at `write_offset` for which the disk was full, and of which a part may
+    /// have been written. File systems that copy on write need room even to overwrite.
+    torn_bytes: u64,
     next_segment: Option<NewSegment>,
     /// Prevents two jobs from preparing the next segment at once. A `SegmentJob` holds the matching
     /// `Arc`, and passes it on to the `NewSegment` that it creates. So `upgrade` succeeds as long
@@ -213,6 +216,7 @@ impl Wal {
             write_offset: end_offset,
             last_batch,
             is_last_batch_proven: true,
+            torn_bytes: 0,
             next_segment,
             job_guard: Weak::new(),
             job_count: 0,
@@ -409,18 +413,16 @@ impl Wal {
 
     /// Switches to the next segment, which must exist. `previous_entry` is the log's last entry.
     fn switch_segment(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
-        let next = self.next_segment.take();
+        let next = self.next_segment.as_mut();
         let next = next.expect("the next segment is created before switching to it");
         // The next segment needs its final name, durably, before the close record is written,
         // because that record tells recovery to expect a next segment.
-        if next.is_temporary()
-            && let Err(error) = self.factory.rename_segment(&next.path, next.header.sequence)
-        {
-            // Keep the segment: if the disk was merely full, the caller will try again.
-            self.next_segment = Some(next);
-            return Err(error);
+        if next.is_temporary() {
+            self.factory.rename_segment(&next.path, next.header.sequence)?;
+            next.path = segment_path(next.header.sequence);
         }
         self.write_batch(&[LogRecord::Close.encode()])?;
+        let next = self.next_segment.take().expect("it was there a moment ago");
         self.file = next.file;
         self.checksum = SegmentChecksum::new(next.header.salt);
         self.write_offset = PAGE as u64;
@@ -462,8 +464,14 @@ impl Wal {
         self.factory.new_header(sequence + 1, round_up_to_page(next_length))
     }
 
-    /// Writes and syncs one batch. Returns how long both took.
+    /// Writes and syncs one batch. Returns how long both took. After `NoSpace`, the log is unchanged.
     fn write_batch(&mut self, records: &[Record<Bytes>]) -> Result<Duration, StorageError> {
+        // Recovery would take a mix of two batches for damage.
+        if self.torn_bytes != 0 {
+            let write_result = self.file.write_zeroes(self.write_offset, self.torn_bytes);
+            write_result.map_err(|error| self.write_error(error))?;
+            self.file.sync().map_err(|error| self.fatal_error("sync", error))?;
+        }
         let sequence = self.last_batch.next_sequence();
         let previous_crc = self.last_batch.crc;
         let (buffer, offset) = (&mut self.buffer, self.write_offset);
@@ -473,8 +481,10 @@ impl Wal {
 
         // A write past the cache waits for the device, and may leave nothing for the sync.
         let sync_started_at = Instant::now();
+        self.torn_bytes = header.padded_length();
         let write_result = self.file.write_at(self.write_offset, &self.buffer);
-        write_result.map_err(|error| self.fatal_error("write", error))?;
+        write_result.map_err(|error| self.write_error(error))?;
+        self.torn_bytes = 0;
         let sync_result = self.file.sync();
         sync_result.map_err(|error| self.fatal_error("sync", error))?;
         let sync_duration = sync_started_at.elapsed();
@@ -484,6 +494,12 @@ impl Wal {
         self.buffer.clear();
         self.buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
         Ok(sync_duration)
+    }
+
+    fn write_error(&self, error: io::Error) -> StorageError {
+        self.factory.disk.error_mapper("write", &segment_path(self.current_header().sequence))(
+            error,
+        )
     }
 
     fn fatal_error(&self, op: &'static str, error: io::Error) -> StorageError {
