@@ -125,7 +125,7 @@ impl LogWriter {
         };
         if space.measure_at <= now {
             (space.measure_at, space.may_grow_reserve) = (now + MEASURE_INTERVAL, true);
-            match self.storage.measure() {
+            match self.storage.measure(usage.demand.state_bytes) {
                 Some((free_bytes, used_bytes)) => {
                     let is_limit_known = now < space.hidden_limit.1;
                     if has_failed && !is_limit_known && 2 * usage.demanded_bytes() < free_bytes {

@@ -60,6 +60,11 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> Option<u64> {
         None
     }
+    /// An id of the file system that holds a folder, and its free bytes.
+    #[doc(hidden)]
+    fn file_system(&self, _dir: &str) -> Option<(u64, u64)> {
+        None
+    }
     /// The total size of the files in a folder, except those whose names end in `.damaged`.
     fn used_bytes(&self, _dir: &str) -> Option<u64> {
         None
@@ -403,9 +408,17 @@ impl Disk for FileDisk {
     }
 
     fn free_bytes(&self) -> Option<u64> {
+        self.file_system(super::WAL_DIR).map(|(_, free_bytes)| free_bytes)
+    }
+
+    fn file_system(&self, dir: &str) -> Option<(u64, u64)> {
+        let stats =
+            rustix::fs::statvfs(self.full_path(dir)).or_else(|_| rustix::fs::statvfs(&self.root));
         // A file system without a size, such as ramfs, reports no blocks at all.
-        let stats = rustix::fs::statvfs(&self.root).ok().filter(|stats| stats.f_blocks != 0)?;
-        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+        let stats = stats.ok().filter(|stats| stats.f_blocks != 0)?;
+        // Some have no id.
+        let id = if stats.f_fsid == 0 { stats.f_blocks } else { stats.f_fsid };
+        Some((id, stats.f_bavail.saturating_mul(stats.f_frsize)))
     }
 
     fn used_bytes(&self, dir: &str) -> Option<u64> {

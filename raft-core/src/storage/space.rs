@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{RecordKind, SegmentChecksum, read_records};
+use super::packs::PACK_DIR;
 use super::recovery::examine_log;
 use super::segment::{WAL_DIR, segment_path};
 use super::snapshot::{FileOwner, SNAPSHOT_DIR, SnapshotStore};
@@ -85,16 +86,31 @@ impl ReserveJob {
 
 impl Storage {
     /// The free space of the disk, and the size of this node's files; `None` if it does not tell.
-    pub(crate) fn measure(&self) -> Option<(u64, u64)> {
+    /// `state_bytes` is the size that a snapshot would have now.
+    pub(crate) fn measure(&self, state_bytes: u64) -> Option<(u64, u64)> {
         let disk = self.wal.disk();
-        let used_bytes = || {
-            Some(disk.used_bytes(WAL_DIR)? + disk.used_bytes(SNAPSHOT_DIR)? + self.value_bytes())
+        let sizes = || {
+            Some([disk.used_bytes(WAL_DIR)?, disk.used_bytes(SNAPSHOT_DIR)?, self.value_bytes()])
         };
         // Other threads write and remove files meanwhile. Their bytes must be in one of the numbers.
-        let (used_before, free_bytes) = (used_bytes()?, disk.free_bytes()?);
+        let sizes_before = sizes()?;
+        let systems = [WAL_DIR, SNAPSHOT_DIR, PACK_DIR]
+            .map(|dir| disk.file_system(dir).or_else(|| Some((0, disk.free_bytes()?))));
+        let systems = [systems[0]?, systems[1]?, systems[2]?];
+        let sizes = std::cmp::max_by_key(sizes_before, sizes()?, |it| it.iter().sum::<u64>());
         // `file_sizes` leaves out the headers of snapshots and of encrypted files.
         let header_bytes = PAGE_BYTES * (self.stats().segments as u64 + 8);
-        Some((free_bytes, used_before.max(used_bytes()?).saturating_sub(header_bytes)))
+        let (files, used_bytes) = (self.file_sizes(), sizes.iter().sum::<u64>());
+        let unpacked_bytes =
+            self.snapshots.packs().map_or(0, |packs| packs.store().table().counts.unpacked_bytes);
+        let needs = [
+            files.closed_bytes + files.current_bytes,
+            files.snapshot_bytes + state_bytes.saturating_sub(unpacked_bytes),
+            files.value_bytes + unpacked_bytes,
+        ];
+        let capacity_bytes = joint_capacity(systems, sizes, needs);
+        let free_bytes = capacity_bytes.saturating_sub(used_bytes);
+        Some((free_bytes, used_bytes.min(capacity_bytes).saturating_sub(header_bytes)))
     }
 
     pub(crate) fn file_sizes(&self) -> FileSizes {
@@ -149,6 +165,18 @@ impl Storage {
         self.dropped_fallback = (newest, earlier_bytes + self.file_sizes().fallback_bytes);
         self.plan_removal_keeping(1);
     }
+}
+
+/// The capacity of one disk that is as short of room as the shortest file system of the folders. Each
+/// folder has the id and the free bytes of its file system, its size, and what it needs with the next
+/// snapshot. A file system counts the folders on the others with exactly what they need.
+fn joint_capacity(systems: [(u64, u64); 3], sizes: [u64; 3], needs: [u64; 3]) -> u64 {
+    let capacity_of = |(id, free_bytes): (u64, u64)| {
+        let part =
+            |folder: usize| if systems[folder].0 == id { sizes[folder] } else { needs[folder] };
+        (0..3).map(part).fold(free_bytes, u64::saturating_add)
+    };
+    systems.into_iter().map(capacity_of).fold(u64::MAX, u64::min)
 }
 
 /// Makes room for a start that has found the disk full: removes unfinished snapshots, and the

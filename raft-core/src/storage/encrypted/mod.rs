@@ -234,6 +234,10 @@ impl Disk for EncryptedDisk {
         self.inner.free_bytes()
     }
 
+    fn file_system(&self, dir: &str) -> Option<(u64, u64)> {
+        self.inner.file_system(dir)
+    }
+
     fn used_bytes(&self, dir: &str) -> Option<u64> {
         self.inner.used_bytes(dir)
     }
