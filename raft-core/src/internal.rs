@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::node::OpenedNode;
+use crate::integrity::Findings;
 pub use crate::node::sources::{Exclusion, Sources};
+use crate::node::{Handle, OpenedNode};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
 use crate::replica::Replica;
@@ -16,6 +17,7 @@ use crate::space::DiskUsage;
 use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
+pub use crate::storage::presence::{check_presence, is_deleted};
 use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
 use crate::storage::snapshot::SnapshotStore;
@@ -34,6 +36,16 @@ pub fn guard_disk<S: StateMachine>(
 /// request a change of threads.
 pub fn call_state_in_passes(node: &mut OpenedNode) {
     node.is_state_called_in_passes = true;
+}
+
+/// The damage of a node, and its background tasks that fail.
+pub fn findings<S: StateMachine>(node: &Handle<S>) -> &Findings {
+    &node.shared.findings
+}
+
+/// Looks for deleted files now, as the node does every second. Waits for the disk.
+pub fn check_files<S: StateMachine>(node: &Handle<S>) {
+    node.shared.check_presence();
 }
 
 /// Whether the log in memory admits only commands that free space, because snapshots fail.

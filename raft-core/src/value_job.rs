@@ -87,11 +87,11 @@ impl ValueJob {
             }
             Task::Upkeep(upkeep) => match upkeep.step(snapshots, packs) {
                 Ok(true) => return true,
-                Ok(false) => Report::Upkeep { has_failed: false },
-                Err(error) => {
-                    let why = error.message_without_advice();
-                    log::warn!("value files cannot be changed, trying again later: {why}");
-                    Report::Upkeep { has_failed: true }
+                result => {
+                    let failure = result.err().map(|it| it.message_without_advice());
+                    let has_failed = failure.is_some();
+                    snapshots.findings().note_attempt("write or collect value files", failure);
+                    Report::Upkeep { has_failed }
                 }
             },
         };

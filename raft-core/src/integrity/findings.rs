@@ -1,4 +1,4 @@
-//! The files that a running node needs, and which of them are damaged.
+//! The files that a running node needs, which of them are damaged, and which work on them fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +12,14 @@ pub(crate) enum FileId {
     Segment(u64),
     Snapshot(LogPosition),
     Pack(u32),
+}
+
+/// The segment that is being written.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LogEnd {
+    pub sequence: u64,
+    pub synced_bytes: u64,
+    pub inode: Option<u64>,
 }
 
 /// Shared by the storage, the scrubber and the replica.
@@ -32,8 +40,7 @@ struct State {
     fingerprints: Vec<u64>,
     /// Those of `files` that were removed to free their values.
     retired: Vec<FileId>,
-    /// The current segment, and how much of it is synced.
-    log_end: (u64, u64),
+    log_end: LogEnd,
     damaged: BTreeMap<FileId, String>,
     report: DamageReport,
 }
@@ -52,6 +59,8 @@ pub struct DamageReport {
     pub latest: Option<String>,
     /// The damage in segments and snapshots that are still needed.
     pub unhealed: Vec<String>,
+    /// The background tasks whose last attempt has failed: how often in a row, and why.
+    pub failing: BTreeMap<&'static str, (u64, String)>,
 }
 
 impl Findings {
@@ -72,6 +81,18 @@ impl Findings {
         let report = &mut self.state().report;
         report.first.get_or_insert_with(|| what.clone());
         (report.found, report.latest) = (report.found + 1, Some(what));
+    }
+
+    /// Records how an attempt of a background task has ended, and logs a failure. `task` completes
+    /// the sentence "The node cannot ...".
+    pub fn note_attempt(&self, task: &'static str, failure: Option<String>) {
+        let failing = &mut self.state().report.failing;
+        let (count, last) = failing.remove(task).unwrap_or_default();
+        if let Some(why) = failure {
+            let level = if why == last { log::Level::Debug } else { log::Level::Warn };
+            log::log!(level, "cannot {task}, trying again later: {why}");
+            failing.insert(task, (count + 1, why));
+        }
     }
 
     /// Takes over what was found while the directory was only being read.
@@ -97,7 +118,7 @@ impl Findings {
     pub(crate) fn set_files(
         &self,
         files: impl Iterator<Item = (FileId, u64)> + Clone,
-        log_end: (u64, u64),
+        log_end: LogEnd,
     ) {
         let state = &mut *self.state();
         state.log_end = log_end;
@@ -131,8 +152,12 @@ impl Findings {
 
     /// How much of a segment must be readable. A closed one is read up to its close record.
     pub(crate) fn synced_bytes(&self, segment: u64) -> u64 {
-        let (current, bytes) = self.state().log_end;
-        if segment == current { bytes } else { u64::MAX }
+        let end = self.log_end();
+        if segment == end.sequence { end.synced_bytes } else { u64::MAX }
+    }
+
+    pub(crate) fn log_end(&self) -> LogEnd {
+        self.state().log_end
     }
 
     pub(crate) fn note_pass(&self) {

@@ -3,6 +3,7 @@
 //! | fault | found by | healed by |
 //! |---|---|---|
 //! | damage in a running node | `storage/scrub.rs` | `replica/healing.rs` |
+//! | a deleted file | `storage/presence.rs` | `replica/healing.rs` |
 //! | damage at a start | `storage/recovery.rs` | `repair/` |
 //! | an old copy of the disk | `replica/rollback.rs` | a new node |
 
@@ -12,5 +13,5 @@ mod findings;
 
 pub use acknowledged::{Acknowledged, Notice};
 pub(crate) use evidence::{SoleVoter, Verdict, lost_entries, voter_list, voter_sets};
-pub(crate) use findings::FileId;
 pub use findings::{DamageReport, Findings};
+pub(crate) use findings::{FileId, LogEnd};

@@ -127,6 +127,9 @@ impl LogWriter {
             (space.measure_at, space.may_grow_reserve) = (now + MEASURE_INTERVAL, true);
             match self.storage.measure(usage.demand.state_bytes) {
                 Some((free_bytes, used_bytes)) => {
+                    if used_bytes + usage.reserve_bytes / 2 < usage.used_bytes() {
+                        space.reserve.check(&self.storage);
+                    }
                     let is_limit_known = now < space.hidden_limit.1;
                     if has_failed && !is_limit_known && 2 * usage.demanded_bytes() < free_bytes {
                         space.hidden_limit = (used_bytes, now + HIDDEN_LIMIT_LIFETIME);

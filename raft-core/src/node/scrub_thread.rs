@@ -1,4 +1,5 @@
-//! The thread that runs the [`Scrubber`], and writes the files of [`trust`] between its steps.
+//! The thread that runs the [`Scrubber`]. Between its steps, it looks for deleted files, and writes
+//! those of [`trust`].
 
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -11,9 +12,12 @@ use super::{lock, worker};
 use crate::integrity::Acknowledged;
 use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
+use crate::storage::presence::check_presence;
 use crate::storage::snapshot::SnapshotStore;
 use crate::storage::{Scrubber, trust};
 use crate::types::Time;
+
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The thread ends when this is dropped, after its last writes.
 pub(crate) struct ScrubThread {
@@ -26,6 +30,13 @@ pub(crate) struct ScrubThread {
 struct Unwritten {
     table: Option<Acknowledged>,
     distrust: Option<String>,
+}
+
+impl<S: StateMachine> NodeShared<S> {
+    pub(crate) fn check_presence(&self) {
+        let is_only_copy = lock(&self.status).core.membership.voters().len() == 1;
+        self.snapshots.get().inspect(|it| check_presence(it, &self.level_mark, is_only_copy));
+    }
 }
 
 impl ScrubThread {
@@ -41,13 +52,25 @@ impl ScrubThread {
             (snapshots.clone(), Arc::clone(&thread.unwritten), shared.clock);
         let mut scrubber = Scrubber::new(snapshots.clone(), shared.level_mark.clone(), interval);
         let mut step_at = if interval.is_zero() { Time::NEVER } else { clock.now() + interval };
+        let (node, mut check_at) = (Arc::clone(shared), clock.now());
+        let _ = shared.snapshots.set(snapshots.clone());
         threads.push(worker::spawn(shared, "scrubber", move || {
-            while wakes.recv_timeout(step_at.since(clock.now()))
+            let mut stored = trust::load_acknowledged(snapshots.disk()).ok().flatten();
+            while wakes.recv_timeout(step_at.min(check_at).since(clock.now()))
                 != Err(RecvTimeoutError::Disconnected)
             {
                 let Unwritten { table, distrust } = std::mem::take(&mut *lock(&unwritten));
                 distrust.inspect(|why| trust::distrust(snapshots.disk(), why));
-                table.inspect(|table| trust::store_acknowledged(snapshots.disk(), table));
+                let mut is_due = table.is_some();
+                stored = table.or(stored);
+                if check_at <= clock.now() {
+                    node.check_presence();
+                    check_at = clock.now() + PRESENCE_INTERVAL;
+                    is_due |= trust::lacks_acknowledged(snapshots.disk());
+                }
+                if let Some(table) = stored.as_ref().filter(|_| is_due) {
+                    trust::store_acknowledged(snapshots.disk(), table);
+                }
                 if step_at <= clock.now() {
                     let pause = scrubber.step();
                     step_at = clock.now() + pause;

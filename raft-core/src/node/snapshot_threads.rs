@@ -35,7 +35,7 @@ pub(crate) fn write<S: StateMachine>(
     is_stopping: &AtomicBool,
     job: SnapshotJob,
 ) {
-    let position = job.position;
+    const TASK: &str = "write a snapshot";
     let mut throttle =
         Throttle::begin(is_stopping, &shared.slows_writes, &shared.counters.written_bytes);
     if let Some(usage) = shared.space_gauge.usage() {
@@ -43,6 +43,7 @@ pub(crate) fn write<S: StateMachine>(
     }
     match write_file(shared, snapshots, throttle, job) {
         Ok(Some(meta)) => {
+            shared.findings.note_attempt(TASK, None);
             shared.counters.snapshots_taken.add(1);
             shared.report_results([Input::SnapshotWritten(meta)]);
         }
@@ -51,7 +52,7 @@ pub(crate) fn write<S: StateMachine>(
             let reason = error
                 .downcast_ref()
                 .map_or_else(|| error.to_string(), StorageError::message_without_advice);
-            log::warn!("snapshot {position} could not be written: {reason}");
+            shared.findings.note_attempt(TASK, Some(reason.clone()));
             shared.counters.snapshots_failed.add(1);
             shared.report_results([Input::SnapshotFailed(reason)]);
         }

@@ -93,13 +93,14 @@ pub(crate) fn run_file_job<S: StateMachine>(
     match job {
         FileJob::Create(job) => {
             let new_segment = job.run_with_rests(rest);
+            let failure = new_segment.as_ref().err().map(|it| it.message_without_advice());
+            shared.findings.note_attempt("prepare the next file of the log", failure);
             shared.wal_queue.update_and_wake(|state| state.new_segment = Some(new_segment));
         }
         FileJob::Reserve(job) => job.run_with_rests(rest),
         FileJob::Remove(job) => {
-            if let Err(error) = remover.run(job) {
-                log::warn!("old files cannot be removed, trying again later: {error}");
-            }
+            let failure = remover.run(job).err().map(|it| it.message_without_advice());
+            shared.findings.note_attempt("remove old files", failure);
         }
     }
 }

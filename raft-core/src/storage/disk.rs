@@ -60,6 +60,12 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> Option<u64> {
         None
     }
+    /// Writes a file again that the disk keeps for itself, if that is gone. Says what it has mended
+    /// since the last call.
+    #[doc(hidden)]
+    fn mend(&self) -> Option<String> {
+        None
+    }
     /// An id of the file system that holds a folder, and its free bytes.
     #[doc(hidden)]
     fn file_system(&self, _dir: &str) -> Option<(u64, u64)> {
@@ -72,6 +78,11 @@ pub trait Disk: Send + Sync + 'static {
 }
 
 impl dyn Disk + '_ {
+    /// Whether a file is known not to exist.
+    pub(super) fn lacks(&self, path: &str) -> bool {
+        self.open(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
     /// Deletes a file if it exists.
     pub(super) fn remove_if_exists(&self, path: &str) -> io::Result<()> {
         match self.remove(path) {
@@ -187,6 +198,11 @@ pub trait DiskFile: Send {
     #[doc(hidden)]
     fn has_hidden_damage(&self) -> bool {
         false
+    }
+    /// Tells this file from a copy that has taken its name.
+    #[doc(hidden)]
+    fn inode(&self) -> Option<u64> {
+        None
     }
     /// Whether the file holds nothing.
     fn is_empty(&self) -> io::Result<bool> {
@@ -366,6 +382,9 @@ impl Disk for FileDisk {
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
         self.check_writable()?;
+        if dir.is_empty() {
+            return create_dir_durably(&self.root);
+        }
         match DirBuilder::new().mode(DIR_MODE).create(self.full_path(dir)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             result => result,

@@ -11,10 +11,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::disk::Disk;
 use super::error::StorageError;
-use super::meta::{META_FILE, Meta, format_of_level};
+use super::meta::{self, LOCK_FILE, META_FILE, Meta, format_of_level};
 use super::salvage;
+use super::snapshot::SNAPSHOT_DIR;
 use crate::level::LevelReport;
 use crate::types::NodeId;
+use crate::values::lock;
 
 /// Reads and raises the prepared level of a [`DataDir`](super::meta::DataDir). Clones share it.
 #[derive(Clone)]
@@ -27,6 +29,8 @@ struct Shared {
     /// A copy of the level in `stored`, which can be read without waiting for the disk.
     prepared: AtomicU32,
     level_max: AtomicU32,
+    /// Held besides that of the directory, whose file was deleted.
+    new_lock: Mutex<Option<Box<dyn Send + Sync>>>,
 }
 
 impl LevelMark {
@@ -36,6 +40,7 @@ impl LevelMark {
             prepared: AtomicU32::new(meta.prepared_level()),
             level_max: AtomicU32::new(level_max),
             stored: Mutex::new(Some((disk, meta))),
+            new_lock: Mutex::default(),
         }))
     }
 
@@ -105,8 +110,37 @@ impl LevelMark {
         meta.store(&**disk).ok().map(|()| damage)
     }
 
+    /// Makes the directory, LOCK, META and the folder of snapshots again if they are gone, and returns
+    /// their names. Does nothing once the directory is closed.
+    pub(super) fn remake_missing(&self) -> Result<Vec<&'static str>, StorageError> {
+        let (stored, mut remade) = (self.lock(), Vec::new());
+        let Some((disk, meta)) = stored.as_ref() else { return Ok(remade) };
+        let lacks_meta = disk.lacks(META_FILE);
+        if lacks_meta {
+            disk.create_dir("").map_err(disk.error_mapper("create", ""))?;
+        }
+        // A disk whose locks need no file refuses, since this process has the lock.
+        if disk.lacks(LOCK_FILE)
+            && let Ok(new_lock) = meta::lock(&**disk)
+        {
+            *lock(&self.0.new_lock) = Some(new_lock);
+            remade.push(LOCK_FILE);
+        }
+        if lacks_meta {
+            meta.store(&**disk)?;
+            remade.push(META_FILE);
+        }
+        if disk.list("").is_ok_and(|names| !names.iter().any(|it| it == SNAPSHOT_DIR)) {
+            let created = disk.create_dir(SNAPSHOT_DIR).and_then(|()| disk.sync_dir(""));
+            created.map_err(disk.error_mapper("create", SNAPSHOT_DIR))?;
+            remade.push(SNAPSHOT_DIR);
+        }
+        Ok(remade)
+    }
+
     pub(super) fn close(&self) {
         *self.lock() = None;
+        *lock(&self.0.new_lock) = None;
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(Arc<dyn Disk>, Meta)>> {

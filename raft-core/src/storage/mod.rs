@@ -16,6 +16,7 @@
 //! space     sizes of files, and the reserve  packs     the files of values
 //! scrub     finds damage in a running node   salvage   reads what is left of a damaged log
 //! trust     tells an old copy of the disk    rebuild   replaces a damaged log
+//! presence  notices deleted files
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -32,6 +33,7 @@ mod level_mark;
 pub mod meta;
 #[doc(hidden)]
 pub mod packs;
+pub(crate) mod presence;
 mod rebuild;
 mod records;
 mod recovery;

@@ -81,7 +81,13 @@ pub(super) fn write_segment(
     assert!(used_bytes <= header.length, "the batches must fit into the segment");
     disk.remove_if_exists(path).map_err(disk.error_mapper("create", path))?;
     let create_and_fill = || -> io::Result<Box<dyn DiskFile>> {
-        let mut file = disk.create(path)?;
+        let mut file = match disk.create(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                disk.create_dir(WAL_DIR).and_then(|()| disk.sync_dir(""))?;
+                disk.create(path)?
+            }
+            created => created?,
+        };
         file.bypass_cache();
         file.write_at(0, &header.encode())?;
         file.write_at(PAGE as u64, batches)?;

@@ -36,6 +36,13 @@ impl Reserve {
         self.0.load(Ordering::SeqCst)
     }
 
+    /// Notices if somebody has deleted the file.
+    pub(crate) fn check(&self, storage: &Storage) {
+        if Arc::strong_count(&self.0) == 1 && storage.wal.disk().lacks(RESERVE_PATH) {
+            self.0.store(0, Ordering::SeqCst);
+        }
+    }
+
     /// The job that gives the reserve this size, unless it has the size or another job exists.
     pub(crate) fn job(&self, storage: &Storage, bytes: u64) -> Option<ReserveJob> {
         if 1 < Arc::strong_count(&self.0) || bytes == self.bytes() {

@@ -30,6 +30,11 @@ pub fn load_acknowledged(disk: &dyn Disk) -> Result<Option<Acknowledged>, Storag
     bytes.map(|bytes| decode(bytes).ok_or_else(damage)).transpose()
 }
 
+/// Whether the table is missing from a directory that is still in use.
+pub(crate) fn lacks_acknowledged(disk: &dyn Disk) -> bool {
+    disk.lacks(ACKED_FILE) && !disk.lacks(super::meta::META_FILE)
+}
+
 /// Stores the table. After a failure, the file has the previous one.
 pub fn store_acknowledged(disk: &dyn Disk, table: &Acknowledged) {
     let mut bytes = encode_value(table);

@@ -27,7 +27,7 @@ use super::records::{LogRecord, LogState};
 use super::recovery::{ExaminedLog, LoadedSegment, SegmentInfo, UnprovenBatch};
 use super::segment::{NewSegment, SegmentJob, WAL_DIR, segment_path, sequence_of, write_segment};
 use super::snapshot::FileOwner;
-use crate::integrity::FileId;
+use crate::integrity::{FileId, LogEnd};
 use crate::space::FileSizes;
 use crate::types::{Index, LogPosition, split_mix};
 
@@ -402,9 +402,9 @@ impl Wal {
         FileId::Segment(self.current_header().sequence)
     }
 
-    /// The current segment, and how much of it is synced.
-    pub fn end(&self) -> (u64, u64) {
-        (self.current_header().sequence, self.write_offset)
+    pub fn end(&self) -> LogEnd {
+        let sequence = self.current_header().sequence;
+        LogEnd { sequence, synced_bytes: self.write_offset, inode: self.file.inode() }
     }
 
     pub fn disk(&self) -> Arc<dyn Disk> {
@@ -415,6 +415,10 @@ impl Wal {
     fn switch_segment(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
         let next = self.next_segment.as_mut();
         let next = next.expect("the next segment is created before switching to it");
+        if self.factory.disk.lacks(&next.path) {
+            let file = self.factory.create_segment(&next.header, &[])?;
+            *next = NewSegment::with_final_name(file, next.header);
+        }
         // The next segment needs its final name, durably, before the close record is written,
         // because that record tells recovery to expect a next segment.
         if next.is_temporary() {

@@ -1,9 +1,9 @@
 //! A file of a real file system, which can be written past the page cache.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use super::{DiskFile, Label};
 use crate::storage::format::PAGE;
@@ -22,11 +22,13 @@ pub(super) struct OpenFile {
     is_direct: Cell<bool>,
     /// A direct write needs memory that begins at a page.
     buffer: Vec<u8>,
+    inode: OnceCell<Option<u64>>,
 }
 
 impl OpenFile {
     pub fn new(file: File) -> OpenFile {
-        OpenFile { file, bypasses_cache: false, is_direct: Cell::new(false), buffer: Vec::new() }
+        let (bypasses_cache, is_direct, buffer, inode) = Default::default();
+        OpenFile { file, bypasses_cache, is_direct, buffer, inode }
     }
 
     fn set_direct(&self, is_direct: bool) -> io::Result<()> {
@@ -72,6 +74,10 @@ impl DiskFile for OpenFile {
         let mut label = Label::default();
         let length = rustix::fs::fgetxattr(&self.file, LABEL_NAME, &mut label[..]).ok()?;
         (length == label.len()).then_some(label)
+    }
+
+    fn inode(&self) -> Option<u64> {
+        *self.inode.get_or_init(|| Some(self.file.metadata().ok()?.ino()))
     }
 
     fn bypass_cache(&mut self) -> bool {
@@ -129,7 +135,6 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn an_allocation_takes_real_space_and_keeps_the_contents() {
-        use std::os::unix::fs::MetadataExt;
         let mut file = OpenFile::new(tempfile::tempfile().unwrap());
         file.write_at(0, b"kept").unwrap();
         assert!(file.try_allocate(1 << 20) && !file.try_allocate(u64::MAX));

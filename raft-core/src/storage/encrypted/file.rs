@@ -200,6 +200,10 @@ impl DiskFile for EncryptedFile {
         self.inner.forget_cached();
     }
 
+    fn inode(&self) -> Option<u64> {
+        self.inner.inode()
+    }
+
     fn has_hidden_damage(&self) -> bool {
         self.read_header().is_ok_and(|header| header.is_damaged)
     }

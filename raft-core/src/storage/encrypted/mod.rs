@@ -18,8 +18,8 @@ mod file;
 mod key_file;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use sha2::{Digest, Sha256};
 
@@ -31,6 +31,7 @@ use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::meta::{self, KEY_FILE};
 use super::salvage;
+use crate::values::lock;
 
 /// The minimum length of a secret. The secret must be random, not a password: there is no key
 /// stretching, so a password could be found by brute force.
@@ -66,6 +67,8 @@ struct Secrets {
     salt_seed: [u8; 32],
     /// How many salts have been derived so far.
     salt_count: AtomicU64,
+    /// Why KEY was written anew, until that is reported.
+    mended: Mutex<Option<String>>,
 }
 
 impl EncryptedDisk {
@@ -101,7 +104,8 @@ impl EncryptedDisk {
             let (bytes, bytes_min) = (secret.len(), SECRET_BYTES_MIN);
             return Err(StorageError::ShortSecret { bytes, bytes_min });
         }
-        let secrets = Secrets { secret: secret.to_vec(), salt_seed, salt_count: AtomicU64::new(0) };
+        let (salt_count, mended) = Default::default();
+        let secrets = Secrets { secret: secret.to_vec(), salt_seed, salt_count, mended };
         let disk = EncryptedDisk { inner, secrets: Arc::new(secrets) };
         disk.check_secret().or_else(|error| disk.repair_key_file(error))?;
         // KEY has to be durable before the first encrypted file is written. Otherwise a crash could
@@ -139,7 +143,10 @@ impl EncryptedDisk {
         salvage::owner_of(&files).ok_or(error)?;
         let key_file = KeyFile::new(&self.secrets.secret, self.secrets.new_salt());
         match meta::lock(&*self.inner).and_then(|_lock| key_file.store(&*self.inner)) {
-            Ok(()) => log::warn!("{why}; it was written anew"),
+            Ok(()) => {
+                log::warn!("{why}; it was written anew");
+                *lock(&self.secrets.mended) = Some(why);
+            }
             // The directory may be read-only, or in use.
             Err(error) => log::warn!("{why}; the data is read without it: {error}"),
         }
@@ -232,6 +239,15 @@ impl Disk for EncryptedDisk {
 
     fn free_bytes(&self) -> Option<u64> {
         self.inner.free_bytes()
+    }
+
+    fn mend(&self) -> Option<String> {
+        let Secrets { secret, mended, .. } = &*self.secrets;
+        if self.inner.lacks(KEY_FILE) {
+            KeyFile::new(secret, self.secrets.new_salt()).store(&*self.inner).ok()?;
+            return Some(format!("{} is missing", self.display_path(KEY_FILE)));
+        }
+        lock(mended).take()
     }
 
     fn file_system(&self, dir: &str) -> Option<(u64, u64)> {

@@ -1,12 +1,13 @@
 //! Reads the index of a pack, and single values.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
 use super::format::{self, Contents, HEADER_BYTES, TRAILER_BYTES};
-use super::{Packs, path_of};
+use super::{Packs, file_names, number_of, path_of};
 use crate::storage::disk::{Disk, DiskFile};
 use crate::storage::error::StorageError;
 use crate::storage::format::PAGE;
@@ -112,6 +113,32 @@ impl Packs {
                     self.store.table().supply(id, &value);
                 }
             }
+        }
+    }
+
+    /// Has the packs rewritten that are gone.
+    pub(in crate::storage) fn report_missing(&self) {
+        let is_needed = |it: &Pack| it.live_bytes != 0 && !it.needs_rewrite && !it.is_being_written;
+        let table = self.store.table();
+        let mut numbers =
+            Vec::from_iter(table.packs.iter().filter(|it| is_needed(it.1)).map(|it| *it.0));
+        drop(table);
+        let Some(Ok(names)) = (!numbers.is_empty()).then(|| file_names(&*self.disk)) else {
+            return;
+        };
+        let listed = BTreeSet::from_iter(names.iter().filter_map(|name| number_of(name)));
+        numbers.retain(|number| !listed.contains(number) && self.disk.lacks(&path_of(*number)));
+        let mut table = self.store.table();
+        numbers.retain(|number| {
+            let pack = table.packs.get_mut(number).filter(|it| is_needed(it));
+            pack.map(|it| it.needs_rewrite = true).is_some()
+        });
+        drop(table);
+        if let Some(first) = numbers.first() {
+            let (count, file) = (numbers.len(), self.disk.display_path(&path_of(*first)));
+            self.store
+                .report(format!("{count} packs are missing, such as {file}; they are rewritten"));
+            self.store.wake();
         }
     }
 

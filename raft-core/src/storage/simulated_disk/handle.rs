@@ -236,6 +236,10 @@ impl DiskFile for OpenFile {
         state.is_running(self.process).then(|| state.file(self.inode).label)?
     }
 
+    fn inode(&self) -> Option<u64> {
+        Some(self.inode)
+    }
+
     fn try_allocate(&mut self, bytes: u64) -> bool {
         let has_direct_io = self.disk.state().has_direct_io;
         has_direct_io

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_core::internal::check_presence;
 use raft_core::repair::{Answer, Query, Repair, Source, Step};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
@@ -158,6 +159,7 @@ impl<A: App> World<A> {
         let is_faultless =
             !host.is_disk_damaged && !host.must_repair && host.disk.has_reliable_packs();
         let Some(running) = host.running_mut() else { return };
+        check_presence(&running.snapshot_store, running.dir.level_mark(), false);
         let pause = running.scrubber.as_mut().expect("the step was scheduled").step();
         match running.snapshot_store.findings().report().latest {
             Some(what) if is_faultless => {

@@ -1,0 +1,71 @@
+//! Notices files that are deleted or swapped under a running node, which would go on writing to them.
+//! The check reads only headers, so it can run every second. Small files are made again at once. A new
+//! snapshot takes the place of the log and of snapshots, as after any other damage.
+
+use super::LevelMark;
+use super::disk::Disk;
+use super::error::StorageError;
+use super::format::PAGE;
+use super::meta::META_FILE;
+use super::salvage;
+use super::segment::{open_segment, segment_path};
+use super::snapshot::{self, SnapshotStore};
+use crate::integrity::FileId;
+
+/// Whether somebody has deleted both the identity and the log.
+pub fn is_deleted(disk: &dyn Disk) -> bool {
+    disk.lacks(META_FILE) && salvage::segments(disk).is_ok_and(|it| it.is_empty())
+}
+
+/// Checks all files. A directory that [is deleted](is_deleted) as a whole is made again only if
+/// `is_only_copy`: otherwise the node should end, and come back as a new one.
+pub fn check_presence(snapshots: &SnapshotStore, meta: &LevelMark, is_only_copy: bool) {
+    let (disk, findings) = (snapshots.disk(), snapshots.findings());
+    if !is_only_copy && is_deleted(disk) {
+        return;
+    }
+    let remade = meta.remake_missing();
+    findings
+        .note_attempt("make deleted files again", remade.as_ref().err().map(ToString::to_string));
+    let remade = remade.unwrap_or_default().into_iter();
+    for why in remade.map(|it| format!("{} is missing", disk.display_path(it))).chain(disk.mend()) {
+        findings.note(format!("{why}; it was written anew"));
+    }
+    for file in findings.files().into_iter().filter(|it| findings.is_worth_reading(*it)) {
+        // An error may be transient.
+        if let Err(error) = check_file(snapshots, file).or_else(|_| check_file(snapshots, file)) {
+            findings.add(file, &error.message_without_advice());
+        }
+    }
+    snapshots.packs().inspect(|packs| packs.report_missing());
+}
+
+fn check_file(snapshots: &SnapshotStore, file: FileId) -> Result<(), StorageError> {
+    let disk = snapshots.disk();
+    let wrong = |path: String, expected, found| {
+        Err(StorageError::damage(disk.display_path(&path), 0, expected, found))
+    };
+    match file {
+        FileId::Segment(sequence) => {
+            let (end, path) = (snapshots.findings().log_end(), segment_path(sequence));
+            if disk.lacks(&path) {
+                return wrong(path, "a file of the log", "no such file");
+            }
+            // The log may be replacing an empty segment by a larger one.
+            if sequence == end.sequence && (PAGE as u64) < end.synced_bytes {
+                match open_segment(disk, snapshots.owner(), sequence) {
+                    Ok((_, file)) if file.inode() != end.inode => {
+                        return wrong(path, "the file that the node writes", "a copy");
+                    }
+                    Err(error) if error.is_damage() => return Err(error),
+                    _ => {}
+                }
+            }
+            Ok(())
+        }
+        FileId::Snapshot(position) if disk.lacks(&snapshot::path_of(position)) => {
+            wrong(snapshot::path_of(position), "a snapshot", "no such file")
+        }
+        FileId::Snapshot(_) | FileId::Pack(_) => Ok(()),
+    }
+}
