@@ -2,14 +2,15 @@
 
 use std::fmt;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::SystemTime;
 
 type Loader<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
-/// A file's modification time and length; `None` if it cannot be read.
-type FileStamp = Option<(SystemTime, u64)>;
+/// A file's inode, its length, and the time of its last change. `None` if it is missing, or is a pipe,
+/// which can be read only once.
+type FileStamp = Option<(u64, u64, i64, i64)>;
 
 /// A value that is loaded from files, and can be reloaded when they change.
 pub struct Reloadable<T> {
@@ -67,8 +68,8 @@ impl<T> fmt::Debug for Reloadable<T> {
 
 fn read_stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
     let stamp = |path: &PathBuf| {
-        let metadata = fs::File::open(path).ok()?.metadata().ok()?;
-        Some((metadata.modified().ok()?, metadata.len()))
+        let it = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
+        Some((it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
     };
     paths.iter().map(stamp).collect()
 }

@@ -45,7 +45,7 @@ pub trait ChainCheck: std::fmt::Debug + Send + Sync {
     fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String>;
 }
 
-/// Makes encrypted connections.
+/// Makes encrypted connections. Files that have changed are read again for the next one.
 #[derive(Debug)]
 pub struct ClientTls {
     config: Reloadable<ClientConfig>,
@@ -103,6 +103,11 @@ impl ClientTls {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|_| format!("`{host}` is not a valid host name for TLS"))?;
+        // A node reloads by itself, and reports the result. Files that are half written keep the old
+        // certificates in use.
+        if self.node_check.is_none() {
+            let _ = self.config.reload_if_changed();
+        }
         let connector = TlsConnector::from(self.config.get());
         let stream = connector.connect(name, stream).await;
         let stream =
