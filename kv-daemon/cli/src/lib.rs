@@ -34,6 +34,7 @@ pub mod from_etcd;
 #[doc(hidden)]
 pub mod hints;
 mod import;
+mod interrupt;
 mod join;
 mod lease;
 mod lock;
@@ -77,6 +78,13 @@ use exit::CliError;
 use recover::ReadStoppedCluster;
 use serve::ParentExitFuture;
 use session::Session;
+
+/// For the other crates of this workspace. Nothing here is offered to programs, and any release may
+/// change or remove it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::interrupt::remove_if_interrupted;
+}
 
 /// A function that runs the server with the given arguments, until the server is asked to stop or
 /// its parent process ends (the future `ParentExitFuture`). Returns the exit code.
@@ -166,6 +174,7 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
             }
         }
     }
+    interrupt::begin_command();
     match args.command {
         Command::Shell => {
             // Each input line runs as a command, with the options that `kv shell` was given.

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use kv_client::headers::ANOTHER_CLUSTER;
 use kv_client::{Client, Error, Precondition};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -28,6 +27,7 @@ use self::job::Job;
 use self::queue::{QueueEntry, lock_key};
 use crate::args::LockArgs;
 use crate::exit::{CONDITION_FAILED, CliError, INTERRUPTED, OUTCOME_UNKNOWN};
+use crate::interrupt::{self, StopSignals};
 use crate::session::Session;
 
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -46,20 +46,13 @@ struct Lease<'a> {
     deadline: watch::Sender<Duration>,
 }
 
-/// The signals that ask `kv` to end.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Option<Signal>,
-}
-
 pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     // The braces make a hash tag: all keys with the same `{tag}` belong to one cluster.
     let prefix = match args.name.contains('{') {
         true => format!("locks/{}/", args.name),
         false => format!("locks/{{{}}}/", args.name),
     };
-    let mut signals = Signals::new()?;
+    let mut signals = StopSignals::new(interrupt::ALL)?;
     let (lease, entry) = tokio::select! {
         joined = join_queue(&session.client, &prefix, args.ttl) => joined?,
         _ = signals.next() => return Err(CliError::new(INTERRUPTED, "")),
@@ -159,7 +152,7 @@ async fn run_job(
     entry: &QueueEntry<'_>,
     mut deadline: watch::Receiver<Duration>,
     lock_lost: impl Future<Output = String>,
-    signals: &mut Signals,
+    signals: &mut StopSignals,
 ) -> Result<(), CliError> {
     let fence = entry.create_revision.to_string();
     let variables = [("KV_LOCK", &*args.name), ("KV_LOCK_KEY", &entry.key), ("KV_FENCE", &fence)];
@@ -177,7 +170,7 @@ async fn run_job(
                 return Err(lock_lost_error(args, &why));
             }
             // The terminal sends Ctrl-C to the job too, which decides what it means.
-            kind = signals.next() => if kind != SignalKind::interrupt() {
+            kind = signals.next() => if kind != interrupt::SIGINT {
                 job.terminate();
             },
         }
@@ -227,26 +220,6 @@ impl Lease<'_> {
                 Ok(())
             }
             result => result.map(drop),
-        }
-    }
-}
-
-impl Signals {
-    fn new() -> io::Result<Signals> {
-        Ok(Signals {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hangup: processes::receives_hangup()
-                .then(|| signal(SignalKind::hangup()))
-                .transpose()?,
-        })
-    }
-
-    async fn next(&mut self) -> SignalKind {
-        tokio::select! {
-            _ = self.interrupt.recv() => SignalKind::interrupt(),
-            _ = self.terminate.recv() => SignalKind::terminate(),
-            Some(()) = async { self.hangup.as_mut()?.recv().await } => SignalKind::hangup(),
         }
     }
 }

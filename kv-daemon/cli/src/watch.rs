@@ -88,6 +88,7 @@ fn run_command(program: &str, arguments: &[String], event: &Event) -> Result<(),
         if variable.is_none() || value.contains(&0) {
             let file = NamedTempFile::new().and_then(|mut it| it.write_all(value).map(|()| it));
             let file = file.map_err(|error| CliError::file(&std::env::temp_dir(), error))?;
+            crate::interrupt::remove_if_interrupted(file.path());
             command.env("KV_VALUE_FILE", value_file.insert(file).path());
         }
         command.envs(variable.map(|it| ("KV_VALUE", it)));

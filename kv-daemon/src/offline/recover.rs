@@ -246,6 +246,7 @@ impl StoppedCluster for StoppedNodes {
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(REVISION_BUMP);
         store.move_lease_ids(random_bits());
+        kv_cli::internal::remove_if_interrupted(&temp_dir);
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
         write_result.map_err(|error| {

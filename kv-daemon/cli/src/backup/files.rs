@@ -16,6 +16,7 @@ use tempfile::{NamedTempFile, TempDir};
 
 use super::moment::BegunBackup;
 use crate::exit::CliError;
+use crate::interrupt;
 use crate::session::Session;
 
 /// How the name of an unfinished file begins.
@@ -92,7 +93,7 @@ pub fn store(
     path: &Path,
     name_of: impl Fn(&Download) -> String,
 ) -> Result<Backup, CliError> {
-    let pause_ms = downloads[0].pause_ms;
+    let (pause_ms, _postponed) = (downloads[0].pause_ms, interrupt::postpone());
     if downloads.len() == 1 {
         let Download { file, verified, .. } = downloads.remove(0);
         rename_durably(file, path)?;
@@ -193,7 +194,10 @@ fn open(path: &Path) -> Result<BufReader<File>, CliError> {
 }
 
 fn create_unfinished(dir: &Path) -> Result<NamedTempFile, CliError> {
-    NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, dir).map_err(|it| CliError::file(dir, it))
+    let _postponed = interrupt::postpone();
+    let file = NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, dir);
+    file.inspect(|it| interrupt::remove_if_interrupted(it.path()))
+        .map_err(|it| CliError::file(dir, it))
 }
 
 /// Renames a file and syncs its directory, so that the new name survives a power loss.

@@ -29,6 +29,7 @@ use self::schedule::Schedule;
 use self::workload::{Targets, Workload};
 use crate::args::{BenchArgs, Format};
 use crate::exit::{CliError, NO_SERVER};
+use crate::interrupt::{self, StopSignals};
 use crate::output::{self, Table, count_with_noun};
 use crate::session::Session;
 
@@ -256,7 +257,7 @@ async fn follow_shard_map(session: &Session, workload: &Workload) -> std::conver
     }
 }
 
-/// Updates the progress line regularly. Also stops the schedule when the user presses Ctrl-C.
+/// Updates the progress line regularly. Also stops the schedule at Ctrl-C or another signal.
 async fn show_progress(
     session: &Session,
     workload: &Workload,
@@ -264,12 +265,13 @@ async fn show_progress(
 ) -> std::convert::Infallible {
     let (mut succeeded_before, mut last_update_at) = (0, started_at);
     // One listener for the whole run: a signal between two of them would be lost.
-    let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c().fuse());
+    let mut signal =
+        std::pin::pin!(async { Some(StopSignals::new(interrupt::ALL).ok()?.next().await) }.fuse());
     loop {
         tokio::select! {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             // Requests in progress are still answered and counted.
-            Ok(()) = &mut ctrl_c => workload.schedule.stop(),
+            Some(_) = &mut signal => workload.schedule.stop(),
         }
         let (succeeded, now) = (workload.success_count.load(Ordering::Relaxed), Instant::now());
         let rate = per_second(succeeded - succeeded_before, now - last_update_at);

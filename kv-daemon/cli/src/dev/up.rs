@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use kv_client::ServerUrl;
 use kv_client::pool::HttpRequest;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::layout::{Layout, SHARD_MAP_FILE};
 use super::private_files;
@@ -18,6 +17,7 @@ use super::status;
 use super::supervise::{Log, POLL_INTERVAL, StartedNode, start_node, stop_nodes};
 use crate::args::UpArgs;
 use crate::exit::{CliError, FAILURE};
+use crate::interrupt::{self, StopSignals};
 use crate::session::Session;
 use crate::shard_map;
 
@@ -97,7 +97,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
         private_files::write(&map_file, shard_map::pretty_json(&map))
             .map_err(|error| CliError::file(&map_file, error))?;
     }
-    let mut signals = StopSignals::new()?;
+    let mut signals = StopSignals::new(interrupt::ALL)?;
     let log = Log::new(dir, !session.quiet)?;
     let mut nodes = Vec::new();
     for (cluster, node) in state.layout.nodes() {
@@ -120,10 +120,10 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
     };
     let result = tokio::select! {
         result = watch_nodes => result,
-        () = signals.next() => Ok(()),
+        _ = signals.next() => Ok(()),
     };
     log.write_line("dev", "stopping");
-    stop_nodes(&mut nodes, &log, signals.next()).await;
+    stop_nodes(&mut nodes, &log, async { _ = signals.next().await }).await;
     State::new(state.layout).save(dir)?;
     session.print_note("stopped; the data is kept, and the next kv dev up will reuse it");
     result
@@ -210,31 +210,5 @@ async fn start_detached(
             return status::print_ready_message(session, &args.dir, layout);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Listens for the signals that ask this process to stop: SIGTERM and SIGINT (Ctrl-C).
-struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl StopSignals {
-    fn new() -> Result<StopSignals, CliError> {
-        let listen_for = |kind| {
-            signal(kind).map_err(|error| CliError::other(format!("cannot handle signals: {error}")))
-        };
-        Ok(StopSignals {
-            interrupt: listen_for(SignalKind::interrupt())?,
-            terminate: listen_for(SignalKind::terminate())?,
-        })
-    }
-
-    /// Completes when either signal arrives.
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
     }
 }

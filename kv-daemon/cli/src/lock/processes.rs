@@ -52,13 +52,6 @@ pub fn adopt_orphans() {
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-/// Whether SIGHUP is known not to be ignored. Under `nohup` it is, and a handler would undo that.
-pub fn receives_hangup() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.is_some_and(|mask| u128::from_str_radix(mask.trim(), 16).is_ok_and(|bits| bits & 1 == 0))
-}
-
 /// Every process, with its parent.
 fn from_proc() -> Option<Vec<(Pid, Pid)>> {
     fs::metadata("/proc/self/stat").ok()?;

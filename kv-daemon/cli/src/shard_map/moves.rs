@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use kv_client::Error;
 use kv_client::json::shard_map::{ClusterProgress, ClusterReport, MovesProgress};
 use kv_service::units::format_size;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::preview;
 use super::progress::ProgressMeter;
 use crate::args::{Format, MovesArgs};
 use crate::exit::{CliError, INTERRUPTED, UNHEALTHY};
+use crate::interrupt::{SIGINT, StopSignals};
 use crate::output::{self, Table};
 use crate::session::Session;
 
@@ -61,10 +61,10 @@ pub async fn show_progress_until_finished(
     epoch_min: u64,
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut interrupt = StopSignals::new(&[SIGINT])?;
     let result = tokio::select! {
         result = poll_until_finished(session, epoch_min, stall_timeout) => result,
-        _ = interrupt.recv() => {
+        _ = interrupt.next() => {
             Err(CliError::new(INTERRUPTED, format!("interrupted; {MOVES_HINT}")))
         }
     };
