@@ -266,7 +266,7 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             }
             Command::Snapshot => member::run_snapshot(&session).await,
             Command::Upgrade(command) => upgrade::run(&session, command).await,
-            Command::Token(command) => token::run(command),
+            Command::Token(command) => token::run(&session, command),
             Command::Recover(args) => {
                 recover::run(&session, args, server_hooks.read_stopped_cluster).await
             }

@@ -213,7 +213,24 @@ pub enum TokenCommand {
         /// Allow only keys that start with PREFIX; can be given several times
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<String>,
+        /// Revoke the tokens that this name already has
+        #[arg(long)]
+        replace: bool,
         /// The file to which the token's digest is added
+        #[arg(long, default_value = "tokens")]
+        file: PathBuf,
+    },
+    /// Show the name, the role and the prefixes of each token
+    List {
+        /// The file that servers read with --auth-file
+        #[arg(long, default_value = "tokens")]
+        file: PathBuf,
+    },
+    /// Remove all tokens of a name from the file
+    Revoke {
+        /// The name of the client
+        name: String,
+        /// The file that servers read with --auth-file
         #[arg(long, default_value = "tokens")]
         file: PathBuf,
     },
