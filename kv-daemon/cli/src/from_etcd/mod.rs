@@ -21,6 +21,9 @@ type Settings = BTreeMap<String, String>;
 /// Begins a name in [`Settings`] that says where etcd finds more of them.
 const INCLUDES: &str = "includes ";
 
+/// Begins a name in [`Settings`] that says where a pod has a volume.
+const VOLUME: &str = "volume ";
+
 /// The flags of etcd 3.4 to 3.6. One that ends in `-` stands for all that begin so. Other variables
 /// with the prefix `ETCD_` belong to clients, or come from a service of Kubernetes.
 const FLAGS: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction- auto-tls backend- \

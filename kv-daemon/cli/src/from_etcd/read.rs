@@ -5,7 +5,7 @@ use kv_service::text::{env, is_blank};
 use yaml_rust2::scanner::{Scanner, Token, TokenType};
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::{INCLUDES, Settings, is_flag};
+use super::{INCLUDES, Settings, VOLUME, is_flag};
 
 /// Bounds how deep YAML can nest.
 const BLOCKS_MAX: usize = 500;
@@ -116,6 +116,11 @@ fn add_document(document: &Yaml, settings: &mut Settings) -> Result<(), String> 
     for container in pods.into_iter().filter_map(|pod| items(&pod["containers"]).first()) {
         if !items(&container["envFrom"]).is_empty() {
             settings.insert(format!("{INCLUDES}the variables of envFrom"), "true".to_owned());
+        }
+        for path in
+            items(&container["volumeMounts"]).iter().filter_map(|it| text_of(&it["mountPath"]))
+        {
+            settings.insert(format!("{VOLUME}{path}"), "true".to_owned());
         }
         // A value from `valueFrom` is not known here.
         let variable =

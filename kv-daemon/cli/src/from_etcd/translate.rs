@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::Path;
 
 use kv_service::text::is_blank;
 use kv_service::units::parse_duration;
 
-use super::{INCLUDES, Settings};
+use super::{INCLUDES, Settings, VOLUME};
 
 /// Settings whose value stays, each with our variable.
 const RENAMED: [(&str, &str); 6] = [
@@ -57,7 +58,7 @@ pub fn to_env_file(mut settings: Settings) -> Result<String, String> {
     let name = it.take("name")?.unwrap_or("default".to_owned());
     let dir = it.take("data-dir")?.unwrap_or(format!("{name}.etcd"));
     it.set("ID", &name);
-    it.set("DATA_DIR", format!("{}-kv", dir.trim_end_matches('/')));
+    it.data_dir(dir.trim_end_matches('/'));
     let has_peers = it.cluster(&name)?;
     it.certificates()?;
     it.addresses(has_peers)?;
@@ -66,6 +67,21 @@ pub fn to_env_file(mut settings: Settings) -> Result<String, String> {
 }
 
 impl Translation {
+    /// The data goes beside etcd's directory, unless that would be outside its volume.
+    fn data_dir(&mut self, of_etcd: &str) {
+        let volumes = Vec::from_iter(self.unread.keys().filter_map(|it| it.strip_prefix(VOLUME)));
+        let is_volume = volumes.iter().any(|it| Path::new(it) == Path::new(of_etcd));
+        let is_in_volume = volumes.iter().any(|it| Path::new(of_etcd).starts_with(it));
+        self.unread.retain(|name, _| !name.starts_with(VOLUME));
+        self.set("DATA_DIR", format!("{of_etcd}{}", if is_volume { "/kv" } else { "-kv" }));
+        if !is_in_volume {
+            self.note(
+                "KV_DATA_DIR is beside etcd's directory. If that is a volume or a disk of its own, \
+                 choose a directory inside it",
+            );
+        }
+    }
+
     /// The member with the first name gets the data, and the others join. Returns whether there are any.
     fn cluster(&mut self, name: &str) -> Result<bool, String> {
         let mut others = BTreeMap::new();
@@ -138,9 +154,18 @@ impl Translation {
         let listened = || clients.iter().chain(&peers);
         let is_local = listened().all(Url::is_local);
         let hosts = BTreeSet::from_iter(listened().map(|it| it.host.as_str()));
-        let host = match hosts.first() {
-            Some(host) if hosts.len() == 1 && *host != "localhost" => host,
+        let outer_hosts =
+            BTreeSet::from_iter(listened().filter(|it| !it.is_local()).map(|it| &it.host));
+        let knows_clients = self.get("TLS_CLIENT_CA").is_some();
+        let host = match (hosts.first(), outer_hosts.first()) {
+            (Some(host), _) if hosts.len() == 1 && *host != "localhost" => host,
             _ if is_local => "127.0.0.1",
+            (_, Some(host)) if outer_hosts.len() == 1 && !knows_clients => {
+                if !is_wildcard(host) {
+                    self.note("A node has one address to listen on, so clients on this machine need KV_HOST too");
+                }
+                host.as_str()
+            }
             _ => {
                 self.note(
                     "A node has one address to listen on, so this one listens on all interfaces",
@@ -160,19 +185,42 @@ impl Translation {
         for url in listened().filter(|it| ![port, client_port].contains(&it.port)) {
             self.note(format!("No counterpart: the further port {}", url.port));
         }
-        if let Some(url) = self.urls("listen-metrics-urls")?.first() {
-            self.set("METRICS_PORT", url.port);
-            self.note("The port for metrics listens on KV_HOST too, without TLS");
+        let is_wider_than = |urls: &[Url]| {
+            !is_local && !urls.iter().any(|it| it.host == host || is_wildcard(&it.host))
+        };
+        match &self.urls("listen-metrics-urls")?[..] {
+            [] => {}
+            urls if is_wider_than(urls) => self.note(format!(
+                "Left out: KV_METRICS_PORT={}, which would listen on KV_HOST, and so be more open than it was",
+                urls[0].port
+            )),
+            urls => {
+                self.set("METRICS_PORT", urls[0].port);
+                self.note("The port for metrics listens on KV_HOST too, without TLS");
+            }
         }
         for (urls, variable) in [(&clients, "TLS_CERT"), (&peers, "PEER_CERT")] {
             if urls.iter().any(|it| it.is_tls) {
                 self.require(variable, "https");
             }
         }
+        let needs_tokens = is_wider_than(&clients) && !knows_clients;
+        if needs_tokens {
+            self.require(
+                "AUTH_FILE",
+                "no port for clients on KV_HOST, where this node needs tokens (kv token new)",
+            );
+        }
+        if has_peers && (needs_tokens || is_wider_than(&peers)) {
+            self.require(
+                "PEER_CERT",
+                "fewer open ports, and only certificates tell nodes from others",
+            );
+        }
         let [has_tls, has_peer_tls] = ["TLS_CERT", "PEER_CERT"].map(|it| self.get(it).is_some());
         if has_tls && (clients.iter().any(|it| !it.is_tls) || has_peers && !has_peer_tls) {
             self.note("To do: with KV_TLS_CERT, all clients and all other nodes need TLS");
-        } else if !is_local && !has_tls {
+        } else if !is_local && !has_tls && !needs_tokens {
             self.note("To do: add certificates, or KV_INSECURE=true to be as open to the network as etcd was");
         }
         Ok(())
@@ -263,6 +311,10 @@ impl Translation {
     fn note(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
+}
+
+fn is_wildcard(host: &str) -> bool {
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|it| it.is_unspecified())
 }
 
 /// Reads a number of hours, or a duration of Go such as `1h30m0s`.
