@@ -105,7 +105,7 @@ fn run_server(
     expanded: &config_file::Expanded,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
-    log_lines::start(flags.log_format)
+    log_lines::start(flags.log_format, expanded.log_filter.as_deref())
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
     for warning in &expanded.warnings {
         log::warn!("{warning}");

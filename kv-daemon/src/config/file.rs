@@ -20,6 +20,9 @@ use crate::config::added;
 /// is not in the working directory, it is looked up in the fallback directory.
 const CONF_DIR_VARIABLE: &str = "KV_CONF_DIR";
 
+/// Names the data directory unless anything else does. A service has this in its unit.
+const DEFAULT_DIR_VARIABLE: &str = "KV_DEFAULT_DATA_DIR";
+
 /// A command line with the settings of its files.
 #[derive(Default)]
 pub struct Expanded {
@@ -28,6 +31,8 @@ pub struct Expanded {
     pub warnings: Vec<String>,
     /// The names and values of the variables that are meant for etcd.
     pub etcd_variables: Vec<(String, String)>,
+    /// The value of `RUST_LOG` in a file.
+    pub log_filter: Option<String>,
     /// Each flag that comes from a file, with that file and line.
     origins: Vec<(String, String)>,
 }
@@ -91,6 +96,10 @@ impl Expanded {
                 self.etcd_variables.insert(0, (name, value.unwrap_or_default()));
                 continue;
             }
+            if name == formats::LOG_VARIABLE {
+                self.log_filter = self.log_filter.take().or(value);
+                continue;
+            }
             let protection = printed::PROTECTIONS.iter().find(|it| it.0 == name);
             let flag = find_flag(&command, protection.map_or(&name, |it| it.1));
             let flag = flag.ok_or_else(|| {
@@ -120,6 +129,12 @@ impl Expanded {
                 self.arguments.extend(argument.map(OsString::from));
                 self.origins.push((long, origin));
             }
+        }
+        if let Some(dir) = std::env::var_os(DEFAULT_DIR_VARIABLE).filter(|it| !it.is_empty())
+            && find_flag(&command, "data-dir")
+                .is_some_and(|it| self.source_of(it, command_line).is_none())
+        {
+            self.arguments.extend([dir, "--data-dir".into()]);
         }
         self.arguments.reverse();
         let missing = required.into_iter().find(|it| self.source_of(it.0, command_line).is_none());

@@ -26,15 +26,15 @@ static QUEUED_LINES: AtomicU64 = AtomicU64::new(0);
 static WRITTEN_LINES: AtomicU64 = AtomicU64::new(0);
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// Starts logging. Further calls have no effect.
-pub fn start(format: LogFormat) -> io::Result<()> {
+/// Starts logging. `filter` applies if `RUST_LOG` is not set. Further calls have no effect.
+pub fn start(format: LogFormat, filter: Option<&str>) -> io::Result<()> {
     // env_logger writes to our queue, so it cannot detect whether stderr is a terminal. Decide here
     // whether to use colors.
     let has_colors = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let write_style = if has_colors { "always" } else { "never" };
     let mut builder = Builder::new();
     builder.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or(write_style.to_owned()));
-    let filter = std::env::var("RUST_LOG").unwrap_or("info".to_owned());
+    let filter = std::env::var("RUST_LOG").unwrap_or(filter.unwrap_or("info").to_owned());
     // Ignore the message filter in `RUST_LOG` (the part after `/`), because that filter could hide
     // the audit lines, which record who changed what.
     builder.parse_filters(&translate_log_targets(filter.split('/').next().unwrap_or_default()));

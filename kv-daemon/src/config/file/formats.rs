@@ -53,7 +53,9 @@ pub fn read_json(file: File, warnings: &mut Vec<String>) -> Result<Vec<Setting>,
     Ok(settings)
 }
 
-/// Reads the variables whose names begin with `KV_`, and those of etcd. The file may serve other programs too.
+pub const LOG_VARIABLE: &str = "RUST_LOG";
+
+/// Reads the variables whose names begin with `KV_`, `RUST_LOG`, and those of etcd. The file may serve other programs too.
 pub fn read_env(file: File, warnings: &mut Vec<String>) -> Result<Vec<Setting>, String> {
     let text = text::read(file).map_err(|error| error.to_string())?;
     if text.trim_start().starts_with('{') {
@@ -70,7 +72,7 @@ pub fn read_env(file: File, warnings: &mut Vec<String>) -> Result<Vec<Setting>, 
                 "this value contains another setting; give each its own line, and close all quotes";
             return Err(at_line(line, why));
         }
-        if is_setting(name) || flag_of_variable(name).is_some() {
+        if is_setting(name) || name == LOG_VARIABLE || flag_of_variable(name).is_some() {
             warnings.extend(doubt.map(|why| at_line(line, why)));
             settings.push(Setting { line, name: name.to_owned(), value: Some(value) });
         } else {
