@@ -75,6 +75,7 @@ pub struct KvNode {
     cluster: OnceLock<ClusterId>,
     raft: OnceLock<RunningRaft>,
     integrity: Mutex<integrity::Integrity>,
+    streamed_puts: uploads::StreamedPuts,
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
     is_fenced: AtomicBool,
@@ -167,6 +168,7 @@ impl KvNode {
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
             integrity: Mutex::default(),
+            streamed_puts: Mutex::default(),
             is_fenced: AtomicBool::new(false),
             join_orders: OnceLock::new(),
             is_raising_level: AtomicBool::new(false),

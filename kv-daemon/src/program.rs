@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::future::Future;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -147,8 +147,8 @@ fn run_server(
     result
 }
 
-/// Resolves at the first SIGTERM or Ctrl-C, or when `parent_ended` resolves. A second signal ends
-/// the process at once.
+/// Resolves at the first SIGTERM or Ctrl-C, when the terminal is closed, or when `parent_ended`
+/// resolves. A second signal ends the process at once.
 fn stop_requested(
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<impl Future<Output = ()>, Exit> {
@@ -156,8 +156,20 @@ fn stop_requested(
         |kind| signal(kind).map_err(|error| Exit::other(format!("cannot handle signals: {error}")));
     let mut interrupt = listen_for(SignalKind::interrupt())?;
     let mut terminate = listen_for(SignalKind::terminate())?;
+    let mut hangup = listen_for(SignalKind::hangup())?;
+    let has_terminal = || std::io::stdout().is_terminal() || std::io::stderr().is_terminal();
+    let had_terminal = has_terminal();
+    let terminal_closed = async move {
+        while hangup.recv().await.is_some() && has_terminal() == had_terminal {
+            log::info!(
+                "SIGHUP changes nothing: certificates and tokens are reloaded by themselves, and other \
+                 settings need a restart"
+            );
+        }
+    };
     Ok(async move {
         tokio::select! {
+            () = terminal_closed => log::info!("stopping: the terminal was closed"),
             _ = interrupt.recv() => log::info!("stopping: Ctrl-C (press it again to stop at once)"),
             _ = terminate.recv() => log::info!("stopping: SIGTERM"),
             () = parent_ended => log::info!("stopping: the process that started this server has ended"),

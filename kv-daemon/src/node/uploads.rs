@@ -1,10 +1,12 @@
 //! Proposes large commands in chunks, and sends the parts of a streamed put. `kv_service::upload` has
 //! the rules.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kv_service::internal::{Fault, Turns, Upload, UploadStep, pause_before_resending};
 use kv_service::request::{Failure, Request};
 use kv_service::store::command::Reply;
@@ -15,11 +17,18 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout_at};
 
 use super::{KvNode, RequestOrigin, RunningRaft};
+use crate::spawn;
 
 /// After this long, the chunks of a failed upload are left to the leader's upkeep.
-pub const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Uploads = Mutex<Turns<Arc<Notify>>>;
+
+/// For each streamed put that may have parts in the store, the request that drops them.
+pub(super) type StreamedPuts = Mutex<BTreeMap<u64, Request>>;
+
+/// Drops the parts of a streamed put that has failed, or whose client has gone away.
+pub struct Cleanup(Arc<KvNode>, u64);
 
 /// Closes an upload, also if its client goes away.
 struct OpenUpload<'a>(Upload<Arc<Notify>>, &'a RunningRaft);
@@ -77,7 +86,44 @@ impl Drop for OpenUpload<'_> {
     }
 }
 
+impl Cleanup {
+    /// Called when the put has an answer.
+    pub fn dismiss(self) {
+        self.0.streamed_puts().remove(&self.1);
+    }
+}
+
+impl Drop for Cleanup {
+    fn drop(&mut self) {
+        let (node, id) = (Arc::clone(&self.0), self.1);
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let Some(request) = node.streamed_puts().get(&id).cloned() else { return };
+        let (deadline, origin) = (Instant::now() + CLEANUP_TIMEOUT, RequestOrigin::default());
+        spawn::task_on(&runtime, async move {
+            let _ = node.serve_request(request, deadline, origin).await;
+            node.streamed_puts().remove(&id);
+        });
+    }
+}
+
 impl KvNode {
+    pub fn begin_streamed_put(self: &Arc<KvNode>, abandon: Request) -> Cleanup {
+        let id = random_bits();
+        self.streamed_puts().insert(id, abandon);
+        Cleanup(Arc::clone(self), id)
+    }
+
+    /// Drops the parts of all unfinished puts. A node does so before it stops.
+    pub async fn abandon_streamed_puts(&self, deadline: Instant) {
+        let requests = std::mem::take(&mut *self.streamed_puts()).into_values();
+        let answers = requests.map(|it| self.serve_request(it, deadline, RequestOrigin::default()));
+        let _ = timeout_at(deadline.into(), join_all(answers)).await;
+    }
+
+    fn streamed_puts(&self) -> MutexGuard<'_, BTreeMap<u64, Request>> {
+        self.streamed_puts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Sends one part of a streamed put to the leader.
     pub async fn stage_part(&self, request: Request, deadline: Instant) -> Result<(), Failure> {
         let origin = RequestOrigin::default();

@@ -1,13 +1,16 @@
 //! Opens the data directory, and notices if it is deleted.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
+use raft_core::internal::is_deleted;
 use raft_core::node::{self as raft, Handle};
 use raft_core::storage::Founding;
-use raft_core::storage::meta::{DataDir, META_FILE, Meta};
+use raft_core::storage::disk::Disk;
+use raft_core::storage::meta::{DataDir, Meta};
 
 use super::exit::{Exit, storage_error_exit};
 use super::{DamagedDir, StartupFiles, damaged_dir, run_blocking};
@@ -56,37 +59,26 @@ pub fn open_dir(
 }
 
 /// Waits until somebody has deleted the data directory, and returns the `Exit` for that case. The
-/// node could continue with its open files, but its data would be lost when the process ends. So
-/// the node exits, and gets the data from the other members after a restart.
-///
-/// If the node is the only voter, nobody else has all the data, so the node must keep running. This
-/// function then logs an error and never returns.
-pub async fn wait_for_dir_deletion(dir: &Path, handle: &Handle<SharedStore>) -> Result<Exit, Exit> {
-    let meta_path = dir.join(META_FILE);
+/// node gets the data from the other members after a restart. The only voter never exits: it writes
+/// its files again.
+pub async fn wait_for_dir_deletion(
+    disk: &Arc<dyn Disk>,
+    handle: &Handle<SharedStore>,
+) -> Result<Exit, Exit> {
     loop {
         next_tick(DIR_CHECK_INTERVAL).await;
-        let meta_path = meta_path.clone();
-        if !run_blocking(move || meta_path.try_exists()).await?.is_ok_and(|exists| !exists) {
-            continue;
+        let (files, has_others) =
+            (Arc::clone(disk), handle.status().core.membership.voters().len() != 1);
+        if has_others && run_blocking(move || is_deleted(&*files)).await? {
+            return Ok(Exit {
+                code: 15,
+                message: format!(
+                    "the data directory {} was deleted while the node was running: restart the node, \
+                     and it will get the data from the other members",
+                    disk.display_path("").trim_end_matches('/')
+                ),
+            });
         }
-        if handle.status().core.membership.voters().len() == 1 {
-            log::error!(
-                "the data directory {} was deleted, and nobody else has all the data: this node has it only in \
-                 memory. Do not stop it. Start another node with --join {}, and remove this one when the other \
-                 has caught up",
-                dir.display(),
-                handle.status().core.membership.members().next().map_or("", |(_, it)| &it.address),
-            );
-            return std::future::pending().await;
-        }
-        return Ok(Exit {
-            code: 15,
-            message: format!(
-                "the data directory {} was deleted while the node was running: restart the node, \
-                 and it will get the data from the other members",
-                dir.display()
-            ),
-        });
     }
 }
 

@@ -149,6 +149,7 @@ impl NodeTask {
         if let Some(failure) = &handle.status().failure {
             return Ok(node_failure_exit(failure));
         }
+        let watched_disk = Arc::clone(&disk);
         let failure = async {
             while let Some(event) = events.next().await {
                 if let NodeEvent::Failed(failure) = event {
@@ -168,7 +169,7 @@ impl NodeTask {
                 tokio::time::sleep(2 * compare::POLL_INTERVAL).await;
                 Ok(exit)
             }
-            exit = wait_for_dir_deletion(&self.config.data_dir, &handle) => exit,
+            exit = wait_for_dir_deletion(&watched_disk, &handle) => exit,
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use raft_core::internal::{check_files, findings};
 use sd_notify::NotifyState;
 
 use super::Server;
@@ -14,15 +15,21 @@ use crate::spawn;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for requests in progress.
 const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for the cluster to drop its unfinished uploads.
+const ABANDON_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long the only voter waits for a snapshot that takes the place of damaged or deleted files. This
+/// comes on top of the other timeouts.
+const HEALING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node waits for the last writes to the disk.
 const SYNC_TIMEOUT: Duration = Duration::from_millis(1200);
 /// How long a stopping node waits for clients to read the end of their responses. This timeout and
-/// the three above it must add up to less than the 5 s that [`Server::stop`] promises.
+/// the others must add up to less than the 5 s that [`Server::stop`] promises.
 const RESPONSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Server {
     /// Transfers leadership, waits for requests in progress, syncs the log, and closes all
-    /// connections. This takes less than 5 s, even without a majority.
+    /// connections. This takes less than 5 s, even without a majority. A single node whose files are
+    /// damaged takes up to 5 s more.
     pub async fn stop(self) {
         notify_service_manager(NotifyState::Stopping);
         self.shut_down().await;
@@ -43,6 +50,8 @@ impl Server {
                 "stopping: {in_progress} requests are still in progress after {REQUEST_DRAIN_TIMEOUT:?}"
             );
         }
+        self.node.abandon_streamed_puts(Instant::now() + ABANDON_TIMEOUT).await;
+        self.wait_for_healing().await;
         self.accept_loop.stop();
         self.node_task.abort();
         let raft = self.raft_node.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -63,6 +72,27 @@ impl Server {
         self.accept_loop.finish(RESPONSE_FLUSH_TIMEOUT).await;
         self.metrics_task.shutdown().await;
         log::info!("stopped");
+    }
+
+    /// With other voters, the next start repairs the files.
+    async fn wait_for_healing(&self) {
+        let Some(handle) = self.node.raft().map(|raft| &raft.handle) else { return };
+        let status = handle.status();
+        if status.failure.is_some() || status.core.membership.voters().len() != 1 {
+            return;
+        }
+        let healed = async {
+            let node = handle.clone();
+            let _ = spawn::blocking(move || check_files(&node)).await;
+            while findings(handle).has_any() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        if tokio::time::timeout(HEALING_TIMEOUT, healed).await.is_err() {
+            log::error!(
+                "stopping: damaged files are not replaced yet, so the next start may need kv recover"
+            );
+        }
     }
 
     async fn transfer_leadership(&self) {
@@ -94,7 +124,11 @@ mod tests {
     #[test]
     fn stopping_takes_less_than_five_seconds() {
         assert!(
-            TRANSFER_TIMEOUT + REQUEST_DRAIN_TIMEOUT + SYNC_TIMEOUT + RESPONSE_FLUSH_TIMEOUT
+            TRANSFER_TIMEOUT
+                + REQUEST_DRAIN_TIMEOUT
+                + ABANDON_TIMEOUT
+                + SYNC_TIMEOUT
+                + RESPONSE_FLUSH_TIMEOUT
                 < Duration::from_secs(5)
         );
     }

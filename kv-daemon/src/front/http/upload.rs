@@ -17,9 +17,7 @@ use super::keys::serve_in_background;
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::connection::body::{Body, BodyError, declared_length, read_part};
 use crate::front::shared::Shared;
-use crate::node::uploads::CLEANUP_TIMEOUT;
-use crate::node::{KvNode, RequestOrigin};
-use crate::spawn;
+use crate::node::RequestOrigin;
 
 /// One part is staged while the next one arrives.
 const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
@@ -66,7 +64,7 @@ pub async fn write(
     }
     let put = StreamedPut::begin(request, length, Layout::STANDARD, random_bits());
     let mut put = put.ok_or_else(internal_error)?;
-    let mut cleanup = Cleanup(Some((Arc::clone(&shared.node), put.abandon())));
+    let cleanup = shared.node.begin_streamed_put(put.abandon());
     while !part.bytes.is_empty() {
         // `part` keeps its share of the budget for the request that now has its bytes.
         let request = put.stage(&std::mem::take(&mut part.bytes));
@@ -80,7 +78,7 @@ pub async fn write(
         part = next?;
     }
     let answer = shared.node.serve_request(put.finish(), Instant::now() + timeout, origin).await?;
-    cleanup.0 = None;
+    cleanup.dismiss();
     Ok(put.answer(answer)?)
 }
 
@@ -106,20 +104,5 @@ impl Parts {
         }
         context.api.shared.check_token_still_valid(context.access.as_deref())?;
         Ok(part)
-    }
-}
-
-/// Drops the parts of an upload that has failed, or whose client has gone away.
-struct Cleanup(Option<(Arc<KvNode>, Request)>);
-
-impl Drop for Cleanup {
-    fn drop(&mut self) {
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let Some((node, request)) = self.0.take() else { return };
-        let (deadline, origin) = (Instant::now() + CLEANUP_TIMEOUT, RequestOrigin::default());
-        spawn::task_on(
-            &runtime,
-            async move { node.serve_request(request, deadline, origin).await },
-        );
     }
 }
