@@ -79,8 +79,8 @@ pub struct KvNode {
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
     is_fenced: AtomicBool,
-    /// Leads to the task that can restart this node, or says why the node cannot join a cluster.
-    pub join_orders: OnceLock<Result<mpsc::Sender<JoinOrder>, String>>,
+    /// Leads to the task that can restart this node.
+    pub join_orders: OnceLock<mpsc::Sender<JoinOrder>>,
     /// Whether this node has just formed its cluster, and waits for the level to rise.
     is_raising_level: AtomicBool,
     is_stopping: AtomicBool,

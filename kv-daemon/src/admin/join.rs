@@ -38,7 +38,7 @@ pub async fn begin(
     let (cluster, members) =
         choose_target(&node.me, members.into_iter().zip(hellos)).map_err(refuse)?;
     let not_now = || refuse("this node is stopping, or its program cannot restart it".to_owned());
-    let orders = node.join_orders.get().ok_or_else(not_now)?.clone().map_err(refuse)?;
+    let orders = node.join_orders.get().ok_or_else(not_now)?;
     orders.try_send(JoinOrder { members, wants_to_vote: request.voter }).map_err(|_| not_now())?;
     node.refuse_new_requests();
     Ok(Joining { cluster: cluster.to_string() })

@@ -9,12 +9,15 @@
 //! ```
 //!
 //! A mount point cannot be renamed, and a link may lead to another disk. For those, the two other
-//! directories are `node1/replacement` and `node1/damaged-TIME`, and the contents are moved.
+//! directories are `node1/replacement` and `node1/damaged-TIME`, and the contents are moved. The same
+//! holds if a folder such as `values` is one. Its old files then stay on their disk, in
+//! `values/damaged-TIME`.
 //!
 //! Once the damage is found, nothing in the damaged directory is changed. After a crash, the next
 //! start resumes the replacement: if the new node already belongs to a cluster,
 //! [`finish_replacement`] completes the renaming; otherwise the node asks the cluster again.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -36,6 +39,7 @@ use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 /// new node's directory once they are all there.
 const SET_ASIDE: &str = "damaged.tmp";
 const ADMITTED: &str = "replacement.admitted";
+const FOLDERS: [&str; 3] = ["wal", "snap", "values"];
 const NODE_FILES: [&str; 9] = [
     META_FILE,
     KEY_FILE,
@@ -222,9 +226,43 @@ fn move_contents(from: &Path, to: &Path) -> Result<(), Exit> {
     let failed = |error| Exit::other(format!("cannot move files to {}: {error}", to.display()));
     FileDisk::open(to).map_err(failed)?;
     for name in NODE_FILES.iter().filter(|name| from.join(name).exists()) {
-        rename_durably(&from.join(name), &to.join(name))?;
+        let (old, new) = (from.join(name), to.join(name));
+        match FOLDERS.contains(name) {
+            true if is_volume(&old) => set_aside_on_volume(&old, &new).map_err(failed)?,
+            true if is_volume(&new) => copy_files(&old, &new).map_err(failed)?,
+            _ => rename_durably(&old, &new)?,
+        }
     }
     File::open(from).and_then(|it| it.sync_all()).map_err(failed)
+}
+
+/// Moves the files of a folder into a subfolder, to which `link` then leads.
+fn set_aside_on_volume(folder: &Path, link: &Path) -> io::Result<()> {
+    if !link.exists() {
+        let kept = folder.join(dated("damaged"));
+        FileDisk::open(&kept)?;
+        let from_link = kept.strip_prefix(parent_of(folder)).map_err(io::Error::other)?;
+        std::os::unix::fs::symlink(Path::new("..").join(from_link), link)?;
+        File::open(parent_of(link))?.sync_all()?;
+        log::warn!("the old files of {} are kept in {}", folder.display(), kept.display());
+    }
+    for name in file_names(folder)? {
+        fs::rename(folder.join(&name), link.join(&name))?;
+    }
+    File::open(link)?.sync_all().and_then(|()| File::open(folder)?.sync_all())
+}
+
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    for name in file_names(from)? {
+        fs::copy(from.join(&name), to.join(&name))?;
+        File::open(to.join(&name))?.sync_all()?;
+    }
+    File::open(to)?.sync_all().and_then(|()| fs::remove_dir_all(from))
+}
+
+fn file_names(folder: &Path) -> io::Result<Vec<OsString>> {
+    let entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+    Ok(entries.iter().filter(|it| it.path().is_file()).map(fs::DirEntry::file_name).collect())
 }
 
 fn log_kept(path: &Path) {
@@ -235,10 +273,11 @@ fn log_kept(path: &Path) {
     );
 }
 
-/// Renames `path` to `path.LABEL-TIME`, and returns that name.
+/// Renames `path` to `path.LABEL-TIME`, or else moves its files to `path/LABEL-TIME`. Returns that name.
 pub fn set_aside(path: &Path, label: &str) -> Result<PathBuf, Exit> {
     let new_path = dated_companion_of(path, label);
-    rename_durably(path, &new_path).map(|()| new_path)
+    let set_aside = if new_path.starts_with(path) { move_contents } else { rename_durably };
+    set_aside(path, &new_path).map(|()| new_path)
 }
 
 /// Renames a directory durably.
@@ -251,16 +290,19 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), Exit> {
     })
 }
 
-/// Fails if `path` is a mount point or a symbolic link. A mount point cannot be renamed. A link may
-/// point to another disk, so a replacement created beside the link could be on the wrong disk.
-pub fn check_can_be_renamed(path: &Path) -> io::Result<()> {
-    let (metadata, parent_metadata) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
-    path.file_name().ok_or(io::Error::other("its path ends in no name"))?;
-    rustix::fs::access(parent_of(path), rustix::fs::Access::WRITE_OK)?;
-    match metadata.is_dir() && metadata.dev() == parent_metadata.dev() && !is_bind_mount(path) {
-        true => Ok(()),
-        false => Err(io::Error::other("it is a mount point or a link")),
-    }
+fn can_be_renamed(path: &Path) -> bool {
+    path.file_name().is_some()
+        && rustix::fs::access(parent_of(path), rustix::fs::Access::WRITE_OK).is_ok()
+        && !is_volume(path)
+        && !FOLDERS.iter().any(|name| is_volume(&path.join(name)))
+}
+
+/// Whether `path` is a mount point, which cannot be renamed, or a link, which may lead to another disk.
+fn is_volume(path: &Path) -> bool {
+    let (Ok(own), Ok(parent)) = (fs::symlink_metadata(path), fs::metadata(parent_of(path))) else {
+        return false;
+    };
+    !own.is_dir() || own.dev() != parent.dev() || is_bind_mount(path)
 }
 
 /// A mount of the same file system has the device of its parent.
@@ -275,13 +317,17 @@ fn replacement_path_of(path: &Path) -> PathBuf {
 }
 
 fn dated_companion_of(path: &Path, label: &str) -> PathBuf {
+    companion_of(path, &dated(label))
+}
+
+fn dated(label: &str) -> String {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    companion_of(path, &format!("{label}-{seconds}"))
+    format!("{label}-{seconds}")
 }
 
 /// A directory beside `path`, or else inside it.
 fn companion_of(path: &Path, label: &str) -> PathBuf {
-    if path.exists() && check_can_be_renamed(path).is_err() {
+    if path.exists() && !can_be_renamed(path) {
         return path.join(label);
     }
     let mut name = path.file_name().unwrap_or_default().to_owned();
