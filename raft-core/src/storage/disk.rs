@@ -93,8 +93,12 @@ impl dyn Disk + '_ {
 
     /// Makes the next reads of a file come from the device, and fails if it has hidden damage.
     pub(super) fn prepare_scrub(&self, path: &str) -> Result<(), StorageError> {
-        let file = self.open(path).inspect(|file| file.forget_cached());
-        match file.is_ok_and(|file| file.has_hidden_damage()) {
+        let _ = self.open(path).map(|file| file.forget_cached());
+        self.check_hidden(path)
+    }
+
+    pub(super) fn check_hidden(&self, path: &str) -> Result<(), StorageError> {
+        match self.open(path).is_ok_and(|file| file.has_hidden_damage()) {
             true => Err(StorageError::damage(self.display_path(path), 0, "a head page", "damage")),
             false => Ok(()),
         }

@@ -293,6 +293,7 @@ impl Storage {
         };
         storage.plan_removal();
         storage.list_files();
+        scrub::report_hidden_damage(&storage.snapshots);
         Ok((storage, recovered))
     }
 

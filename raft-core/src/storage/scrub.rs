@@ -187,3 +187,17 @@ impl Scrubber {
         })
     }
 }
+
+/// Reports the segments and snapshots that a start could read only thanks to their labels.
+pub(super) fn report_hidden_damage(snapshots: &SnapshotStore) {
+    for file in snapshots.findings().files() {
+        let path = match file {
+            FileId::Segment(sequence) => segment_path(sequence),
+            FileId::Snapshot(position) => snapshot::path_of(position),
+            FileId::Pack(_) => continue,
+        };
+        if let Err(damage) = snapshots.disk().check_hidden(&path) {
+            snapshots.findings().add(file, &damage.message_without_advice());
+        }
+    }
+}

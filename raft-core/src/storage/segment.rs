@@ -63,6 +63,17 @@ impl NewSegment {
         NewSegment { file, path, header, _job_guard: Arc::default() }
     }
 
+    /// Whether somebody has deleted the file, cut it short, or put a copy in its place.
+    pub(super) fn is_lost(&self, disk: &dyn Disk) -> bool {
+        match disk.open(&self.path) {
+            Ok(file) => {
+                file.inode() != self.file.inode()
+                    || file.len().is_ok_and(|it| it != self.header.length)
+            }
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
     pub(super) fn is_temporary(&self) -> bool {
         self.path.ends_with(".tmp")
     }

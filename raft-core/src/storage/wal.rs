@@ -415,7 +415,7 @@ impl Wal {
     fn switch_segment(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
         let next = self.next_segment.as_mut();
         let next = next.expect("the next segment is created before switching to it");
-        if self.factory.disk.lacks(&next.path) {
+        if next.is_lost(&*self.factory.disk) {
             let file = self.factory.create_segment(&next.header, &[])?;
             *next = NewSegment::with_final_name(file, next.header);
         }

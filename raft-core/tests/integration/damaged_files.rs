@@ -8,7 +8,7 @@ use raft_core::storage::encrypted::EncryptedDisk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::format::{PAGE, SECTOR};
 use raft_core::storage::meta::{DataDir, KEY_FILE, META_FILE, Meta};
-use raft_core::storage::simulated_disk::SimulatedDisk;
+use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::storage::{Founding, Scrubber, Storage};
 use raft_core::types::{ClusterId, NodeId};
 use raft_core::write::{SnapshotWrite, Write};
@@ -302,4 +302,45 @@ fn the_scrubber_leaves_a_deleted_directory_empty() {
     let dir = DataDir::open(disk.start_process(), None, 0).unwrap();
     disk.paths().iter().for_each(|path| disk.remove(path).unwrap());
     assert!(scrub(&storage, &dir).is_some() && disk.paths().is_empty());
+}
+
+/// File systems that copy on write need room even to overwrite.
+#[test]
+fn a_batch_that_finds_the_disk_full_is_written_later() {
+    in_both_encodings(|_| {
+        for (length, nth) in [(30, 1), (30, 2), (10_000, 1), (10_000, 2)] {
+            let disk = formed_disk();
+            let (mut storage, _) = open_storage(&disk).unwrap();
+            storage.write(&[append_write(1, 1, 2, 2, length)]).unwrap();
+            let segment = storage.segment_job().unwrap().run().unwrap();
+            storage.adopt_segment(segment);
+            let mut writes = vec![append_write(2, 1, 3, 3, length)];
+            disk.fail_nth_as_disk_full(OpKind::Write, nth);
+            if let Err(error) = storage.write(&writes) {
+                assert!(matches!(error, StorageError::NoSpace { .. }), "{error}");
+                assert_eq!(open_storage(&disk.durable_image()).unwrap().1.entries.len(), 2);
+            } else {
+                writes.clear();
+                disk.clear_faults();
+            }
+            writes.push(append_write(3, 1, 4, 4, 30));
+            storage.write(&writes).unwrap();
+            assert_eq!(open_storage(&disk.durable_image()).unwrap().1.entries.len(), 4);
+        }
+    });
+}
+
+/// NFS refuses an exclusive lock on any other file.
+#[cfg(target_os = "linux")]
+#[test]
+fn the_lock_of_a_directory_that_is_only_read_is_open_for_writing() {
+    use raft_core::storage::disk::FileDisk;
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().canonicalize().unwrap().join("LOCK");
+    std::fs::write(&file, "").unwrap();
+    let _lock = FileDisk::read_only(dir.path()).lock("LOCK", "").unwrap();
+    let mut descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let link = descriptors.find(|it| it.path().read_link().is_ok_and(|it| it == file)).unwrap();
+    assert_ne!(link.metadata().unwrap().permissions().mode() & 0o200, 0);
 }

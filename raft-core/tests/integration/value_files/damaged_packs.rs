@@ -39,16 +39,18 @@ fn two_of_three_nodes_start_and_heal_after_any_damage_to_different_packs() {
 
 #[test]
 fn a_read_error_that_lasts_beyond_a_start_loses_nothing_on_a_single_node() {
-    in_both_encodings(|_| {
+    in_both_encodings(|is_encrypted| {
         let intact = packed_cluster(1).disks.remove(0);
         let path = &files(&intact, ".pack")[0];
         for page in (0..intact.contents(path).unwrap().len().div_ceil(PAGE) as u64).rev() {
             let disk = intact.durable_image();
             set_unreadable_pages(&disk, path, [page]);
             let mut cluster = Cluster::on(vec![disk.clone()]);
-            assert!(!cluster.map(0).unreadable().is_empty());
+            assert_eq!(cluster.map(0).unreadable().is_empty(), is_encrypted && page == 0);
             cluster.run(10_000);
-            set_unreadable_pages(&disk, path, []);
+            if disk.contents(path).is_some() {
+                set_unreadable_pages(&disk, path, []);
+            }
             cluster.until(|it| it.map(0).unreadable().is_empty());
             cluster.run(100);
             stored(&disk).assert_has(KEYS);

@@ -1,6 +1,6 @@
 //! One value rots on all members but for a single copy, from which all have to heal. That copy is in a
 //! pack whose index is damaged, in one that is unreadable for a while, or only in a log. Or the
-//! first page of every pack is unreadable: on one member for a while, and on the others for good.
+//! first page of every pack is unreadable for good, but on one member only for a while if it has values.
 
 use std::collections::BTreeSet;
 
@@ -97,8 +97,11 @@ impl<A: App> World<A> {
         if !self.run_until(self.a_while(), is_healed)? {
             self.marks.hit_added(AddedMark::HealedFromLastCopy);
         }
+        // The first page of an encrypted pack has no value, only the salt of all.
         let disk = &self.hosts[keeper].disk;
-        disk.pack_paths().iter().for_each(|path| set_unreadable_pages(disk, path, []));
+        if disk.header_bytes() == 0 {
+            disk.pack_paths().iter().for_each(|path| set_unreadable_pages(disk, path, []));
+        }
         self.expect("all have healed from packs that were unreadable", is_healed)?;
         self.take_snapshots(members)
     }
