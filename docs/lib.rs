@@ -41,6 +41,8 @@ pub mod operations {}
 pub mod backups {}
 #[doc = include_str!("damage.md")]
 pub mod damage {}
+#[doc = include_str!("problems.md")]
+pub mod problems {}
 #[doc = include_str!("upgrades.md")]
 pub mod upgrades {}
 #[doc = include_str!("web.md")]

@@ -203,3 +203,14 @@ tests:
           - {labels: '{alertname="KvDamageNotHealed"}', value: 1}
           - {labels: '{alertname="KvReplicasDiffer"}', value: 1}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 80m}
+
+  - name: a certificate ends soon, and an election is over in a minute
+    interval: 1m
+    input_series:
+      - {series: 'kv_problems{job="kv", instance="a", code="certificate"}', values: 1x30}
+      - {series: 'kv_problems{job="kv", instance="a", code="no-leader"}', values: 0x23 1 0x5}
+    promql_expr_test:
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 24m
+        exp_samples:
+          - {labels: '{alertname="KvProblem", code="certificate"}', value: 1}

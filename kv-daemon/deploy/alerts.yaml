@@ -154,6 +154,15 @@ groups:
           action: /health says what is missing. Start the members that are down, and look for a full disk.
           runbook: docs/damage.md#what-you-see
 
+      - alert: KvProblem
+        expr: kv_problems > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} has the problem {{ $labels.code }}.
+          action: /health and `kv doctor` say what it is, and what to do.
+          runbook: docs/problems.md#the-codes
+
       - alert: KvReplicasDiffer
         expr: max by (job) (increase(kv_comparison_differences_total[1h])) > 0
         labels: {severity: critical}
@@ -184,7 +193,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The node {{ $labels.instance }} cannot write snapshots, so its log grows.
-          action: Look for `taking a snapshot failed` in its log. Mostly the disk has too little space.
+          action: /health says why. Mostly the disk has too little space.
           runbook: docs/operations.md#a-full-disk
 
       # The log goes back to the older of two snapshots, and a new one is due when it has grown by the size of one.

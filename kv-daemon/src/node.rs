@@ -10,13 +10,15 @@ mod room;
 pub mod scatter;
 mod serving;
 mod standing;
+pub mod surroundings;
 pub mod ticks;
+pub mod token_gate;
 pub mod uploads;
 pub mod value_reader;
 pub mod watches;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -33,7 +35,6 @@ use crate::node::uploads::Uploads;
 use crate::node::value_reader::ValueReader;
 use crate::node::watches::Watches;
 use crate::sharding::ShardingState;
-use crate::spawn;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
 use kv_client::tls::ClientTls;
@@ -54,6 +55,7 @@ pub struct KvNode {
     pub me: Identity,
     pub value_bytes_max: u64,
     pub quota: Quota,
+    /// As of the start. [`KvNode::current_shares`] follows the machine.
     pub shares: Shares,
     /// Whether the process is about to exceed the memory that it may use, whatever the shares say.
     is_out_of_memory: AtomicBool,
@@ -75,6 +77,8 @@ pub struct KvNode {
     cluster: OnceLock<ClusterId>,
     raft: OnceLock<RunningRaft>,
     integrity: Mutex<integrity::Integrity>,
+    surroundings: Mutex<surroundings::Surroundings>,
+    token_gate: AtomicU8,
     streamed_puts: uploads::StreamedPuts,
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
@@ -154,7 +158,7 @@ impl KvNode {
             driver: Mutex::new(Driver::new(me.clone(), cluster_settings, Time(0))),
             me,
             value_bytes_max,
-            quota: Quota::new(shares.store, shares.disk),
+            quota: Quota::new(&shares),
             shares,
             is_out_of_memory: AtomicBool::new(false),
             started_at: Instant::now(),
@@ -168,6 +172,8 @@ impl KvNode {
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
             integrity: Mutex::default(),
+            surroundings: Mutex::default(),
+            token_gate: AtomicU8::default(),
             streamed_puts: Mutex::default(),
             is_fenced: AtomicBool::new(false),
             join_orders: OnceLock::new(),
@@ -246,9 +252,15 @@ impl KvNode {
         let waking =
             watches::run(Arc::clone(&self.watches), raft.handle.clone(), raft.store.clone());
         assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
-        spawn::task(events::handle_raft_events(Arc::clone(self), events));
-        spawn::task(readiness::sample_commit_index(Arc::clone(self)));
-        spawn::task(waking);
+        self.spawn_watched(
+            "follow elections",
+            events::handle_raft_events(Arc::clone(self), events),
+        );
+        self.spawn_watched(
+            "tell whether it is behind",
+            readiness::sample_commit_index(Arc::clone(self)),
+        );
+        self.spawn_watched("wake watches", waking);
     }
 
     /// The cluster that the data directory belongs to.

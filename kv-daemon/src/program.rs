@@ -19,7 +19,7 @@ use crate::config::{Config, Flags, etcd};
 use crate::connection::open_files;
 use crate::offline::inspect;
 use crate::offline::recover;
-use crate::run::{Exit, check_files, check_restore, run_with};
+use crate::run::{Exit, check_data_dir, check_files, check_restore, run_with};
 use crate::spawn;
 use crate::telemetry::log_lines;
 
@@ -127,6 +127,7 @@ fn run_server(
     let mut lines = check_restore(&config, &added)?;
     if is_check_only {
         check_files(&config)?;
+        check_data_dir(&config)?;
         lines.push(config.describe());
         let _ = writeln!(std::io::stdout(), "{}", lines.join("\n"));
         return Ok(());

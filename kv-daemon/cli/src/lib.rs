@@ -5,7 +5,7 @@
 //!
 //! - keys: `data` with `transfer`, `transaction`, `watch`, `lease`, `lock`; many keys at once:
 //!   `export`, `import/`, `mirror/`, `backup`;
-//! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`,
+//! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `doctor`, `recover`, `serve`, `dev/`,
 //!   `from_etcd/`;
 //! - measurements: `bench/`, `distribution/`;
 //! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
@@ -27,6 +27,7 @@ mod compat;
 mod data;
 mod dev;
 mod distribution;
+mod doctor;
 mod exit;
 mod export;
 #[doc(hidden)]
@@ -272,7 +273,7 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             }
             Command::Dev(command) => dev::run(&session, command).await,
             Command::Check(command) => check::run(&session, command).await,
-            Command::Doctor => check::doctor(&session).await,
+            Command::Doctor => doctor::run(&session).await,
             Command::Shell
             | Command::Completions { .. }
             | Command::FromEtcd { .. }

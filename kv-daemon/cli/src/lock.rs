@@ -14,7 +14,6 @@ mod job;
 mod processes;
 mod queue;
 
-use std::io;
 use std::time::Duration;
 
 use kv_client::headers::ANOTHER_CLUSTER;

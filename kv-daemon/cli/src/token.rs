@@ -1,6 +1,6 @@
 //! `kv token`: makes, lists and revokes the tokens in the file that servers read with `--auth-file`.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -99,7 +99,7 @@ fn note_revoked(session: &Session, name: &str, count: usize) {
 }
 
 fn list(session: &Session, path: &Path) -> Result<(), CliError> {
-    let text = fs::File::open(path).and_then(text::read).map_err(|it| CliError::file(path, it))?;
+    let text = File::open(path).and_then(text::read).map_err(|it| CliError::file(path, it))?;
     let tokens = Vec::from_iter(parse(path, &text)?.into_iter().map(|(token, _)| token));
     let mut table = Table::new(&["name", "role", "prefixes", "sha256"]);
     for Token { name, role, prefixes, sha256 } in &tokens {

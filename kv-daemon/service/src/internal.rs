@@ -8,6 +8,7 @@ pub use crate::admin::map_attempts::{
     is_report_behind, may_start_over, needs_current_map, refuse_new_member,
 };
 pub use crate::admin::roster::Roster;
+pub use crate::admin::token_gate::TokenGate;
 use crate::backup::BackupEncoder;
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
 pub use crate::fault::Fault;

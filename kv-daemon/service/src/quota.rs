@@ -47,6 +47,8 @@ enum Measure {
 pub struct Meter {
     /// The quota.
     pub bytes_max: u64,
+    /// Takes the place of `bytes_max`, unless it is 0.
+    new_bytes_max: AtomicU64,
     used_bytes: AtomicU64,
     /// The size of the last refused write, until there is room for it.
     refused_bytes: AtomicU64,
@@ -75,8 +77,30 @@ pub(crate) enum Shortage {
 impl Meter {
     /// A meter for an empty store.
     pub fn new(bytes_max: u64) -> Meter {
-        let (used_bytes, refused_bytes, reserved_bytes, disk) = Default::default();
-        Meter { bytes_max, used_bytes, refused_bytes, reserved_bytes, measure: Measure::All, disk }
+        let (new_bytes_max, used_bytes, refused_bytes, reserved_bytes, disk) = Default::default();
+        Meter {
+            bytes_max,
+            new_bytes_max,
+            used_bytes,
+            refused_bytes,
+            reserved_bytes,
+            measure: Measure::All,
+            disk,
+        }
+    }
+
+    /// The quota in force.
+    #[doc(hidden)]
+    pub fn limit(&self) -> u64 {
+        Some(self.new_bytes_max.load(Ordering::Relaxed))
+            .filter(|it| *it != 0)
+            .unwrap_or(self.bytes_max)
+    }
+
+    /// Changes the quota, for a default that follows the machine.
+    #[doc(hidden)]
+    pub fn set_limit(&self, bytes: u64) {
+        self.new_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Counts values in files against a quota of their own.
@@ -108,7 +132,7 @@ impl Meter {
     /// Replaces the estimate with the real usage.
     pub fn set_used_bytes(&self, bytes: u64) {
         self.used_bytes.store(bytes, Ordering::Relaxed);
-        let fits = |refused| (bytes.saturating_add(refused) < self.bytes_max).then_some(0);
+        let fits = |refused| (bytes.saturating_add(refused) < self.limit()).then_some(0);
         #[allow(deprecated, reason = "Rust 1.89 does not have the new name, `try_update`")]
         let _ = self.refused_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
     }
@@ -116,8 +140,8 @@ impl Meter {
     /// Whether a quota has no room for the last write that it refused, or less than 1 % left.
     #[doc(hidden)]
     pub fn is_full(&self, store: &SharedStore) -> bool {
-        let needed_bytes = self.refused_bytes.load(Ordering::Relaxed).max(self.bytes_max / 100);
-        self.bytes_max <= self.measure(store) + needed_bytes
+        let needed_bytes = self.refused_bytes.load(Ordering::Relaxed).max(self.limit() / 100);
+        self.limit() <= self.measure(store) + needed_bytes
             || self.disk().is_some_and(|disk| disk.is_full(store))
     }
 
@@ -130,7 +154,7 @@ impl Meter {
 
     /// Whether a write of this size would bring the estimate up to the quota or above it.
     pub fn would_be_reached_by(&self, bytes: u64) -> bool {
-        self.bytes_max <= self.used_bytes().saturating_add(bytes)
+        self.limit() <= self.used_bytes().saturating_add(bytes)
     }
 
     /// Adds a write to the estimate. Returns `false` and adds nothing if the store has reached its
@@ -158,7 +182,7 @@ impl Meter {
             _ => {}
         }
         // For a small write far from the quota, the estimate is enough.
-        if bytes <= self.bytes_max / 1024
+        if bytes <= self.limit() / 1024
             && !self.would_be_reached_by(bytes + self.reserved_bytes.load(Ordering::Relaxed))
         {
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -173,11 +197,11 @@ impl Meter {
         let reservation = Reservation { reserved_bytes, bytes, _of_disk_quota: of_disk };
         let used_bytes = self.measure(store);
         self.set_used_bytes(used_bytes);
-        if self.bytes_max <= used_bytes + bytes {
+        if self.limit() <= used_bytes + bytes {
             self.refused_bytes.store(bytes, Ordering::Relaxed);
             return Err(Shortage::Full);
         }
-        if self.bytes_max <= used_bytes + bytes + taken_bytes {
+        if self.limit() <= used_bytes + bytes + taken_bytes {
             return Err(Shortage::Taken);
         }
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -187,8 +211,8 @@ impl Meter {
     /// Whether an upload may stage `bytes` more. The one that has staged most always may, so uploads
     /// never wait for each other in a circle.
     fn has_turn(&self, upload: u64, bytes: u64, store: &SharedStore) -> bool {
-        let room_bytes = (self.bytes_max.saturating_sub(self.measure(store)))
-            .saturating_add(self.bytes_max.min(STAGED_BEYOND_QUOTA_BYTES_MAX));
+        let room_bytes = (self.limit().saturating_sub(self.measure(store)))
+            .saturating_add(self.limit().min(STAGED_BEYOND_QUOTA_BYTES_MAX));
         let largest = || store.view().uploads().into_iter().max_by_key(|(_, chunks)| *chunks);
         self.measure == Measure::Memory
             || store.with_store(Store::staged_bytes) + bytes <= room_bytes
@@ -202,7 +226,7 @@ impl Meter {
 
     /// Whether one more value of this length stays within the quota.
     pub fn has_room_for_value(&self, length: usize, store: &SharedStore) -> bool {
-        self.measure(store) + self.measure.of_value(length, store.layout()) <= self.bytes_max
+        self.measure(store) + self.measure.of_value(length, store.layout()) <= self.limit()
             && self.disk().is_none_or(|disk| disk.has_room_for_value(length, store))
     }
 }

@@ -63,6 +63,12 @@ impl Retention {
         }
     }
 
+    /// Changes the limit, for a default that follows the machine.
+    #[doc(hidden)]
+    pub fn set_bytes_max(&mut self, bytes_max: u64) {
+        self.bytes_max = bytes_max;
+    }
+
     /// Notes that the store had reached `revision` by `now`. Call this regularly, on every node.
     pub fn observe(&mut self, revision: u64, now: Time) {
         let (newest, first_seen_at, _) = self.newest;

@@ -10,8 +10,10 @@ use kv_service::retention::{HISTORY_AGE, Retention, SMALL_HISTORY_BYTES};
 use kv_service::text::parse_bool;
 use kv_service::units::{parse_duration, parse_size};
 use raft_core::storage::Scrubber;
+use raft_core::storage::packs::PACK_DIR;
 use serde_json::{Value, json};
 
+use super::memory::Shares;
 use super::{Config, Flags};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
@@ -54,6 +56,9 @@ pub(crate) struct AddedFlags {
     /// turns it off [default: 5m]
     #[arg(long, env = "KV_COMPARE_INTERVAL", value_parser = parse_duration)]
     pub compare_interval: Option<Duration>,
+    /// Serve clients without tokens, even as a new node of a cluster that requires them
+    #[arg(long, env = "KV_ALLOW_NO_TOKENS")]
+    pub allow_no_tokens: bool,
 }
 
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
@@ -68,12 +73,22 @@ fn parse_disk_quota(text: &str) -> Result<u64, String> {
 }
 
 impl AddedFlags {
-    /// The disk quota in force. Files take up to twice their live values, and the log comes on top.
-    pub fn disk_quota_bytes(&self, config: &Config) -> Option<u64> {
+    /// The shares and quotas for the machine as it is now. Reads files.
+    pub fn shares(&self, config: &Config) -> Shares {
+        Shares {
+            disk: self.disk_quota_bytes(config),
+            ..config.memory_shares().with_history(self.history_bytes)
+        }
+    }
+
+    /// Files take up to twice their live values, and the log comes on top.
+    fn disk_quota_bytes(&self, config: &Config) -> Option<u64> {
         if self.disk_quota.is_some() || config.flags.quota.is_some() {
             return self.disk_quota;
         }
-        let disk = rustix::fs::statvfs(&config.data_dir).ok()?;
+        // The folder may not exist yet.
+        let folder = std::path::absolute(config.data_dir.join(PACK_DIR)).ok()?;
+        let disk = folder.ancestors().find_map(|it| rustix::fs::statvfs(it).ok())?;
         Some(disk.f_blocks.saturating_mul(disk.f_frsize) / 3).filter(|bytes| *bytes != 0)
     }
 
@@ -84,6 +99,7 @@ impl AddedFlags {
         let urls = self.restore_urls.iter().map(|(cluster, url)| format!("{cluster}={url}"));
         settings["restore_urls"] = urls.collect();
         settings["restore_alone"] = json!(self.restore_alone);
+        settings["allow_no_tokens"] = json!(self.allow_no_tokens);
         settings["restore_partial"] = json!(self.restore_partial);
         let quota_bytes = settings["quota"].as_u64();
         settings["history_bytes"] = json!(quota_bytes.map(|it| self.history_bytes_max(it)));

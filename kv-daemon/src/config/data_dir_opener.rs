@@ -52,7 +52,7 @@ impl DataDirOpener {
     }
 
     /// Wraps the disk so that its files are encrypted and decrypted, if there is a key.
-    fn with_encryption(&self, disk: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
+    pub fn with_encryption(&self, disk: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
         let Some(secret) = &self.secret else { return Ok(disk) };
         let open = |secret: &[u8]| EncryptedDisk::open(disk.clone(), secret);
         let opened = open(secret).or_else(|error| match error {

@@ -6,7 +6,7 @@ mod shares;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub use self::shares::Shares;
 
@@ -17,6 +17,8 @@ const FALLBACK_MACHINE_BYTES: u64 = 4 << 30;
 /// of a block resident.
 const PURGE_KIB_MIN: std::ffi::c_long = 64;
 
+/// The last result of [`usable_bytes`].
+static USABLE_BYTES: AtomicU64 = AtomicU64::new(0);
 static IS_TIGHT: AtomicBool = AtomicBool::new(false);
 
 /// The memory that is available to this process, in bytes.
@@ -26,7 +28,16 @@ pub fn usable_bytes() -> u64 {
     let limit_files = cgroup_limit_files(&cgroups);
     let limits =
         limit_files.iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
-    limits.fold(machine, u64::min)
+    let bytes = limits.fold(machine, u64::min);
+    USABLE_BYTES.store(bytes, Ordering::Relaxed);
+    bytes
+}
+
+/// Shares that were made earlier, with what the process may use by now.
+fn updated(shares: &Shares) -> Shares {
+    let usable =
+        Some(USABLE_BYTES.load(Ordering::Relaxed)).filter(|it| *it != 0).unwrap_or(shares.usable);
+    Shares { usable, limit: shares.limit.min(usable), ..*shares }
 }
 
 /// The resident memory of this process. `None` on systems without `/proc`.
@@ -36,7 +47,7 @@ pub fn resident_bytes() -> Option<u64> {
 
 /// Whether the process can take `bytes` more right now. Asked for what is too large for its share.
 pub fn has_headroom(shares: &Shares, bytes: u64) -> bool {
-    let fits = || shares.has_headroom(resident_bytes().unwrap_or(0), bytes);
+    let fits = || updated(shares).has_headroom(resident_bytes().unwrap_or(0), bytes);
     fits() || {
         mimalloc::collect(true);
         fits()
@@ -45,7 +56,7 @@ pub fn has_headroom(shares: &Shares, bytes: u64) -> bool {
 
 /// Whether the process uses less than three quarters of its limit right now.
 pub fn has_plenty(shares: &Shares) -> bool {
-    resident_bytes().is_none_or(|bytes| bytes < shares.limit / 4 * 3)
+    resident_bytes().is_none_or(|bytes| bytes < updated(shares).limit / 4 * 3)
 }
 
 /// Whether a start may keep freed memory and use huge pages, which is faster.
@@ -60,7 +71,7 @@ pub fn release_unused(shares: &Shares, wants_small_pages: bool, releases_all: bo
     let resident_bytes = resident_bytes().unwrap_or(0);
     WAS_LARGE.fetch_or(shares.limit / 8 < resident_bytes, Ordering::Relaxed);
     avoid_huge_pages(wants_small_pages || WAS_LARGE.load(Ordering::Relaxed));
-    IS_TIGHT.store(shares.limit / 2 < resident_bytes, Ordering::Relaxed);
+    IS_TIGHT.store(updated(shares).limit / 2 < resident_bytes, Ordering::Relaxed);
     mimalloc::collect(releases_all || is_tight());
 }
 
@@ -108,17 +119,21 @@ fn cgroup_limit_files(cgroups: &str) -> Vec<String> {
     for line in cgroups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        let (root, names): (_, &[_]) = match controllers {
+            // Above `memory.high`, the kernel slows a process down until it is of no use.
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|it| it == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
         let group_and_ancestors = Path::new(path).ancestors();
         let folders = group_and_ancestors.map(|parent| parent.display().to_string());
-        files
-            .extend(folders.map(|folder| format!("{root}{}/{file}", folder.trim_end_matches('/'))));
+        for folder in folders {
+            files.extend(
+                names.iter().map(|it| format!("{root}{}/{it}", folder.trim_end_matches('/'))),
+            );
+        }
     }
     files
 }
@@ -130,11 +145,12 @@ mod tests {
     #[test]
     fn limit_files_include_all_parent_cgroups() {
         assert_eq!(
-            cgroup_limit_files("0::/a/b\n"),
+            cgroup_limit_files("0::/a\n"),
             [
-                "/sys/fs/cgroup/a/b/memory.max",
                 "/sys/fs/cgroup/a/memory.max",
-                "/sys/fs/cgroup/memory.max"
+                "/sys/fs/cgroup/a/memory.high",
+                "/sys/fs/cgroup/memory.max",
+                "/sys/fs/cgroup/memory.high"
             ]
         );
         let cgroup_v1 = "9:name=systemd:/x\n4:cpu,memory:/\n";

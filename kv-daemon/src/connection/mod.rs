@@ -29,4 +29,5 @@ pub mod open_files;
 pub mod routing;
 pub mod timeouts;
 pub mod tls;
+pub mod validity;
 pub mod workers;

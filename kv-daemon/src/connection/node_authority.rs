@@ -8,6 +8,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, RootCertStore};
 
+use super::validity::Validity;
 use crate::config::security::SecurityConfig;
 use kv_client::reloadable::Reloadable;
 use kv_client::tls::{ChainCheck, crypto_provider, read_authorities, read_certificate_and_key};
@@ -19,6 +20,7 @@ pub struct NodeAuthority(pub Reloadable<Authorities>);
 pub struct Authorities {
     of_nodes: RootCertStore,
     of_clients: RootCertStore,
+    pub validities: Vec<Validity>,
 }
 
 impl NodeAuthority {
@@ -51,6 +53,7 @@ impl Authorities {
         let authorities = Authorities {
             of_nodes: read(config.node_tls.as_ref().map(|it| &it.ca_file))?,
             of_clients: read(config.client_tls.as_ref().and_then(|(_, ca)| ca.as_ref()))?,
+            validities: Validity::of_files(config),
         };
         if authorities.has_client_key(&authorities.of_nodes) {
             let why = "--tls-client-ca and --peer-ca have the same authority, so every client could \

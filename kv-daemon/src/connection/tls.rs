@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::node_authority::{Authorities, NodeAuthority};
+use super::validity::Validity;
 use crate::config::security::{PeerCertificates, SecurityConfig};
 use kv_client::reloadable::Reloadable;
 use kv_client::stream::Stream;
@@ -117,13 +118,17 @@ impl ConnectionSecurity {
         })
     }
 
-    /// Reads the certificates again if they have changed.
-    pub fn reload_if_changed(&self) {
-        // The other two read the same files, and log the result.
+    /// Reads the certificates again if they have changed: those for clients, and those for nodes.
+    pub fn reload_if_changed(&self) -> [Option<Result<bool, String>>; 2] {
+        // The other two read the same files.
         let _ = self.node_authority.0.reload_if_changed();
-        for tls_config in [&self.tls_for_clients, &self.tls_for_nodes].into_iter().flatten() {
-            log_reload_result("the certificates", tls_config.reload_if_changed());
-        }
+        [&self.tls_for_clients, &self.tls_for_nodes]
+            .map(|it| Some(it.as_ref()?.reload_if_changed()))
+    }
+
+    /// When the certificates of this node and its CAs are valid.
+    pub fn validities(&self) -> Vec<Validity> {
+        self.node_authority.0.get().validities.clone()
     }
 
     /// Finds out who has opened a connection, and completes the TLS handshake if there is one. A
@@ -239,15 +244,6 @@ pub fn read_outgoing_node_tls(
         TlsFiles { authorities: Some(ca_file.clone()), client_certificate: Some(own.clone()) };
     let tls = ClientTls::read(files, PEER_ALPN, true)?;
     Ok(Some(Arc::new(tls.between_nodes(incoming.node_authority.clone()))))
-}
-
-/// Logs the result of reloading the files described by `what`. `Ok(true)` means that they changed.
-pub fn log_reload_result(what: &str, result: Result<bool, String>) {
-    match result {
-        Ok(false) => {}
-        Ok(true) => log::info!("{what} have changed, and the new ones are in use"),
-        Err(error) => log::error!("cannot reload {what}, keeping the old ones: {error}"),
-    }
 }
 
 fn server_config(

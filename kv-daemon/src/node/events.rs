@@ -43,9 +43,7 @@ pub(super) async fn handle_raft_events(
             NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),
             NodeEvent::Restored(at) => log::info!("restored the snapshot at {at}"),
             NodeEvent::SnapshotTaken(at) => log::info!("took a snapshot at {at}"),
-            NodeEvent::SnapshotFailed(why) => {
-                log::warn!("taking a snapshot failed, trying again later: {why}");
-            }
+            NodeEvent::SnapshotFailed(_) => {}
             NodeEvent::DiskHasRoom(true) => {
                 log::info!("the disk has free space again: accepting writes")
             }

@@ -20,9 +20,6 @@ impl KvNode {
     /// Returns freed memory to the system, and notices when memory runs out all the same, for
     /// example through fragmentation.
     pub async fn watch_memory(self: Arc<KvNode>) {
-        if let Some(warning) = self.shares.warning() {
-            log::warn!("{warning}");
-        }
         let mut applied_since = (None, Instant::now());
         let mut released_at = Instant::now();
         while !self.is_stopping() {
@@ -54,14 +51,8 @@ impl KvNode {
         }
     }
 
-    /// What operators should know about this node's memory.
-    pub fn memory_warning(&self) -> Option<String> {
-        let out_of_memory = self.is_out_of_memory.load(Ordering::Relaxed).then(|| {
-            "the process has nearly used up its memory, and refuses writes that need more: delete \
-             keys, or add memory"
-                .to_owned()
-        });
-        out_of_memory.or_else(|| self.quota.warning()).or_else(|| self.shares.warning())
+    pub fn is_out_of_memory(&self) -> bool {
+        self.is_out_of_memory.load(Ordering::Relaxed)
     }
 
     /// Whether a quota, the memory or the disk of a member has no room for writes.

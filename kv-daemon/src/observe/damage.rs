@@ -3,30 +3,21 @@
 use crate::node::KvNode;
 use crate::telemetry::prometheus::MetricsWriter;
 
-/// What is wrong now.
-pub fn warning(node: &KvNode) -> Option<String> {
-    let raft = node.raft()?;
-    let (file, values) = (raft.handle.damage_report().unhealed.pop(), damaged_values(node));
-    node.integrity()
-        .differences
-        .first()
-        .map(|it| node.without_secret_keys(it.clone()))
-        .or(file)
-        .or(values)
+/// The damage that is not healed yet.
+pub fn unhealed(node: &KvNode) -> Vec<String> {
+    let files = node.raft().map(|it| it.handle.damage_report().unhealed).unwrap_or_default();
+    files.into_iter().last().into_iter().chain(damaged_values(node)).collect()
 }
 
 fn damaged_values(node: &KvNode) -> Option<String> {
     let (count, known) = (node.raft()?.store.values().stats().damaged, node.integrity());
     let key =
         known.damaged_key.as_ref().map_or(String::new(), |key| match node.has_secret_keys() {
-            true => ", such as the one that the log names".to_owned(),
-            false => format!(", such as \"{}\"", key.escape_ascii()),
+            true => ", such as that of the key that the log names".to_owned(),
+            false => format!(", such as that of \"{}\"", key.escape_ascii()),
         });
     (known.spare_chunk_count < count).then(|| {
-        format!(
-            "{count} chunks of values are damaged here, and no peer has sent them yet: start the \
-             other members, or delete or write their keys{key}"
-        )
+        format!("{count} chunks of values are damaged here, and no peer has sent them yet{key}")
     })
 }
 

@@ -3,11 +3,9 @@
 use kv_service::internal::pinned_file_bytes;
 use raft_core::internal::is_log_full;
 
+use super::problems::WARN_PERCENT;
 use crate::node::RunningRaft;
 use crate::telemetry::prometheus::MetricsWriter;
-
-/// From this share of the capacity on, `/health` has a warning.
-const WARN_PERCENT: u64 = 80;
 
 pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
     text.gauge(
@@ -38,16 +36,16 @@ pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
     let percent = usage.needed_bytes().saturating_mul(100) / usage.capacity_bytes().max(1);
     let of_disk = (WARN_PERCENT <= percent).then(|| {
         let parts = usage.parts().into_iter().chain([("free", usage.free_bytes())]);
-        let parts = Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
+        let parts =
+            Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
         format!(
-            "the node needs {percent} % of its disk, including room for the next snapshot ({}). At \
-             about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk",
+            "the node needs {percent} % of its disk, including room for the next snapshot ({})",
             parts.join(", ")
         )
     });
     of_disk.or_else(|| {
         let warning = "no snapshot can be written, and the log has used up its memory, so the node \
-                       accepts only deletes: remove the cause that its log names";
+                       accepts only deletes";
         is_log_full(&usage).then(|| warning.to_owned())
     })
 }

@@ -10,7 +10,7 @@ pub fn add_families(text: &mut MetricsWriter, node: &KvNode, raft: &RunningRaft)
     let (status, metrics, store) = (raft.handle.status(), raft.handle.metrics(), raft.store.view());
     let (core, meter) = (&status.core, &node.quota.meter);
     // etcd has one quota, so the fuller of ours stands for it.
-    let share = |it: &Meter| it.measure(&raft.store) as f64 / it.bytes_max as f64;
+    let share = |it: &Meter| it.measure(&raft.store) as f64 / it.limit() as f64;
     let quota = meter.disk().filter(|disk| share(meter) < share(disk)).unwrap_or(meter);
     let (used_bytes, is_learner) = (quota.measure(&raft.store), !core.membership.is_voter(core.id));
     for (name, help, value) in [
@@ -20,7 +20,7 @@ pub fn add_families(text: &mut MetricsWriter, node: &KvNode, raft: &RunningRaft)
         ("etcd_server_proposals_committed_total", "The commit index.", core.committed.0),
         ("etcd_server_proposals_applied_total", "The applied index.", core.applied.0),
         ("etcd_server_proposals_pending", "Proposals in progress.", metrics.proposals_pending),
-        ("etcd_server_quota_backend_bytes", "The fuller quota.", quota.bytes_max),
+        ("etcd_server_quota_backend_bytes", "The fuller quota.", quota.limit()),
         ("etcd_mvcc_db_total_size_in_bytes", "The use of that quota.", used_bytes),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", "The use of that quota.", used_bytes),
         ("etcd_debugging_mvcc_keys_total", "Keys in the store.", store.key_count()),

@@ -58,7 +58,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         text.gauge(
             "kv_store_quota_bytes",
             "Memory limit for keys and values.",
-            node.quota.meter.bytes_max,
+            node.quota.meter.limit(),
         );
         text.gauge("kv_leases", "Leases, including per-key TTLs.", store.lease_count());
         text.gauge("kv_watchers", "Open watches.", node.watches.count());
@@ -67,6 +67,7 @@ pub fn write(node: &KvNode, text: &mut MetricsWriter) {
         super::etcd_families::add_families(text, node, raft);
     }
     super::damage::add_families(text, node);
+    super::problems::add_families(text, node);
     add_process_families(text, node);
 }
 

@@ -6,5 +6,6 @@ pub mod etcd_calls;
 mod etcd_families;
 pub mod leader_status;
 pub mod metrics;
+pub mod problems;
 pub mod status;
 mod values;

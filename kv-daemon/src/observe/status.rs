@@ -1,7 +1,7 @@
 //! Reports the status of a node: the bodies of `/health`, `/cluster/status`, `/config` and `/`, and
 //! the checks of `/readyz`. These functions only read the current state, and wait for nothing.
 
-use kv_client::json::status::{ClusterStatus, Health, MemberStatus, NodeConfig};
+use kv_client::json::status::{ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig};
 use kv_service::request::Reason;
 use raft_core::cluster::Standing;
 use raft_core::membership::{Member, Membership};
@@ -10,6 +10,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 use twox_hash::XxHash64;
 
+use super::problems::{self, Code, Effect};
 use crate::admin::members::status::{member_statuses, role_name};
 use crate::compat;
 use crate::node::{KvNode, RunningRaft};
@@ -23,21 +24,20 @@ pub struct Check {
     /// `node`, `storage`, `leader` or `applied`. For `/readyz?sync`, the handler in
     /// `front::http::admin` adds a check named `sync`.
     pub name: &'static str,
+    pub code: Code,
     /// What is wrong; `None` if the check passed.
     pub problem: Option<String>,
 }
 
-pub fn health(node: &KvNode, skipped_checks: &[&str]) -> Health {
+pub fn health(node: &KvNode, skipped_checks: &[&str]) -> HealthReport {
+    let list = problems::list(node);
     let mut checks = checks(node).into_iter().filter(|it| !skipped_checks.contains(&it.name));
     let problem = checks.find_map(|check| check.problem).or_else(|| fatal_failure(node));
     let mut health = Health {
         health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
         damage: super::damage::history(node),
-        warning: super::damage::warning(node)
-            .or_else(|| node.memory_warning())
-            .or_else(|| super::disk::warning(node.raft()?))
-            .or_else(|| old_peer_warning(node.raft()?)),
+        warning: list.iter().find(|it| it.code.effect() == Effect::Warns).map(ToString::to_string),
         id: node.me.name.clone(),
         node_id: node_id_hex(node.me.node_id),
         cluster: node.cluster().map(|cluster| cluster.to_string()),
@@ -57,20 +57,20 @@ pub fn health(node: &KvNode, skipped_checks: &[&str]) -> Health {
         health.applied_index = status.core.applied.0;
         health.last_log_index = status.core.last_entry.index.0;
     }
-    health
+    HealthReport::new(health, list.iter().map(problems::Problem::to_json).collect())
 }
 
 /// Runs the checks of `/readyz`: `node`, `storage`, `leader` and `applied`, in this order.
 pub fn checks(node: &KvNode) -> Vec<Check> {
-    let new_check = |name, problem| Check { name, problem };
+    let new_check = |name, code, problem| Check { name, code, problem };
     let Some(raft) = node.raft() else {
         let (why, duration) = node.startup_state();
         let why = format!("{} for {} s: {why}", startup_role(node), duration.as_secs());
         return vec![
-            new_check("node", Some(why)),
-            new_check("storage", None),
-            new_check("leader", Some("not started yet".to_owned())),
-            new_check("applied", Some("not started yet".to_owned())),
+            new_check("node", Code::NotServing, Some(why)),
+            new_check("storage", Code::Storage, None),
+            new_check("leader", Code::NoLeader, Some("not started yet".to_owned())),
+            new_check("applied", Code::Behind, Some("not started yet".to_owned())),
         ];
     };
     let status = raft.handle.status();
@@ -126,10 +126,13 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         (false, true) => None,
     };
     vec![
-        new_check("node", node_problem),
-        new_check("storage", storage_problem),
-        new_check("leader", leader_problem),
-        new_check("applied", applied_problem),
+        match node.token_refusal().filter(|_| node_problem.is_none()) {
+            Some(why) => new_check("node", Code::NoTokens, Some(why.to_owned())),
+            None => new_check("node", Code::NotServing, node_problem),
+        },
+        new_check("storage", Code::Storage, storage_problem),
+        new_check("leader", Code::NoLeader, leader_problem),
+        new_check("applied", Code::Behind, applied_problem),
     ]
 }
 
@@ -181,7 +184,7 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
 }
 
 /// Names a member that runs a release with which this node cannot work.
-fn old_peer_warning(raft: &RunningRaft) -> Option<String> {
+pub(super) fn old_peer_warning(raft: &RunningRaft) -> Option<String> {
     let status = raft.handle.status();
     let member = status.core.membership.member(raft.peers.old_peer()?)?;
     Some(format!("{} ({}): {}", member.name, member.address, compat::PEER_PROBLEM))
@@ -229,7 +232,10 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
 
 /// How many more voters can fail without losing the majority; `None` if there is no majority.
 /// During a membership change, the old and the new voters each need a majority.
-fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Option<usize> {
+pub(super) fn failure_tolerance(
+    membership: &Membership,
+    members: &[MemberStatus],
+) -> Option<usize> {
     let is_reachable = |id: &&NodeId| {
         let member = members.iter().find(|it| it.node_id == node_id_hex(**id));
         // A new leader takes every member for reachable at first, even an old copy of one.
@@ -243,13 +249,15 @@ fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Optio
 }
 
 /// The body of `/config`.
-pub fn config(node: &KvNode) -> NodeConfig<&serde_json::Value> {
+pub fn config(node: &KvNode) -> NodeConfig<serde_json::Value> {
+    let (mut settings, shares) = (node.settings.clone(), node.current_shares());
+    (settings["quota"], settings["history_bytes"]) = (shares.store.into(), shares.history.into());
     NodeConfig {
         address: node.me.address.clone(),
         carp_epoch: node.raft().and_then(|raft| raft.store.map_epoch()),
         cluster_name: node.cluster_name(),
         name: node.me.name.clone(),
-        settings: &node.settings,
+        settings,
     }
 }
 
@@ -334,7 +342,7 @@ mod tests {
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
             let answer =
                 node.serve_request(get, node.started_at, RequestOrigin::default()).now_or_never();
-            let health = health(&node, &[]);
+            let health = health(&node, &[]).health;
             let failure =
                 kv_service::request::Failure::from(answer.expect("refused at once").unwrap_err());
             (failure.reason, health.role, health.cluster)

@@ -8,7 +8,7 @@ use crate::telemetry::prometheus::MetricsWriter;
 
 pub fn add_families(text: &mut MetricsWriter, node: &KvNode, store: &Store, values: &ValueStore) {
     let stats = values.stats();
-    let quota = node.quota.meter.disk().unwrap_or(&node.quota.meter).bytes_max;
+    let quota = node.quota.meter.disk().unwrap_or(&node.quota.meter).limit();
     text.gauge(
         "kv_values_bytes",
         "Size of the values in files, and of uploads.",

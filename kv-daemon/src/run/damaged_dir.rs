@@ -34,19 +34,22 @@ use raft_core::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 use super::data_dir::parent_of;
 use super::exit::{Exit, storage_error_exit};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
+use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
 
 /// Inside a data directory that cannot be renamed: where the damaged files go, and the name of the
 /// new node's directory once they are all there.
 const SET_ASIDE: &str = "damaged.tmp";
 const ADMITTED: &str = "replacement.admitted";
 const FOLDERS: [&str; 3] = ["wal", "snap", "values"];
-const NODE_FILES: [&str; 9] = [
+const NODE_FILES: [&str; 11] = [
     META_FILE,
     KEY_FILE,
     "ALONE",
     "FROM-ac9c422",
     ACKED_FILE,
     DISTRUSTED_FILE,
+    ASKING_FILE,
+    CLOSED_FILE,
     "wal",
     "snap",
     "values",
@@ -121,9 +124,9 @@ impl DamagedDir {
     pub fn give_up(&self) -> Exit {
         let new_path = self.replacement_path();
         // Errors are ignored: the next start reuses any leftover files.
-        let _ = fs::remove_file(new_path.join(META_FILE));
-        let _ = fs::remove_file(new_path.join(KEY_FILE));
-        let _ = fs::remove_file(new_path.join(LOCK_FILE));
+        for name in [META_FILE, KEY_FILE, ASKING_FILE, LOCK_FILE] {
+            let _ = fs::remove_file(new_path.join(name));
+        }
         let _ = fs::remove_dir(new_path);
         let message = format!(
             "{}. No cluster has contacted this node: if it belongs to one, start it with --join \

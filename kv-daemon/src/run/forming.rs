@@ -43,10 +43,11 @@ impl NodeTask {
             (BootstrapDecision::Form(_), Some(backup)) => {
                 let (node, added) = (Arc::clone(&self.node), self.added.clone());
                 let (config, options) = (self.config.clone(), self.storage_options());
-                return run_blocking(move || {
-                    restore(dir, &node, &backup, (&config, &added), &options)
-                })
-                .await?;
+                let restoring =
+                    move || restore(dir, &node.me, &backup, (&config, &added), &options);
+                let restored = run_blocking(restoring).await??;
+                log::info!("restored {}", restored.summary);
+                return Ok(restored.dir);
             }
             (_, Some(_)) => {
                 log::warn!("--restore is ignored, because this node belongs to a cluster")

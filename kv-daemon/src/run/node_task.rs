@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, PoisonError};
 
+use futures_util::FutureExt;
 use kv_service::store::legacy::MapState;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
@@ -23,7 +24,8 @@ use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
 use crate::spawn;
 use crate::tasks::first_level::{self, Founder};
 use crate::tasks::{
-    compare, damaged_keys, disk_reports, import, joining, map_sync, membership, own_urls, upkeep,
+    compare, damaged_keys, disk_reports, import, joining, map_sync, membership, own_urls,
+    peer_settings, stuck_moves, upkeep,
 };
 use crate::telemetry::log_lines::node_names;
 
@@ -121,23 +123,25 @@ impl NodeTask {
         if let Some(founder) = founder {
             spawn::task(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
         }
-        spawn::task(map_sync::run(Arc::clone(&self.node)));
-        spawn::task(own_urls::run(Arc::clone(&self.node), first_addresses));
-        spawn::task(damaged_keys::run(Arc::clone(&self.node)));
-        spawn::task(import::run(Arc::clone(&self.node)));
+        let node = || Arc::clone(&self.node);
         let retention = self.added.retention(self.config.quota_bytes());
-        spawn::task(upkeep::run(Arc::clone(&self.node), retention));
-        let peer_server = self.peer_server.clone();
-        spawn::task(disk_reports::run(
-            Arc::clone(&self.node),
-            peer_server,
-            self.node.shares.history,
-        ));
-        spawn::task(membership::run(
-            Arc::clone(&self.node),
-            self.peer_server.clone(),
-            Arc::clone(&disk),
-        ));
+        let peer_server = || self.peer_server.clone();
+        for (task, work) in [
+            ("follow the shard map", map_sync::run(node()).boxed()),
+            ("check its URLs in the shard map", own_urls::run(node(), first_addresses).boxed()),
+            ("name damaged keys", damaged_keys::run(node()).boxed()),
+            ("import slots", import::run(node()).boxed()),
+            ("watch moves of slots", stuck_moves::run(node()).boxed()),
+            ("end leases and compact", upkeep::run(node(), retention).boxed()),
+            ("report its disk", disk_reports::run(node(), peer_server(), shares.history).boxed()),
+            (
+                "follow its members",
+                membership::run(node(), peer_server(), Arc::clone(&disk)).boxed(),
+            ),
+            ("compare settings", peer_settings::run(node(), Arc::clone(&disk)).boxed()),
+        ] {
+            self.node.spawn_watched(task, work);
+        }
         spawn::task(joining::log_why_not_voter(Arc::clone(&self.node)));
         log::info!(
             "{} ({}) serves cluster {cluster}: {membership}",

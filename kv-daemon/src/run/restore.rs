@@ -9,28 +9,41 @@ use std::io::BufReader;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into, verify};
+use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into};
 use kv_service::store::files::Layout;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::cluster_formed_by;
+use raft_core::bootstrap::{Identity, cluster_formed_by};
 use raft_core::node::{form_with_state, packs_for_new_cluster, random_bits};
 use raft_core::storage::StorageOptions;
 use raft_core::storage::meta::DataDir;
+use raft_core::storage::packs::PACK_DIR;
 use raft_core::types::{Index, LogPosition, Term};
 
 use self::etcd::EtcdSnapshot;
-use super::exit::{Exit, open_error_exit};
+use super::StartupFiles;
+use super::exit::{Exit, open_error_exit, storage_error_exit};
 use crate::config::Config;
 use crate::config::added::AddedFlags;
-use crate::node::KvNode;
+use crate::node::quota::Quota;
 use crate::sharding::identity::REVISION_BUMP;
 
 /// The log of a cluster with etcd's data begins after this entry, which no founder has.
 const LAST_ENTRY_OF_ETCD: LogPosition = LogPosition { index: Index(2), term: Term(1) };
 
-/// Checks a snapshot of etcd before the data directory is made, and with `--check` any backup.
-/// Returns what a start would do.
+/// From this share of a quota on, the restored store would refuse writes at once.
+const FULL_PERCENT: u64 = 99;
+
+/// A directory that a backup has filled.
+pub struct Restored {
+    pub dir: DataDir,
+    pub summary: String,
+    /// The quota that is too small.
+    pub shortage: Option<String>,
+}
+
+/// Checks a snapshot of etcd before the data directory is made. With `--check`, restores any backup
+/// into a temporary directory. Returns what a start would do.
 pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
     let Some(backup) = &config.flags.restore else { return Ok(Vec::new()) };
     if config.has_data_dir() {
@@ -39,29 +52,42 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
             "--restore is not checked, and ignored if {dir} has data: give a new --data-dir"
         )]);
     }
-    let describe = || -> Result<_, String> {
-        if let Some(it) = EtcdSnapshot::open(backup, config, flags)? {
-            return Ok([vec![format!("to restore: {}", it.summary())], it.remarks].concat());
-        }
-        if config.flags.check {
-            let file = File::open(backup).map_err(|error| error.to_string())?;
-            verify(BufReader::new(file)).map_err(|error| error.to_string())?;
-        }
-        Ok(Vec::new())
-    };
-    describe().map_err(|why| refuse(backup, why))
+    if !config.flags.check {
+        EtcdSnapshot::open(backup, config, flags).map_err(|why| refuse(backup, why))?;
+        return Ok(Vec::new());
+    }
+    // On the disk that would get the values, if the user may write there.
+    let values = std::path::absolute(config.data_dir.join(PACK_DIR)).unwrap_or_default();
+    let create = |parent: &Path| tempfile::TempDir::with_prefix_in(".kv-check-", parent);
+    let nearest = values.ancestors().find(|it| it.is_dir()).and_then(|it| create(it).ok());
+    let scratch = nearest.map_or_else(|| create(&std::env::temp_dir()), Ok);
+    let scratch = scratch
+        .map_err(|error| Exit::other(format!("--check needs a temporary directory: {error}")))?;
+    kv_cli::internal::remove_if_interrupted(scratch.path());
+    let opener = StartupFiles::read(config)?.data_dir_opener;
+    let dir = opener
+        .open(scratch.path())
+        .and_then(|disk| DataDir::open_up_to_level(disk, Some("check"), random_bits(), LEVEL_MAX));
+    let dir = dir.map_err(|error| storage_error_exit(&error))?;
+    let address = config.advertised_address(config.flags.port);
+    let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
+    let restored = restore(dir, &me, backup, (config, flags), &StorageOptions::new(random_bits()))?;
+    match restored.shortage {
+        Some(why) => Err(refuse(backup, why)),
+        None => Ok(vec![format!("to restore: {}", restored.summary)]),
+    }
 }
 
 pub fn restore(
     mut dir: DataDir,
-    node: &KvNode,
+    me: &Identity,
     backup: &Path,
     (config, flags): (&Config, &AddedFlags),
     options: &StorageOptions,
-) -> Result<DataDir, Exit> {
+) -> Result<Restored, Exit> {
     let file = File::open(backup).map_err(|error| refuse(backup, error.to_string()))?;
     let of_etcd = EtcdSnapshot::open(backup, config, flags).map_err(|why| refuse(backup, why))?;
-    let membership = cluster_formed_by(std::slice::from_ref(&node.me)).membership;
+    let membership = cluster_formed_by(std::slice::from_ref(me)).membership;
     let mut store = SharedStore::new();
     let packs = packs_for_new_cluster(&dir, &membership, store.values(), options)
         .map_err(|error| open_error_exit(&error))?;
@@ -82,7 +108,7 @@ pub fn restore(
         let restored =
             restore_into(&mut store, BufReader::new(file), Some(Layout::STANDARD), spill);
         let (VerifiedBackup { info, digest }, set) = restored.map_err(|error| error.to_string())?;
-        adapt(&mut store, &info, set, node, flags)?;
+        adapt(&mut store, &info, set, config, flags)?;
         let BackupInfo { keys, revision, cluster, .. } = &info;
         let origin = format!("revision {revision} of cluster {cluster}, digest {digest:016x}");
         Ok((info.last_entry(), format!("{keys} keys from {name}: {origin}")))
@@ -94,8 +120,12 @@ pub fn restore(
     })?;
     form_with_state(&mut dir, &membership, last_entry, &store, options)
         .map_err(|error| open_error_exit(&error))?;
-    log::info!("restored {summary}");
-    Ok(dir)
+    let quota = Quota::new(&flags.shares(config));
+    quota.update(&store);
+    let shortage = quota
+        .usage_from(FULL_PERCENT)
+        .map(|it| format!("{it}, and would refuse writes: raise the quota"));
+    Ok(Restored { dir, summary, shortage })
 }
 
 fn refuse(backup: &Path, why: String) -> Exit {
@@ -107,7 +137,7 @@ fn adapt(
     store: &mut SharedStore,
     info: &BackupInfo,
     set: Option<u64>,
-    node: &KvNode,
+    config: &Config,
     flags: &AddedFlags,
 ) -> Result<(), String> {
     // Clients might remember revisions of the old cluster, or of another cluster restored from the
@@ -122,7 +152,8 @@ fn adapt(
     } else if !flags.restore_urls.is_empty() {
         let mut urls: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for (cluster, url) in flags.restore_urls.iter().cloned() {
-            let url = if url.uses_tls() { url.to_string() } else { node.tls.url(url.authority()) };
+            let uses_tls = url.uses_tls() || config.security.client_tls.is_some();
+            let url = format!("{}://{}", if uses_tls { "https" } else { "http" }, url.authority());
             urls.entry(cluster).or_default().push(url);
         }
         store.relocate(&urls, set).map_err(|why| format!("--restore-urls: {why}"))?;

@@ -11,27 +11,28 @@ use tokio::task::JoinSet;
 use warp::Filter;
 
 use super::data_dir::{load_cluster, open_dir};
+use super::exit::storage_error_exit;
 use super::forming::cluster_settings;
 use super::node_task::NodeTask;
 use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles};
 use crate::cluster::discovery;
 use crate::cluster::transport::{PeerServer, PeerThreads, routes as peer_routes};
 use crate::config::added::AddedFlags;
-use crate::config::memory::Shares;
 use crate::config::{Config, format_host_port};
 use crate::connection::accept::{AcceptLoop, listen};
 use crate::connection::open_files::CLIENT_CONNECTIONS_PER_REMOTE_REQUEST;
 use crate::connection::routing::Handlers;
-use crate::connection::tls::{ConnectionSecurity, log_reload_result};
+use crate::connection::tls::ConnectionSecurity;
 use crate::connection::workers::{RuntimeThread, Workers};
 use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
 use crate::node::ticks::next_tick;
-use crate::node::{KvNode, NodeTls};
+use crate::node::{KvNode, NodeTls, token_gate};
 use crate::sharding::ShardingState;
 use crate::spawn;
+use crate::tasks::{machine, problem_log};
 
 /// How often the files with certificates and tokens are checked for changes.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,24 +92,38 @@ impl Server {
             name: dir.meta().name.clone(),
             address: config.advertised_address(address.port()),
         };
-        let shares = config.memory_shares().with_history(added.history_bytes);
         let value_bytes_max = config.flags.max_value_size;
         let node = Arc::new(KvNode::new(
             me,
             cluster_settings(&config, damaged_dir.is_some()),
             value_bytes_max,
-            Shares { disk: added.disk_quota_bytes(&config), ..shares },
+            added.shares(&config),
             sharding,
             tls,
             added.add_to(config.to_json()),
         ));
         load_cluster(&node, &dir)?;
         spawn::task(Arc::clone(&node).watch_memory());
-        let hello_node = Arc::clone(&node);
+        node.spawn_watched(
+            "measure the machine",
+            machine::run(Arc::clone(&node), config.clone(), added.clone()),
+        );
+        node.spawn_watched("log its problems", problem_log::run(Arc::clone(&node)));
+        let is_exempt = config.security.token_file.is_some()
+            || config.security.node_tls.is_none()
+            || added.allow_no_tokens;
+        node.set_token_gate(
+            token_gate::load(&dir, is_exempt).map_err(|it| storage_error_exit(&it))?,
+        );
+        let (hello_node, settings_node) = (Arc::clone(&node), Arc::clone(&node));
         let peer_server = PeerServer::new(move || hello_node.hello());
+        peer_server.on_settings_request(move || settings_node.settings_in_force());
         let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone(), tokens));
         let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));
-        spawn::task(refresh_files(Arc::clone(&shared), Arc::clone(&security)));
+        node.spawn_watched(
+            "reload certificates and tokens",
+            refresh_files(Arc::clone(&shared), Arc::clone(&security)),
+        );
         let handlers = Handlers {
             peers: peer_routes(peer_server.clone()).boxed(),
             etcd_json: etcd::gateway::filter(Arc::clone(&shared)),
@@ -158,16 +173,31 @@ impl Server {
 
 /// Reads certificates and tokens again when their files change.
 async fn refresh_files(shared: Arc<Shared>, security: Arc<ConnectionSecurity>) {
-    let what = "the certificates";
     while !shared.node.is_stopping() {
+        let of_peers = shared.node.tls.between_nodes.as_ref().map(|it| it.reload_if_changed());
+        let [of_clients, of_nodes] = security.reload_if_changed();
+        let tokens = shared.tokens.as_ref().map(|it| it.reload_if_changed());
+        let what = "the certificates";
+        let results =
+            [(what, of_clients), (what, of_nodes), (what, of_peers), ("the tokens", tokens)];
+        {
+            let mut known = shared.node.surroundings();
+            known.certificates = security.validities();
+            for (number, (what, result)) in results.into_iter().enumerate() {
+                match result {
+                    None | Some(Ok(false)) => {}
+                    Some(Ok(true)) => {
+                        known.unusable_files.remove(&number);
+                        log::info!("{what} have changed, and the new ones are in use");
+                    }
+                    Some(Err(why)) => {
+                        let message = format!("cannot reload {what}, keeping the old ones: {why}");
+                        known.unusable_files.insert(number, message);
+                    }
+                }
+            }
+        }
         next_tick(FILE_CHECK_INTERVAL).await;
-        security.reload_if_changed();
-        if let Some(tls) = &shared.node.tls.between_nodes {
-            log_reload_result(what, tls.reload_if_changed());
-        }
-        if let Some(tokens) = &shared.tokens {
-            log_reload_result("the tokens", tokens.reload_if_changed());
-        }
     }
 }
 

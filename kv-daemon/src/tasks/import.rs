@@ -40,6 +40,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// large value. Also, once per move, the source has to scan all its keys before it sends a piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 
+const TASK: &str = "import slots";
+
 pub async fn run(node: Arc<KvNode>) {
     let Some(raft) = node.raft() else { return };
     while !node.is_stopping() {
@@ -65,11 +67,15 @@ pub async fn run(node: Arc<KvNode>) {
                 Step::Propose(command) => propose(&node, raft, command).await,
                 Step::Ask(source, request) => ask_source(&node, &source, request).await,
                 Step::Wait(duration) => {
+                    if raft.store.ownership().is_none_or(|it| it.shard_map().moves().is_empty()) {
+                        node.note_attempt(TASK, None);
+                    }
                     tokio::time::sleep(duration).await;
                     Input::Done
                 }
             };
         }
+        node.note_attempt(TASK, None);
     }
 }
 
@@ -85,10 +91,11 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
             if let Some(ownership) = raft.store.ownership()
                 && let Err(why) = check_import(node, raft, ownership.shard_map(), &id).await
             {
-                log::warn!("this cluster cannot import slots: {why}");
+                node.note_attempt(TASK, Some(why));
                 tokio::time::sleep(URL_CHECK_PAUSE).await;
                 return Input::Failed;
             }
+            node.note_attempt(TASK, None);
             log::debug!("{id}: import");
         }
         Ok(MoveCommand::ActivateImport(id, _)) => log::debug!("{id}: activate"),
@@ -155,13 +162,16 @@ async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> In
     let result =
         clusters::send_request(node, source, request.into(), Instant::now() + timeout).await;
     match result.map_err(Fault::from_wire) {
-        Ok(Answer::Shard(answer)) => Input::Answered(answer),
+        Ok(Answer::Shard(answer)) => {
+            node.note_attempt(TASK, None);
+            Input::Answered(answer)
+        }
         Err(Fault::DamagedValue { .. }) => {
-            log::warn!(
-                "slots cannot move from cluster {}, because a value is damaged there: write or \
-                 delete its key, which kv debug keys names",
+            let why = format!(
+                "a value is damaged in cluster {}: write or delete its key, which /health names there",
                 source.id
             );
+            node.note_attempt(TASK, Some(why));
             Input::Failed
         }
         other => {

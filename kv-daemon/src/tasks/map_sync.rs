@@ -39,6 +39,8 @@ const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a read barrier or a proposal. After a timeout, the next poll tries again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+const TASK: &str = "take over the newest shard map";
+
 pub async fn run(node: Arc<KvNode>) {
     let Some(raft) = node.raft() else { return };
     let (mut polled_at, mut polled_all_at) = (None, None);
@@ -55,10 +57,11 @@ pub async fn run(node: Arc<KvNode>) {
         if let Some(ownership) = raft.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
-        if node.require_original().is_err()
-            || !raft.handle.status().is_leader()
-            || !restart_timer_if_due(&mut polled_at, MOVING_POLL_INTERVAL)
-        {
+        if node.require_original().is_err() || !raft.handle.status().is_leader() {
+            node.note_attempt(TASK, None);
+            continue;
+        }
+        if !restart_timer_if_due(&mut polled_at, MOVING_POLL_INTERVAL) {
             continue;
         }
         let should_poll_all = restart_timer_if_due(&mut polled_all_at, POLL_INTERVAL);
@@ -80,13 +83,19 @@ pub async fn run(node: Arc<KvNode>) {
         if should_poll_all {
             announce_map(&node, ownership.shard_map(), &reports, &mut announced).await;
         }
-        let Some(map) = Report::next_map(&ownership, &reports) else { continue };
+        let Some(map) = Report::next_map(&ownership, &reports) else {
+            node.note_attempt(TASK, None);
+            continue;
+        };
         // If the new map adds a member with our name, check that this member really is our cluster.
         // Otherwise we would take over keys that are meant for another cluster.
         if let Some(own_member) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
             && let Err(why) = clusters::check_own_urls(&node, own_member).await
         {
-            log::warn!("this cluster ignores the shard map of epoch {}: {why}", map.epoch());
+            node.note_attempt(
+                TASK,
+                Some(format!("it ignores that of epoch {}: {why}", map.epoch())),
+            );
             continue;
         }
         proposer.propose(ownership.cluster(), map, "the other clusters").await;
@@ -235,10 +244,10 @@ impl MapProposer<'_> {
                     log::error!("{why}");
                 }
             }
-            Err(failure) => log::warn!(
-                "cannot write the shard map of epoch {epoch}, from {source}, to the log: {:?}",
-                failure.reason
-            ),
+            Err(failure) => {
+                let why = format!("epoch {epoch}, from {source}: {:?}", failure.reason);
+                self.node.note_attempt(TASK, Some(why));
+            }
         }
         result.is_ok()
     }

@@ -67,17 +67,18 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
             log::warn!("the shard map has {} at {urls:?}. {COPY_ADVICE}", own.id);
         }
         let mut is_settled = own.urls.is_empty() || targets.contains(&Target::Node);
+        let mut failure = None;
         let can_follow = is_leader && standing == Standing::Original && !own.urls.is_empty();
         if can_follow && addresses != followed_addresses {
             let deadline = Instant::now() + CHANGE_TIMEOUT;
             match change_map(&node, raft, MapChange::FollowNodes, deadline).await {
                 Ok(_) => followed_addresses = addresses,
                 Err(Failure { reason, .. }) => {
-                    log::warn!("the shard map does not list the new nodes yet: {reason:?}");
-                    is_settled = false;
+                    (failure, is_settled) = (Some(format!("{reason:?}")), false)
                 }
             }
         }
+        node.note_attempt("list the new nodes in the shard map", failure);
         retry_at = (!is_settled).then(|| Instant::now() + RETRY_INTERVAL);
     }
 }

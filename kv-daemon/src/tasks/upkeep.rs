@@ -89,6 +89,7 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
         if let Some(disk) = raft.handle.space_gauge().usage() {
             limit_pinned_files(&raft.store, &disk);
         }
+        retention.set_bytes_max(node.current_shares().history);
         retention.observe(raft.store.revision(), raft.handle.now());
         // The rest of the loop runs only on a leader that has committed an entry of its own term.
         if !status.core.is_ready_leader || status.is_restoring {

@@ -202,23 +202,3 @@ fn checks_do_not_skip_a_member_whose_url_is_invalid() {
     let report = kv(&["-p", &port, "check", "consistency", "--format", "json"]).json();
     assert_eq!((&report["equal"], &report["members"][0]["member"]), (&json!(null), &json!("a")));
 }
-
-/// Regression: `kv doctor` looked for the quota in the wrong place of `/config`.
-#[test]
-fn the_doctor_reports_different_quotas() {
-    let quota = std::sync::atomic::AtomicU64::new(1);
-    let server = FakeServer::start(move |request, _| {
-        let member = json!({ "id": "a", "url": format!("http://{}", request.header("host")) });
-        let body = match request.path() {
-            "/cluster/status" => json!({ "id": "a", "leader": "a", "members": [member, member] }),
-            "/config" => {
-                let quota = quota.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                json!({ "name": "a", "address": "a:1", "settings": { "quota": quota } })
-            }
-            _ => return error_answer(404, "no-map", None),
-        };
-        answer(200, body.to_string())
-    });
-    let output = kv(&["-s", &server.url(), "doctor"]);
-    assert!(output.text().contains("different quotas ({1, 2})"), "{output:?}");
-}

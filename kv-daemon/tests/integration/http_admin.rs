@@ -28,6 +28,7 @@ fn health_has_the_fields_that_tools_rely_on() {
         "version",
         "uptime_s",
         "health",
+        "problems",
     ];
     expected_fields.sort_unstable();
     assert_eq!(fields, expected_fields);

@@ -438,12 +438,15 @@ fn a_node_whose_data_directory_is_deleted_exits_and_can_rejoin() {
 /// The only voter keeps running when its data directory is deleted, because no other node could
 /// restore the data.
 #[test]
-fn the_only_voter_keeps_running_without_its_data_directory() {
+fn the_only_voter_writes_its_deleted_data_directory_again() {
     let mut cluster = Cluster::start_only_first(1);
     cluster.put(0, "/kv/color", b"blue");
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir)
         .expect("a directory in use can be deleted");
-    cluster.daemon(0).wait_for_log_text("Do not stop it");
+    cluster.daemon(0).wait_for_log_text("healed: no damaged file is needed any more");
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.daemon(0).wait_ready();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
 }
 

@@ -114,7 +114,7 @@ pub const STREAM_EVENTS: Operation =
 pub const GET_HEALTH: Operation =
     Operation::new("GET", "get_health", "Show the health of the node")
         .with(&[HEALTH])
-        .returns(&[(200, json::<Health>()), (503, json::<Health>())]);
+        .returns(&[(200, json::<HealthReport>()), (503, json::<HealthReport>())]);
 
 pub const CHECK_LIVE: Operation =
     Operation::new("GET", "check_live", "Check that the process works")

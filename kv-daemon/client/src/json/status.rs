@@ -4,7 +4,7 @@
 use carp::ClusterName;
 use serde::{Deserialize, Serialize};
 
-/// The body of `/health`.
+/// The fields of `/health` that every server has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
@@ -42,6 +42,48 @@ impl Health {
     /// Whether the HTTP status is 200.
     pub fn is_ok(&self) -> bool {
         self.status == "ok"
+    }
+}
+
+/// The body of `/health`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Health"))]
+#[non_exhaustive]
+pub struct HealthReport {
+    #[serde(flatten)]
+    pub health: Health,
+    /// What is wrong with this node, or soon will be. Servers before 0.3.0 leave it out.
+    pub problems: Option<Vec<NodeProblem>>,
+}
+
+/// An entry in the list of a node's problems.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct NodeProblem {
+    /// The kind of problem, for programs. A code keeps its meaning.
+    pub code: String,
+    /// What is wrong.
+    pub message: String,
+    /// What to do.
+    pub advice: String,
+}
+
+impl HealthReport {
+    pub fn new(health: Health, problems: Vec<NodeProblem>) -> HealthReport {
+        HealthReport { health, problems: Some(problems) }
+    }
+}
+
+impl NodeProblem {
+    pub fn new(code: &str, message: &str, advice: &str) -> NodeProblem {
+        NodeProblem { code: code.into(), message: message.into(), advice: advice.into() }
+    }
+}
+
+impl std::fmt::Display for NodeProblem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}; {}", self.message, self.advice)
     }
 }
 

@@ -6,5 +6,6 @@ pub mod map_change;
 pub mod members;
 mod refusal;
 pub(crate) mod roster;
+pub(crate) mod token_gate;
 
 pub use self::refusal::{AdminError, Class, LeaderProblem, Refusal, to_sentence};

@@ -63,6 +63,7 @@ struct Inner {
     witness: Mutex<Option<Witness>>,
     fingerprint: Mutex<Bytes>,
     peers: OnceLock<Peers>,
+    make_settings: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
     on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
     /// See [`PeerServer::peer_that_expects_us`].
     peer_that_expects_us: watch::Sender<Option<PeerSpec>>,
@@ -74,6 +75,8 @@ enum Endpoint {
     Hello,
     /// Prepares a level, and reports the levels of this node.
     Level,
+    /// Tells the settings that should be the same on all members.
+    Settings,
     /// Takes the report of a member whose disk is short.
     Disk,
     /// Serves copies to a damaged member.
@@ -115,6 +118,7 @@ impl PeerServer {
             witness: Mutex::default(),
             fingerprint: Mutex::default(),
             peers: OnceLock::new(),
+            make_settings: OnceLock::new(),
             on_disk_report: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
             contacts: watch::Sender::new(None),
@@ -140,6 +144,14 @@ impl PeerServer {
     /// Sets the answer to `/raft/fingerprint`.
     pub(crate) fn set_fingerprint(&self, fingerprint: Bytes) {
         *lock(&self.inner.fingerprint) = fingerprint;
+    }
+
+    /// Sets what answers `/raft/settings`.
+    pub(crate) fn on_settings_request(
+        &self,
+        make: impl Fn() -> serde_json::Value + Send + Sync + 'static,
+    ) {
+        let _ = self.inner.make_settings.set(Box::new(make));
     }
 
     /// Sets the receiver of what members send to `/raft/disk`.
@@ -216,6 +228,13 @@ impl PeerServer {
             let json = serde_json::to_vec(&hello).expect("a hello holds only strings and numbers");
             return Ok(with_content_type(JSON_CONTENT_TYPE, Response::new(json.into())));
         }
+        if endpoint == Endpoint::Settings {
+            let json = self.inner.make_settings.get().map(|make| make()).unwrap_or_default();
+            return Ok(with_content_type(
+                JSON_CONTENT_TYPE,
+                Response::new(json.to_string().into()),
+            ));
+        }
         if endpoint == Endpoint::Level {
             return self.prepare_level(body).await;
         }
@@ -262,7 +281,9 @@ impl PeerServer {
             *lock(&shared.peer(from).address_hint) = Some(sender.address);
         }
         match endpoint {
-            Endpoint::Hello | Endpoint::Level | Endpoint::Repair => unreachable!("answered above"),
+            Endpoint::Hello | Endpoint::Settings | Endpoint::Level | Endpoint::Repair => {
+                unreachable!("answered above")
+            }
             Endpoint::Fingerprint => {
                 Ok(Response::new(lock(&self.inner.fingerprint).clone().into()))
             }
@@ -331,6 +352,7 @@ impl Endpoint {
         Some(match name {
             "hello" => Endpoint::Hello,
             "disk" => Endpoint::Disk,
+            "settings" => Endpoint::Settings,
             "repair" => Endpoint::Repair,
             "fingerprint" => Endpoint::Fingerprint,
             "level" => Endpoint::Level,

@@ -86,8 +86,7 @@ impl Shares {
     pub fn warning(&self) -> Option<String> {
         (self.usable / 2 < self.store).then(|| {
             format!(
-                "--quota needs {} MiB of memory, but this node may use only {} MiB: lower the \
-                 quota to half of that, or add memory",
+                "--quota needs {} MiB of memory, but this node may use only {} MiB",
                 (2 * self.store) >> 20,
                 self.usable >> 20
             )

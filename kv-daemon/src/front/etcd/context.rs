@@ -130,8 +130,11 @@ impl Context {
     }
 
     fn authorize(&mut self) -> Result<(), Status> {
-        let tokens = self.shared.tokens.as_ref().filter(|_| !self.caller.has_node_certificate);
-        let Some((tokens, role)) = tokens.zip(self.method.required_role) else { return Ok(()) };
+        let role = self.method.required_role.filter(|_| !self.caller.has_node_certificate);
+        if let Some(why) = role.and(self.shared.node.token_refusal()) {
+            return Err(Status::new(Code::Unavailable, why));
+        }
+        let Some((tokens, role)) = self.shared.tokens.as_ref().zip(role) else { return Ok(()) };
         let access = tokens.get().authenticate(self.authorization.as_ref())?;
         Ok(self.access.insert(access).check_role(role)?)
     }

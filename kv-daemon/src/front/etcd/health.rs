@@ -42,7 +42,10 @@ pub async fn watch(mut call: Call<'_>) -> Result<(), Status> {
 fn status_of(context: &Context, request: &HealthCheckRequest) -> ServingStatus {
     if !request.service.is_empty() {
         ServingStatus::ServiceUnknown
-    } else if context.require_serving().is_ok() && fatal_failure(&context.shared.node).is_none() {
+    } else if context.require_serving().is_ok()
+        && context.shared.node.token_refusal().is_none()
+        && fatal_failure(&context.shared.node).is_none()
+    {
         ServingStatus::Serving
     } else {
         ServingStatus::NotServing

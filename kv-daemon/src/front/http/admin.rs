@@ -7,6 +7,7 @@ use warp::http::StatusCode;
 use crate::admin::backup::take_snapshot;
 use crate::front::http::reply::{self, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
+use crate::observe::problems::Code;
 use crate::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
 use kv_client::json::status::{Leader, Version};
@@ -29,7 +30,8 @@ pub async fn health(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     let mut skipped_checks = if is_local { vec!["leader", "applied"] } else { Vec::new() };
     skipped_checks.extend(alarms.split(',').any(|it| it == "NOSPACE").then_some("storage"));
     let health = status::health(context.node, &skipped_checks);
-    let status = if health.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status =
+        if health.health.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok(reply::json(status, &health, context.pretty))
 }
 
@@ -74,7 +76,7 @@ pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, HttpErr
                 barrier.err().map(|why| format!("not confirmed by a leader: {why:?}"))
             }
         };
-        checks.push(status::Check { name: "sync", problem });
+        checks.push(status::Check { name: "sync", code: Code::NoLeader, problem });
     }
     let is_ready = checks.iter().all(|check| check.problem.is_none());
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

@@ -22,6 +22,7 @@ use crate::front::access::{Access, Role, write_audit_log};
 use crate::front::cluster_id::{self, Refusal};
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
+use kv_service::admin::to_sentence;
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::units::parse_duration;
@@ -147,7 +148,20 @@ fn dispatch<'a>(
         check_cluster_id(api, headers)?;
     }
     if let Some(caller) = caller {
-        authorize(api, route.required_permission(method.as_str()), caller, headers, access)?;
+        let required = route.required_permission(method.as_str());
+        if let Some(why) = api.shared.node.token_refusal()
+            && matches!(required, Permission::Role(_))
+            && !caller.has_node_certificate
+            && !["/health", "/metrics"].contains(&route.path)
+        {
+            // Not 401: a client with a good token should try another node.
+            let (status, title) = (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
+            let mut problem = Problem::new(status, "no-tokens", title, to_sentence(why));
+            problem.outcome =
+                (!matches!(*method, Method::GET | Method::HEAD)).then_some(Outcome::NotApplied);
+            return Err(problem);
+        }
+        authorize(api, required, caller, headers, access)?;
     }
     // A stopping node refuses only new requests. Requests in progress are completed.
     if route.accesses_keys && api.shared.node.is_stopping() {

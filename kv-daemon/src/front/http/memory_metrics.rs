@@ -8,10 +8,10 @@ use crate::telemetry::prometheus::MetricsWriter;
 pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     let Shared { node, body_budget, response_budget, call_budget, .. } = shared;
     let (Some(raft), shares) = (node.raft(), &node.shares) else { return };
-    let store = &raft.store;
+    let (store, current) = (&raft.store, node.current_shares());
     let parts = [
-        ("store", store.view().memory_bytes(), shares.store),
-        ("history", history_memory_bytes(store), shares.history),
+        ("store", store.view().memory_bytes(), current.store),
+        ("history", history_memory_bytes(store), current.history),
         ("log", raft.handle.log_bytes(), shares.log),
         ("pinned", store.pins().bytes(), shares.pinned),
         ("cache", store.values().stats().cached_bytes, shares.values),
@@ -20,7 +20,7 @@ pub fn write(shared: &Shared, text: &mut MetricsWriter) {
         ("responses", response_budget.used_bytes(), response_budget.bytes_max),
         ("calls", call_budget.used_bytes(), call_budget.bytes_max),
     ];
-    text.gauge("kv_memory_limit_bytes", "The memory that this node plans with.", shares.limit);
+    text.gauge("kv_memory_limit_bytes", "The memory that this node plans with.", current.limit);
     let name = "kv_memory_used_bytes";
     text.start_family(name, "gauge", "Approximate memory used by each part of the node.");
     parts.iter().for_each(|(part, used, _)| text.sample(name, &[("part", part)], used));

@@ -3,11 +3,13 @@
 // Keys are arbitrary bytes. The page holds a key as a string with one character for each byte, so
 // that keys compare as they do in the store.
 
+/** With `X-Requested-With`, the browser does not open its own dialog for a password. */
+export const credentials = () => ({ "X-Requested-With": "fetch",
+  ...sessionStorage.token && { Authorization: `Bearer ${sessionStorage.token}` } });
+
 /** Sends a request. If it is refused, throws an error with the fields of the error response. */
 export async function request(method, path, options = {}) {
-  // With this header, the browser does not open its own dialog for a password.
-  const headers = { "X-Requested-With": "fetch", ...options.headers };
-  if (sessionStorage.token) headers.Authorization = `Bearer ${sessionStorage.token}`;
+  const headers = { ...credentials(), ...options.headers };
   const outcomeWarning = method === "GET" ? "" : " The change may have been made.";
   const response = await fetch(path, { ...options, method, headers, cache: "no-store" })
     .catch(() => { throw new Error(`The node does not answer.${outcomeWarning}`); });

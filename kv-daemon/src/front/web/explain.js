@@ -27,7 +27,8 @@ export function verdict() {
   const reserve = spare ? `${spare} more may fail.` : "If one more fails, writes wait.";
   const text = voters.length === 1 ? `${leader} is the only voting node, so it must not fail.`
     : `${leader} leads. ${answer} ${reserve}`;
-  return down.length ? line("warn", `Working without ${names(down)}.`, text)
+  if (down.length) return line("warn", `Working without ${names(down)}.`, text);
+  return live.health?.problems?.length ? line("warn", "Needs attention.", text)
     : line("good", "Healthy.", text);
 }
 

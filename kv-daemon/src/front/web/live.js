@@ -1,6 +1,6 @@
 // What the page knows about the cluster. `follow` keeps it up to date from `GET /events`.
 
-import { events } from "./api.js";
+import { credentials, events } from "./api.js";
 import { sleep } from "./dom.js";
 
 const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS] = [16, 64, 5000];
@@ -68,15 +68,16 @@ export async function followHealth(changed) {
   for (; ; await sleep(HEALTH_INTERVAL_MS)) {
     if (document.hidden) continue;
     const before = healthNotes().join();
-    live.health = await fetch("health", { cache: "no-store" }).then(it => it.json()).catch(() => null);
+    live.health = await fetch("health", { cache: "no-store", headers: credentials() })
+      .then(it => it.json()).catch(() => null);
     if (healthNotes().join() !== before) changed();
   }
 }
 
-/** What the node has to say about its files and its room. */
+/** The node's problems, and the damage that it has found. */
 export function healthNotes() {
-  const { role, status, warning, damage } = live.health ?? {};
-  return [...new Set([role === "starting" && status, warning, damage].filter(Boolean))];
+  const { problems = [], damage } = live.health ?? {};
+  return [...problems.map(({ message, advice }) => `${message}; ${advice}`), damage].filter(Boolean);
 }
 
 /** The voters, split into `up` and `down`, the quorum, and `spare`: how many more may fail. */

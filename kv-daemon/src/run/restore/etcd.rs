@@ -42,13 +42,8 @@ impl EtcdSnapshot {
             "etcd asked its clients to log in, but this node has no --auth-file".to_owned()
         });
         let needs_consent = long_keys.is_some() || login.is_some();
-        let remarks = Vec::from_iter(
-            long_keys
-                .into_iter()
-                .chain(login)
-                .chain(remarks_on(&contents))
-                .chain(quota_remark(&contents, config, flags)),
-        );
+        let remarks =
+            Vec::from_iter(long_keys.into_iter().chain(login).chain(remarks_on(&contents)));
         if needs_consent && !flags.restore_partial {
             let remarks = remarks.join("; ");
             return Err(format!(
@@ -112,17 +107,6 @@ fn remarks_on(
         list("leases are shortened to 10 years", long_leases.iter()),
     ];
     remarks.into_iter().flatten()
-}
-
-fn quota_remark(contents: &Contents, config: &Config, flags: &AddedFlags) -> Option<String> {
-    let bytes: u64 = contents.keys.values().map(|place| place.length).sum();
-    let bytes_max = flags.disk_quota.or(config.flags.quota)?;
-    (bytes_max < bytes).then(|| {
-        format!(
-            "the data takes over {} MiB: raise the quota, or writes may be refused",
-            bytes >> 20
-        )
-    })
 }
 
 fn milliseconds(seconds: i64) -> u64 {

@@ -32,12 +32,6 @@ impl Usage {
         memory.into_iter().chain(usage("disk", "kv_disk_bytes", None, "kv_disk_capacity_bytes "))
     }
 
-    /// Files may fill a disk without harm, so only the node can tell when that is short.
-    pub fn finding(&self) -> Option<String> {
-        (self.resource == "memory" && self.limit / 10 * 9 < self.used)
-            .then(|| format!("it uses {self}: delete keys, or use fewer connections"))
-    }
-
     pub fn to_json(&self, node: &str) -> Value {
         let Usage { resource, used, limit, parts } = self;
         json!({ "node": node, "resource": resource, "used": used, "limit": limit, "parts": parts })
@@ -58,14 +52,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_near_its_limit_is_a_finding_that_names_the_parts() {
+    fn the_usage_names_the_large_parts() {
         let metrics = "kv_memory_limit_bytes 10485760\nkv_memory_used_bytes{part=\"log\"} 3145728\n\
                        kv_disk_capacity_bytes 2097152\nkv_disk_bytes{part=\"reserve\"} 2097152\n\
                        kv_memory_used_bytes{part=\"calls\"} 9\nprocess_resident_memory_bytes ";
         let parse = |resident| Usage::parse(&format!("{metrics}{resident}"));
-        let finding = |resident| parse(resident).find_map(|usage| usage.finding());
-        assert_eq!(finding(8 << 20), None);
-        assert!(finding(10 << 20).unwrap().contains("10 of 10 MiB of memory (log 3)"));
+        assert_eq!(parse(8 << 20).next().unwrap().to_string(), "8 of 10 MiB of memory (log 3)");
         assert_eq!(parse(0).last().unwrap().to_string(), "2 of 2 MiB of disk (reserve 2)");
     }
 }

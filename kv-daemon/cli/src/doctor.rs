@@ -1,0 +1,136 @@
+//! `kv doctor`: collects the problems that the nodes report, and adds what no node can: that it does
+//! not answer, and advice on the number of voters and on upgrades.
+
+mod usage;
+
+use std::io::Write as _;
+
+use futures_util::future::join_all;
+use kv_client::json::status::{ClusterStatus, HealthReport, NodeProblem, Version};
+use kv_client::pool::HttpRequest;
+use kv_client::{ServerUrl, problem_from_response};
+use serde_json::json;
+
+use self::usage::Usage;
+use crate::args::Format;
+use crate::check::names_and_urls;
+use crate::cluster::{clusters_to_diagnose, get_json, leader_status};
+use crate::exit::{CliError, UNHEALTHY};
+use crate::output::{self, count_with_noun};
+use crate::session::Session;
+use crate::upgrade;
+
+/// What is known about one node.
+#[derive(Default)]
+struct Examination {
+    problems: Vec<NodeProblem>,
+    other_findings: Vec<String>,
+    usages: Vec<Usage>,
+}
+
+pub async fn run(session: &Session) -> Result<(), CliError> {
+    let (mut problems, mut usages) = (Vec::new(), Vec::new());
+    let configured_servers = &session.client.settings().servers;
+    let fetch_version =
+        async |server: &ServerUrl| get_json::<Version>(&session.client, server, "/version").await;
+    let versions = join_all(configured_servers.iter().map(fetch_version)).await;
+    let mut findings = Vec::from_iter(versions.into_iter().filter_map(Result::err));
+    let (clusters, discovery) = clusters_to_diagnose(session).await;
+    findings.extend(discovery.err().map(|error| error.message));
+    for cluster in clusters {
+        let name = cluster.name.clone().unwrap_or_else(|| "the cluster".to_owned());
+        let members = match leader_status(session, &cluster.servers).await {
+            Ok(status) => {
+                findings.extend(advice_on_voters(&status).map(|it| format!("{name} has {it}")));
+                if status.leader.is_some()
+                    && let Ok((_, levels)) = upgrade::fetch_status(session, &cluster).await
+                    && levels.level < levels.max_level
+                {
+                    findings.push(format!("{name} is {}", upgrade::summary(&levels)));
+                }
+                let (members, url_errors) = names_and_urls(&status);
+                findings.extend(url_errors.iter().map(|why| format!("{name}: {why}")));
+                members
+            }
+            // A node that does not serve still says why.
+            Err(why) => {
+                findings.push(format!("{name}: cannot get the status from any node: {why}"));
+                cluster.servers.iter().map(|it| (it.to_string(), it.clone())).collect()
+            }
+        };
+        let examinations = join_all(members.iter().map(|(_, it)| examine(session, it))).await;
+        for ((member, _), node) in members.iter().zip(examinations) {
+            for problem in node.problems {
+                findings.push(format!("{member}: {}: {problem}", problem.code));
+                let NodeProblem { code, message, advice, .. } = problem;
+                problems.push(
+                    json!({ "node": member, "code": code, "message": message, "advice": advice }),
+                );
+            }
+            findings.extend(node.other_findings.iter().map(|it| format!("{member}: {it}")));
+            for usage in node.usages {
+                usages.push(usage.to_json(member));
+                if session.format != Format::Json {
+                    session.print_note(format!("{member} uses {usage}"));
+                }
+            }
+        }
+    }
+    match session.format {
+        Format::Json => output::print_json(
+            &json!({ "ok": findings.is_empty(), "findings": findings, "problems": problems, "usage": usages }),
+        )?,
+        Format::Plain | Format::Table if findings.is_empty() => {
+            session.print_note("nothing is wrong")
+        }
+        Format::Plain | Format::Table => {
+            let mut out = output::stdout();
+            findings.iter().try_for_each(|finding| writeln!(out, "- {finding}"))?;
+            out.flush()?;
+        }
+    }
+    match findings.len() {
+        0 => Ok(()),
+        count => Err(CliError::new(UNHEALTHY, count_with_noun(count, "finding"))),
+    }
+}
+
+fn advice_on_voters(status: &ClusterStatus) -> Option<String> {
+    match status.members.iter().filter(|member| member.voter).count() {
+        1 => Some("one voter, so one failed disk loses all data: add two nodes".to_owned()),
+        count if count % 2 == 0 => {
+            Some(format!("{count} voters: with one more, it would survive one more failure"))
+        }
+        _ => None,
+    }
+}
+
+async fn examine(session: &Session, server: &ServerUrl) -> Examination {
+    let get = |path| session.client.request_to_server(server, HttpRequest::get(path));
+    let only = |finding| Examination { other_findings: vec![finding], ..Examination::default() };
+    let reply = match get("/health").await {
+        Ok(reply) => reply,
+        Err(error) => return only(format!("does not answer: {error}")),
+    };
+    let HealthReport { health, problems, .. } =
+        serde_json::from_slice(&reply.body).unwrap_or_default();
+    // For example, the node rejected our token.
+    if health.status.is_empty() {
+        return only(problem_from_response(&reply).to_string());
+    }
+    let mut other_findings = Vec::new();
+    if problems.is_none() {
+        other_findings
+            .extend(Some(health.status).filter(|it| it != "ok").into_iter().chain(health.warning));
+    }
+    let own_version = env!("CARGO_PKG_VERSION");
+    if health.version != own_version {
+        other_findings.push(format!(
+            "runs version {}, but this program is version {own_version}",
+            health.version
+        ));
+    }
+    let metrics = get("/metrics").await.map(|reply| reply.body).unwrap_or_default();
+    let usages = Usage::parse(&String::from_utf8_lossy(&metrics)).collect();
+    Examination { problems: problems.unwrap_or_default(), other_findings, usages }
+}

@@ -1,0 +1,78 @@
+//! What background tasks have last seen of the world around this node, and which of them fail.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use serde_json::{Value, json};
+
+use super::KvNode;
+use crate::config::memory::Shares;
+use crate::connection::validity::Validity;
+use crate::spawn;
+
+#[derive(Default)]
+pub struct Surroundings {
+    shares: Option<Shares>,
+    pub certificates: Vec<Validity>,
+    /// Why changed files with certificates or tokens are not in use, for each group of them.
+    pub unusable_files: BTreeMap<usize, String>,
+    /// For each member whose settings differ: how.
+    pub different_settings: Vec<String>,
+    pub stuck_move: Option<String>,
+    /// Since when each task that fails has been seen to.
+    pub failing_since: BTreeMap<&'static str, Instant>,
+    pub panicked_tasks: Vec<&'static str>,
+}
+
+impl KvNode {
+    pub fn surroundings(&self) -> MutexGuard<'_, Surroundings> {
+        self.surroundings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The shares for the memory and the disk that the machine has now.
+    pub fn current_shares(&self) -> Shares {
+        self.surroundings().shares.unwrap_or(self.shares)
+    }
+
+    pub fn set_shares(&self, shares: Shares) {
+        self.quota.follow(&shares);
+        self.surroundings().shares = Some(shares);
+    }
+
+    /// The settings that should be the same on all members, by the names that `/config` has for them.
+    pub fn settings_in_force(&self) -> Value {
+        let (shares, settings) = (self.current_shares(), &self.settings);
+        json!({
+            "tokens": settings["tokens"], "client_tls": settings["client_tls"],
+            "encrypted": settings["encrypted"], "value_bytes_max": settings["value_bytes_max"],
+            "election_timeout_ms": settings["election_timeout_ms"], "quota": shares.store,
+            "disk_quota": shares.disk.unwrap_or(0), "history_bytes": shares.history,
+            "token_gate": self.token_gate(),
+        })
+    }
+
+    /// Records how an attempt of a background task has ended. One that keeps failing is a problem of
+    /// the node. `task` completes the sentence "The node cannot ...".
+    pub fn note_attempt(&self, task: &'static str, failure: Option<String>) {
+        self.raft().inspect(|raft| {
+            raft_core::internal::findings(&raft.handle).note_attempt(task, failure)
+        });
+    }
+
+    /// Starts a background task, whose panic would be a problem of the node.
+    pub fn spawn_watched(
+        self: &Arc<KvNode>,
+        task: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (node, work) = (Arc::clone(self), work.boxed());
+        spawn::task(async move {
+            if AssertUnwindSafe(work).catch_unwind().await.is_err() {
+                node.surroundings().panicked_tasks.push(task);
+            }
+        });
+    }
+}

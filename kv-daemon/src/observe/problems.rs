@@ -1,0 +1,235 @@
+//! The one list of what is wrong with a node, or soon will be. `/health`, `kv doctor`, the metric, the
+//! page and the log all show it. `docs/problems.md` has a row for each code.
+
+use std::fmt;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kv_client::json::status::NodeProblem;
+
+use super::{damage, disk, status};
+use crate::admin::members::status::member_statuses;
+use crate::config::memory::resident_bytes;
+use crate::node::{KvNode, RunningRaft};
+use crate::telemetry::prometheus::MetricsWriter;
+
+/// From this share of a quota or of the disk on, there is a warning.
+pub const WARN_PERCENT: u64 = 80;
+
+/// A task that has failed for this long keeps failing.
+const FAILING_TIME: Duration = Duration::from_secs(3);
+
+/// Fewer syncs say little about a disk.
+const SYNCS_MIN: u64 = 1000;
+const MEAN_SYNC_TIME_MAX: Duration = Duration::from_millis(10);
+const LEADER_CHANGES_PER_HOUR_MAX: u64 = 10;
+
+/// Which other field of `/health` shows a problem, if it is the first of its kind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// `status`. The node is not ready.
+    FailsCheck,
+    /// `warning`.
+    Warns,
+    None,
+}
+
+macro_rules! codes {
+    ($($code:ident, $name:literal, $effect:ident, $advice:literal;)*) => {
+        /// In the order of the list.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Code { $($code),* }
+
+        const CODES: &[(Code, &str, Effect, &str)] = &[$((Code::$code, $name, Effect::$effect, $advice)),*];
+    };
+}
+
+codes! {
+    NotServing, "not-serving", FailsCheck, "send clients to the other nodes";
+    NoTokens, "no-tokens", FailsCheck, "start it with the --auth-file of the other members";
+    Storage, "storage", FailsCheck, "delete keys or free some space if the disk is full, and otherwise check the disk";
+    NoLeader, "no-leader", FailsCheck, "a majority of the voters must run, and reach each other";
+    Behind, "behind", FailsCheck, "wait, or look for a slow disk or network if it lasts";
+    ReplicasDiffer, "replicas-differ", Warns, "test the memory of that machine, and keep its old directory";
+    Damage, "damage", Warns, "check the disk; if it does not heal, start the other members, or delete or write the keys";
+    Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
+    Quota, "quota", Warns, "at 100 %, it refuses writes that need more room: delete keys, or raise the quota on all nodes";
+    Disk, "disk", Warns, "at about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk";
+    OldPeer, "old-peer", Warns, "docs/upgrades.md has the steps";
+    TaskFailing, "task-failing", Warns, "remove that cause; the node keeps trying";
+    Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
+    UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
+    MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
+    SettingsDiffer, "settings-differ", Warns, "start all nodes with the same flags, because what clients get depends on the node";
+    MemberDown, "member-down", None, "bring it back, or remove it with kv member remove";
+    SlowDisk, "slow-disk", None, "every write waits for one: use an SSD";
+    LeaderChanges, "leader-changes", None, "look for a slow network or disk, or raise --election-timeout";
+}
+
+pub struct Problem {
+    pub code: Code,
+    pub message: String,
+}
+
+/// Only reads the current state, and waits for nothing.
+pub fn list(node: &KvNode) -> Vec<Problem> {
+    let mut list = Vec::new();
+    let mut add = |code, messages: &mut dyn Iterator<Item = String>| {
+        list.extend(messages.map(|message| Problem { code, message }));
+    };
+    for check in status::checks(node) {
+        // The other checks of a node that is starting follow from the first.
+        let is_telling = node.raft().is_some() || check.name == "node";
+        add(check.code, &mut check.problem.into_iter().filter(|_| is_telling));
+    }
+    let differences = node.integrity().differences.clone();
+    add(Code::ReplicasDiffer, &mut differences.into_iter().map(|it| node.without_secret_keys(it)));
+    add(Code::Damage, &mut damage::unhealed(node).into_iter());
+    add(Code::Memory, &mut memory(node).into_iter());
+    add(Code::Quota, &mut node.quota.usage_from(WARN_PERCENT).into_iter());
+    add(Code::TaskFailing, &mut failing_tasks(node).into_iter());
+    if let Some(raft) = node.raft() {
+        add(Code::Disk, &mut disk::warning(raft).into_iter());
+        add(Code::OldPeer, &mut status::old_peer_warning(raft).into_iter());
+        add(Code::MemberDown, &mut members_down(node, raft).into_iter());
+        let metrics = raft.handle.metrics();
+        add(Code::SlowDisk, &mut slow_disk(metrics.syncs, metrics.sync_micros).into_iter());
+        let changes = leader_changes(metrics.leader_changes, node.started_at.elapsed());
+        add(Code::LeaderChanges, &mut changes.into_iter());
+    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let known = node.surroundings();
+    add(Code::Certificate, &mut known.certificates.iter().filter_map(|it| it.warning(now)));
+    add(Code::UnusableFile, &mut known.unusable_files.values().cloned());
+    add(Code::MoveStuck, &mut known.stuck_move.iter().cloned());
+    add(Code::SettingsDiffer, &mut known.different_settings.iter().cloned());
+    list.sort_by_key(|it| it.code);
+    list.dedup_by(|a, b| a.message == b.message);
+    list
+}
+
+pub fn add_families(text: &mut MetricsWriter, node: &KvNode) {
+    let list = list(node);
+    text.start_family("kv_problems", "gauge", "The entries of each code in the list of /health.");
+    for (code, name, ..) in CODES {
+        text.sample(
+            "kv_problems",
+            &[("code", name)],
+            list.iter().filter(|it| it.code == *code).count(),
+        );
+    }
+}
+
+fn memory(node: &KvNode) -> Option<String> {
+    if node.is_out_of_memory() {
+        return Some(
+            "the process has nearly used up its memory, and refuses writes that need more"
+                .to_owned(),
+        );
+    }
+    let shares = node.current_shares();
+    shares.warning().or_else(|| {
+        let used = resident_bytes().filter(|bytes| shares.limit / 10 * 9 < *bytes)?;
+        Some(format!("the process uses {} of {} MiB of memory", used >> 20, shares.limit >> 20))
+    })
+}
+
+fn failing_tasks(node: &KvNode) -> Vec<String> {
+    let failing = node.raft().map(|it| it.handle.damage_report().failing).unwrap_or_default();
+    let known = &mut *node.surroundings();
+    known.failing_since.retain(|task, _| failing.contains_key(task));
+    let mut messages = Vec::new();
+    for (task, (_, why)) in failing {
+        if FAILING_TIME <= known.failing_since.entry(task).or_insert_with(Instant::now).elapsed() {
+            messages.push(format!("the node cannot {task}: {why}"));
+        }
+    }
+    let panicked = known.panicked_tasks.iter();
+    messages.extend(
+        panicked.map(|task| format!("the node cannot {task} until a restart, because of a bug")),
+    );
+    messages
+}
+
+/// Only the leader hears from all members.
+fn members_down(node: &KvNode, raft: &RunningRaft) -> Vec<String> {
+    let status = raft.handle.status();
+    let members = if status.is_leader() { member_statuses(node, raft) } else { Vec::new() };
+    let risk = match status::failure_tolerance(&status.core.membership, &members) {
+        Some(0) => "; the cluster would not survive another failure",
+        _ => "",
+    };
+    let describe = |it: &kv_client::json::status::MemberStatus| {
+        Some(format!(
+            "{} has a problem with {}: {}{risk}",
+            node.me.name,
+            it.id,
+            it.problem.as_ref()?
+        ))
+    };
+    members.iter().filter_map(describe).collect()
+}
+
+fn slow_disk(sync_count: u64, sync_micros: u64) -> Option<String> {
+    let mean = Duration::from_micros(sync_micros / sync_count.max(1));
+    (SYNCS_MIN <= sync_count && MEAN_SYNC_TIME_MAX < mean)
+        .then(|| format!("a disk sync takes {mean:.1?} on average"))
+}
+
+fn leader_changes(count: u64, uptime: Duration) -> Option<String> {
+    let hours = uptime.as_secs().div_ceil(3600).max(1);
+    (LEADER_CHANGES_PER_HOUR_MAX * hours < count)
+        .then(|| format!("the node has seen {count} leader changes in {hours} h"))
+}
+
+impl Code {
+    pub fn name(self) -> &'static str {
+        CODES[self as usize].1
+    }
+
+    pub fn effect(self) -> Effect {
+        CODES[self as usize].2
+    }
+
+    fn advice(self) -> &'static str {
+        CODES[self as usize].3
+    }
+}
+
+impl Problem {
+    pub fn to_json(&self) -> NodeProblem {
+        NodeProblem::new(self.code.name(), &self.message, self.code.advice())
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_json().fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_docs_have_a_row_for_each_code_and_no_other() {
+        let rows = include_str!("../../../docs/problems.md")
+            .lines()
+            .filter_map(|it| it.strip_prefix("| `"));
+        let documented = Vec::from_iter(rows.filter_map(|it| it.split('`').next()));
+        assert_eq!(documented, Vec::from_iter(CODES.iter().map(|it| it.1)));
+    }
+
+    #[test]
+    fn a_disk_is_slow_only_after_many_syncs() {
+        assert_eq!([slow_disk(999, 999_000_000), slow_disk(1000, 10_000_000)], [None, None]);
+        assert_eq!(slow_disk(1000, 25_000_000).unwrap(), "a disk sync takes 25.0ms on average");
+    }
+
+    #[test]
+    fn leader_changes_count_by_the_hour() {
+        let hours = |count: u64| Duration::from_secs(3600 * count);
+        assert_eq!([leader_changes(10, hours(0)), leader_changes(30, hours(3))], [None, None]);
+        assert!(leader_changes(31, hours(3)).unwrap().contains("31 leader changes in 3 h"));
+    }
+}

@@ -1,0 +1,38 @@
+//! Lets the default quotas follow the memory and the disk, which can change under a running node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::config::added::AddedFlags;
+use crate::node::KvNode;
+use crate::node::ticks::next_tick;
+use crate::spawn;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+pub async fn run(node: Arc<KvNode>, config: Config, added: AddedFlags) {
+    let settings = Arc::new((config, added));
+    while !node.is_stopping() {
+        next_tick(CHECK_INTERVAL).await;
+        let settings = Arc::clone(&settings);
+        let Ok(shares) = spawn::blocking(move || settings.1.shares(&settings.0)).await else {
+            return;
+        };
+        let old = node.current_shares();
+        node.set_shares(shares);
+        for (flag, old, new) in [
+            ("--quota", Some(old.store), Some(shares.store)),
+            ("--disk-quota", old.disk, shares.disk),
+        ] {
+            // The size of some file systems changes a little all the time.
+            if let Some((_, new)) = old.zip(new).filter(|(old, new)| old / 20 < old.abs_diff(*new))
+            {
+                log::info!(
+                    "the machine has changed, and the default of {flag} is now {} MiB",
+                    new >> 20
+                );
+            }
+        }
+    }
+}

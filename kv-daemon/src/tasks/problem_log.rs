@@ -1,0 +1,41 @@
+//! Writes to the log when a [problem](crate::observe::problems) begins, and when it ends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::node::KvNode;
+use crate::node::ticks::next_tick;
+use crate::observe::problems::{self, Code, Effect};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A check fails for a moment at every start and election, which has its own lines.
+const ROUNDS_FOR_CHECKS: u32 = 10;
+
+/// A problem that lasts is logged again after this many rounds, since its details change.
+const ROUNDS_PER_REPEAT: u32 = 3600;
+
+pub async fn run(node: Arc<KvNode>) {
+    // For each code and its number of entries: how many rounds it has lasted.
+    let mut rounds = BTreeMap::<(Code, usize), u32>::new();
+    let first_round =
+        |code: Code| if code.effect() == Effect::FailsCheck { ROUNDS_FOR_CHECKS } else { 1 };
+    while !node.is_stopping() {
+        let (list, mut before) = (problems::list(&node), std::mem::take(&mut rounds));
+        for group in list.chunk_by(|a, b| a.code == b.code) {
+            let (code, key) = (group[0].code, (group[0].code, group.len()));
+            let count = before.remove(&key).unwrap_or(0) + 1;
+            if count % ROUNDS_PER_REPEAT == first_round(code) {
+                group.iter().for_each(|it| log::warn!("{}: {it}", code.name()));
+            }
+            rounds.insert(key, count);
+        }
+        for ((code, _), count) in before {
+            if first_round(code) <= count && list.iter().all(|it| it.code != code) {
+                log::info!("{}: this has ended", code.name());
+            }
+        }
+        next_tick(CHECK_INTERVAL).await;
+    }
+}
