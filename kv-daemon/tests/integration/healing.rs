@@ -405,6 +405,17 @@ fn a_replica_that_differs_from_the_majority_is_named_and_replaced() {
 }
 
 #[test]
+fn replicas_that_differ_without_a_majority_stay_a_problem() {
+    let mut cluster = Cluster::start(2, &["--compare-interval", "1s"]);
+    write(&cluster, 0..20);
+    wait_until("the replicas are compared", || 0 < metric(&cluster, 0, "kv_comparisons_total"));
+    cluster.kill(1);
+    forge(&dir_of(&mut cluster, 1), 15);
+    cluster.start_node(1);
+    cluster.daemon(0).wait_problem("replicas-differ", r#"from "15" to "15""#);
+}
+
+#[test]
 fn a_new_leader_does_not_count_on_a_member_that_has_not_answered() {
     let mut cluster = Cluster::start(3, &[]);
     let old = cluster.wait_leader();

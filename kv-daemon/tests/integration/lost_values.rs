@@ -72,6 +72,7 @@ fn errors_name_a_lost_key_and_deleting_it_ends_them() {
     wait_until("the warning names the key", || {
         health(&cluster, 0)["warning"].to_string().contains("unlucky")
     });
+    cluster.daemon(0).wait_problem("damage", "unlucky");
     assert_eq!(metric(&cluster, 0, "kv_damage_unhealed"), 1);
 
     // The history and the saved answer keep their references.

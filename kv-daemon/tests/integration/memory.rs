@@ -3,6 +3,7 @@
 
 use std::{fs, thread};
 
+use crate::support::cgroup::MemoryLimit;
 use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request};
 use crate::support::one_node::OneNode;
@@ -123,7 +124,9 @@ fn saved_answers_stay_within_their_share() {
 /// The leader has room, but no majority has.
 #[test]
 fn while_snapshots_fail_the_log_keeps_its_share_and_deletes_work() {
-    let mut cluster = Cluster::start(3, &[LONG_ELECTION_TIMEOUT, &["--quota=128MiB"]].concat());
+    let limits = [(); 3].map(|()| MemoryLimit::new(512 * MIB));
+    let mut cluster = Cluster::prepare(3, &[LONG_ELECTION_TIMEOUT, &["--quota=128MiB"]].concat());
+    (0..3).for_each(|i| cluster.start_node_with_wrapper(i, limits[i].wrapper()));
     let leader = cluster.wait_leader();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     // No folder can be made where a file has its name.

@@ -4,10 +4,7 @@
 //! Each disk is a small tmpfs in a mount namespace of its own. The tests are skipped if the system
 //! does not allow such mounts.
 
-use std::fs::{self, File};
-use std::io::{Read as _, Write as _};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::fs;
 
 use serde_json::json;
 
@@ -15,45 +12,12 @@ use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::etcd::post_json;
 use crate::support::http::{Connection, Request};
 use crate::support::kv::kv;
+use crate::support::small_disk::SmallDisk;
 use crate::support::wait_until;
 
 /// Equal values would be stored once.
 fn value(number: u64) -> Vec<u8> {
     number.to_le_bytes().repeat(8 << 10)
-}
-
-/// A file system that outlives restarts of its node. It exists as long as `holder` runs.
-struct SmallDisk {
-    holder: Child,
-    /// `/proc` gives access to the mounts of another process.
-    root: PathBuf,
-}
-
-impl SmallDisk {
-    fn mount(dir: &Path, megabytes: u32) -> Option<SmallDisk> {
-        fs::create_dir_all(dir).expect("the mount point can be created");
-        let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && echo && exec cat");
-        let mut unshare = Command::new("unshare");
-        unshare.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script]).arg(dir);
-        let holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?;
-        let root = format!("/proc/{}/root{}", holder.id(), dir.display()).into();
-        let mut disk = SmallDisk { holder, root };
-        disk.holder.stdout.take()?.read_exact(&mut [0]).is_ok().then_some(disk)
-    }
-
-    /// Takes all free space, as another program would.
-    fn fill(&self) {
-        let mut file =
-            File::options().create(true).append(true).open(self.root.join("filler")).unwrap();
-        while file.write_all(&[1; 4096]).is_ok() {}
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Closes the input of `cat`, which then ends.
-        let _ = self.holder.wait();
-    }
 }
 
 /// Starts a cluster with one encrypted node, and the others plain, on disks of these sizes in MiB.
@@ -119,6 +83,7 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
         kv(&["-p", &port.to_string(), "doctor"]).text().contains("of its disk")
             && 1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}")
     });
+    cluster.daemon(0).wait_problem("storage", "the disk is full");
     cluster.kill(0);
     disks[0].fill();
     cluster.start_node(0);

@@ -146,6 +146,7 @@ fn a_peer_that_runs_ac9c422_is_named_with_the_remedy() {
         (status.matches(remedy).count() == 2).then_some(status)
     });
     assert!(!status.contains("unreachable") && !status.contains("kv recover"), "{status}");
+    node.wait_problem("old-peer", "ac9c422");
     for command in ["health", "doctor"] {
         wait_until(&format!("kv {command} gives the remedy, and no other advice"), || {
             let output = kv(&["-p", &setups[0].port.to_string(), command]);

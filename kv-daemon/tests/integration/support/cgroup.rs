@@ -34,6 +34,14 @@ impl MemoryLimit {
         })
     }
 
+    /// Returns whether there is a group.
+    pub fn change(&self, bytes: usize) -> bool {
+        let Some(dir) = &self.0 else { return false };
+        let file = ["memory.high", "memory.limit_in_bytes"].map(|it| dir.join(it));
+        fs::write(file.iter().find(|it| it.exists()).unwrap(), bytes.to_string()).unwrap();
+        true
+    }
+
     /// A wrapper that runs its arguments in the group.
     pub fn wrapper(&self) -> Command {
         let members = self.0.as_ref().map_or("/dev/null".into(), |dir| dir.join("cgroup.procs"));

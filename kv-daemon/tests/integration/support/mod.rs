@@ -16,11 +16,13 @@
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `name_server` | a simulated host with a name server that the test controls |
 //! | `heavy` | a limit on the tests that keep the processor busy |
-//! | `cgroup` | a limit on the memory of a process |
+//! | `cgroup`, `small_disk` | a limit on the memory of a process; a small file system |
+//! | `certificates`, `problems` | certificates that end soon; the list in `/health` |
 //! | `files`, `random` | damaged files, random numbers |
 //! | `command`, `process`, `log`, `sandbox` | from `kv-harness`: any process, its output, a directory and ports |
 
 pub mod browser;
+pub mod certificates;
 pub mod cgroup;
 pub mod cluster;
 pub mod daemon;
@@ -39,8 +41,10 @@ pub mod members;
 pub mod name_server;
 pub mod one_node;
 pub mod peers;
+pub mod problems;
 pub mod random;
 pub mod sharded_clusters;
+pub mod small_disk;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
