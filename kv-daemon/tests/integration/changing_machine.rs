@@ -73,7 +73,7 @@ fn a_single_node_makes_its_files_again_from_memory() {
 
 #[test]
 fn a_member_fetches_deleted_values_without_being_asked_for_them() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &["--scrub-interval=0s"]);
     cluster.put(0, "/kv/a", &value(1, 5000));
     cluster.get(1, "/kv/a");
     cluster.take_snapshot(1);
