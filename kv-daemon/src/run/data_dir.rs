@@ -1,4 +1,4 @@
-//! Opens the data directory, and notices if it is deleted.
+//! Opens the data directory, and notices if it is moved or deleted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -58,10 +58,9 @@ pub fn open_dir(
         .map_err(|error| storage_error_exit(&error))
 }
 
-/// Waits until somebody has deleted the data directory, and returns the `Exit` for that case. The
-/// node gets the data from the other members after a restart. The only voter never exits: it writes
-/// its files again.
-pub async fn wait_for_dir_deletion(
+/// Waits until somebody has moved or deleted the data directory, and returns the `Exit` for that case.
+/// The only voter does not exit after a deletion: it writes its files again.
+pub async fn wait_for_dir_loss(
     disk: &Arc<dyn Disk>,
     handle: &Handle<SharedStore>,
 ) -> Result<Exit, Exit> {
@@ -69,16 +68,25 @@ pub async fn wait_for_dir_deletion(
         next_tick(DIR_CHECK_INTERVAL).await;
         let (files, has_others) =
             (Arc::clone(disk), handle.status().core.membership.voters().len() != 1);
-        if has_others && run_blocking(move || is_deleted(&*files)).await? {
-            return Ok(Exit {
-                code: 15,
-                message: format!(
-                    "the data directory {} was deleted while the node was running: restart the node, \
-                     and it will get the data from the other members",
-                    disk.display_path("").trim_end_matches('/')
+        let (what, advice) =
+            match run_blocking(move || (files.is_moved(), has_others && is_deleted(&*files)))
+                .await?
+            {
+                (true, _) => (
+                    "moved or unmounted",
+                    "it has all data, so put it back, or name its new place with --data-dir",
                 ),
-            });
-        }
+                (_, true) => {
+                    ("deleted", "restart the node, and it will get the data from the other members")
+                }
+                _ => continue,
+            };
+        let dir = disk.display_path("");
+        let message = format!(
+            "the data directory {} was {what} while the node was running: {advice}",
+            dir.trim_end_matches('/')
+        );
+        return Ok(Exit { code: 15, message });
     }
 }
 

@@ -12,7 +12,7 @@ use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
 
 use super::damaged_dir::open_kept_dir;
-use super::data_dir::{load_cluster, wait_for_dir_deletion};
+use super::data_dir::{load_cluster, wait_for_dir_loss};
 use super::exit::{Exit, node_failure_exit, open_error_exit, storage_error_exit};
 use super::{DamagedDir, SharedRaftNode, repair, run_blocking};
 use crate::cluster::transport::levels::Program;
@@ -173,7 +173,7 @@ impl NodeTask {
                 tokio::time::sleep(2 * compare::POLL_INTERVAL).await;
                 Ok(exit)
             }
-            exit = wait_for_dir_deletion(&watched_disk, &handle) => exit,
+            exit = wait_for_dir_loss(&watched_disk, &handle) => exit,
         }
     }
 

@@ -9,7 +9,7 @@ use std::process::Command;
 use crate::support::certificates::peer_flags;
 use crate::support::cgroup::MemoryLimit;
 use crate::support::cluster::Cluster;
-use crate::support::daemon::Setup;
+use crate::support::daemon::{Exit, Setup};
 use crate::support::http::Request;
 use crate::support::kv::{kv, kv_output, spawn_kv};
 use crate::support::sandbox::Sandbox;
@@ -44,7 +44,7 @@ fn a_single_node_makes_its_files_again_from_memory() {
             "rm -f META LOCK KEY",
             "mv wal old && cp -r old wal; rm -r old",
             "for log in wal/*.log; do : > $log; done",
-            "mv ../node1 ../gone",
+            "rm -r ../node1",
         ];
         for (number, script) in scripts.into_iter().enumerate() {
             cluster.put(0, &format!("/kv/before{number}"), b"1");
@@ -69,6 +69,22 @@ fn a_single_node_makes_its_files_again_from_memory() {
             assert_eq!(count, 2 * (number + 1), "{script}");
         }
     }
+}
+
+#[test]
+fn a_directory_that_is_moved_stays_whole() {
+    let mut cluster = start(1, &[]);
+    cluster.put(0, "/kv/a", &value(1, 5000));
+    cluster.take_snapshot(0);
+    shell(cluster.sandbox.root(), "mv node1 moved");
+    let put = cluster.daemon(0).call(&Request::put("/kv/b", b"2"));
+    assert_eq!(cluster.daemon(0).wait(), Exit::Code(15));
+    assert!(cluster.daemon(0).stderr().contains("moved or unmounted"));
+    cluster.kill(0);
+    shell(cluster.sandbox.root(), "test ! -e node1 && mv moved node1");
+    restart(&mut cluster, 0);
+    assert!(cluster.get(0, "/kv/a") == value(1, 5000));
+    assert!(!put.is_ok_and(|it| it.status == 201) || cluster.get(0, "/kv/b") == b"2");
 }
 
 #[test]

@@ -10,10 +10,12 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 use self::open_file::OpenFile;
 use super::error::{StorageError, is_unreadable};
 use super::format::PAGE;
+use crate::values::lock;
 
 /// A large file is written, or truncated, in steps of this size, with a sync after each step.
 ///
@@ -65,6 +67,11 @@ pub trait Disk: Send + Sync + 'static {
     #[doc(hidden)]
     fn mend(&self) -> Option<String> {
         None
+    }
+    /// Whether the directory still exists, but no longer at its path. Nothing more is written then.
+    #[doc(hidden)]
+    fn is_moved(&self) -> bool {
+        false
     }
     /// An id of the file system that holds a folder, and its free bytes.
     #[doc(hidden)]
@@ -272,6 +279,8 @@ impl dyn DiskFile + '_ {
 pub struct FileDisk {
     root: PathBuf,
     read_only: bool,
+    /// The directory that `root` led to when it was opened or last made.
+    opened: Arc<Mutex<Option<File>>>,
 }
 
 impl FileDisk {
@@ -279,13 +288,14 @@ impl FileDisk {
     pub fn open(root: impl Into<PathBuf>) -> io::Result<FileDisk> {
         let root = root.into();
         create_dir_durably(&root)?;
-        Ok(FileDisk { root, read_only: false })
+        let opened = Arc::new(Mutex::new(File::open(&root).ok()));
+        Ok(FileDisk { root, read_only: false, opened })
     }
 
     /// Opens the directory `root` read-only: it can be read and locked, and every write
     /// fails. Also works if the file system is mounted read-only.
     pub fn read_only(root: impl Into<PathBuf>) -> FileDisk {
-        FileDisk { root: root.into(), read_only: true }
+        FileDisk { root: root.into(), read_only: true, opened: Arc::default() }
     }
 
     fn full_path(&self, path: &str) -> PathBuf {
@@ -295,6 +305,9 @@ impl FileDisk {
     fn check_writable(&self) -> io::Result<()> {
         match self.read_only {
             true => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+            false if self.is_moved() => {
+                Err(io::Error::other("the directory was moved or unmounted"))
+            }
             false => Ok(()),
         }
     }
@@ -387,7 +400,9 @@ impl Disk for FileDisk {
     fn create_dir(&self, dir: &str) -> io::Result<()> {
         self.check_writable()?;
         if dir.is_empty() {
-            return create_dir_durably(&self.root);
+            create_dir_durably(&self.root)?;
+            *lock(&self.opened) = File::open(&self.root).ok();
+            return Ok(());
         }
         match DirBuilder::new().mode(DIR_MODE).create(self.full_path(dir)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -432,6 +447,19 @@ impl Disk for FileDisk {
 
     fn free_bytes(&self) -> Option<u64> {
         self.file_system(super::WAL_DIR).map(|(_, free_bytes)| free_bytes)
+    }
+
+    fn is_moved(&self) -> bool {
+        // In this order, a directory that is deleted meanwhile does not count.
+        let at_path = fs::metadata(&self.root).map(|it| (it.dev(), it.ino()));
+        let opened = lock(&self.opened).as_ref().and_then(|it| it.metadata().ok());
+        opened.is_some_and(|opened| {
+            opened.nlink() != 0
+                && match at_path {
+                    Ok(id) => id != (opened.dev(), opened.ino()),
+                    Err(error) => error.kind() == io::ErrorKind::NotFound,
+                }
+        })
     }
 
     fn file_system(&self, dir: &str) -> Option<(u64, u64)> {

@@ -18,10 +18,11 @@ pub fn is_deleted(disk: &dyn Disk) -> bool {
 }
 
 /// Checks all files. A directory that [is deleted](is_deleted) as a whole is made again only if
-/// `is_only_copy`: otherwise the node should end, and come back as a new one.
+/// `is_only_copy`: otherwise the node should end, and come back as a new one. One that was moved is
+/// whole where it is, and must stay so.
 pub fn check_presence(snapshots: &SnapshotStore, meta: &LevelMark, is_only_copy: bool) {
     let (disk, findings) = (snapshots.disk(), snapshots.findings());
-    if !is_only_copy && is_deleted(disk) {
+    if disk.is_moved() || !is_only_copy && is_deleted(disk) {
         return;
     }
     let remade = meta.remake_missing();

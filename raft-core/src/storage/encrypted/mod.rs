@@ -250,6 +250,10 @@ impl Disk for EncryptedDisk {
         lock(mended).take()
     }
 
+    fn is_moved(&self) -> bool {
+        self.inner.is_moved()
+    }
+
     fn file_system(&self, dir: &str) -> Option<(u64, u64)> {
         self.inner.file_system(dir)
     }
