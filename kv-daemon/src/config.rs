@@ -432,6 +432,17 @@ impl Config {
         )
     }
 
+    /// Says why, if the data directory or one of its folders exists and cannot be written.
+    pub(crate) fn unwritable_folder(&self) -> Option<String> {
+        use rustix::fs::{Access, access};
+        ["", "wal", "snap", "values"].into_iter().find_map(|name| {
+            let path = self.data_dir.join(name);
+            let error =
+                access(&path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).err()?;
+            (error != rustix::io::Errno::NOENT).then(|| format!("{}: {error}", path.display()))
+        })
+    }
+
     /// Whether a node has been started on the data directory before.
     pub(crate) fn has_data_dir(&self) -> bool {
         self.data_dir.join(raft_core::storage::meta::META_FILE).exists()

@@ -2,6 +2,7 @@
 //! change or remove it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -22,7 +23,7 @@ use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
 use crate::storage::snapshot::SnapshotStore;
 use crate::types::Time;
-use crate::values::{ValueId, ValueStore};
+use crate::values::{ValueId, ValueStore, lock};
 
 /// Makes a new replica watch out for damage in its directory, and for being an old copy.
 pub fn guard_disk<S: StateMachine>(
@@ -41,6 +42,11 @@ pub fn call_state_in_passes(node: &mut OpenedNode) {
 /// The damage of a node, and its background tasks that fail.
 pub fn findings<S: StateMachine>(node: &Handle<S>) -> &Findings {
     &node.shared.findings
+}
+
+/// For how long the log has been waiting for the disk.
+pub fn disk_wait<S: StateMachine>(node: &Handle<S>) -> Duration {
+    lock(&node.shared.wal_busy_since).map_or(Duration::ZERO, |since| node.now().since(since))
 }
 
 /// Looks for deleted files now, as the node does every second. Waits for the disk.

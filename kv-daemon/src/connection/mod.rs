@@ -29,5 +29,5 @@ pub mod open_files;
 pub mod routing;
 pub mod timeouts;
 pub mod tls;
-pub mod validity;
+mod validity;
 pub mod workers;

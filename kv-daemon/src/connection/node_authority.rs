@@ -11,7 +11,9 @@ use rustls::{CertificateError, Error, RootCertStore};
 use super::validity::Validity;
 use crate::config::security::SecurityConfig;
 use kv_client::reloadable::Reloadable;
-use kv_client::tls::{ChainCheck, crypto_provider, read_authorities, read_certificate_and_key};
+use kv_client::tls::{
+    CertificateFiles, ChainCheck, crypto_provider, read_authorities, read_certificate_and_key,
+};
 use kv_client::tls_errors::certificate_problem;
 
 #[derive(Debug)]
@@ -21,6 +23,8 @@ pub struct Authorities {
     of_nodes: RootCertStore,
     of_clients: RootCertStore,
     pub validities: Vec<Validity>,
+    /// Why others would refuse the certificates of this node, apart from their times.
+    pub flaws: Vec<String>,
 }
 
 impl NodeAuthority {
@@ -32,7 +36,7 @@ impl NodeAuthority {
         let of_nodes =
             config.node_tls.iter().flat_map(|it| [&it.ca_file, &it.own.certificate, &it.own.key]);
         let (paths, config) = (of_clients.chain(of_nodes).cloned().collect(), config.clone());
-        let load = move || Authorities::read(&config).inspect(|it| it.warn_about_own(&config));
+        let load = move || Authorities::read(&config).map(|it| it.with_own(&config));
         Reloadable::load(paths, load).map(NodeAuthority)
     }
 }
@@ -53,7 +57,8 @@ impl Authorities {
         let authorities = Authorities {
             of_nodes: read(config.node_tls.as_ref().map(|it| &it.ca_file))?,
             of_clients: read(config.client_tls.as_ref().and_then(|(_, ca)| ca.as_ref()))?,
-            validities: Validity::of_files(config),
+            validities: Vec::new(),
+            flaws: Vec::new(),
         };
         if authorities.has_client_key(&authorities.of_nodes) {
             let why = "--tls-client-ca and --peer-ca have the same authority, so every client could \
@@ -90,26 +95,52 @@ impl Authorities {
         verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map(drop)
     }
 
-    /// Only warns, because the other side decides: it may have other CAs, or another clock.
-    fn warn_about_own(&self, config: &SecurityConfig) {
-        if let Some((own, _)) = &config.client_tls
-            && let Ok((chain, _)) = read_certificate_and_key(own)
-            && let Err(Error::InvalidCertificate(why)) =
-                verify_server(&chain, &RootCertStore::empty())
-            && why != CertificateError::UnknownIssuer
-        {
-            let problem = certificate_problem(&why, "the clients' --ca");
-            log::warn!("--tls-cert {} {problem}", own.certificate.display());
+    /// Examines the certificates of this node. Only warns, because the other side decides: it may have
+    /// other CAs, or another clock.
+    fn with_own(self, config: &SecurityConfig) -> Authorities {
+        let chain_of = |own: &CertificateFiles| read_certificate_and_key(own).ok().map(|it| it.0);
+        let of_clients = config.client_tls.as_ref().and_then(|(own, _)| {
+            match verify_server(&chain_of(own)?, &RootCertStore::empty()) {
+                Err(Error::InvalidCertificate(why)) if why != CertificateError::UnknownIssuer => {
+                    Some((
+                        "--tls-cert",
+                        own,
+                        certificate_problem(&why, "the clients' --ca"),
+                        is_timing(&why),
+                    ))
+                }
+                _ => None,
+            }
+        });
+        let of_nodes = config.node_tls.as_ref().map(|it| &it.own).and_then(|own| {
+            let chain = chain_of(own)?;
+            let (problem, is_timing) = match self.verify_node(&chain) {
+                Err(Error::InvalidCertificate(why)) => {
+                    (certificate_problem(&why, "--peer-ca"), is_timing(&why))
+                }
+                _ if self.is_client(&chain) => {
+                    ("is from --tls-client-ca: nodes need another CA".into(), false)
+                }
+                _ => return None,
+            };
+            Some(("--peer-cert", own, problem, is_timing))
+        });
+        let mut flaws = Vec::new();
+        for (flag, own, problem, is_timing) in of_clients.into_iter().chain(of_nodes) {
+            let flaw = format!("{flag} {} {problem}", own.certificate.display());
+            // `--check` has no list of problems.
+            log::warn!("{flaw}");
+            flaws.extend((!is_timing).then_some(flaw));
         }
-        let Some(own) = config.node_tls.as_ref().map(|it| &it.own) else { return };
-        let Ok((chain, _)) = read_certificate_and_key(own) else { return };
-        let problem = match self.verify_node(&chain) {
-            Err(Error::InvalidCertificate(why)) => certificate_problem(&why, "--peer-ca"),
-            _ if self.is_client(&chain) => "is from --tls-client-ca: nodes need another CA".into(),
-            _ => return,
-        };
-        log::warn!("--peer-cert {} {problem}", own.certificate.display());
+        Authorities { validities: Validity::of_files(config), flaws, ..self }
     }
+}
+
+fn is_timing(error: &CertificateError) -> bool {
+    matches!(
+        error,
+        CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }
+    )
 }
 
 fn verify_server(chain: &[CertificateDer<'_>], roots: &RootCertStore) -> Result<(), Error> {

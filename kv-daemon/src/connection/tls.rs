@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustls::ServerConfig;
+use rustls::pki_types::UnixTime;
 use rustls::server::{Acceptor, WebPkiClientVerifier};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -20,7 +21,6 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::node_authority::{Authorities, NodeAuthority};
-use super::validity::Validity;
 use crate::config::security::{PeerCertificates, SecurityConfig};
 use kv_client::reloadable::Reloadable;
 use kv_client::stream::Stream;
@@ -126,9 +126,15 @@ impl ConnectionSecurity {
             .map(|it| Some(it.as_ref()?.reload_if_changed()))
     }
 
-    /// When the certificates of this node and its CAs are valid.
-    pub fn validities(&self) -> Vec<Validity> {
-        self.node_authority.0.get().validities.clone()
+    /// What is wrong with the certificates of this node and its CAs, or soon will be.
+    pub fn warnings(&self) -> Vec<String> {
+        let (known, now) = (self.node_authority.0.get(), UnixTime::now().as_secs());
+        known
+            .validities
+            .iter()
+            .filter_map(|it| it.warning(now))
+            .chain(known.flaws.clone())
+            .collect()
     }
 
     /// Finds out who has opened a connection, and completes the TLS handshake if there is one. A

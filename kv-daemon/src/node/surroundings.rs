@@ -10,20 +10,19 @@ use serde_json::{Value, json};
 
 use super::KvNode;
 use crate::config::memory::Shares;
-use crate::connection::validity::Validity;
 use crate::spawn;
 
 #[derive(Default)]
 pub struct Surroundings {
     shares: Option<Shares>,
-    pub certificates: Vec<Validity>,
+    pub certificates: Vec<String>,
     /// Why changed files with certificates or tokens are not in use, for each group of them.
     pub unusable_files: BTreeMap<usize, String>,
     /// For each member whose settings differ: how.
     pub different_settings: Vec<String>,
     pub stuck_move: Option<String>,
-    /// Since when each task that fails has been seen to.
-    pub failing_since: BTreeMap<&'static str, Instant>,
+    /// For each task that fails: when its first failure was seen, and the number and time of the last.
+    pub failures: BTreeMap<&'static str, (Instant, u64, Instant)>,
     pub panicked_tasks: Vec<&'static str>,
 }
 

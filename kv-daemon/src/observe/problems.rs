@@ -2,7 +2,7 @@
 //! page and the log all show it. `docs/problems.md` has a row for each code.
 
 use std::fmt;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use kv_client::json::status::NodeProblem;
 
@@ -17,6 +17,9 @@ pub const WARN_PERCENT: u64 = 80;
 
 /// A task that has failed for this long keeps failing.
 const FAILING_TIME: Duration = Duration::from_secs(3);
+
+/// Work that is due is tried more often than this. What has failed only on request is forgotten.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(35);
 
 /// Fewer syncs say little about a disk.
 const SYNCS_MIN: u64 = 1000;
@@ -50,16 +53,16 @@ codes! {
     NoLeader, "no-leader", FailsCheck, "a majority of the voters must run, and reach each other";
     Behind, "behind", FailsCheck, "wait, or look for a slow disk or network if it lasts";
     ReplicasDiffer, "replicas-differ", Warns, "test the memory of that machine, and keep its old directory";
-    Damage, "damage", Warns, "check the disk; if it does not heal, start the other members, or delete or write the keys";
+    Damage, "damage", Warns, "check the disk, and that all its volumes are mounted; if it does not heal, start the other members, or else delete or write the keys";
     Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
     Quota, "quota", Warns, "at 100 %, it refuses writes that need more room: delete keys, or raise the quota on all nodes";
     Disk, "disk", Warns, "at about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk";
     OldPeer, "old-peer", Warns, "docs/upgrades.md has the steps";
-    TaskFailing, "task-failing", Warns, "remove that cause; the node keeps trying";
+    TaskFailing, "task-failing", Warns, "remove that cause";
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
-    SettingsDiffer, "settings-differ", Warns, "start all nodes with the same flags, because what clients get depends on the node";
+    SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
     MemberDown, "member-down", None, "bring it back, or remove it with kv member remove";
     SlowDisk, "slow-disk", None, "every write waits for one: use an SSD";
     LeaderChanges, "leader-changes", None, "look for a slow network or disk, or raise --election-timeout";
@@ -96,9 +99,8 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
         let changes = leader_changes(metrics.leader_changes, node.started_at.elapsed());
         add(Code::LeaderChanges, &mut changes.into_iter());
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let known = node.surroundings();
-    add(Code::Certificate, &mut known.certificates.iter().filter_map(|it| it.warning(now)));
+    add(Code::Certificate, &mut known.certificates.iter().cloned());
     add(Code::UnusableFile, &mut known.unusable_files.values().cloned());
     add(Code::MoveStuck, &mut known.stuck_move.iter().cloned());
     add(Code::SettingsDiffer, &mut known.different_settings.iter().cloned());
@@ -136,10 +138,16 @@ fn memory(node: &KvNode) -> Option<String> {
 fn failing_tasks(node: &KvNode) -> Vec<String> {
     let failing = node.raft().map(|it| it.handle.damage_report().failing).unwrap_or_default();
     let known = &mut *node.surroundings();
-    known.failing_since.retain(|task, _| failing.contains_key(task));
+    known.failures.retain(|task, _| failing.contains_key(task));
     let mut messages = Vec::new();
-    for (task, (_, why)) in failing {
-        if FAILING_TIME <= known.failing_since.entry(task).or_insert_with(Instant::now).elapsed() {
+    for (task, (count, why)) in failing {
+        let now = Instant::now();
+        let (first_at, last_count, last_at) =
+            known.failures.entry(task).or_insert((now, count, now));
+        if std::mem::replace(last_count, count) != count {
+            *last_at = now;
+        }
+        if FAILING_TIME <= now - *first_at && now - *last_at < FAILURE_LIFETIME {
             messages.push(format!("the node cannot {task}: {why}"));
         }
     }

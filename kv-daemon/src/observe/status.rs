@@ -1,9 +1,12 @@
 //! Reports the status of a node: the bodies of `/health`, `/cluster/status`, `/config` and `/`, and
 //! the checks of `/readyz`. These functions only read the current state, and wait for nothing.
 
+use std::time::Duration;
+
 use kv_client::json::status::{ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig};
 use kv_service::request::Reason;
 use raft_core::cluster::Standing;
+use raft_core::internal::disk_wait;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
@@ -15,6 +18,9 @@ use crate::admin::members::status::{member_statuses, role_name};
 use crate::compat;
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::members::{node_id_hex, will_become_voter};
+
+/// After this long, requests have reached their default timeout.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -88,7 +94,9 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
         (None, false) => Some("the disk is full: refusing writes, still serving reads".to_owned()),
-        (None, true) => None,
+        (None, true) => Some(disk_wait(&raft.handle))
+            .filter(|it| DISK_WAIT_MAX < *it)
+            .map(|it| format!("the disk has not finished a write for {} s", it.as_secs())),
     };
     let leader_problem = status.leader().is_none().then(|| explain_no_leader(node, raft, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);

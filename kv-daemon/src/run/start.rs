@@ -182,7 +182,7 @@ async fn refresh_files(shared: Arc<Shared>, security: Arc<ConnectionSecurity>) {
             [(what, of_clients), (what, of_nodes), (what, of_peers), ("the tokens", tokens)];
         {
             let mut known = shared.node.surroundings();
-            known.certificates = security.validities();
+            known.certificates = security.warnings();
             for (number, (what, result)) in results.into_iter().enumerate() {
                 match result {
                     None | Some(Ok(false)) => {}

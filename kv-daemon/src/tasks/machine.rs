@@ -1,4 +1,5 @@
-//! Lets the default quotas follow the memory and the disk, which can change under a running node.
+//! Lets the default quotas follow the memory and the disk, which can change under a running node, and
+//! notices if the node may no longer write to its folders.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +17,9 @@ pub async fn run(node: Arc<KvNode>, config: Config, added: AddedFlags) {
     while !node.is_stopping() {
         next_tick(CHECK_INTERVAL).await;
         let settings = Arc::clone(&settings);
-        let Ok(shares) = spawn::blocking(move || settings.1.shares(&settings.0)).await else {
-            return;
-        };
+        let measure = move || (settings.1.shares(&settings.0), settings.0.unwritable_folder());
+        let Ok((shares, unwritable)) = spawn::blocking(measure).await else { return };
+        node.note_attempt("write to its data directory", unwritable);
         let old = node.current_shares();
         node.set_shares(shares);
         for (flag, old, new) in [

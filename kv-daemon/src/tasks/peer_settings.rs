@@ -101,7 +101,15 @@ fn access_of(settings: &Value) -> (bool, TokenGate) {
 fn difference(own: &Value, other: &Value) -> Option<String> {
     let describe = |(name, flag): &(&str, &str)| match (&other[name], &own[name]) {
         (Value::Bool(there), Value::Bool(here)) if there != here => {
-            Some(format!("{flag} (only {})", if *there { "there" } else { "here" }))
+            let (with, without) =
+                if *there { ("there", "this node") } else { ("here", "that node") };
+            let is_open = [own, other].iter().all(|it| access_of(it).1 == TokenGate::Open);
+            Some(match *name == "tokens" && is_open {
+                true => {
+                    format!("{flag} (only {with}), so {without} serves all keys without a token")
+                }
+                false => format!("{flag} (only {with})"),
+            })
         }
         (there, here) => {
             let (there, here) = there.as_u64().zip(here.as_u64())?;

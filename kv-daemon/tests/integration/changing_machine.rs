@@ -244,6 +244,9 @@ fn a_check_fails_where_the_start_would() {
     );
     shell(cluster.sandbox.root(), "! ls -a | grep -q -e kv-check -e new");
 
+    let below_file = Setup { data_dir: key.join("node"), ..new };
+    assert_eq!(check(&below_file, &[]).code, Some(1));
+
     assert_eq!(check(&old, &[]).code, Some(0), "the node may be running");
     cluster.stop(0);
     assert_eq!(check(&old, &[]).code, Some(0));

@@ -30,7 +30,9 @@ fn a_task_that_keeps_failing_shows_everywhere_until_it_works() {
     let problem = cluster.daemon(0).wait_problem("task-failing", "cannot write a snapshot");
     let message = problem["message"].as_str().unwrap();
     let health = cluster.call(0, &Request::get("/health"));
-    assert!(health.status == 200 && health.json()["warning"].as_str().unwrap().contains(message));
+    assert!(health.status == 200 && health.text().contains(message));
+    assert!(health.json()["warning"].as_str().unwrap().starts_with("the node cannot write"));
+    cluster.daemon(0).wait_problem("task-failing", "write to its data directory");
     assert!(doctor(&cluster).contains("node1: task-failing: the node cannot write a snapshot"));
     assert_ne!(metric(&cluster, 0, "kv_problems{code=\"task-failing\"}"), 0);
     cluster.daemon(0).wait_for_log_text("task-failing: the node cannot write a snapshot");
@@ -114,6 +116,12 @@ fn a_certificate_is_a_problem_before_its_end_and_after_it() {
     issue_for_node(&dir, -3 * 3600);
     cluster.daemon(0).wait_problem("certificate", "node.pem has expired 3 hours ago");
     assert!(doctor(&cluster).contains("certificate: --peer-cert"));
+    let other_dir = cluster.sandbox.path("other");
+    peer_flags(&other_dir);
+    ["node.pem", "node-key.pem"]
+        .iter()
+        .for_each(|it| _ = fs::copy(other_dir.join(it), dir.join(it)).unwrap());
+    cluster.daemon(0).wait_problem("certificate", "unknown issuer");
     fs::write(dir.join("node.pem"), "no certificate").unwrap();
     cluster.daemon(0).wait_problem("unusable-file", "node.pem");
     peer_flags(&dir);

@@ -248,8 +248,11 @@ impl WalWriter {
         if let Some(new_segment) = new_segment {
             self.log_writer.adopt_segment(clock.now(), new_segment);
         }
-        let WriteResult { written, inputs } =
-            self.log_writer.run_due_writes(clock.now(), writes, is_last_batch)?;
+        let now = clock.now();
+        *lock(&shared.wal_busy_since) = Some(now);
+        let result = self.log_writer.run_due_writes(now, writes, is_last_batch);
+        *lock(&shared.wal_busy_since) = None;
+        let WriteResult { written, inputs } = result?;
         if let Some((report, writes)) = written {
             self.last_sync_duration = report.sync_duration;
             self.record_batch_metrics(shared, &report, writes.len() as u64);
