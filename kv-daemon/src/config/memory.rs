@@ -54,9 +54,9 @@ pub fn has_headroom(shares: &Shares, bytes: u64) -> bool {
     }
 }
 
-/// Whether the process uses less than three quarters of its limit right now.
-pub fn has_plenty(shares: &Shares) -> bool {
-    resident_bytes().is_none_or(|bytes| bytes < updated(shares).limit / 4 * 3)
+/// Whether the process uses less than three quarters of its limit with `more_bytes`.
+pub fn has_plenty(shares: &Shares, more_bytes: u64) -> bool {
+    resident_bytes().is_none_or(|bytes| bytes + more_bytes < updated(shares).limit / 4 * 3)
 }
 
 /// Whether a start may keep freed memory and use huge pages, which is faster.

@@ -145,6 +145,12 @@ impl MemoryBudget {
         self.shares.as_ref().is_none_or(|shares| memory::has_headroom(shares, bytes))
     }
 
+    /// Whether the answer to a write may take `bytes` beyond the budget. The write cannot be taken
+    /// back, so its answer gets what the other shares leave unused.
+    pub fn has_plenty(&self, bytes: u64) -> bool {
+        self.shares.as_ref().is_some_and(|shares| memory::has_plenty(shares, bytes))
+    }
+
     /// How much of the budget a response of this size takes. One that is too large counts less than
     /// its size, or else a large value could never be read.
     pub(super) fn charge_for(&self, bytes: u64) -> Result<u64, BodyError> {
@@ -173,7 +179,7 @@ impl MemoryBudget {
         timeout: Duration,
     ) -> Result<(), BodyError> {
         // Large uploads must not hold up small ones while the process has memory to spare.
-        let may_pass = || is_small && self.shares.is_some_and(|it| memory::has_plenty(&it));
+        let may_pass = || is_small && self.has_plenty(0);
         if self.try_enlarge_upload(share, bytes) || may_pass() {
             return Ok(());
         }

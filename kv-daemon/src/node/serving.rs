@@ -38,6 +38,9 @@ pub const FORWARD_GRACE: Duration = Duration::from_millis(200);
 /// crashed.
 const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long an answer of the leader waits until this node has its values.
+const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
+
 /// Where a request comes from. The default is a client without a shard map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequestOrigin {
@@ -378,6 +381,12 @@ async fn without_copies(
     request: Request,
     answer: Answer,
 ) -> Result<Answer, Fault> {
+    // The values were written before this transaction, but may not be applied here yet.
+    let revision = if let Answer::Transaction(it) = &answer { it.revision } else { 0 };
+    let deadline = Instant::now() + APPLY_WAIT_MAX;
+    while raft.store.revision() + 1 < revision && Instant::now() < deadline {
+        tokio::time::sleep(RECHECK_INTERVAL / 5).await;
+    }
     let view = raft.store.view();
     let replacing = raft.reader.run_with(answer, move |answer| {
         replace_copies(&view, &request, answer, SMALL_BODY_BYTES as usize);

@@ -86,17 +86,25 @@ fn unread_answers_of_writes_hold_no_values_from_files() {
     }
 }
 
-/// Regression: the answer to a write was kept although the share was used up.
+/// Regression: the answer to a write was kept although the memory was used up.
 #[test]
-fn unread_answers_of_writes_stay_within_the_share_for_responses() {
+#[cfg(target_os = "linux")]
+fn unread_answers_of_writes_stay_within_the_memory_limit() {
+    let _heavy = HeavyTest::begin();
     let LimitedCluster { cluster, .. } = &LimitedCluster::start(1, &["--max-level=2"]);
     cluster.put(0, "/kv/a", &vec![b'x'; 11 * MIB]);
     let write = || Request::post("/txn?timeout=1m", GET_AND_PUT);
-    let unread = [(); 2].map(|()| begin(cluster.ports()[0], write()));
-    assert_eq!(unread[0].0, "200");
-    let refusal = cluster.call(0, &write());
-    assert_eq!(refusal.status, 503);
-    assert_eq!(refusal.json()["outcome"], "unknown");
+    let (mut unread, mut answers) =
+        (Vec::new(), (0..60).map(|_| begin(cluster.ports()[0], write())));
+    let (status, headers, mut refused) = loop {
+        match answers.next().expect("an answer is refused") {
+            answer if answer.0 == "200" => unread.push(answer),
+            refusal => break refusal,
+        }
+    };
+    let refusal: Value = serde_json::from_slice(&refused.read_body(&headers).unwrap()).unwrap();
+    assert_eq!((&*status, &refusal["outcome"]), ("503", &json!("unknown")));
+    assert!((4..40).contains(&unread.len()), "{} answers of 11 MiB", unread.len());
     drop(unread);
     wait_until("the memory is free again", || used_bytes(cluster, 0, "responses") == 0);
 }

@@ -208,7 +208,15 @@ pub async fn encode_only_response(
     large_values: LargeValues,
 ) -> Result<OnlyResponse, Status> {
     let bytes = memory_bytes_of(context.encoding, &response);
-    let reserve = |bytes| context.allowance.reserve(bytes).ok_or_else(no_memory_for_response);
+    let reserve = |bytes: usize| {
+        let may_exceed = || {
+            context.method.may_write() && context.shared.response_budget.has_plenty(bytes as u64)
+        };
+        let memory = context.allowance.reserve(bytes);
+        memory
+            .or_else(|| may_exceed().then(|| context.allowance.empty_reservation()))
+            .ok_or_else(no_memory_for_response)
+    };
     if large_values.is_empty() {
         let memory = (UNRESERVED_RESPONSE_BYTES_MAX < bytes).then(|| reserve(bytes)).transpose()?;
         return Ok(OnlyResponse::Whole(encode(context, response, memory).await));

@@ -83,7 +83,7 @@ impl JsonBody<'_> {
         let charge = bytes.min(budget.charge_bytes_max());
         let fits = budget.enlarge(&mut self.share, charge).is_ok()
             && (charge == bytes || budget.has_headroom(CHUNK_BYTES as u64));
-        if !fits {
+        if !(fits || self.is_write && budget.has_plenty(CHUNK_BYTES as u64)) {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         self.full_chunks.push(mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES)));
