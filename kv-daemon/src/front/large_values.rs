@@ -80,8 +80,13 @@ impl LargeValues {
             taken.values.extend(is_large(record).then(|| LargeValue::new(raft, record, form)));
         });
         if !taken.is_empty() {
-            for value in &mut taken.values {
-                Box::pin(value.measure()).await?;
+            for (number, value) in taken.values.iter_mut().enumerate() {
+                match Box::pin(value.measure()).await {
+                    Err(Fault::DamagedValue { .. }) => {
+                        return Err(Fault::damaged(key_of_large(result, number)));
+                    }
+                    measured => measured?,
+                }
             }
             // Decoded from base64, this begins with the byte 255, and so is not UTF-8.
             taken.prefix = format!("/w{:016x}{:06x}", random_bits(), random_bits() >> 40);
@@ -237,6 +242,17 @@ impl LargeValue {
         }
         Ok(bytes)
     }
+}
+
+/// The key of the large value with this number, if the result has keys.
+fn key_of_large(mut result: impl Records, number: usize) -> Option<Bytes> {
+    let mut numbers = 0..;
+    result.for_each_record(&mut |record| {
+        if !is_large(record) || numbers.next() != Some(number) {
+            record.take_reference();
+        }
+    });
+    result.first_unloaded_key()
 }
 
 /// The bytes before the first that is not UTF-8, or whose character is cut off.

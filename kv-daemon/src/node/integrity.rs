@@ -14,8 +14,6 @@ pub struct Integrity {
     pub replaced: Option<String>,
     /// The first key whose value is damaged.
     pub damaged_key: Option<Bytes>,
-    /// How many chunks were damaged when none of them belonged to the current value of a key.
-    pub spare_chunk_count: u64,
     pub comparison_count: u64,
     pub difference_count: u64,
     /// What the last comparison of the replicas has found.

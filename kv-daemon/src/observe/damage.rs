@@ -9,16 +9,16 @@ pub fn unhealed(node: &KvNode) -> Vec<String> {
     files.into_iter().last().into_iter().chain(damaged_values(node)).collect()
 }
 
+/// A value that only the history or a saved answer has leaves an operator nothing to do.
 fn damaged_values(node: &KvNode) -> Option<String> {
-    let (count, known) = (node.raft()?.store.values().stats().damaged, node.integrity());
-    let key =
-        known.damaged_key.as_ref().map_or(String::new(), |key| match node.has_secret_keys() {
-            true => ", such as that of the key that the log names".to_owned(),
-            false => format!(", such as that of \"{}\"", key.escape_ascii()),
-        });
-    (known.spare_chunk_count < count).then(|| {
-        format!("{count} chunks of values are damaged here, and no peer has sent them yet{key}")
-    })
+    let count = Some(node.raft()?.store.values().stats().damaged).filter(|it| *it != 0)?;
+    let key = match (node.integrity().damaged_key.as_ref()?, node.has_secret_keys()) {
+        (_, true) => "the key that the log names".to_owned(),
+        (key, false) => format!("\"{}\"", key.escape_ascii()),
+    };
+    Some(format!(
+        "{count} chunks of values are damaged here, and no peer has sent them yet, such as that of {key}"
+    ))
 }
 
 /// What has been found since the start, and what was done about it.

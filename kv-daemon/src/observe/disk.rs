@@ -34,7 +34,7 @@ pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
 pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
     let usage = raft.handle.space_gauge().usage()?;
     let percent = usage.needed_bytes().saturating_mul(100) / usage.capacity_bytes().max(1);
-    let of_disk = (WARN_PERCENT <= percent).then(|| {
+    (WARN_PERCENT <= percent).then(|| {
         let parts = usage.parts().into_iter().chain([("free", usage.free_bytes())]);
         let parts =
             Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
@@ -42,10 +42,10 @@ pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
             "the node needs {percent} % of its disk, including room for the next snapshot ({})",
             parts.join(", ")
         )
-    });
-    of_disk.or_else(|| {
-        let warning = "no snapshot can be written, and the log has used up its memory, so the node \
-                       accepts only deletes";
-        is_log_full(&usage).then(|| warning.to_owned())
     })
+}
+
+pub(super) fn full_log(raft: &RunningRaft) -> Option<String> {
+    let message = "no snapshot can be written, and the log has used up its memory, so the node accepts only deletes";
+    is_log_full(&raft.handle.space_gauge().usage()?).then(|| message.to_owned())
 }

@@ -57,6 +57,7 @@ codes! {
     Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
     Quota, "quota", Warns, "at 100 %, it refuses writes that need more room: delete keys, or raise the quota on all nodes";
     Disk, "disk", Warns, "at about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk";
+    LogFull, "log-full", Warns, "remove the cause that the entry task-failing names";
     OldPeer, "old-peer", Warns, "docs/upgrades.md has the steps";
     TaskFailing, "task-failing", Warns, "remove that cause";
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
@@ -92,6 +93,7 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
     add(Code::TaskFailing, &mut failing_tasks(node).into_iter());
     if let Some(raft) = node.raft() {
         add(Code::Disk, &mut disk::warning(raft).into_iter());
+        add(Code::LogFull, &mut disk::full_log(raft).into_iter());
         add(Code::OldPeer, &mut status::old_peer_warning(raft).into_iter());
         add(Code::MemberDown, &mut members_down(node, raft).into_iter());
         let metrics = raft.handle.metrics();

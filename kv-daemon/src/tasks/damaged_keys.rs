@@ -31,7 +31,6 @@ pub async fn run(node: Arc<KvNode>) {
             if let Some(key) = key.as_ref().filter(|_| known.damaged_key != key) {
                 log::error!("the value of \"{}\" is damaged", key.escape_ascii());
             }
-            known.spare_chunk_count = if key.is_none() { chunk_count } else { 0 };
             known.damaged_key = key;
         }
         if chunk_count != 0 {

@@ -53,10 +53,15 @@ fn a_majority_serves_while_an_old_value_has_its_last_copy_on_a_node_that_is_down
 
 #[test]
 fn errors_name_a_lost_key_and_deleting_it_ends_them() {
+    // The larger value streams.
+    [5000, 100_000].into_iter().for_each(lose_and_delete_a_value);
+}
+
+fn lose_and_delete_a_value(bad_length: usize) {
     let mut cluster = Cluster::prepare(3, &[]);
     (0..3).for_each(|i| cluster.node_setup_mut(i).peers.clear());
     restart(&mut cluster, 0);
-    let (bad, good) = (value(1, 5000), value(2, 5000));
+    let (bad, good) = (value(1, bad_length), value(2, 100_000));
     cluster.put(0, "/kv/good", &good);
     cluster.put(0, "/kv/unlucky", &bad);
     snapshot_and_kill(&mut cluster, 0);

@@ -140,7 +140,8 @@ fn while_snapshots_fail_the_log_keeps_its_share_and_deletes_work() {
         let metrics = cluster.call(i, &Request::get("/metrics"));
         assert!(metrics.metric("kv_memory_used_bytes{part=\"log\"}") <= 64 << 20);
     }
-    let warns = |i| cluster.call(i, &Request::get("/health")).text().contains("no snapshot");
+    let warns =
+        |i| cluster.call(i, &Request::get("/health")).text().contains(r#""code":"log-full""#);
     assert!(followers.into_iter().any(warns));
     assert_eq!(status(Request::new("DELETE", "/kv/0?timeout=1m")), 200);
     assert!(status(Request::new("DELETE", "/leases/7?timeout=1m")) < 300);
