@@ -73,6 +73,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("member promote", "kv member promote node4"),
     ("member remove", "kv member remove node4"),
     ("token new", "kv token new web --role write --prefix app/"),
+    ("token list", "kv token list"),
+    ("token revoke", "kv token revoke web"),
     ("leader transfer", "kv leader transfer node2"),
     ("dev up", "kv dev up --clusters 3 --detach"),
     ("dev down", "kv dev down"),
