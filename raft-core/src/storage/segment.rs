@@ -1,10 +1,10 @@
 //! Segments, the files of the write-ahead log: their names, how they are created, and how they are
 //! read.
 //!
-//! A segment is filled with zeroes and synced under a temporary name before it is used. The zeroes
-//! let recovery recognize a sector that was never written. Also, the file never grows, so later
-//! syncs do not have to update its length. After its header, a segment holds batches (groups of log
-//! records that were written together). This module does not interpret the batches.
+//! A segment gets its full length and is synced under a temporary name before it is used. Its unused
+//! part reads as zeroes, by which recovery recognizes a sector that was never written. The file never
+//! grows, so later syncs do not have to update its length. After its header, a segment holds batches
+//! (groups of log records that were written together). This module does not interpret the batches.
 //!
 //! Another thread prepares the next segment, but only the log's writer gives it its final name. The
 //! writer may meanwhile have created a larger segment for a large batch, which a late rename would
@@ -21,12 +21,22 @@ use super::snapshot::FileOwner;
 /// The folder of the segments.
 pub const WAL_DIR: &str = "wal";
 
+/// How a segment gets its unused part.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fill {
+    /// Written zeroes, so that a later sync has no metadata to update.
+    Zeroes,
+    /// Allocated space, which costs no write. A file system that cannot allocate gets zeroes.
+    Allocated,
+}
+
 /// A job that creates a segment. The job can run on any thread, and might take a long time.
 pub struct SegmentJob {
     pub(super) disk: Arc<dyn Disk>,
     /// A temporary name that no other file uses.
     pub(super) path: String,
     pub(super) header: SegmentHeader,
+    pub(super) fill: Fill,
     /// Ensures that only one segment is prepared at a time: `Wal::segment_job` returns no other job
     /// until this guard is dropped. The job passes the guard on to the `NewSegment` that it
     /// creates.
@@ -50,8 +60,8 @@ impl SegmentJob {
     }
 
     pub(crate) fn run_with_rests(self, rest: impl FnMut(u64)) -> Result<NewSegment, StorageError> {
-        let SegmentJob { disk, path, header, job_guard } = self;
-        let file = write_segment(&*disk, &path, &header, &[], rest)?;
+        let SegmentJob { disk, path, header, fill, job_guard } = self;
+        let file = write_segment(&*disk, &path, &header, &[], fill, rest)?;
         Ok(NewSegment { file, path, header, _job_guard: job_guard })
     }
 }
@@ -86,6 +96,7 @@ pub(super) fn write_segment(
     path: &str,
     header: &SegmentHeader,
     batches: &[u8],
+    fill: Fill,
     rest: impl FnMut(u64),
 ) -> Result<Box<dyn DiskFile>, StorageError> {
     let used_bytes = (PAGE + batches.len()) as u64;
@@ -102,7 +113,9 @@ pub(super) fn write_segment(
         file.bypass_cache();
         file.write_at(0, &header.encode())?;
         file.write_at(PAGE as u64, batches)?;
-        file.write_zeroes_in_steps(used_bytes, header.length - used_bytes, rest)?;
+        if fill == Fill::Zeroes || !file.try_allocate(header.length) {
+            file.write_zeroes_in_steps(used_bytes, header.length - used_bytes, rest)?;
+        }
         file.sync()?;
         Ok(file)
     };

@@ -25,7 +25,9 @@ use super::format::{
 };
 use super::records::{LogRecord, LogState};
 use super::recovery::{ExaminedLog, LoadedSegment, SegmentInfo, UnprovenBatch};
-use super::segment::{NewSegment, SegmentJob, WAL_DIR, segment_path, sequence_of, write_segment};
+use super::segment::{
+    Fill, NewSegment, SegmentJob, WAL_DIR, segment_path, sequence_of, write_segment,
+};
 use super::snapshot::FileOwner;
 use crate::integrity::{FileId, LogEnd};
 use crate::space::FileSizes;
@@ -66,11 +68,16 @@ pub(super) struct Wal {
     job_guard: Weak<()>,
     /// How many `SegmentJob`s were created. The count gives the file of each job a unique name.
     job_count: u64,
+    /// A moving average of the size of a batch.
+    mean_batch_bytes: u64,
     buffer: Vec<u8>,
 }
 
 /// How much memory the buffer keeps between batches.
 const IDLE_BUFFER_BYTES_MAX: usize = 8 << 20;
+
+/// From this mean size of a batch on, writing zeroes in advance costs more than it saves the syncs.
+const LARGE_BATCH_BYTES: u64 = 64 << 10;
 
 impl SegmentFactory {
     pub fn new_header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
@@ -84,14 +91,15 @@ impl SegmentFactory {
 
     /// Durably creates a segment that contains these batches. The file is written under a temporary
     /// name and then renamed, so it appears completely or not at all. An existing segment with the
-    /// same sequence number is replaced.
+    /// same sequence number is replaced. All writes wait for this, so no zeroes are written.
     pub fn create_segment(
         &self,
         header: &SegmentHeader,
         batches: &[u8],
     ) -> Result<Box<dyn DiskFile>, StorageError> {
         let temporary_path = format!("{WAL_DIR}/{:010}.tmp", header.sequence);
-        let file = write_segment(&*self.disk, &temporary_path, header, batches, drop)?;
+        let file =
+            write_segment(&*self.disk, &temporary_path, header, batches, Fill::Allocated, drop)?;
         self.rename_segment(&temporary_path, header.sequence)?;
         Ok(file)
     }
@@ -220,6 +228,7 @@ impl Wal {
             next_segment,
             job_guard: Weak::new(),
             job_count: 0,
+            mean_batch_bytes: 0,
             buffer: Vec::new(),
         })
     }
@@ -354,7 +363,9 @@ impl Wal {
         self.job_count += 1;
         let header = self.next_header(0);
         let path = format!("{WAL_DIR}/ahead-{}.tmp", self.job_count);
-        Some(SegmentJob { disk: self.factory.disk.clone(), path, header, job_guard })
+        let fill =
+            if self.mean_batch_bytes < LARGE_BATCH_BYTES { Fill::Zeroes } else { Fill::Allocated };
+        Some(SegmentJob { disk: self.factory.disk.clone(), path, header, fill, job_guard })
     }
 
     /// Takes the segment that a job has created. If the log could not wait for the job and has
@@ -495,6 +506,7 @@ impl Wal {
 
         self.write_offset = end;
         self.last_batch = header;
+        self.mean_batch_bytes = (31 * self.mean_batch_bytes + header.padded_length()) / 32;
         self.buffer.clear();
         self.buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
         Ok(sync_duration)

@@ -276,6 +276,12 @@ impl DiskFile for EncryptedFile {
         self.write_part(aligned_end, &[0; SECTOR][..(end - aligned_end) as usize])
     }
 
+    /// A stored sector of zeroes stands for zeroes, so allocated space needs no encryption.
+    fn try_allocate(&mut self, bytes: u64) -> bool {
+        checked_end(0, bytes).and_then(|end| self.prepare_write(end)).is_ok()
+            && self.inner.try_allocate(sector_offset(bytes.div_ceil(SECTOR_BYTES)))
+    }
+
     fn sync(&mut self) -> io::Result<()> {
         self.inner.sync()
     }
