@@ -11,14 +11,14 @@ use std::time::Duration;
 use crate::types::Time;
 
 /// Tracks the messages in flight to one follower, and how long their answers may take.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LossTimer {
     /// Messages that were not answered yet, oldest first.
     unanswered: VecDeque<SentMessage>,
     /// The total size of the unanswered messages.
     bytes_in_flight: u64,
-    /// The estimated time that the connection needs for one byte.
-    nanos_per_byte: u64,
+    /// The estimated time that the connection needs for one byte; `None` until it is measured.
+    nanos_per_byte: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -30,7 +30,10 @@ struct SentMessage {
     bytes_in_flight: u64,
 }
 
-/// The speed that is assumed until it is measured: 20 MB/s.
+/// Until the speed is measured, the first MiB may travel at 1 MB/s, and the rest at 20 MB/s. The answer
+/// to that MiB brings the measurement, and a lost message is not waited for much longer.
+const FIRST_BYTES: u64 = 1 << 20;
+const FIRST_NANOS_PER_BYTE: u64 = 1000;
 const INITIAL_NANOS_PER_BYTE: u64 = 50;
 
 /// The slowest speed that is accepted: 10 KB/s. A slower measurement counts as 10 KB/s, because
@@ -43,16 +46,6 @@ const SPEED_SAMPLE_BYTES_MIN: u64 = 256 << 10;
 
 /// How many unanswered messages are remembered. If there are more, the oldest are forgotten.
 const UNANSWERED_MAX: usize = 1024;
-
-impl Default for LossTimer {
-    fn default() -> LossTimer {
-        LossTimer {
-            unanswered: VecDeque::new(),
-            bytes_in_flight: 0,
-            nanos_per_byte: INITIAL_NANOS_PER_BYTE,
-        }
-    }
-}
 
 impl LossTimer {
     pub(crate) fn record_sent(&mut self, id: u64, bytes: u64, now: Time) {
@@ -80,8 +73,9 @@ impl LossTimer {
             let measured_nanos_per_byte =
                 (elapsed_nanos / message.bytes_in_flight).clamp(1, NANOS_PER_BYTE_MAX);
             // Adopt a slower speed at once, but a faster speed only gradually.
-            self.nanos_per_byte = measured_nanos_per_byte
-                .max((self.nanos_per_byte * 3 + measured_nanos_per_byte) / 4);
+            let earlier = self.nanos_per_byte.unwrap_or(INITIAL_NANOS_PER_BYTE);
+            self.nanos_per_byte =
+                Some(measured_nanos_per_byte.max((earlier * 3 + measured_nanos_per_byte) / 4));
         }
         Some(message.sent_at)
     }
@@ -101,9 +95,13 @@ impl LossTimer {
 
     /// The time allowed for the newest message, which is queued behind all bytes in flight.
     pub(crate) fn timeout(&self, timeout_min: Duration) -> Duration {
-        // Allow twice the measured time, since other traffic shares the connection.
-        timeout_min
-            + Duration::from_nanos(self.bytes_in_flight.saturating_mul(self.nanos_per_byte * 2))
+        let bytes = self.bytes_in_flight;
+        let nanos = match self.nanos_per_byte {
+            Some(nanos_per_byte) => bytes.saturating_mul(nanos_per_byte),
+            None => bytes.min(FIRST_BYTES) * FIRST_NANOS_PER_BYTE + bytes * INITIAL_NANOS_PER_BYTE,
+        };
+        // Allow twice that time, since other traffic shares the connection.
+        timeout_min + Duration::from_nanos(nanos.saturating_mul(2))
     }
 }
 
@@ -122,22 +120,27 @@ mod tests {
     fn a_slow_connection_gets_more_time_once_it_is_measured() {
         let mut timer = LossTimer::default();
         timer.record_sent(1, MIB, at_millis(0));
-        assert!(timer.is_overdue(TIMEOUT_MIN, at_millis(300)), "20 MB/s are assumed");
-        // The message is sent again, and both copies arrive: the connection carries 1 MiB/s.
-        timer.record_sent(2, MIB, at_millis(300));
-        assert_eq!(timer.record_answer(1, at_millis(1000)), Some(at_millis(0)));
-        timer.record_sent(3, MIB, at_millis(1000));
+        assert!(!timer.is_overdue(TIMEOUT_MIN, at_millis(2000)), "1 MB/s are assumed");
+        assert!(timer.is_overdue(TIMEOUT_MIN, at_millis(3000)));
+        // The message is sent again, and both copies arrive: the connection carries 0.1 MiB/s.
+        timer.record_sent(2, MIB, at_millis(3000));
+        assert_eq!(timer.record_answer(1, at_millis(10_000)), Some(at_millis(0)));
+        timer.record_sent(3, MIB, at_millis(10_000));
         assert!(
-            !timer.is_overdue(TIMEOUT_MIN, at_millis(4000)),
+            !timer.is_overdue(TIMEOUT_MIN, at_millis(40_000)),
             "an earlier copy is still in flight"
         );
         assert_eq!(
-            timer.record_answer(3, at_millis(3000)),
-            Some(at_millis(1000)),
+            timer.record_answer(3, at_millis(30_000)),
+            Some(at_millis(10_000)),
             "the answer to message 3 also ends the wait for message 2"
         );
-        assert_eq!(timer.record_answer(2, at_millis(3000)), None, "message 2 is no longer tracked");
-        assert!(timer.is_overdue(TIMEOUT_MIN, at_millis(3000)), "nothing is in flight");
+        assert_eq!(
+            timer.record_answer(2, at_millis(30_000)),
+            None,
+            "message 2 is no longer tracked"
+        );
+        assert!(timer.is_overdue(TIMEOUT_MIN, at_millis(30_000)), "nothing is in flight");
     }
 
     #[test]

@@ -36,6 +36,7 @@ mod replica_outcomes;
 mod replica_snapshots;
 mod simulated_disk;
 mod simulated_disk_faults;
+mod slow_link;
 mod slow_state;
 mod snapshot_crash;
 mod status;
