@@ -296,6 +296,67 @@ mod tests {
         }
     }
 
+    /// A writer on a disk that can allocate, with a first segment of 4 MiB.
+    fn new_writer(disk: &SimulatedDisk, is_encrypted: bool) -> LogWriter {
+        disk.enable_direct_io();
+        let process = match is_encrypted {
+            #[cfg(feature = "encryption")]
+            true => std::sync::Arc::new(
+                crate::storage::encrypted::EncryptedDisk::open(disk.start_process(), &[7; 32])
+                    .unwrap(),
+            ),
+            _ => disk.start_process(),
+        };
+        let meta = Meta { cluster: Some(ClusterId(1)), ..Meta::create("node1", 1) };
+        let initial = (HardState { term: Term(1), vote: None }, Vec::new());
+        Storage::create(process.clone(), &meta, &StorageOptions::new(1), initial).unwrap();
+        LogWriter::new(Storage::open(process, &meta, StorageOptions::new(2)).unwrap().0)
+    }
+
+    #[test]
+    fn zeroes_are_written_only_in_advance_and_only_for_small_batches() {
+        for is_encrypted in [false, true] {
+            let disk = SimulatedDisk::default();
+            let mut writer = new_writer(&disk, is_encrypted);
+            let steps_of_job = |writer: &mut LogWriter| {
+                let mut steps = 0;
+                writer.segment_job(Time(0)).unwrap().run_with_rests(|_| steps += 1).unwrap();
+                steps
+            };
+            writer.run_due_writes(Time(0), vec![command_write(1, 100)], false).unwrap();
+            assert_eq!(steps_of_job(&mut writer), 15);
+
+            // The second of these needs a segment, and none is prepared.
+            let op_counts = [2, 3].map(|id| {
+                let before = disk.op_count();
+                writer.run_due_writes(Time(0), vec![command_write(id, 2 << 20)], false).unwrap();
+                disk.op_count() - before
+            });
+            assert_eq!(writer.storage.stats().segments, 2);
+            assert!(op_counts[1] < op_counts[0] + 16, "8 MiB take 16 steps: {op_counts:?}");
+            assert_eq!(steps_of_job(&mut writer), 0);
+        }
+    }
+
+    #[test]
+    fn an_idle_writer_measures_less_often_unless_the_disk_is_short() {
+        for (free_bytes, idle_millis) in [(8 << 30, 1000), (512 << 20, 250)] {
+            let disk = SimulatedDisk::default();
+            let mut writer = new_writer(&disk, false);
+            disk.resize(free_bytes);
+            writer.space_gauge().lock().demand = Some(Default::default());
+            let mut now = Time(0);
+            for _ in 0..10 {
+                now = now + Duration::from_secs(1);
+                writer.run_due_writes(now, Vec::new(), false).unwrap();
+                writer.reserve_job().into_iter().for_each(|job| job.run());
+            }
+            assert_eq!(writer.deadline().since(now).as_millis(), idle_millis);
+            writer.run_due_writes(now, vec![command_write(1, 10)], false).unwrap();
+            assert_eq!(writer.space.deadline().unwrap().since(now).as_millis(), 250);
+        }
+    }
+
     /// Regression: while the next attempt to create a segment was still running, the disk used to
     /// be reported as having room again, so proposals were accepted.
     #[test]

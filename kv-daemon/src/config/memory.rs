@@ -4,8 +4,9 @@
 mod shares;
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub use self::shares::Shares;
@@ -42,7 +43,13 @@ fn updated(shares: &Shares) -> Shares {
 
 /// The resident memory of this process. `None` on systems without `/proc`.
 pub fn resident_bytes() -> Option<u64> {
-    proc_field_bytes("/proc/self/status", "VmRSS:")
+    // Asked many times a second, so the file stays open. It needs no free descriptor then, either.
+    static STATM: LazyLock<Option<fs::File>> =
+        LazyLock::new(|| fs::File::open("/proc/self/statm").ok());
+    let mut line = [0; 160];
+    let length = STATM.as_ref()?.read_at(&mut line, 0).ok()?;
+    let pages: u64 = str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok()?;
+    Some(pages * rustix::param::page_size() as u64)
 }
 
 /// Whether the process can take `bytes` more right now. Asked for what is too large for its share.
@@ -95,13 +102,9 @@ fn avoid_huge_pages(avoid: bool) {
 
 #[cfg(target_os = "linux")]
 fn machine_bytes() -> Option<u64> {
-    proc_field_bytes("/proc/meminfo", "MemTotal:")
-}
-
-fn proc_field_bytes(path: &str, label: &str) -> Option<u64> {
-    let mut lines = BufReader::new(fs::File::open(path).ok()?).lines().map_while(Result::ok);
-    let line = lines.find(|line| line.starts_with(label))?;
-    let kilobytes: u64 = line[label.len()..].trim().strip_suffix("kB")?.trim().parse().ok()?;
+    let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kilobytes: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kilobytes * 1024)
 }
 

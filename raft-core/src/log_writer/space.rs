@@ -13,6 +13,10 @@ use crate::types::Time;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 const WAITING_MEASURE_INTERVAL: Duration = Duration::from_millis(25);
 
+/// An idle node with this much room waits that much longer, unless a write comes.
+const AMPLE_BYTES: u64 = 1 << 30;
+const IDLE_DELAY: Duration = Duration::from_millis(750);
+
 /// A write may find no room because files are still being removed. After this long, that no longer
 /// explains it.
 const REMOVAL_TIME: Duration = Duration::from_secs(1);
@@ -27,6 +31,7 @@ pub(super) struct SpaceKeeper {
     pub(super) usage: Option<DiskUsage>,
     reserve: Reserve,
     measure_at: Time,
+    is_idle: bool,
     /// The reserve grows at most once per measurement.
     may_grow_reserve: bool,
     /// Since when the disk refuses to let the log grow.
@@ -39,7 +44,8 @@ pub(super) struct SpaceKeeper {
 
 impl SpaceKeeper {
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.usage.map(|_| self.measure_at)
+        self.usage
+            .map(|_| if self.is_idle { self.measure_at + IDLE_DELAY } else { self.measure_at })
     }
 }
 
@@ -101,6 +107,9 @@ impl LogWriter {
         } else if !usage.is_full {
             space.measure_at = space.measure_at.min(now + WAITING_MEASURE_INTERVAL);
         }
+        space.is_idle = !has_written
+            && AMPLE_BYTES <= usage.headroom_bytes()
+            && usage.next_reserve_bytes() == usage.reserve_bytes;
         space.usage = Some(usage);
         space.gauge.lock().usage = Some(usage);
         Ok(())
