@@ -93,9 +93,9 @@ impl LossTimer {
         newest.sent_at + self.timeout(timeout_min) <= now
     }
 
-    /// The time allowed for the newest message, which is queued behind all bytes in flight.
+    /// The time allowed for the newest message, which was queued behind all bytes in flight at the time.
     pub(crate) fn timeout(&self, timeout_min: Duration) -> Duration {
-        let bytes = self.bytes_in_flight;
+        let bytes = self.unanswered.back().map_or(0, |newest| newest.bytes_in_flight);
         let nanos = match self.nanos_per_byte {
             Some(nanos_per_byte) => bytes.saturating_mul(nanos_per_byte),
             None => bytes.min(FIRST_BYTES) * FIRST_NANOS_PER_BYTE + bytes * INITIAL_NANOS_PER_BYTE,

@@ -30,7 +30,8 @@ fn copies_sent(entry_bytes: usize, bytes_per_second: u64) -> f64 {
     }
     cluster.run(Duration::from_secs(1));
     // Heartbeats have a connection of their own, so only appends queue.
-    let appends = MessagePattern { from: None, to: Some(follower), kind: Some("append".into()) };
+    let appends =
+        MessagePattern { from: None, to: Some(follower), kind: Some("append-entries".into()) };
     cluster.held_patterns.push(appends);
     cluster.start(follower);
     let (mut credit, mut delivered) = (0, 0);
@@ -56,6 +57,9 @@ fn a_follower_behind_a_slow_link_gets_each_entry_about_once() {
     for (entry_bytes, speed) in [(128 << 10, 1_000_000), (1 << 20, 600_000), (16 << 10, 4_000_000)]
     {
         let copies = copies_sent(entry_bytes, speed);
-        assert!(copies <= 1.2, "entries of {entry_bytes} B at {speed} B/s: {copies} times");
+        assert!(
+            (1.0..=1.2).contains(&copies),
+            "entries of {entry_bytes} B at {speed} B/s: {copies} times"
+        );
     }
 }
