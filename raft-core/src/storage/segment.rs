@@ -53,7 +53,7 @@ pub struct NewSegment {
 }
 
 impl SegmentJob {
-    /// Creates the file, full of zeroes, and syncs it. If that fails, the file is removed, and the
+    /// Creates the file at its full length, and syncs it. If that fails, the file is removed, and the
     /// next call of `Wal::segment_job` returns a new job.
     pub fn run(self) -> Result<NewSegment, StorageError> {
         self.run_with_rests(drop)
