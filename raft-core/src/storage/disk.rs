@@ -199,7 +199,7 @@ pub trait DiskFile: Send {
     }
     /// Stores a few bytes beside the contents, where damage to those does not reach. They may be lost.
     #[doc(hidden)]
-    fn set_label(&mut self, _label: &Label) {}
+    fn set_label(&self, _label: &Label) {}
     /// See [`DiskFile::set_label`].
     #[doc(hidden)]
     fn label(&self) -> Option<Label> {

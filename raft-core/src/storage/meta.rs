@@ -194,7 +194,9 @@ impl Meta {
         }
         let bytes = disk.read_small(META_FILE, HEADER_BYTES + STORED_NAME_BYTES_MAX + CRC_BYTES)?;
         let (file, format_max) = (disk.display_path(META_FILE), format_of_level(level_max));
-        bytes.map(|bytes| Meta::decode(&bytes, &file, format_max)).transpose()
+        let meta = bytes.map(|bytes| Meta::decode(&bytes, &file, format_max)).transpose();
+        // An encrypted file loses its length with its head page.
+        meta.map_err(|error| disk.check_hidden(META_FILE).err().unwrap_or(error))
     }
 
     /// The [level](crate::level) that the directory is prepared for.

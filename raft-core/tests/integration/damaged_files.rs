@@ -24,6 +24,8 @@ pub enum Damage {
     UnreadablePage(u64),
     FlippedByte(u64),
     ZeroedSector(u64),
+    /// 32 bytes of garbage, which at offset 0 of an encrypted file look like another salt.
+    Garbage(u64),
     CutTo(u64),
     Removed,
 }
@@ -35,7 +37,8 @@ impl Damage {
         let pages = (0..length.div_ceil(PAGE as u64)).map(Damage::UnreadablePage);
         let offsets = (0..length).step_by(PAGE).flat_map(|it| [it, it + SECTOR as u64]);
         let others = offsets.filter(|it| *it < length).flat_map(|offset| {
-            [Damage::FlippedByte, Damage::ZeroedSector, Damage::CutTo].map(|kind| kind(offset))
+            [Damage::FlippedByte, Damage::ZeroedSector, Damage::Garbage, Damage::CutTo]
+                .map(|kind| kind(offset))
         });
         pages.chain(others).chain([Damage::Removed]).collect()
     }
@@ -47,6 +50,10 @@ impl Damage {
             Damage::ZeroedSector(offset) => {
                 let rest = disk.contents(path).unwrap().len() - offset as usize;
                 disk.overwrite(path, offset, &vec![0; rest.min(SECTOR)]);
+            }
+            Damage::Garbage(offset) => {
+                let rest = disk.contents(path).unwrap().len() - offset as usize;
+                disk.overwrite(path, offset, &vec![0xa7; rest.min(32)]);
             }
             Damage::CutTo(length) => disk.truncate(path, length),
             Damage::Removed => disk.remove(path).unwrap(),
@@ -121,13 +128,42 @@ fn an_unreadable_page_of_the_log_is_reported_at_its_place_and_repaired_like_wron
     assert_eq!(plain, encrypted);
 }
 
+const HEAD_PAGE_DAMAGE: [Damage; 4] = [
+    Damage::UnreadablePage(0),
+    Damage::FlippedByte(0),
+    Damage::ZeroedSector(0),
+    Damage::Garbage(0),
+];
+
+#[test]
+fn a_copied_directory_survives_damage_to_head_pages_once_it_was_opened() {
+    set_encoding(ENCRYPTED);
+    let copy = sample_disk().durable_image();
+    segments(&copy).iter().for_each(|path| copy.put_file(path, &copy.contents(path).unwrap()));
+    let expected = open_storage(&copy).unwrap().1;
+    for damage in HEAD_PAGE_DAMAGE {
+        let disk = copy.durable_image();
+        segments(&disk).iter().for_each(|path| damage.apply(&disk, path));
+        assert!(open_storage(&disk).unwrap().1 == expected, "{damage:?}");
+    }
+}
+
+#[test]
+fn an_unreadable_identity_is_reported_as_damage_at_its_start() {
+    in_both_encodings(|_| {
+        let disk = sample_disk();
+        set_unreadable_pages(&disk, META_FILE, [0]);
+        assert_eq!(offset_of(Meta::load(&*open_node_disk(&disk).unwrap()).unwrap_err()), 0);
+    });
+}
+
 #[test]
 fn damage_to_the_head_page_of_a_segment_costs_no_entry_and_is_reported() {
     set_encoding(ENCRYPTED);
     let intact = log_with_unused_segment();
     let (paths, expected) = (segments(&intact), open_storage(&intact.durable_image()).unwrap().1);
     for path in &paths {
-        for damage in [Damage::UnreadablePage(0), Damage::FlippedByte(0), Damage::ZeroedSector(0)] {
+        for damage in HEAD_PAGE_DAMAGE {
             let disk = intact.durable_image();
             damage.apply(&disk, path);
             assert!(open_storage(&disk).unwrap().1 == expected, "{damage:?} in {path}");

@@ -64,9 +64,12 @@ impl DiskFile for OpenFile {
     }
 
     #[cfg(any(target_os = "linux", target_os = "macos"))]
-    fn set_label(&mut self, label: &Label) {
-        let _ =
-            rustix::fs::fsetxattr(&self.file, LABEL_NAME, label, rustix::fs::XattrFlags::empty());
+    fn set_label(&self, label: &Label) {
+        use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, fsetxattr};
+        // The system would also allow it for a file that is open read-only.
+        if fcntl_getfl(&self.file).is_ok_and(|flags| flags.contains(OFlags::RDWR)) {
+            let _ = fsetxattr(&self.file, LABEL_NAME, label, XattrFlags::empty());
+        }
     }
 
     #[cfg(any(target_os = "linux", target_os = "macos"))]

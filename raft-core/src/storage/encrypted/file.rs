@@ -86,7 +86,7 @@ impl EncryptedFile {
                 Err(error) if is_unreadable(&error) => self.header_failures.update(|it| it + 1),
                 result => {
                     result?;
-                    let spare = self.inner.label().filter(|salt| is_damaged(&bytes, salt));
+                    let spare = self.compare_with_label(&bytes);
                     spare.inspect(|salt| bytes[..salt.len()].copy_from_slice(salt));
                     let is_damaged = spare.is_some();
                     let header = Header { is_damaged, ..Header::decode(&bytes, stored_bytes) };
@@ -97,6 +97,32 @@ impl EncryptedFile {
         }
         let salt = self.inner.label().ok_or(rustix::io::Errno::IO)?;
         Ok(Header { salt, length: bytes_in_sectors(stored_bytes), is_damaged: true })
+    }
+
+    /// The label, if it is right and the header is not. A file that has none, because it is a copy or
+    /// an older program has written it, gets one.
+    fn compare_with_label(&self, header: &[u8; Header::BYTES]) -> Option<Salt> {
+        let salt: &Salt = header.first_chunk().expect("the salt comes first");
+        match self.inner.label() {
+            Some(label) if label == *salt => {}
+            Some(label) if is_damaged(header, &label) || self.reveals_magic(&label) => {
+                return Some(label);
+            }
+            _ if self.cipher.get().is_none() && self.reveals_magic(salt) => {
+                self.inner.set_label(salt);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Whether the contents, decrypted with this salt, begin as those of all our formats do.
+    fn reveals_magic(&self, salt: &Salt) -> bool {
+        let mut sector = [0; SECTOR];
+        self.inner.read_at(sector_offset(0), &mut sector).is_ok_and(|()| {
+            FileCipher::new(&self.secrets.secret, salt).decrypt(0, &mut sector);
+            sector[..4].eq_ignore_ascii_case(b"raft")
+        })
     }
 
     fn cipher(&self) -> io::Result<&FileCipher> {
@@ -319,12 +345,12 @@ impl Header {
     }
 }
 
-/// Whether a header is a damaged form of one with the salt `label`. An intact header with an unrelated
-/// salt is right, and the label is outdated: copying a file over another one keeps the old label.
+/// Whether a header is visibly a damaged form of one with the salt `label`. An unrelated salt may be
+/// right, and the label outdated: copying a file over another one keeps the old label.
 fn is_damaged(header: &[u8; Header::BYTES], label: &Salt) -> bool {
     let (salt, padding) = header[..LENGTH_OFFSET].split_at(label.len());
     let equal_count = salt.iter().zip(label).filter(|(a, b)| a == b).count();
-    salt != label && (is_zero(salt) || !is_zero(padding) || label.len() / 4 <= equal_count)
+    is_zero(salt) || !is_zero(padding) || label.len() / 4 <= equal_count
 }
 
 /// Decrypts a whole stored file, for tests and simulations that inspect a disk.

@@ -224,7 +224,7 @@ impl DiskFile for OpenFile {
         }
     }
 
-    fn set_label(&mut self, label: &[u8; 32]) {
+    fn set_label(&self, label: &[u8; 32]) {
         let mut state = self.disk.state();
         if state.is_running(self.process) {
             state.file(self.inode).label = Some(*label);
