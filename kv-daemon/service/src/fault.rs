@@ -3,7 +3,11 @@
 
 use bytes::Bytes;
 
-use crate::request::{Failure, Outcome, Reason};
+use crate::reference::Records;
+use crate::request::{
+    Failure, OperationResult, Outcome, Reason, Record, Request, TransactionResult,
+};
+use crate::store::command::{Command, Operation};
 
 /// A [`Failure`], or what becomes one only when it leaves the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +21,34 @@ pub enum Fault {
         /// For a write.
         outcome: Option<Outcome>,
     },
+}
+
+/// The result of a transaction, and its request. Only both together tell the key of a damaged value.
+pub struct ResultOf(pub Request, pub TransactionResult);
+
+impl Records for ResultOf {
+    fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
+        self.1.for_each_record(visit);
+    }
+
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        let ResultOf(Request::Transaction { command, .. }, result) = self else { return None };
+        let branch = |command: Command, succeeded| {
+            (if succeeded { command.then } else { command.otherwise }).into_iter().rev()
+        };
+        let mut pending = Vec::from_iter(branch(Command::decode(command).ok()?, result.succeeded));
+        result.operations.iter().find_map(|result| match (pending.pop()?, result) {
+            (Operation::Transaction(inner), OperationResult::Transaction { succeeded, .. }) => {
+                pending.extend(branch(*inner, *succeeded));
+                None
+            }
+            (Operation::Get(key), OperationResult::Got(Some(it))) => {
+                it.is_reference().then_some(key)
+            }
+            (_, OperationResult::Listed(listed)) => listed.first_unloaded_key(),
+            _ => None,
+        })
+    }
 }
 
 impl Fault {

@@ -11,7 +11,7 @@ pub use crate::admin::roster::Roster;
 pub use crate::admin::token_gate::TokenGate;
 use crate::backup::BackupEncoder;
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
-pub use crate::fault::Fault;
+pub use crate::fault::{Fault, ResultOf};
 pub use crate::sharding::scatter::{
     ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, page_of,
     pause_before_restart,

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::etcd::post_json;
+use crate::support::etcd::{base64, post_json};
 use crate::support::files::{FilePosition, find_in_log, read_all};
 use crate::support::http::Request;
 use crate::support::kv::kv;
@@ -74,6 +74,13 @@ fn lose_and_delete_a_value(bad_length: usize) {
         let output = kv(&[args, &[&server]].concat());
         assert!(output.code != Some(0) && output.stderr.contains("unlucky"), "{}", output.stderr);
     }
+    let gets = json!({"success": [{"get": {"key": "good"}}, {"get": {"key": "unlucky"}}]});
+    let refusal = cluster.call(0, &Request::post("/txn", gets.to_string().as_bytes())).json();
+    assert!(refusal.to_string().contains("unlucky"), "{refusal}");
+    let get = |key| json!({"request_range": {"key": base64(key)}});
+    let gets = json!({"success": [{"request_txn": {"success": [get("good")]}}, get("unlucky")]});
+    let refusal = post_json(cluster.ports()[0], "kv/txn", gets);
+    assert!(refusal.to_string().contains("unlucky"), "{refusal}");
     wait_until("the warning names the key", || {
         health(&cluster, 0)["warning"].to_string().contains("unlucky")
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 
 use super::context::Context;
@@ -69,7 +70,7 @@ impl<'a> Call<'a> {
 
     /// Serves a method that has one request and one response.
     pub fn serve_unary<Q, R, F>(
-        mut self,
+        self,
         handler: fn(Arc<Context>, Q) -> F,
     ) -> BoxFuture<'a, Result<(), Status>>
     where
@@ -77,17 +78,15 @@ impl<'a> Call<'a> {
         R: Message,
         F: Future<Output = Result<R, Status>> + Send + 'static,
     {
-        Box::pin(async move {
-            let (request, _inflight) = self.only_request().await?;
-            let response = handler(Arc::clone(&self.context), request).await?;
-            self.respond(response).await
+        self.serve_with_values(move |context, request| {
+            handler(context, request).map_ok(|response| (response, LargeValues::default()))
         })
     }
 
     /// Like [`serve_unary`](Call::serve_unary), for a response that may have large values.
     pub fn serve_with_values<Q, R, F>(
         mut self,
-        handler: fn(Arc<Context>, Q) -> F,
+        handler: impl FnOnce(Arc<Context>, Q) -> F + Send + 'static,
     ) -> BoxFuture<'a, Result<(), Status>>
     where
         Q: Message,

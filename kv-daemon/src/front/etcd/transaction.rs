@@ -23,6 +23,7 @@ use kv_proto::{
     DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader, ResponseOp,
     TxnRequest, TxnResponse,
 };
+use kv_service::internal::ResultOf;
 use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record};
 use kv_service::store::command::{
     Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
@@ -68,11 +69,12 @@ pub async fn txn(
     // background thread in that case, because the current thread also serves other connections.
     let (task_context, is_write) = (Arc::clone(&context), request.is_write());
     let execution = context.run_in_background_if(is_large || !is_write, async move {
-        let Answer::Transaction(result) = task_context.serve_request(request).await? else {
+        let Answer::Transaction(result) = task_context.serve_request(request.clone()).await? else {
             return Err(unexpected_answer());
         };
-        let (result, large_values) = (task_context.load(result).await)
-            .map_err(|it| status_from_failure(if is_write { it.after_write() } else { it }))?;
+        let (ResultOf(_, result), large_values) =
+            (task_context.load(ResultOf(request, result)).await)
+                .map_err(|it| status_from_failure(if is_write { it.after_write() } else { it }))?;
         let has_changes = result.operations.iter().any(changes_store);
         let mut builder = ResponseBuilder {
             remaining_results: result.operations.into_iter(),

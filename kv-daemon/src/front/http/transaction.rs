@@ -18,6 +18,7 @@ use kv_client::headers::REVISION;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse_with_encoding;
 use kv_client::json::transaction_result::TransactionResultJson;
+use kv_service::internal::ResultOf;
 use kv_service::request::Answer;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
@@ -60,10 +61,11 @@ async fn parse_and_execute(
     }
     let (is_write, origin) =
         (request.is_write(), RequestOrigin { takes_references: true, ..origin });
-    let answer = shared.node.serve_request(request, deadline, origin).await?;
+    let answer = shared.node.serve_request(request.clone(), deadline, origin).await?;
     let Answer::Transaction(result) = answer else { return Err(internal_error()) };
-    let loaded = LargeValues::take(&shared.node, result, form_of(encoding)).await;
-    let (result, large_values) =
+    let loaded =
+        LargeValues::take(&shared.node, ResultOf(request, result), form_of(encoding)).await;
+    let (ResultOf(_, result), large_values) =
         loaded.map_err(|it| if is_write { it.after_write() } else { it })?;
     let (body, json) = (
         JsonBody::new(&shared.response_budget, is_write),
