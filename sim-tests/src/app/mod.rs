@@ -19,6 +19,7 @@ use raft_core::membership::Membership;
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, Term, Time};
+use raft_core::values::ValueId;
 use twox_hash::XxHash64;
 
 use self::task::Task;
@@ -130,6 +131,11 @@ pub trait App: Sized + fmt::Debug + 'static {
         _settings: ValueSettings,
     ) -> Option<Box<dyn uploads::Uploader<Self>>> {
         None
+    }
+    /// Requests after which only a hidden holder, such as a saved answer, refers to this value.
+    #[doc(hidden)]
+    fn requests_to_hide(_state: &Self::State, _id: ValueId) -> Vec<Self::Request> {
+        Vec::new()
     }
     /// Compares replicas, if the application does.
     #[doc(hidden)]

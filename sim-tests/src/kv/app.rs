@@ -21,6 +21,7 @@ use kv_service::store::ownership::WrongCluster;
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;
 use raft_core::types::{Index, Term, Time};
+use raft_core::values::ValueId;
 use twox_hash::XxHash64;
 
 use super::call::KvCall;
@@ -61,6 +62,21 @@ impl App for Kv {
 
     fn comparer() -> Option<Box<dyn Comparer<Kv>>> {
         Some(Box::new(KvComparer))
+    }
+
+    /// A delete with `?prev` and an idempotency key, and a compaction.
+    fn requests_to_hide(state: &SharedStore, id: ValueId) -> Vec<Request> {
+        let all = ListQuery { limit: 1000, ..ListQuery::default() };
+        let holder = state.list(&all).items.into_iter().find(|(_, record)| {
+            record.is_reference() && ValueId::list(&record.value).any(|it| it == id)
+        });
+        let Some((key, _)) = holder else { return Vec::new() };
+        let then = vec![Operation::Get(key.clone()), Operation::Delete(KeyOrRange::One(key))];
+        let delete = Command { then, ..Command::default() }.into_request();
+        vec![
+            delete.with_idempotency_key(Some(id.to_string().into())),
+            Request::Compact { revision: state.revision() + 1 },
+        ]
     }
 
     fn empty_state_up_to_level(level_max: u32) -> SharedStore {

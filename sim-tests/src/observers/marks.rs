@@ -451,6 +451,8 @@ described_enum! {
     // New marks come last, because programs can see their numbers.
     /// an upload waited for its turn
     UploadWaitedForTurn,
+    /// a member caught up without a lost value whose key was deleted, with a saved answer
+    CaughtUpWithoutDeletedValue,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -1,10 +1,13 @@
 //! A member needs a snapshot, and one of its values has rotted on all peers that run. The last copy is on
-//! a member that is down, or in the log that the snapshot replaces.
+//! a member that is down, or in the log that the snapshot replaces. The value may belong to a key, to the
+//! history, or only to a saved answer.
+
+use std::cell::OnceCell;
 
 use raft_core::state_machine::StateMachine;
 use raft_core::values::ValueId;
 
-use crate::app::App;
+use crate::app::{AnswerKind, App};
 use crate::disk::{BitRot, FileKind};
 use crate::observers::marks::AddedMark;
 use crate::plan::Machine;
@@ -56,6 +59,7 @@ impl<A: App> World<A> {
             return Some(());
         };
 
+        let is_hidden = keeper != behind && self.rng.coin() && self.hide_value(&ahead, id)?;
         self.kill(&ahead);
         damaged.iter().for_each(|it| self.rot_value(*it, id));
         if turn == 1 {
@@ -70,7 +74,10 @@ impl<A: App> World<A> {
             self.write(behind, 2)?;
             self.take_snapshots(&running)?;
             if self.lacks_value(behind, id) {
-                self.marks.hit_added(AddedMark::CaughtUpWithoutValue);
+                self.marks.hit_added(match is_hidden {
+                    true => AddedMark::CaughtUpWithoutDeletedValue,
+                    false => AddedMark::CaughtUpWithoutValue,
+                });
             }
             self.start(keeper);
         }
@@ -79,6 +86,21 @@ impl<A: App> World<A> {
             !members.iter().any(|it| world.lacks_value(*it, id))
         })?;
         self.take_snapshots(&members)
+    }
+
+    /// Returns whether the value had a key, and all requests to hide it have succeeded.
+    fn hide_value(&mut self, machines: &[Machine], id: ValueId) -> Option<bool> {
+        let requests = A::requests_to_hide(self.state_on(machines[0]), id);
+        let mut is_hidden = !requests.is_empty();
+        for request in requests {
+            let (response, answer) = (self.ask_for_response(machines[0], request), OnceCell::new());
+            self.expect("a request ends", |_| {
+                response.take().is_some_and(|it| answer.set(it).is_ok())
+            })?;
+            let answer = answer.into_inner().flatten();
+            is_hidden &= answer.is_some_and(|it| A::classify(&it) == AnswerKind::Answered);
+        }
+        self.take_snapshots(machines).map(|()| is_hidden)
     }
 
     fn rot_value(&self, machine: Machine, id: ValueId) {

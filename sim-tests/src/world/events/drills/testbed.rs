@@ -50,6 +50,14 @@ impl<A: App> Task<A> for Response<A> {
 }
 
 impl<A: App> World<A> {
+    pub(super) fn ask_for_response(&mut self, to: Machine, request: A::Request) -> Response<A> {
+        let (cell, timeout) = (Rc::default(), self.task_timeout());
+        let task = ActiveTask::new(Box::new(Response(Rc::clone(&cell))), None);
+        let id = self.schedule_task_step(task, timeout * 2);
+        self.ask_as_operator(id, to, request, timeout);
+        Response(cell)
+    }
+
     pub(super) fn drill_application(&mut self, drill: Drill) -> Option<()> {
         let Some(run) = self.app_drills else { return Some(()) };
         let rng = Rng::stream(self.plan.seed, "testbed", drill as u64);
@@ -153,11 +161,7 @@ impl<A: App> Testbed<'_, A> {
     }
 
     pub(crate) fn send(&mut self, to: ProcessId, request: A::Request) -> Response<A> {
-        let (cell, timeout) = (Rc::default(), self.world.task_timeout());
-        let task = ActiveTask::new(Box::new(Response(Rc::clone(&cell))), None);
-        let id = self.world.schedule_task_step(task, timeout * 2);
-        self.world.ask_as_operator(id, to.machine, request, timeout);
-        Response(cell)
+        self.world.ask_for_response(to.machine, request)
     }
 
     pub(crate) fn propose(&mut self, leader: ProcessId, command: Bytes) {
