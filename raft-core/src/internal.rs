@@ -117,6 +117,12 @@ pub fn set_values_of_command(
     store.sources().values_of_command = Some(Arc::new(values_of));
 }
 
+/// Lets segments of the log become packs. Call it once the level rules out that an older program opens
+/// the directory.
+pub fn allow_linked_segments(store: &ValueStore) {
+    store.allow_links();
+}
+
 /// Whether a value is known to be damaged or missing. Reads no file.
 pub fn is_value_wanted(store: &ValueStore, id: ValueId) -> bool {
     store.table().wanted.contains(&id)

@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn an_idle_writer_measures_less_often_unless_the_disk_is_short() {
-        for (free_bytes, idle_millis) in [(8 << 30, 1000), (512 << 20, 250)] {
+        for (free_bytes, idle_millis) in [(8 << 30, 5000), (512 << 20, 250)] {
             let disk = SimulatedDisk::default();
             let mut writer = new_writer(&disk, false);
             disk.resize(free_bytes);

@@ -15,7 +15,7 @@ const WAITING_MEASURE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// An idle node with this much room waits that much longer, unless a write comes.
 const AMPLE_BYTES: u64 = 1 << 30;
-const IDLE_DELAY: Duration = Duration::from_millis(750);
+const IDLE_DELAY: Duration = Duration::from_millis(4750);
 
 /// A write may find no room because files are still being removed. After this long, that no longer
 /// explains it.
@@ -134,7 +134,7 @@ impl LogWriter {
         };
         if space.measure_at <= now {
             (space.measure_at, space.may_grow_reserve) = (now + MEASURE_INTERVAL, true);
-            match self.storage.measure(usage.demand.state_bytes) {
+            match self.storage.measure(usage.demand.state_bytes, space.is_idle) {
                 Some((free_bytes, used_bytes)) => {
                     if used_bytes + usage.reserve_bytes / 2 < usage.used_bytes() {
                         space.reserve.check(&self.storage);

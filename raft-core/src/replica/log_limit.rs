@@ -206,6 +206,12 @@ impl<S: StateMachine> Replica<S> {
         });
     }
 
+    /// After about how much of the log a snapshot is due.
+    pub(super) fn snapshot_interval_bytes(&self) -> u64 {
+        let interval_bytes = self.raft.common.config.snapshot_bytes.max(self.state_bytes());
+        interval_bytes.min(self.log_limit.bytes_max.map_or(u64::MAX, |it| it / 2))
+    }
+
     /// The position of a snapshot, if the limit calls for one.
     pub(super) fn snapshot_for_room(&self) -> Option<(LogPosition, Membership)> {
         let bytes_max = self.log_limit.bytes_max?;

@@ -600,6 +600,7 @@ impl<S: StateMachine> Replica<S> {
                 .or_else(|| self.snapshot_for_room())
                 .or_else(|| self.snapshot_when_idle())
                 .or_else(|| self.snapshot_for_values())
+                .or_else(|| self.snapshot_at_end_of_segment())
                 .or_else(|| self.snapshot_for_healing())
                 .or_else(|| self.has_failed_snapshot().then(|| self.raft.snapshot_point())?)
         } else {

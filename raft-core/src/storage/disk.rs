@@ -62,6 +62,11 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> Option<u64> {
         None
     }
+    /// Gives a file a second name, possibly in another folder. Removing one name must leave the file
+    /// whole under the other. Without links, large values are written twice.
+    fn link(&self, _from: &str, _to: &str) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Writes a file again that the disk keeps for itself, if that is gone. Says what it has mended
     /// since the last call.
     #[doc(hidden)]
@@ -358,11 +363,16 @@ impl Disk for FileDisk {
         fs::rename(self.full_path(from), self.full_path(to))
     }
 
+    fn link(&self, from: &str, to: &str) -> io::Result<()> {
+        self.check_writable()?;
+        fs::hard_link(self.full_path(from), self.full_path(to))
+    }
+
     /// A large file is truncated step by step before it is removed: freeing hundreds of megabytes
     /// at once blocks a file system, and every sync on it, for tens of milliseconds. First the file
     /// is renamed to a temporary name, and the rename is synced. So after a crash, a partly
-    /// truncated file is not mistaken for a complete file. A file that has another name, such as an
-    /// operator's hard link, is not truncated.
+    /// truncated file is not mistaken for a complete file. A file that has another name, such as a
+    /// segment that is also a pack, is not truncated.
     fn remove(&self, path: &str) -> io::Result<()> {
         self.check_writable()?;
         let full_path = self.full_path(path);
@@ -529,6 +539,15 @@ mod tests {
         disk.remove("large").unwrap();
         assert_eq!(disk.list("").unwrap(), ["snap"]);
         assert_eq!(disk.remove("large").unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn a_linked_file_stays_whole_when_its_other_name_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FileDisk::open(dir.path()).unwrap();
+        disk.create("a").unwrap().write_at(2 * BYTES_PER_SYNC, &[7]).unwrap();
+        disk.link("a", "b").and_then(|()| disk.remove("a")).unwrap();
+        assert_eq!(disk.open("b").unwrap().len().unwrap(), 2 * BYTES_PER_SYNC + 1);
     }
 
     #[test]

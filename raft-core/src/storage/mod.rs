@@ -402,12 +402,15 @@ impl Storage {
             self.add_records(write, &not_installed, &mut records);
         }
         let (bytes, sync_duration) = if record_count_before < records.len() {
-            self.wal.append(&records).inspect_err(|_| {
+            let (segment, offset) = self.wal.next_batch_place();
+            let report = self.wal.append(&records).inspect_err(|_| {
                 (self.state.hard_state, self.state.positions) = old_log;
                 if let Some(marks) = old_marks {
                     self.state.marked_snapshots = marks;
                 }
-            })?
+            })?;
+            self.snapshots.packs().inspect(|packs| packs.note_batch(segment, offset, &records));
+            report
         } else {
             (0, Duration::ZERO)
         };

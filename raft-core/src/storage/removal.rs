@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::disk::Disk;
 use super::error::StorageError;
-use super::segment::WAL_DIR;
+use super::segment::{WAL_DIR, sequence_of};
 use super::snapshot::SnapshotStore;
 use crate::types::LogPosition;
 
@@ -55,6 +55,8 @@ impl RemovalJob {
             self.snapshots.verify_and_remember(only)?;
         }
         while let Some(path) = self.segment_paths.first() {
+            let sequence = path.rsplit('/').next().and_then(sequence_of);
+            self.snapshots.packs().zip(sequence).inspect(|(packs, it)| packs.note_removal(*it));
             // Remove one segment at a time and sync the folder after each, so that a crash leaves
             // no gap in the log.
             self.disk.remove_if_exists(path).map_err(self.disk.error_mapper("remove", path))?;

@@ -14,11 +14,13 @@ use super::format::{
     read_record_head, read_records, round_up_to_sector,
 };
 use super::meta::Meta;
+use super::packs::segments_without_index;
 use super::records::LogRecord;
 use super::segment::{WAL_DIR, segment_path, sequence_of};
 use super::snapshot::{FileOwner, SnapshotStore};
 use crate::membership::Membership;
 use crate::types::{ClusterId, HardState, Index, LogPosition, NodeId, Payload, Term};
+use crate::values::table::PACK_BYTES_MAX;
 use crate::values::{ValueId, ValueStore};
 
 /// A longer file is no segment.
@@ -64,10 +66,10 @@ pub(crate) fn owner_of(disk: &Arc<dyn Disk>) -> Option<FileOwner> {
     if let Ok(Some(meta)) = Meta::load_up_to_level(&**disk, u32::MAX) {
         return Some(FileOwner { cluster: meta.cluster?, node: meta.node_id });
     }
-    let in_log = segments(&**disk).ok()?.into_iter().find_map(|sequence| {
-        let page = disk.read_small(&segment_path(sequence), PAGE - 1).ok()??;
-        Some(SegmentHeader::decode(page.get(..PAGE)?).ok()?.owner)
-    });
+    let in_log = segments(&**disk)
+        .ok()?
+        .into_iter()
+        .find_map(|sequence| Some(header_of(&**disk, &segment_path(sequence))?.owner));
     in_log.or_else(|| {
         // A snapshot names its owner when it refuses another.
         let refusal = |cluster| {
@@ -82,16 +84,25 @@ pub(crate) fn owner_of(disk: &Arc<dyn Disk>) -> Option<FileOwner> {
     })
 }
 
+fn header_of(disk: &dyn Disk, path: &str) -> Option<SegmentHeader> {
+    SegmentHeader::decode(disk.read_small(path, PAGE - 1).ok()??.get(..PAGE)?).ok()
+}
+
 /// Gives the store the values that it wants and the log still has, also in the files that a repair has
-/// kept.
+/// kept, and in linked segments without an index.
 pub(crate) fn supply_values(disk: &dyn Disk, owner: FileOwner, store: &ValueStore) {
     let Some(values_of) = store.sources().values_of_command.clone() else { return };
-    let names = disk.list(WAL_DIR).unwrap_or_default();
-    for name in names.iter().take_while(|_| !store.table().wanted.is_empty()) {
-        let Some(sequence) = sequence_of(name.trim_end_matches(KEPT_SUFFIX)) else { continue };
+    let in_log = disk.list(WAL_DIR).unwrap_or_default().into_iter().filter_map(|name| {
+        Some((sequence_of(name.trim_end_matches(KEPT_SUFFIX))?, format!("{WAL_DIR}/{name}")))
+    });
+    // What is found waits in memory. The rest is sought when that has reached a pack.
+    let has_room = |_: &String| store.table().due_bytes < 2 * PACK_BYTES_MAX;
+    let linked = segments_without_index(store).into_iter().take_while(has_room);
+    let linked = linked.map(|path| (header_of(disk, &path).map_or(0, |it| it.sequence), path));
+    for (sequence, path) in in_log.chain(linked).take_while(|_| !store.table().wanted.is_empty()) {
         let mut salvage = Salvage::default();
         // A running node may have removed the file meanwhile.
-        let _ = salvage.read_file(disk, owner, sequence, format!("{WAL_DIR}/{name}"));
+        let _ = salvage.read_file(disk, owner, sequence, path);
         for copy in salvage.copies {
             let Some(Payload::Command(command)) = copy.payload else { continue };
             for value in values_of(&command) {

@@ -1,8 +1,8 @@
 //! Measures the files of a node, and gives up those that only hold room. [`crate::space`] decides
 //! when.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, MutexGuard};
 
 use super::disk::Disk;
 use super::error::StorageError;
@@ -13,6 +13,7 @@ use super::segment::{WAL_DIR, segment_path};
 use super::snapshot::{FileOwner, SNAPSHOT_DIR, SnapshotStore};
 use super::{FileRemover, RemovalJob, Storage, batch_bytes_max};
 use crate::space::{FileSizes, PAGE_BYTES};
+use crate::values::table::Table;
 use crate::write::Write;
 
 /// Because of its temporary name, every release removes the reserve at its start, and so has room to
@@ -93,23 +94,32 @@ impl ReserveJob {
 
 impl Storage {
     /// The free space of the disk, and the size of this node's files; `None` if it does not tell.
-    /// `state_bytes` is the size that a snapshot would have now.
-    pub(crate) fn measure(&self, state_bytes: u64) -> Option<(u64, u64)> {
+    /// `state_bytes` is the size that a snapshot would have now. With `is_idle`, the sizes may miss what
+    /// other threads write meanwhile.
+    pub(crate) fn measure(&self, state_bytes: u64, is_idle: bool) -> Option<(u64, u64)> {
         let disk = self.wal.disk();
         let sizes = || {
-            Some([disk.used_bytes(WAL_DIR)?, disk.used_bytes(SNAPSHOT_DIR)?, self.value_bytes()])
+            let (log_bytes, table) = (disk.used_bytes(WAL_DIR)?, self.value_table());
+            let (value_bytes, linked_bytes) = table.map_or((0, 0), |table| {
+                (table.counts.file_bytes, table.linked_segments.values().map(|it| it.bytes).sum())
+            });
+            Some([
+                log_bytes.saturating_sub(linked_bytes),
+                disk.used_bytes(SNAPSHOT_DIR)?,
+                value_bytes,
+            ])
         };
         // Other threads write and remove files meanwhile. Their bytes must be in one of the numbers.
         let sizes_before = sizes()?;
         let systems = [WAL_DIR, SNAPSHOT_DIR, PACK_DIR]
             .map(|dir| disk.file_system(dir).or_else(|| Some((0, disk.free_bytes()?))));
         let systems = [systems[0]?, systems[1]?, systems[2]?];
-        let sizes = std::cmp::max_by_key(sizes_before, sizes()?, |it| it.iter().sum::<u64>());
+        let sizes_after = if is_idle { sizes_before } else { sizes()? };
+        let sizes = std::cmp::max_by_key(sizes_before, sizes_after, |it| it.iter().sum::<u64>());
         // `file_sizes` leaves out the headers of snapshots and of encrypted files.
         let header_bytes = PAGE_BYTES * (self.stats().segments as u64 + 8);
         let (files, used_bytes) = (self.file_sizes(), sizes.iter().sum::<u64>());
-        let unpacked_bytes =
-            self.snapshots.packs().map_or(0, |packs| packs.store().table().counts.unpacked_bytes);
+        let unpacked_bytes = self.value_table().map_or(0, |it| it.counts.unpacked_bytes);
         let needs = [
             files.closed_bytes + files.current_bytes,
             files.snapshot_bytes + state_bytes.saturating_sub(unpacked_bytes),
@@ -123,14 +133,18 @@ impl Storage {
     pub(crate) fn file_sizes(&self) -> FileSizes {
         let mut snapshots = self.state.marked_snapshots.iter().rev();
         let newest = snapshots.next();
-        let log = self.wal.file_sizes(newest.map(|it| it.position));
+        let table = self.value_table();
+        let is_pack =
+            |sequence| table.as_ref().is_some_and(|it| it.linked_segments.contains_key(&sequence));
+        let log = self.wal.file_sizes(newest.map(|it| it.position), is_pack);
+        let value_bytes = table.map_or(0, |it| it.counts.file_bytes);
         let (dropped_for, dropped_bytes) = self.dropped_fallback;
         let is_snapshot_damaged = newest.is_some_and(|it| {
             it.position == dropped_for && self.snapshots.was_found_damaged(dropped_for)
         });
         FileSizes {
             is_snapshot_damaged,
-            value_bytes: self.value_bytes(),
+            value_bytes,
             closed_bytes: log.closed_bytes + if is_snapshot_damaged { dropped_bytes } else { 0 },
             snapshot_index: newest.map(|it| it.position.index).unwrap_or_default(),
             snapshot_bytes: newest.map_or(0, |it| it.body_bytes),
@@ -140,8 +154,8 @@ impl Storage {
     }
 
     /// Packs can be too many to list at each measurement.
-    fn value_bytes(&self) -> u64 {
-        self.snapshots.packs().map_or(0, |packs| packs.store().table().counts.file_bytes)
+    fn value_table(&self) -> Option<MutexGuard<'_, Table>> {
+        self.snapshots.packs().map(|packs| packs.store().table())
     }
 
     /// About how much room these writes take in the log.

@@ -23,6 +23,7 @@ use super::format::{
     BatchHeader, PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, batch_length,
     encode_batch, read_records, round_up_to_page,
 };
+use super::packs::SegmentFile;
 use super::records::{LogRecord, LogState};
 use super::recovery::{ExaminedLog, LoadedSegment, SegmentInfo, UnprovenBatch};
 use super::segment::{
@@ -302,10 +303,21 @@ impl Wal {
     }
 
     /// The sizes of the segments. Those that the newest snapshot covers count as fallback.
-    pub fn file_sizes(&self, snapshot: Option<LogPosition>) -> FileSizes {
+    /// Those that are packs too count only there.
+    pub fn file_sizes(
+        &self,
+        snapshot: Option<LogPosition>,
+        is_pack: impl Fn(u64) -> bool,
+    ) -> FileSizes {
         let covered_count = snapshot.map_or(0, |position| self.segment_count_through(position));
         let (covered, closed) = self.segments[..self.segments.len() - 1].split_at(covered_count);
-        let bytes_of = |segments: &[SegmentInfo]| segments.iter().map(|it| it.header.length).sum();
+        let bytes_of = |segments: &[SegmentInfo]| {
+            segments
+                .iter()
+                .filter(|it| !is_pack(it.header.sequence))
+                .map(|it| it.header.length)
+                .sum()
+        };
         let current_bytes = self.current_header().length;
         FileSizes {
             fallback_bytes: bytes_of(covered),
@@ -411,6 +423,12 @@ impl Wal {
 
     pub fn current_file(&self) -> FileId {
         FileId::Segment(self.current_header().sequence)
+    }
+
+    /// The current segment, and where its next batch begins.
+    pub fn next_batch_place(&self) -> (SegmentFile, u64) {
+        let SegmentHeader { sequence, length, .. } = *self.current_header();
+        (SegmentFile { sequence, bytes: length, inode: self.file.inode() }, self.write_offset)
     }
 
     pub fn end(&self) -> LogEnd {

@@ -1,9 +1,10 @@
 //! The names of values.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 /// The length and the BLAKE3 hash of a value. Equal ids mean equal values, on every node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ValueId([u8; ValueId::BYTES]);
 
 impl ValueId {
@@ -38,6 +39,22 @@ impl ValueId {
     pub fn length(&self) -> usize {
         let [.., a, b, c, d] = self.0;
         u32::from_le_bytes([a, b, c, d]) as usize
+    }
+}
+
+impl Ord for ValueId {
+    /// The order of the bytes. The first eight nearly always decide it, without a call of `memcmp`.
+    #[inline]
+    fn cmp(&self, other: &ValueId) -> Ordering {
+        let head = |id: &ValueId| id.0.first_chunk().copied().map(u64::from_be_bytes);
+        head(self).cmp(&head(other)).then_with(|| self.0.cmp(&other.0))
+    }
+}
+
+impl PartialOrd for ValueId {
+    #[inline]
+    fn partial_cmp(&self, other: &ValueId) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 

@@ -89,7 +89,7 @@ use crate::yielding::yield_if_due;
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// How many values are handled before the table is unlocked, since `apply` may be waiting for it.
-const VALUES_PER_LOCK: usize = 512;
+pub(crate) const VALUES_PER_LOCK: usize = 512;
 
 /// The values of one state machine. Clones share them. Until a node has opened it, the store keeps
 /// everything in memory.
@@ -105,6 +105,7 @@ struct Shared {
     cache: Mutex<Cache>,
     /// Whether the replica should look at the table in its next pass.
     has_news: AtomicBool,
+    may_link: AtomicBool,
     waker: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
     sources: Mutex<OtherSources>,
 }
@@ -242,6 +243,15 @@ impl ValueStore {
     #[doc(hidden)]
     pub fn set_last_resort(&self, read: impl Fn(ValueId) -> Option<Bytes> + Send + Sync + 'static) {
         self.sources().last_resort = Some(Arc::new(read));
+    }
+
+    /// Lets segments of the log become packs, which older programs cannot read.
+    pub(crate) fn allow_links(&self) {
+        self.0.may_link.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn may_link(&self) -> bool {
+        self.0.may_link.load(Ordering::Relaxed)
     }
 
     pub(crate) fn sources(&self) -> MutexGuard<'_, OtherSources> {

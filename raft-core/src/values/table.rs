@@ -44,6 +44,10 @@ pub struct Table {
     pub pins: Pins,
     pub counts: ValueStats,
     pub packs: BTreeMap<u32, Pack>,
+    /// The segments of the log that are packs too, by their sequence.
+    pub linked_segments: BTreeMap<u64, LinkedSegment>,
+    /// The last segment that the log has begun to remove.
+    pub removed_sequence: u64,
     pub last_pack: u32,
     pub pack_bytes_set: Option<u64>,
     /// The size of packs that suits the disk.
@@ -76,14 +80,22 @@ pub struct Place {
 #[derive(Clone, Copy, Default)]
 pub struct Pack {
     pub file_bytes: u64,
-    /// The [`packed_bytes`] of all its values, of the live ones, and of the damaged live ones.
+    /// The [`packed_bytes`] of all its values, of the live ones, and of the damaged live ones. The
+    /// rest of a linked segment counts as dead values.
     pub value_bytes: u64,
     pub live_bytes: u64,
     pub damaged_bytes: u64,
+    pub is_link: bool,
     pub is_being_written: bool,
     pub needs_rewrite: bool,
     /// Whether its index was unreadable, so that it may have values of which nobody knows.
     pub was_scanned: bool,
+}
+
+#[derive(Clone, Copy)]
+pub struct LinkedSegment {
+    pub pack: u32,
+    pub bytes: u64,
 }
 
 /// What a value takes in a pack: the head of its record, its bytes, and its id in the index.

@@ -3,6 +3,8 @@
 
 #[cfg(feature = "encryption")]
 mod damaged_packs;
+#[cfg(feature = "encryption")]
+mod linked_segments;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

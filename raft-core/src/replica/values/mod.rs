@@ -140,6 +140,20 @@ impl<S: StateMachine> Replica<S> {
         let outdated = self.values.as_ref()?.collector.outdated_snapshot?;
         if outdated == self.raft.newest_snapshot() { self.raft.snapshot_point() } else { None }
     }
+
+    /// The position of a snapshot, if a log of values would need one before its current segment is
+    /// closed. It would have to copy the values of that segment, while closed ones become packs.
+    pub(super) fn snapshot_at_end_of_segment(&self) -> Option<(LogPosition, Membership)> {
+        let values = self.values.as_ref().filter(|it| it.store.may_link())?;
+        let (files, newest) = (&self.disk_usage()?.files, self.raft.newest_snapshot().index);
+        if files.closed_through <= newest || self.applied < files.closed_through {
+            return None;
+        }
+        let closed_bytes = self.bytes_between(newest, files.closed_through);
+        let is_due = self.snapshot_interval_bytes() < closed_bytes + files.current_bytes
+            && files.current_bytes.max(closed_bytes) < 2 * values.demand().0;
+        if is_due { self.raft.snapshot_point() } else { None }
+    }
 }
 
 impl Values {

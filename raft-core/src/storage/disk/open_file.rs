@@ -41,6 +41,9 @@ impl OpenFile {
 
     fn write_directly(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.set_direct(true)?;
+        if data.as_ptr().addr().is_multiple_of(PAGE) {
+            return self.file.write_all_at(data, offset);
+        }
         self.buffer.resize(self.buffer.len().max(data.len().min(PART_BYTES) + PAGE), 0);
         let start = self.buffer.as_ptr().addr().wrapping_neg() % PAGE;
         for (offset, part) in (offset..).step_by(PART_BYTES).zip(data.chunks(PART_BYTES)) {

@@ -210,6 +210,10 @@ impl Disk for EncryptedDisk {
         self.inner.rename(from, to)
     }
 
+    fn link(&self, from: &str, to: &str) -> io::Result<()> {
+        self.inner.link(from, to)
+    }
+
     fn remove(&self, path: &str) -> io::Result<()> {
         assert!(!is_key_file(path), "KEY is never removed");
         self.inner.remove(path)

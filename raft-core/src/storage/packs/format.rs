@@ -5,18 +5,23 @@
 //! header = "RAFTPACK" | format u32 | crc u32 | cluster u64 | node u64
 //! record = length u32 | crc of the length u32 | value
 //! index  = id* | count u32 | crc u32
+//!
+//! index of a linked segment = copy | copy
+//! copy   = header | sequence u64 | count u32 | (id | offset u32)* | crc u32 | zeroes up to a page
 //! ```
 
 use std::num::NonZeroU32;
 
 use crate::storage::error::StorageError;
-use crate::storage::format::{crc_without_field, u32_at, u64_at};
+use crate::storage::format::{PAGE, crc_without_field, u32_at, u64_at};
 use crate::storage::snapshot::FileOwner;
 use crate::types::{ClusterId, NodeId};
 use crate::values::{VALUE_BYTES_MAX, ValueId};
 
 pub const HEADER_BYTES: usize = 32;
 pub const TRAILER_BYTES: usize = 8;
+pub const LINK_HEAD_BYTES: usize = HEADER_BYTES + 12;
+const LINK_ENTRY_BYTES: usize = ValueId::BYTES + 4;
 const RECORD_HEAD_BYTES: usize = 8;
 const MAGIC: &[u8; 8] = b"RAFTPACK";
 const FORMAT_VERSION: u32 = 1;
@@ -95,6 +100,39 @@ pub fn scan(file: &[u8]) -> Contents {
         }
     }
     contents
+}
+
+/// The index of a linked segment has two copies, in different pages, because the library cannot tell
+/// the values of a command.
+pub fn encode_link_index(owner: FileOwner, sequence: u64, contents: &Contents) -> Vec<u8> {
+    let mut bytes = encode_header(owner);
+    bytes.extend_from_slice(&sequence.to_le_bytes());
+    bytes.extend_from_slice(&(contents.len() as u32).to_le_bytes());
+    for (id, offset) in contents {
+        bytes.extend_from_slice(id.as_bytes());
+        bytes.extend_from_slice(&offset.get().to_le_bytes());
+    }
+    bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+    bytes.resize(bytes.len().next_multiple_of(PAGE), 0);
+    bytes.repeat(2)
+}
+
+/// The length of the copy that begins with `head`, without its zeroes.
+pub fn link_index_bytes(head: &[u8]) -> u64 {
+    LINK_HEAD_BYTES as u64 + u64::from(u32_at(head, HEADER_BYTES + 8)) * LINK_ENTRY_BYTES as u64 + 4
+}
+
+/// The segment's sequence and its values, if this copy is intact.
+pub fn decode_link_index(copy: &[u8]) -> Option<(u64, Contents)> {
+    let (checked, crc) = copy.split_last_chunk()?;
+    if crc32fast::hash(checked) != u32::from_le_bytes(*crc) {
+        return None;
+    }
+    let contents = checked.get(LINK_HEAD_BYTES..)?.chunks_exact(LINK_ENTRY_BYTES).map(|entry| {
+        let id = ValueId::list(entry).next().filter(|id| id.length() <= VALUE_BYTES_MAX)?;
+        Some((id, NonZeroU32::new(u32_at(entry, ValueId::BYTES))?))
+    });
+    Some((u64_at(checked, HEADER_BYTES), contents.collect::<Option<_>>()?))
 }
 
 fn value_offset(record_offset: usize) -> Option<NonZeroU32> {

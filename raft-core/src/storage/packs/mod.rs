@@ -2,23 +2,34 @@
 //!
 //! A pack is written under a temporary name, synced and renamed. Only then does the table of the
 //! [`ValueStore`] point to it. Nothing else records which packs exist: a start reads their indexes.
+//!
+//! A segment of the log can become a pack as it is; see `link`. Such a pack has two files.
 
 mod format;
+mod link;
 mod read;
 mod write;
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 
 use self::format::Contents;
+use self::link::RecentSegments;
+pub(super) use self::link::SegmentFile;
 pub(crate) use self::write::Packer;
 use super::disk::Disk;
 use super::error::StorageError;
 use super::snapshot::FileOwner;
-use crate::values::table::{Place, packed_bytes};
+use crate::values::table::{Pack, Place, packed_bytes};
 use crate::values::{ValuePin, ValueStore};
 
 /// The folder of the packs. It is created with the first one.
 pub const PACK_DIR: &str = "values";
+
+const PACK_SUFFIX: &str = ".pack";
+const LINK_SUFFIX: &str = ".segment";
+const INDEX_SUFFIX: &str = ".index";
+const SUFFIXES: [&str; 3] = [PACK_SUFFIX, INDEX_SUFFIX, LINK_SUFFIX];
 
 /// The packs of a data directory, and the store that they belong to.
 #[derive(Clone)]
@@ -26,6 +37,7 @@ pub struct Packs {
     disk: Arc<dyn Disk>,
     owner: FileOwner,
     store: ValueStore,
+    recent: Arc<Mutex<RecentSegments>>,
 }
 
 impl Packs {
@@ -35,13 +47,16 @@ impl Packs {
         owner: FileOwner,
         store: &ValueStore,
     ) -> Result<(Packs, ValuePin), StorageError> {
-        let packs = Packs { disk, owner, store: store.clone() };
+        let packs = Packs { disk, owner, store: store.clone(), recent: Arc::default() };
         packs.attach();
         let pin = ValuePin::new(store);
-        let names = file_names(&*packs.disk)?;
-        // The names are sorted, so the newer of two copies wins: it may be a repair of the older.
-        for number in names.iter().filter_map(|name| number_of(name)) {
-            let (pack, contents) = packs.read_contents(number)?;
+        let names = BTreeSet::from_iter(file_names(&*packs.disk)?);
+        // The numbers are sorted, so the newer of two copies wins: it may be a repair of the older.
+        for number in BTreeSet::from_iter(names.iter().filter_map(|name| number_of(name))) {
+            let (pack, contents) = match names.contains(&name_of(number, PACK_SUFFIX)) {
+                true => packs.read_contents(number)?,
+                false => packs.read_link_contents(number)?,
+            };
             let mut table = store.table();
             table.counts.file_bytes += pack.file_bytes;
             table.packs.insert(number, pack);
@@ -66,7 +81,12 @@ impl Packs {
     /// The packs of `store`, if they are those of `owner`.
     pub(crate) fn of(disk: &Arc<dyn Disk>, owner: FileOwner, store: &ValueStore) -> Option<Packs> {
         let is_attached = store.table().owner == Some((owner.cluster, owner.node));
-        is_attached.then(|| Packs { disk: Arc::clone(disk), owner, store: store.clone() })
+        is_attached.then(|| Packs {
+            disk: Arc::clone(disk),
+            owner,
+            store: store.clone(),
+            recent: Arc::default(),
+        })
     }
 
     /// Moves the unpacked values to the disk if they fill a pack. Cheap if they do not.
@@ -93,13 +113,18 @@ impl Packs {
     pub(crate) fn remove(&self, number: u32) -> Result<(), StorageError> {
         let mut table = self.store.table();
         assert_eq!(table.pack_mut(number).live_bytes, 0, "pack {number} has live values");
-        let reader = table.reader.clone();
+        let (reader, suffixes) = (table.reader.clone(), suffixes_of(table.pack_mut(number)));
         drop(table);
         reader.inspect(|reader| reader.close(number));
-        for path in [path_of(number), temporary_path_of(number)] {
-            self.disk.remove_if_exists(&path).map_err(self.disk.error_mapper("remove", &path))?;
+        for path in suffixes.iter().map(|suffix| path_of(number, suffix)) {
+            for path in [path.clone(), path + ".tmp"] {
+                self.disk
+                    .remove_if_exists(&path)
+                    .map_err(self.disk.error_mapper("remove", &path))?;
+            }
         }
         let mut table = self.store.table();
+        table.linked_segments.retain(|_, linked| linked.pack != number);
         table.counts.file_bytes -= table.packs.remove(&number).map_or(0, |pack| pack.file_bytes);
         Ok(())
     }
@@ -115,6 +140,8 @@ impl Packs {
             table.pins.forget_snapshot(position);
         }
         table.packs.clear();
+        table.linked_segments.clear();
+        table.removed_sequence = 0;
         table.counts.file_bytes = 0;
         table.owner = Some((self.owner.cluster, self.owner.node));
         table.reader = Some(Arc::new(read::OpenPacks::new(Arc::clone(&self.disk))));
@@ -144,6 +171,13 @@ pub(super) fn remove_files(
     disk.sync_dir(PACK_DIR).map_err(disk.error_mapper("sync", PACK_DIR))
 }
 
+/// The paths of the linked segments whose index is lost.
+pub(super) fn segments_without_index(store: &ValueStore) -> Vec<String> {
+    let table = store.table();
+    let packs = table.packs.iter().filter(|(_, pack)| pack.is_link && pack.was_scanned);
+    packs.map(|(number, _)| path_of(*number, LINK_SUFFIX)).collect()
+}
+
 /// Whether this is the name of a pack, finished or not.
 pub(super) fn is_own_file(name: &str) -> bool {
     number_of(name.trim_end_matches(".tmp")).is_some()
@@ -155,14 +189,18 @@ fn file_names(disk: &dyn Disk) -> Result<Vec<String>, StorageError> {
 }
 
 fn number_of(name: &str) -> Option<u32> {
-    let number = name.strip_suffix(".pack")?.parse().ok()?;
-    (format!("{number:010}.pack") == name).then_some(number)
+    let number = name.split_once('.')?.0.parse().ok()?;
+    SUFFIXES.iter().any(|suffix| name_of(number, suffix) == name).then_some(number)
 }
 
-fn path_of(number: u32) -> String {
-    format!("{PACK_DIR}/{number:010}.pack")
+fn suffixes_of(pack: &Pack) -> &'static [&'static str] {
+    if pack.is_link { &[INDEX_SUFFIX, LINK_SUFFIX] } else { &[PACK_SUFFIX] }
 }
 
-fn temporary_path_of(number: u32) -> String {
-    path_of(number) + ".tmp"
+fn name_of(number: u32, suffix: &str) -> String {
+    format!("{number:010}{suffix}")
+}
+
+fn path_of(number: u32, suffix: &str) -> String {
+    format!("{PACK_DIR}/{}", name_of(number, suffix))
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{PACK_DIR, Packs, format, path_of, temporary_path_of};
+use super::{INDEX_SUFFIX, PACK_DIR, PACK_SUFFIX, Packs, format, path_of};
 use crate::storage::disk::{BYTES_PER_SYNC, DiskFile};
 use crate::storage::error::StorageError;
 use crate::values::table::{Pack, packed_bytes};
@@ -21,9 +21,11 @@ pub(crate) struct Packer {
 }
 
 /// A pack that is being written. It is removed unless it is published.
-struct NewPack {
+pub(super) struct NewPack {
     packs: Packs,
-    number: u32,
+    pub number: u32,
+    /// The final one.
+    path: String,
     file: Box<dyn DiskFile>,
     file_bytes: u64,
     buffer: Vec<u8>,
@@ -55,15 +57,24 @@ impl Packer {
     pub(crate) fn step(&mut self) -> Result<bool, StorageError> {
         let pack_bytes = self.packs.store.table().pack_bytes();
         let is_last = self.ids.len() == 0;
-        if let Some(pack) = self.current.take_if(|it| is_last || pack_bytes <= it.value_bytes) {
-            return pack.publish().map(|()| !is_last);
+        if let Some(mut pack) = self.current.take_if(|it| is_last || pack_bytes <= it.value_bytes) {
+            let index = format::encode_index(&pack.ids);
+            pack.publish(&index)?;
+            let contents = format::decode_index(&index, pack.file_bytes);
+            let contents = contents.expect("the index describes what was written");
+            self.packs.set_places(pack.number, contents);
+            return Ok(!is_last);
         }
         let mut step_bytes = 0;
         for id in self.ids.by_ref() {
             let Ok(value) = self.source.read_once(id) else { continue };
             let pack = match &mut self.current {
                 Some(pack) => pack,
-                none => none.insert(NewPack::create(&self.packs)?),
+                none => {
+                    let pack = none.insert(NewPack::create(&self.packs, PACK_SUFFIX)?);
+                    pack.buffer = format::encode_header(self.packs.owner);
+                    pack
+                }
             };
             pack.append(id, &value)?;
             step_bytes += packed_bytes(id);
@@ -85,7 +96,7 @@ impl Packer {
 }
 
 impl NewPack {
-    fn create(packs: &Packs) -> Result<NewPack, StorageError> {
+    pub fn create(packs: &Packs, suffix: &str) -> Result<NewPack, StorageError> {
         let (disk, mut table) = (&packs.disk, packs.store.table());
         let mut number = table.last_pack.wrapping_add(1);
         while table.packs.contains_key(&number) {
@@ -94,7 +105,7 @@ impl NewPack {
         table.last_pack = number;
         let is_first = table.packs.is_empty();
         drop(table);
-        let path = temporary_path_of(number);
+        let path = path_of(number, suffix) + ".tmp";
         let file = match (!is_first).then(|| disk.create(&path)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => None,
             file => file,
@@ -107,14 +118,16 @@ impl NewPack {
         }
         let file = file.unwrap_or_else(|| disk.create(&path));
         let file = file.map_err(disk.error_mapper("create", &path))?;
-        let pack = Pack { is_being_written: true, ..Pack::default() };
+        let pack =
+            Pack { is_being_written: true, is_link: suffix == INDEX_SUFFIX, ..Pack::default() };
         packs.store.table().packs.insert(number, pack);
         Ok(NewPack {
             packs: packs.clone(),
             number,
+            path: path_of(number, suffix),
             file,
             file_bytes: 0,
-            buffer: format::encode_header(packs.owner),
+            buffer: Vec::new(),
             ids: Vec::new(),
             value_bytes: 0,
             is_published: false,
@@ -132,18 +145,16 @@ impl NewPack {
         Ok(())
     }
 
-    fn publish(mut self) -> Result<(), StorageError> {
-        let index = format::encode_index(&self.ids);
-        self.buffer.extend_from_slice(&index);
+    /// Ends the file with `index`, and makes it durable. Set the places of its values before the drop.
+    pub fn publish(&mut self, index: &[u8]) -> Result<(), StorageError> {
+        self.buffer.extend_from_slice(index);
         self.flush()?;
         self.sync()?;
-        let (disk, number) = (&self.packs.disk, self.number);
-        let renamed = disk.rename(&temporary_path_of(number), &path_of(number));
+        let disk = &self.packs.disk;
+        let renamed = disk.rename(&format!("{}.tmp", self.path), &self.path);
         renamed.map_err(|error| self.error("rename", error))?;
         disk.sync_dir(PACK_DIR).map_err(disk.error_mapper("sync", PACK_DIR))?;
         self.is_published = true;
-        let contents = format::decode_index(&index, self.file_bytes);
-        self.packs.set_places(number, contents.expect("the index describes what was written"));
         Ok(())
     }
 
@@ -164,7 +175,7 @@ impl NewPack {
     }
 
     fn error(&self, op: &'static str, error: io::Error) -> StorageError {
-        self.packs.disk.error_mapper(op, &temporary_path_of(self.number))(error)
+        self.packs.disk.error_mapper(op, &format!("{}.tmp", self.path))(error)
     }
 }
 

@@ -51,6 +51,8 @@ pub(super) struct File {
     pub(super) unreadable_pages: BTreeSet<u64>,
     /// Survives every crash that the file survives.
     pub(super) label: Option<[u8; 32]>,
+    /// Whether it has ever had two names. It must not be written then.
+    pub(super) was_linked: bool,
     /// The number of handles to this file that running processes hold.
     pub(super) open_handle_count: u32,
 }
@@ -182,6 +184,7 @@ impl File {
             is_damaged: self.is_damaged,
             unreadable_pages: self.unreadable_pages.clone(),
             label: self.label,
+            was_linked: self.was_linked,
             ..File::from_durable(surviving)
         }
     }
@@ -231,6 +234,7 @@ impl File {
             is_damaged: false,
             unreadable_pages: BTreeSet::new(),
             label: None,
+            was_linked: false,
             open_handle_count: 0,
         }
     }

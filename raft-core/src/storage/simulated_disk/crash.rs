@@ -140,6 +140,7 @@ fn power_failure(state: &mut State, may_damage: bool) -> CrashEffects {
                 is_damaged,
                 unreadable_pages,
                 label: file.label,
+                was_linked: file.was_linked,
                 ..File::from_durable(contents)
             };
         }

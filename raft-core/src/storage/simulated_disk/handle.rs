@@ -46,12 +46,7 @@ impl SimulatedDisk {
 impl Disk for SimulatedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         let (mut state, process) = self.state_and_process();
-        state.begin_op(process, OpKind::Create, path)?;
-        state.live.check_parent_exists(path)?;
-        if state.live.inode_by_path.contains_key(path) || state.live.dirs.contains(path) {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} exists")));
-        }
-        state.check_free_space(path)?;
+        state.begin_creation(process, path)?;
         let inode = state.insert_file(File::new(path));
         state.apply_change(Change::Link { path: path.to_owned(), inode });
         Ok(self.open_inode(&mut state, process, inode))
@@ -73,6 +68,15 @@ impl Disk for SimulatedDisk {
         state.check_free_space(to)?;
         state.file(inode).path = to.into();
         state.apply_change(Change::Rename { from: from.to_owned(), to: to.to_owned(), inode });
+        Ok(())
+    }
+
+    fn link(&self, from: &str, to: &str) -> io::Result<()> {
+        let (mut state, process) = self.state_and_process();
+        let inode = state.live.inode(from)?;
+        state.begin_creation(process, to)?;
+        state.file(inode).was_linked = true;
+        state.apply_change(Change::Link { path: to.to_owned(), inode });
         Ok(())
     }
 
@@ -265,6 +269,7 @@ impl OpenFile {
         let mut state = self.disk.state();
         state.check_running(self.process)?;
         let path = state.file(self.inode).path.clone();
+        assert!(!state.file(self.inode).was_linked, "{path} is written after it was linked");
         state.record_op(self.process, OpKind::Write, path.clone(), offset, len)?;
         let end = offset.checked_add(len).filter(|end| *end <= FILE_BYTES_MAX);
         let Some(end) = end else { return Err(io::Error::from(io::ErrorKind::FileTooLarge)) };

@@ -61,7 +61,7 @@ struct Shared {
 pub enum OpKind {
     /// `read_at` and `list`. They change nothing, so they are neither counted nor logged.
     Read,
-    /// `create`, which creates a file.
+    /// `create` and `link`.
     Create,
     /// `write_at` and `write_zeroes`.
     Write,
@@ -353,8 +353,7 @@ impl SimulatedDisk {
     /// The number of files that have a name, and their total size in bytes.
     pub fn file_count_and_bytes(&self) -> (usize, u64) {
         let state = self.state();
-        let names = &state.live.inode_by_path;
-        (names.len(), names.values().map(|inode| state.files[inode].live.len).sum())
+        (state.live.inode_by_path.len(), state.used_bytes(|_| true))
     }
 
     /// A digest of all operations so far and of all contents, durable or not. Equal runs give equal

@@ -1,7 +1,7 @@
 //! The whole state of a simulated disk, and the helpers that change it. `handle.rs` implements the
 //! file operations that a simulated process calls. `crash.rs` and `images.rs` implement crashes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher;
 use std::io;
 use std::sync::Arc;
@@ -155,6 +155,16 @@ impl State {
         self.check_planned_faults(kind)
     }
 
+    /// Begins the creation of a name.
+    pub(super) fn begin_creation(&mut self, process: u64, path: &str) -> io::Result<()> {
+        self.begin_op(process, OpKind::Create, path)?;
+        self.live.check_parent_exists(path)?;
+        if self.live.inode_by_path.contains_key(path) || self.live.dirs.contains(path) {
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} exists")));
+        }
+        self.check_free_space(path)
+    }
+
     /// Counts and logs an operation like [`State::begin_op`], but ignores planned faults.
     pub(super) fn record_op(
         &mut self,
@@ -246,7 +256,12 @@ impl State {
     /// The total length of the files whose paths are selected.
     pub(super) fn used_bytes(&self, is_selected: impl Fn(&str) -> bool) -> u64 {
         let selected = self.live.inode_by_path.iter().filter(|(path, _)| is_selected(path));
-        selected.map(|(_, inode)| self.files[inode].live.len).sum()
+        let mut linked = BTreeSet::new();
+        let files = selected.map(|(_, inode)| (inode, &self.files[inode]));
+        files
+            .filter(|(inode, it)| !it.was_linked || linked.insert(*inode))
+            .map(|it| it.1.live.len)
+            .sum()
     }
 
     pub(super) fn file(&mut self, inode: u64) -> &mut File {

@@ -35,6 +35,8 @@ pub struct SnapshotWriter {
     buffer: Vec<u8>,
     piece_count: u64,
     hasher: XxHash64,
+    /// The values that it names, until the packer has them.
+    ids: Vec<ValueId>,
     packer: Option<Packer>,
 }
 
@@ -60,6 +62,7 @@ impl SnapshotStore {
             buffer: Vec::new(),
             piece_count: 0,
             hasher: XxHash64::with_seed(0),
+            ids: Vec::new(),
             packer: None,
         })
     }
@@ -77,13 +80,19 @@ impl SnapshotWriter {
         }
         if let Some(packs) = self.snapshots.packs().filter(|_| !ids.is_empty()) {
             self.temp_file.pin.insert(ValuePin::new(packs.store())).add(ids.iter().copied());
-            self.packer = Some(Packer::of_unpacked(packs, ids));
+            self.ids = ids;
         }
         Ok(())
     }
 
     /// Packs some of the named values that are only in memory; returns `false` when none is left.
     pub fn pack_next_values(&mut self) -> Result<bool, StorageError> {
+        if let Some(packs) = self.snapshots.packs().filter(|_| !self.ids.is_empty()) {
+            if let Some(segment) = packs.take_closed_segment(self.meta.position.index.0) {
+                return packs.link(&segment).map(|()| true);
+            }
+            self.packer = Some(Packer::of_unpacked(packs, std::mem::take(&mut self.ids)));
+        }
         self.packer.as_mut().map_or(Ok(false), Packer::step)
     }
 
