@@ -10,6 +10,7 @@
 //! | 3 | the commands of [`super::files`]; snapshots hold references |
 //! | 4 | the commands of [`super::reservations`]; snapshots hold them |
 //! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
+//! | 6 | segments of the log become packs of values |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -22,7 +23,10 @@ use super::control::CONTROL_LEVEL;
 use crate::reader::{Reader, put_varint};
 
 /// The highest level that this program supports.
-pub const LEVEL_MAX: u32 = 5;
+pub const LEVEL_MAX: u32 = 6;
+
+/// From this level on, segments of the log can become packs.
+pub(super) const LINK_LEVEL: u32 = 6;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LogCommand;
 use super::command::Operation;
-use super::files::Value;
+use super::files::{Layout, Value};
 pub(crate) use crate::key::Key;
 use crate::reference::REFERENCE_BIT;
 use crate::request::{ListShape, Record};
@@ -96,13 +96,16 @@ pub(crate) fn slice_or_copy_value(value: Bytes, command_length: usize) -> Bytes 
 /// Copies the values that would keep a command of a larger size class alive. A value from a snapshot
 /// has a buffer of its own size, and the gap that it leaves can only be filled by one of the same
 /// class. The copy takes time, so it is made only for a store that has no memory to spare.
-pub(super) fn copy_values_of_smaller_class(command: &mut LogCommand) {
+pub(super) fn copy_values_of_smaller_class(command: &mut LogCommand, layout: Option<Layout>) {
     match command {
-        LogCommand::WithIdempotencyKey { command, .. } => copy_values_of_smaller_class(command),
+        LogCommand::WithIdempotencyKey { command, .. } => {
+            copy_values_of_smaller_class(command, layout)
+        }
         LogCommand::Transaction(command, length) => {
             for operation in command.then.iter_mut().chain(&mut command.otherwise) {
                 if let Operation::Put { value, .. }
                 | Operation::PutKeepingExpiry { value: Some(value), .. } = operation
+                    && layout.is_none_or(|it| !it.is_filed(value.len()))
                     && is_most_of_command(value, *length)
                     && buffer::size_class(*length) != buffer::size_class(value.len())
                 {

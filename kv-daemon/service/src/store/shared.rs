@@ -11,6 +11,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use carp::Ownership;
+use raft_core::internal::allow_linked_segments;
 use raft_core::state_machine::{
     Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
 };
@@ -24,7 +25,7 @@ use crate::store::entry::Entry;
 use crate::store::files::{FileCommand, Files, Layout};
 use crate::store::fingerprint::{COMPARE_LEVEL, Fingerprinter};
 use crate::store::history::History;
-use crate::store::level::{self, LEVEL_MAX};
+use crate::store::level::{self, LEVEL_MAX, LINK_LEVEL};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
 use crate::store::ownership::WrongCluster;
 use crate::store::pins::{Pinned, Pins};
@@ -362,7 +363,7 @@ impl SharedStore {
             }
             Entry::Command(mut command) => {
                 if self.pins.is_store_large() {
-                    super::record::copy_values_of_smaller_class(&mut command);
+                    super::record::copy_values_of_smaller_class(&mut command, self.layout());
                 }
                 return Ok(self.apply_decoded(position, command));
             }
@@ -377,6 +378,7 @@ impl SharedStore {
             }
             Entry::Raise { level, random_bits } => {
                 self.write().raise_level(level, random_bits);
+                self.allow_formats_of_level();
                 true
             }
             Entry::Control(control) => self.write().apply_control(position.index, control),
@@ -390,6 +392,12 @@ impl SharedStore {
             }
         };
         Ok(self.empty_reply(took_effect))
+    }
+
+    fn allow_formats_of_level(&self) {
+        if LINK_LEVEL <= self.read().level() {
+            allow_linked_segments(&self.values);
+        }
     }
 
     fn empty_reply(&self, succeeded: bool) -> Reply {
@@ -541,6 +549,7 @@ impl StateMachine for SharedStore {
                     .ok_or_else(|| Malformed::new("got the snapshot end before the restore began"))?
                     .finish()?;
                 self.replace(store);
+                self.allow_formats_of_level();
                 self.vacancy_changes.fetch_add(u64::from(self.is_vacated()), Ordering::SeqCst);
             }
         }
