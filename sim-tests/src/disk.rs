@@ -48,6 +48,8 @@ struct DiskExtras {
     /// The values that damage may have hit, until they are healed.
     rotted_values: BTreeSet<ValueId>,
     rotted_packs: BTreeSet<String>,
+    /// Such damage also hits the packs that are, or will be, made of its segments.
+    has_rot_in_log: bool,
     had_read_error: bool,
     was_full: bool,
 }
@@ -94,6 +96,7 @@ impl MachineDisk {
             salt_rng: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
             replaced_file: None,
             rotted_values: BTreeSet::new(),
+            has_rot_in_log: false,
             had_read_error: false,
             rotted_packs: BTreeSet::new(),
             was_full: false,
@@ -191,6 +194,7 @@ impl MachineDisk {
         self.extras().rotted_values.clear();
         self.extras().replaced_file = None;
         self.extras().rotted_packs.clear();
+        self.extras().has_rot_in_log = false;
     }
 
     pub(crate) fn note_full(&self) {
@@ -215,13 +219,16 @@ impl MachineDisk {
             // The write may have been meant for a pack.
             self.pack_paths().iter().for_each(|path| self.note_rot_in_pack(path, 0..u64::MAX));
         }
+        if rot == BitRot::Misdirected || kind == FileKind::Wal {
+            self.note_rot_in_log();
+        }
         if self.wrong_file().is_some() { None } else { self.disk.damage_random_file(rot, kind) }
     }
 
     /// Damages one pack, and returns whether there was one.
     pub(crate) fn rot_pack(&self, rng: &mut Rng) -> bool {
         let mut paths = self.pack_paths();
-        paths.retain(|path| path.ends_with(".pack"));
+        paths.retain(|path| !path.ends_with(".tmp"));
         if paths.is_empty() {
             return false;
         }
@@ -229,7 +236,11 @@ impl MachineDisk {
         let length = self.disk.contents(path).map_or(0, |it| it.len() as u64);
         let offset = rng.below(length.max(1));
         let (kind, start) = (rng.below(4), offset.saturating_sub(self.header_bytes()));
-        self.note_rot_in_pack(path, start..start + [length, 512, 1, 1][kind as usize]);
+        if path.ends_with(".index") && 1 < kind && self.extras().rotted_packs.insert(path.clone()) {
+            // The first bad bit loses no value.
+        } else {
+            self.note_rot_in_pack(path, start..start + [length, 512, 1, 1][kind as usize]);
+        }
         match kind {
             _ if length == 0 => {}
             0 => self.disk.truncate(path, offset),
@@ -239,13 +250,35 @@ impl MachineDisk {
         true
     }
 
+    pub(crate) fn note_rot_in_log(&self) {
+        self.extras().has_rot_in_log = true;
+    }
+
+    /// Call this before [`MachineDisk::may_have_rotted`].
+    pub(crate) fn note_rot_in_linked_segments(&self) {
+        if self.extras().has_rot_in_log {
+            let links = self.pack_paths().into_iter().filter(|it| it.ends_with(".segment"));
+            links.for_each(|path| self.note_rot_in_pack(&path, 0..u64::MAX));
+        }
+    }
+
+    /// Whether damage to this value would damage the log too.
+    pub(crate) fn shares_with_log(&self, id: ValueId) -> bool {
+        let inode = |path: &str| self.disk.open(path).ok()?.inode();
+        let logs = self.paths().into_iter().filter(|it| it.ends_with(".log"));
+        let logs = Vec::from_iter(logs.map(|it| inode(&it)));
+        self.places_of(id).iter().any(|(path, _)| logs.contains(&inode(path)))
+    }
+
     /// Call this before these bytes are damaged. Damage in the header or the index may hit any value.
     pub(crate) fn note_rot_in_pack(&self, path: &str, bytes: Range<u64>) {
         // Encryption spreads the damage over its block.
         let spread = if self.header_bytes() == 0 { 0 } else { CIPHER_BLOCK_BYTES };
         let bytes = bytes.start.saturating_sub(spread)..bytes.end.saturating_add(spread);
         let mut records = self.records_in_pack(path);
-        if PACK_HEADER_BYTES <= bytes.start
+        if path.ends_with(".index") {
+            records = self.records_in_pack(&path.replace(".index", ".segment"));
+        } else if PACK_HEADER_BYTES <= bytes.start
             && records.last().is_some_and(|it| bytes.end <= it.1.end)
         {
             records.retain(|(_, record)| record.start < bytes.end && bytes.start < record.end);
@@ -268,16 +301,37 @@ impl MachineDisk {
 
     /// The packs that have this value, each with the offset of its last byte.
     pub(crate) fn places_of(&self, id: ValueId) -> Vec<(String, u64)> {
-        let paths = self.pack_paths().into_iter().filter(|it| it.ends_with(".pack"));
+        let paths = self.pack_paths().into_iter().filter(|it| !it.ends_with(".tmp"));
         let end_in =
             |path: &str| Some(self.records_in_pack(path).iter().find(|it| it.0 == id)?.1.end);
         paths.filter_map(|path| end_in(&path).map(|end| (path, end - 1))).collect()
     }
 
     fn records_in_pack(&self, path: &str) -> Vec<(ValueId, Range<u64>)> {
+        match path.trim_end_matches(".tmp").rsplit_once('.') {
+            Some((stem, "segment")) => return self.records_in_index(&format!("{stem}.index")),
+            Some((_, "index")) => return Vec::new(),
+            _ => {}
+        }
         let records = self.values_in_pack(path).into_iter().scan(PACK_HEADER_BYTES, |end, id| {
             let start = std::mem::replace(end, *end + RECORD_HEAD_BYTES + id.length() as u64);
             Some((id, start..*end))
+        });
+        records.collect()
+    }
+
+    /// An index has two copies of a header, a sequence, a count, ids with offsets, and a checksum.
+    fn records_in_index(&self, path: &str) -> Vec<(ValueId, Range<u64>)> {
+        let index = self.contents(path).unwrap_or_default();
+        let number = |bytes: &[u8]| Some(u32::from_le_bytes(*bytes.first_chunk()?));
+        let intact = [&index[..], &index[index.len() / 2..]].into_iter().find_map(|copy| {
+            let (checked, rest) =
+                copy.split_at_checked(44 + 40 * number(copy.get(40..)?)? as usize)?;
+            (crc32fast::hash(checked) == number(rest)?).then(|| &checked[44..])
+        });
+        let records = intact.unwrap_or_default().chunks(40).filter_map(|entry| {
+            let (id, start) = (ValueId::list(entry).next()?, u64::from(number(&entry[36..])?));
+            Some((id, start..start + id.length() as u64))
         });
         records.collect()
     }
@@ -286,7 +340,8 @@ impl MachineDisk {
         self.pack_paths()
             .iter()
             .filter(|it| !it.ends_with(".tmp"))
-            .flat_map(|it| self.values_in_pack(it))
+            .flat_map(|it| self.records_in_pack(it))
+            .map(|(id, _)| id)
             .collect()
     }
 
@@ -304,12 +359,16 @@ impl MachineDisk {
     /// Whether no fault can have made the read of a value fail.
     pub(crate) fn has_reliable_packs(&self) -> bool {
         let extras = self.extras();
-        extras.rotted_values.is_empty() && extras.rotted_packs.is_empty() && !extras.had_read_error
+        extras.rotted_values.is_empty()
+            && extras.rotted_packs.is_empty()
+            && !extras.had_read_error
+            && !extras.has_rot_in_log
     }
 
     /// A snapshot may come without the values that its sender cannot read.
     pub(crate) fn excuse_losses_of(&self, sender: &MachineDisk, request: &Bytes) {
         if let Ok(ValueMessage::Request(mut ids)) = ValueMessage::decode(request) {
+            sender.note_rot_in_linked_segments();
             let had_read_error = sender.extras().had_read_error;
             ids.retain(|id| had_read_error || sender.may_have_rotted(*id));
             self.extras().rotted_values.extend(ids);

@@ -66,7 +66,8 @@ impl App for Kv {
 
     /// A delete with `?prev` and an idempotency key, and a compaction.
     fn requests_to_hide(state: &SharedStore, id: ValueId) -> Vec<Request> {
-        let all = ListQuery { limit: 1000, ..ListQuery::default() };
+        let all =
+            ListQuery { limit: 1000, range: KeyRange::with_prefix(b"k"), ..ListQuery::default() };
         let holder = state.list(&all).items.into_iter().find(|(_, record)| {
             record.is_reference() && ValueId::list(&record.value).any(|it| it == id)
         });

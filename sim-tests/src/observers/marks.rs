@@ -453,6 +453,8 @@ described_enum! {
     UploadWaitedForTurn,
     /// a member caught up without a lost value whose key was deleted, with a saved answer
     CaughtUpWithoutDeletedValue,
+    /// a segment of the log became a pack
+    SegmentBecamePack,
 }
 
 /// A bit set of the marks that one or more runs have hit.

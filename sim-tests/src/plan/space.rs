@@ -47,13 +47,7 @@ pub(super) fn add_space_limits(script: &mut Script) {
     if rng.below(6) != 0 || !plan.recoverable || generate::SLOW_SYNC <= plan.disk.sync_min {
         return;
     }
-    // The large values must fit into entries, and be sent and stored in reasonable time.
-    let Settings { append_bytes_max, inflight_bytes_max, entry_bytes_max, chunk_bytes, .. } =
-        &mut plan.settings;
-    for bytes in [append_bytes_max, inflight_bytes_max, entry_bytes_max, chunk_bytes] {
-        *bytes = (*bytes).max(32 << 10);
-    }
-    plan.alternate_limits = None;
+    make_room_for_large_values(plan);
     plan.settings.segment_bytes_first = plan.settings.segment_bytes_first.min(128 << 10);
     plan.settings.snapshot_entries *= 100;
     add_large_values(plan, &mut rng);
@@ -77,6 +71,16 @@ pub(super) fn add_space_limits(script: &mut Script) {
         script.faults.push(Timed { at, what: what.into() });
     }
     script.faults.sort_by_key(|fault| fault.at);
+}
+
+/// Large values must fit into entries, and be sent and stored in reasonable time.
+pub(super) fn make_room_for_large_values(plan: &mut Plan) {
+    let Settings { append_bytes_max, inflight_bytes_max, entry_bytes_max, chunk_bytes, .. } =
+        &mut plan.settings;
+    for bytes in [append_bytes_max, inflight_bytes_max, entry_bytes_max, chunk_bytes] {
+        *bytes = (*bytes).max(32 << 10);
+    }
+    plan.alternate_limits = None;
 }
 
 /// Lets the state grow until the end of the faults, to keys that other clients seldom touch.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::sequences::{add, draw_machine};
+use super::space::make_room_for_large_values;
 use super::*;
 use crate::rng::Rng;
 
@@ -58,6 +59,36 @@ pub(super) fn add_values(script: &mut Script) {
     }
     script.faults.sort_by_key(|fault| fault.at);
     add_concurrent_transactions(&mut script.plan, &mut rng);
+    let is_possible = script.plan.clusters == 1 && script.plan.disk.sync_min < generate::SLOW_SYNC;
+    if is_possible && rng.below(if script.space.is_limited() { 2 } else { 3 }) == 0 {
+        fill_segments_with_values(script, &mut rng);
+    }
+}
+
+/// Writes large values in bursts, so that segments of the log become packs, and strikes during the
+/// snapshot after each burst.
+fn fill_segments_with_values(script: &mut Script, rng: &mut Rng) {
+    let (plan, values) = (&mut script.plan, script.values.as_mut().expect("the plan has values"));
+    make_room_for_large_values(plan);
+    (values.chunk_bytes, values.pack_bytes) = (rng.range(8000..24_000) as usize, 64 << 10);
+    let settings = &mut plan.settings;
+    settings.segment_bytes_first = 4096 * rng.range(12..25);
+    settings.segment_bytes_max = settings.segment_bytes_first;
+    settings.snapshot_bytes = settings.snapshot_bytes.max(rng.range(64..256) << 10);
+    settings.snapshot_entries = settings.snapshot_entries.max(60);
+    for _ in 0..3 {
+        let at = rng.uniform_duration(Duration::ZERO, script.plan.fault_phase);
+        for _ in 0..rng.range(8..16) {
+            let (key, size) = (500 + rng.below(16) as u16, rng.range(7000..24_000) as u32);
+            let (kind, timeout) = (OpKind::Put, Duration::from_secs(2));
+            let what = ClientOp { client: BULK_CLIENT, via: None, kind, key, size, timeout };
+            script.plan.ops.push(Timed { at, what });
+        }
+        let (target, moment) = (draw_machine(&script.plan, rng), AddedMoment::Packing(0));
+        add_crash(script, rng, at, target, moment, 14);
+    }
+    script.plan.ops.sort_by_key(|op| op.at);
+    script.faults.sort_by_key(|fault| fault.at);
 }
 
 /// Lets values change between a leader's look at them and the entry that depends on it.
@@ -95,9 +126,20 @@ fn add_fault(script: &mut Script, rng: &mut Rng, at: Duration) {
         add(script, at, fault);
         add(script, at + down, Fault::Snapshot { target: Target::Leader });
     }
+    add_crash(script, rng, at, victim, moment, 6);
+}
+
+fn add_crash(
+    script: &mut Script,
+    rng: &mut Rng,
+    at: Duration,
+    victim: Target,
+    moment: AddedMoment,
+    disk_ops: u64,
+) {
     let effect = TriggeredFault::Crash {
         down: rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(3)),
-        after_disk_ops: rng.below(6) as u8,
+        after_disk_ops: rng.below(disk_ops) as u8,
         loss: if rng.coin() { CrashLoss::Nothing } else { CrashLoss::RandomSectors },
     };
     let lasts = Duration::from_secs(20);

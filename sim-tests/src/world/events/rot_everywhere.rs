@@ -88,6 +88,7 @@ impl<A: App> World<A> {
                 .iter()
                 .for_each(|it| _ = copy_counts.entry(*it).and_modify(|count| *count -= 1));
             let disk = &self.hosts[machine].disk;
+            disk.note_rot_in_log();
             let offset = disk.header_bytes() + self.rng.range(bytes);
             match self.rng.below(3) {
                 0 => disk.flip_bit(&path, 8 * offset + self.rng.below(8)),

@@ -28,6 +28,9 @@ const READ_ATTEMPTS: usize = 8;
 /// What a pack needs beyond the bytes of a value; and no less than it needs for itself.
 const OVERHEAD_BYTES: u64 = 44;
 
+/// Programs of lower levels cannot read a segment that has become a pack.
+const LINK_LEVEL: u32 = 6;
+
 impl<A: App> World<A> {
     /// Called in each round of upkeep.
     pub(super) fn check_values(&mut self) {
@@ -64,9 +67,35 @@ impl<A: App> World<A> {
             SnapshotWrite::Install(_) => true,
             SnapshotWrite::RecordInLog(_) => self.rng.below(OWN_SNAPSHOTS_PER_CHECK) == 0,
         });
-        if is_due && let Err(violation) = self.check_kept_snapshots(machine, Rule::I9) {
+        let is_linking = self.is_linking(machine, writes);
+        if is_linking {
+            self.marks.hit_added(AddedMark::SegmentBecamePack);
+            let running = self.hosts[machine].running().expect("the node has written");
+            if running.dir.level_mark().report().prepared() < LINK_LEVEL {
+                self.record_violation(
+                    Rule::I20,
+                    format!("{machine} links before level {LINK_LEVEL}"),
+                );
+            }
+        }
+        if (is_due || is_linking)
+            && let Err(violation) = self.check_kept_snapshots(machine, Rule::I9)
+        {
             self.violation.get_or_insert(violation);
         }
+    }
+
+    /// Whether the writes mark a snapshot whose newest pack is a segment, or the one before that.
+    fn is_linking(&self, machine: Machine, writes: &[Write]) -> bool {
+        let mut marks = writes.iter().flat_map(|it| &it.snapshots);
+        marks.any(|it| matches!(it, SnapshotWrite::RecordInLog(_)))
+            && self.hosts[machine]
+                .disk
+                .pack_paths()
+                .iter()
+                .rev()
+                .take(2)
+                .any(|it| it.ends_with(".segment"))
     }
 
     /// Begins the last check of a run.
@@ -128,6 +157,7 @@ impl<A: App> World<A> {
         store: &ValueStore,
         ids: BTreeSet<ValueId>,
     ) -> Option<ValueId> {
+        self.hosts[machine].disk.note_rot_in_linked_segments();
         let mut ids = ids.into_iter().filter(|id| !self.hosts[machine].disk.may_have_rotted(*id));
         ids.find(|id| (0..READ_ATTEMPTS).all(|_| store.read_once(*id).is_err()))
     }
@@ -146,6 +176,7 @@ impl<A: App> World<A> {
         let store = state.value_store().expect("the run has values");
         let ids = BTreeSet::from_iter(state.snapshot().value_ids());
         let is_intact = |id: &ValueId| store.read_once(*id).is_ok_and(|it| ValueId::of(&it) == *id);
+        host.disk.note_rot_in_linked_segments();
         let rotted = ids.iter().filter(|id| host.disk.may_have_rotted(**id));
         let damaged_count = rotted.filter(|id| !is_intact(id)).count() as u64;
         ensure(damaged_count + store.stats().damaged == 0, Rule::I16, || {

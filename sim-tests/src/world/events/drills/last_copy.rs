@@ -26,6 +26,7 @@ impl<A: App> World<A> {
         }
         let mut ids = Vec::from_iter(self.value_ids(keeper));
         ids.retain(|id| older.contains(id) != (turn == 0) && 8 <= id.length());
+        ids.retain(|id| !members.iter().any(|it| self.hosts[*it].disk.shares_with_log(*id)));
         if ids.is_empty() {
             return Some(());
         }
@@ -79,7 +80,7 @@ impl<A: App> World<A> {
         self.kill(members);
         for machine in members {
             let disk = &self.hosts[*machine].disk;
-            for path in disk.pack_paths() {
+            for path in disk.pack_paths().into_iter().filter(|it| !it.ends_with(".segment")) {
                 disk.note_rot_in_pack(&path, 0..u64::MAX);
                 set_unreadable_pages(disk, &path, [0]);
             }

@@ -34,7 +34,7 @@ impl<A: App> World<A> {
         self.kill(&[behind]);
         let damaged = without(&[behind, keeper]);
 
-        let mut found = None;
+        let (mut found, may_hide) = (None, keeper != behind && self.rng.coin());
         for _ in 0..SNAPSHOTS_MAX {
             self.expect("the others agree", |world| world.agree(&ahead))?;
             self.write(ahead[0], 2)?;
@@ -47,7 +47,9 @@ impl<A: App> World<A> {
                 8 <= value.len()
                     && older.contains(id) == (keeper == behind)
                     && (keeper != behind || self.has_in_log(behind, &value) && !is_packed(&behind))
+                    && !(may_hide && A::requests_to_hide(self.state_on(ahead[0]), *id).is_empty())
                     && ahead.iter().all(is_packed)
+                    && !damaged.iter().any(|it| self.hosts[*it].disk.shares_with_log(*id))
                     && !damaged.iter().any(|it| self.has_in_log(*it, &value))
             });
             if found.is_some() {
@@ -59,7 +61,7 @@ impl<A: App> World<A> {
             return Some(());
         };
 
-        let is_hidden = keeper != behind && self.rng.coin() && self.hide_value(&ahead, id)?;
+        let is_hidden = may_hide && self.hide_value(&ahead, id)?;
         self.kill(&ahead);
         damaged.iter().for_each(|it| self.rot_value(*it, id));
         if turn == 1 {
@@ -88,10 +90,10 @@ impl<A: App> World<A> {
         self.take_snapshots(&members)
     }
 
-    /// Returns whether the value had a key, and all requests to hide it have succeeded.
+    /// Returns whether all requests to hide it have succeeded.
     fn hide_value(&mut self, machines: &[Machine], id: ValueId) -> Option<bool> {
         let requests = A::requests_to_hide(self.state_on(machines[0]), id);
-        let mut is_hidden = !requests.is_empty();
+        let mut is_hidden = true;
         for request in requests {
             let (response, answer) = (self.ask_for_response(machines[0], request), OnceCell::new());
             self.expect("a request ends", |_| {
