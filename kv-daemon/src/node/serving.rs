@@ -115,6 +115,7 @@ impl KvNode {
                 },
                 Step::Propose(command) if needs_upload(&command, Some(&call), Layout::STANDARD) => {
                     self.warn_of_new_map(raft, call.request());
+                    Box::pin(self.wait_for_first_layout(raft, deadline)).await;
                     let outcome =
                         Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
                             .await;

@@ -16,7 +16,7 @@ use raft_core::proposals::Outcome;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout_at};
 
-use super::{KvNode, RequestOrigin, RunningRaft};
+use super::{KvNode, RECHECK_INTERVAL, RequestOrigin, RunningRaft};
 use crate::spawn;
 
 /// After this long, the chunks of a failed upload are left to the leader's upkeep.
@@ -107,6 +107,15 @@ impl Drop for Cleanup {
 }
 
 impl KvNode {
+    /// A new cluster can split large commands only once it has raised its level. Whole ones would hold
+    /// up the commands that do so, and all small writes. Waits for at most half of the time that is left.
+    pub(super) async fn wait_for_first_layout(&self, raft: &RunningRaft, deadline: Instant) {
+        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        while self.is_raising_level() && raft.store.layout().is_none() && Instant::now() < until {
+            sleep(RECHECK_INTERVAL).await;
+        }
+    }
+
     pub fn begin_streamed_put(self: &Arc<KvNode>, abandon: Request) -> Cleanup {
         let id = random_bits();
         self.streamed_puts().insert(id, abandon);

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::{GrpcClient, base64, post_json};
 use crate::support::files::{FilePosition, find_in_log, read_all};
-use crate::support::http::{Connection, Request};
+use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::kv;
 use crate::support::random::Random;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -54,6 +54,23 @@ pub fn damage(cluster: &mut Cluster, i: usize, value: &[u8]) {
         Some(FilePosition { file: pack_dir(cluster, i).join(file), offset })
     });
     position.expect("the value is in a pack").flip_bit();
+}
+
+/// Whole values in the log of a new cluster once held up its small writes for more than a second.
+#[test]
+fn a_large_write_that_waits_for_a_new_cluster_is_split_like_any_other() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.start_node(0);
+    wait_until("the node listens", || cluster.health(0).is_some());
+    let (port, value) = (cluster.ports()[0], value(1, 1 << 20));
+    let put = move || send_once(port, &Request::put("/kv/k?timeout=60s", &value));
+    let writer = std::thread::spawn(put);
+    cluster.start_all();
+    assert_eq!(writer.join().unwrap().unwrap().status, 201);
+    cluster.wait_caught_up(0);
+    cluster.kill(0);
+    let log = kv(&["debug", "log", cluster.node_setup_mut(0).data_dir.to_str().unwrap()]);
+    assert!(log.text().contains("chunks from number"), "{}", log.text());
 }
 
 #[test]
