@@ -327,3 +327,10 @@ impl Client {
         &self.inner.settings
     }
 }
+
+/// For the other crates of this workspace. Nothing here is offered to programs, and any release may
+/// change or remove it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::grpc::coalesced::Coalesced;
+}

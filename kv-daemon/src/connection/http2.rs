@@ -20,7 +20,8 @@ use warp::http::header::CONTENT_TYPE;
 use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, timeout_ticker};
 use super::tls::Caller;
 use crate::config::HttpLimits;
-use kv_client::grpc::{GRPC_CONTENT_TYPE, Unvectored};
+use kv_client::grpc::GRPC_CONTENT_TYPE;
+use kv_client::internal::Coalesced;
 
 /// How many streams a client may have open. The client's gRPC library queues further calls.
 const STREAMS_MAX: u32 = 1024;
@@ -67,7 +68,7 @@ pub async fn serve(
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
         .max_header_list_size(u32::try_from(limits.header_bytes_max).unwrap_or(u32::MAX))
         .max_send_buffer_size(UNSENT_BYTES_MAX)
-        .handshake(Unvectored(stream));
+        .handshake(Coalesced::new(stream));
     let connection = timeout(limits.header_timeout, handshake).await??;
     let mut calls = ConnectionCalls {
         connection,
@@ -134,7 +135,7 @@ pub async fn send_data(
 
 /// A connection, and the calls that are in progress on it.
 struct ConnectionCalls {
-    connection: Connection<Unvectored<TimedStream>, Bytes>,
+    connection: Connection<Coalesced<TimedStream>, Bytes>,
     handler: StreamHandler,
     running_calls: FuturesUnordered<BoxFuture<'static, ()>>,
     /// Whether a call has ended since the last check for an idle connection.

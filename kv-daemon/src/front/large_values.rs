@@ -190,14 +190,18 @@ impl LargeValue {
     /// Finds the form and the length of the encoded value.
     async fn measure(&mut self) -> Result<(), Fault> {
         let (length, mut text_length) = (self.unsent.end, 0);
-        while !self.unsent.is_empty() {
+        while self.form == Form::Text && !self.unsent.is_empty() {
             let bytes = self.read(PIECE_BYTES).await?;
-            let text = (self.form == Form::Text).then(|| leading_text(&bytes));
-            if text == Some("") {
+            let text = leading_text(&bytes);
+            if text.is_empty() {
                 self.form = Form::Base64;
             }
-            text_length += text.map_or(0, |it| escaped(it).len());
-            self.unsent.start += text.map_or(bytes.len(), str::len);
+            text_length += escaped(text).len();
+            self.unsent.start += text.len();
+        }
+        while let Some((id, part)) = first_chunk_in(&self.reference()?, &self.unsent) {
+            self.reader.chunk(id).await?;
+            self.unsent.start += part.len();
         }
         self.unsent.start = 0;
         self.encoded_length = match self.form {
@@ -209,7 +213,9 @@ impl LargeValue {
     }
 
     async fn next_piece(&mut self) -> Result<Vec<u8>, Fault> {
-        let bytes = self.read(PIECE_BYTES / 4 * 3).await?;
+        let bytes = self
+            .read(if self.form == Form::Raw { PIECE_BYTES } else { PIECE_BYTES / 4 * 3 })
+            .await?;
         let (count, piece) = match self.form {
             Form::Raw => (bytes.len(), bytes),
             Form::Base64 => (bytes.len(), STANDARD.encode(bytes).into()),
@@ -226,14 +232,18 @@ impl LargeValue {
         Ok(piece)
     }
 
+    fn reference(&self) -> Result<Bytes, Fault> {
+        let reference = self.reference.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        reference.ok_or_else(|| {
+            drop(cancelled("a response"));
+            Reason::Busy.into()
+        })
+    }
+
     /// A copy of the first unsent bytes. A slice would keep its whole chunk in memory.
     async fn read(&self, bytes_max: usize) -> Result<Vec<u8>, Fault> {
         tokio::task::yield_now().await;
-        let reference = self.reference.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let Some(reference) = reference else {
-            drop(cancelled("a response"));
-            return Err(Reason::Busy.into());
-        };
+        let reference = self.reference()?;
         let mut range = self.unsent.start..self.unsent.end.min(self.unsent.start + bytes_max);
         let mut bytes = Vec::with_capacity(range.len());
         while let Some((id, part)) = first_chunk_in(&reference, &range) {

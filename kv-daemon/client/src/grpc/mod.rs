@@ -1,6 +1,7 @@
 //! A gRPC connection to a node or to etcd. The `keys` module sends the requests of a [`Client`]
 //! over this connection. This file also defines the gRPC headers that client and server share.
 
+pub(crate) mod coalesced;
 pub(crate) mod keys;
 mod unvectored;
 
@@ -10,6 +11,7 @@ use h2::{Ping, RecvStream, SendStream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
 
+use self::coalesced::Coalesced;
 #[doc(hidden)]
 pub use self::unvectored::Unvectored;
 use crate::pool::ConnectionTask;
@@ -66,7 +68,7 @@ impl Client {
         let handshake = Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .handshake(Unvectored(stream));
+            .handshake(Coalesced::new(stream));
         let (sender, mut connection) = handshake.await.map_err(|error| error.to_string())?;
         let mut ping_pong = connection.ping_pong().expect("`ping_pong` is called only once");
         // This task ends when the channel and its calls are dropped, or when the server closes the
@@ -171,6 +173,13 @@ impl StreamingCall {
             };
             responses.flow_control().release_capacity(chunk.len()).map_err(connection_error)?;
             self.buffer.extend_from_slice(&chunk);
+            // `take_frame` refuses a message that is too long.
+            if let Some(&[_, a, b, c, d]) = self.buffer.first_chunk()
+                && let length = u32::from_be_bytes([a, b, c, d]) as usize
+                && length <= self.response_bytes_max
+            {
+                self.buffer.reserve((length + 5).saturating_sub(self.buffer.len()));
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Lets h2, the HTTP/2 library, write many short messages with one system call.
+//! Kept for programs that were written for 0.2.0. Our own connections use `coalesced`.
 
 use std::io;
 use std::pin::Pin;

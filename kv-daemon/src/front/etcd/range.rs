@@ -1,10 +1,11 @@
 //! Reads keys. The response to a large range is encoded while it is sent: it takes memory for its
-//! keys, and for one part of its values.
+//! keys, and for two parts of its values.
 
 use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
+use futures_util::future::try_join;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX, encode_only_response, no_memory_for_response};
 use super::context::Context;
@@ -12,7 +13,7 @@ use super::convert;
 use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
 use super::keys::execute_as_transaction;
 use crate::connection::allowance::Reservation;
-use crate::front::large_values::{LargeValues, PIECE_BYTES, is_large};
+use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
 use kv_proto::encoding::Encoding;
 use kv_proto::internal::message_with_lengths;
@@ -176,34 +177,40 @@ impl Parts {
     }
 
     async fn send(self, call: &mut Call<'_>) -> Result<(), Status> {
-        let Parts { mut encoder, start, items, memory } = self;
-        let memory = Arc::new(memory);
+        let Parts { encoder, start, items, memory } = self;
+        let (memory, context) = (Arc::new(memory), Arc::clone(&call.context));
         call.transport.send(start.into()).await?;
-        loop {
+        let (mut pieces, mut encoder) = (Some(Pieces::default()), encoder);
+        while let Some(current) = pieces {
             let part = items.with(|items| {
                 let count = first_part_len(items.as_slice());
                 Vec::from_iter(items.take(count))
             });
             let lost = || Status::new(Code::Unavailable, cancelled("a range").to_string());
-            let part = ListResult { items: part.ok_or_else(lost)?, ..ListResult::default() };
-            if part.items.is_empty() {
-                return call.transport.send(encoder.end().into()).await;
-            }
-            let context = Arc::clone(&call.context);
-            let encoding = call.context.shared.run_in_background(async move {
-                let (part, large_values) = context.load(part).await?;
-                let mut pairs =
-                    encoder.pairs(part.items.into_iter().map(convert::key_value).collect());
-                if context.encoding == Encoding::Grpc && !large_values.is_empty() {
-                    pairs = message_with_lengths(&pairs, &large_values.lengths_in(&pairs));
-                }
-                Ok::<_, Fault>((large_values.insert_into(pairs.into()), encoder))
-            });
-            let pieces;
-            (pieces, encoder) = encoding.await.map_err(status_from_failure)?;
-            call.send_pieces(pieces, &memory).await?;
+            let next = encode_part(Arc::clone(&context), encoder, part.ok_or_else(lost)?);
+            let next = context.shared.run_in_background(next);
+            ((pieces, encoder), ()) = try_join(next, call.send_pieces(current, &memory)).await?;
         }
+        call.transport.send(encoder.end().into()).await
     }
+}
+
+/// There are no pieces after the last item.
+async fn encode_part(
+    context: Arc<Context>,
+    mut encoder: RangeEncoder,
+    items: Vec<Item>,
+) -> Result<(Option<Pieces>, RangeEncoder), Status> {
+    if items.is_empty() {
+        return Ok((None, encoder));
+    }
+    let part = ListResult { items, ..ListResult::default() };
+    let (part, large_values) = context.load(part).await.map_err(status_from_failure)?;
+    let mut pairs = encoder.pairs(part.items.into_iter().map(convert::key_value).collect());
+    if context.encoding == Encoding::Grpc && !large_values.is_empty() {
+        pairs = message_with_lengths(&pairs, &large_values.lengths_in(&pairs));
+    }
+    Ok((Some(large_values.insert_into(pairs.into())), encoder))
 }
 
 /// How many of these items go into one part.
