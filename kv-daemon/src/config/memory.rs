@@ -72,14 +72,15 @@ pub fn can_load_freely(shares: &Shares) -> bool {
 }
 
 /// Returns freed memory to the system. By itself, the allocator does so only after some seconds, and
-/// only while the program allocates.
-pub fn release_unused(shares: &Shares, wants_small_pages: bool, releases_all: bool) {
+/// only while the program allocates. Returns whether the process has headroom afterwards.
+pub fn release_unused(shares: &Shares, wants_small_pages: bool, releases_all: bool) -> bool {
     static WAS_LARGE: AtomicBool = AtomicBool::new(false);
     let resident_bytes = resident_bytes().unwrap_or(0);
     WAS_LARGE.fetch_or(shares.limit / 8 < resident_bytes, Ordering::Relaxed);
     avoid_huge_pages(wants_small_pages || WAS_LARGE.load(Ordering::Relaxed));
     IS_TIGHT.store(updated(shares).limit / 2 < resident_bytes, Ordering::Relaxed);
     mimalloc::collect(releases_all || is_tight());
+    updated(shares).has_headroom(resident_bytes, 0) || has_headroom(shares, 0)
 }
 
 /// Whether the process used more than half of its limit at the last [`release_unused`].

@@ -37,8 +37,8 @@ impl KvNode {
             if releases_all {
                 released_at = Instant::now();
             }
-            memory::release_unused(&self.shares, is_idle || is_loading, releases_all);
-            let is_out_of_memory = !memory::has_headroom(&self.shares, 0);
+            let is_out_of_memory =
+                !memory::release_unused(&self.shares, is_idle || is_loading, releases_all);
             self.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
             let pins = self.raft().map(|raft| raft.store.pins());
             if let Some(pins) = pins.filter(|pins| is_out_of_memory && pins.bytes() != 0) {

@@ -28,7 +28,7 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
-use crate::node::ticks::next_tick;
+use crate::node::ticks::{announce_ticks, next_tick};
 use crate::node::{KvNode, NodeTls, token_gate};
 use crate::sharding::ShardingState;
 use crate::spawn;
@@ -103,6 +103,7 @@ impl Server {
             added.add_to(config.to_json()),
         ));
         load_cluster(&node, &dir)?;
+        spawn::task(announce_ticks());
         spawn::task(Arc::clone(&node).watch_memory());
         node.spawn_watched(
             "measure the machine",

@@ -10,7 +10,7 @@ use crate::node::KvNode;
 use crate::node::ticks::next_tick;
 use crate::spawn;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>, config: Config, added: AddedFlags) {
     let settings = Arc::new((config, added));

@@ -10,6 +10,7 @@ mod index;
 mod pre_compaction_copies;
 mod signal;
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
 use self::index::WatchIndex;
 use self::pre_compaction_copies::PreCompactionCopies;
 use self::signal::Signal;
+use crate::connection::batched_wake::with_batched_wake;
 use kv_service::internal::WatchSource;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
@@ -113,7 +115,7 @@ impl WatchRegistration {
 
     /// Waits until a key of the range might have changed, or the watch has ended.
     pub async fn changed(&self) {
-        self.signal.wait_until_raised().await;
+        with_batched_wake(pin!(self.signal.wait_until_raised())).await;
     }
 }
 
