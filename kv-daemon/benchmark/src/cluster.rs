@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::delay::Relay;
 use crate::hosts::Hosts;
 use crate::programs::command;
 use crate::{Result, Run, load, machine, note};
@@ -50,6 +51,9 @@ pub struct Cluster {
     /// [`WAIT_MAX`], unless the store is very large.
     pub wait_max: Duration,
     dir: TempDir,
+    /// Added to each round trip between nodes.
+    delay: Duration,
+    relays: Vec<Relay>,
     ports: Ports,
 }
 
@@ -57,8 +61,8 @@ pub struct Cluster {
 pub struct Node {
     pub name: String,
     pub url: ServerUrl,
-    /// Only etcd has a second port.
-    peer_url: String,
+    /// Where the other nodes reach it.
+    peer_address: String,
     command: Command,
     log: Log,
     process: Option<Process>,
@@ -67,26 +71,43 @@ pub struct Node {
 impl Cluster {
     /// Starts three nodes on the loopback interface, and waits until they accept writes.
     pub async fn start(run: &Run, system: System) -> Result<Cluster> {
-        let mut cluster = Cluster::prepare(run, system, None)?;
+        Cluster::start_with_delay(run, system, Duration::ZERO).await
+    }
+
+    /// Like [`Cluster::start`]. Each round trip between nodes takes `delay` longer.
+    pub async fn start_with_delay(run: &Run, system: System, delay: Duration) -> Result<Cluster> {
+        let mut cluster = Cluster::prepare_with_delay(run, system, None, delay)?;
         cluster.start_nodes(&[]).await?;
         Ok(cluster)
     }
 
     /// Chooses addresses and directories, but starts nothing. With `hosts`, node `i` is on host `i`.
     pub fn prepare(run: &Run, system: System, hosts: Option<&Hosts>) -> Result<Cluster> {
+        Cluster::prepare_with_delay(run, system, hosts, Duration::ZERO)
+    }
+
+    fn prepare_with_delay(
+        run: &Run,
+        system: System,
+        hosts: Option<&Hosts>,
+        delay: Duration,
+    ) -> Result<Cluster> {
         let mut cluster = Cluster {
             nodes: Vec::new(),
             system,
             wait_max: WAIT_MAX,
             dir: TempDir::new_in(&run.data_dir)?,
+            delay,
+            relays: Vec::new(),
             ports: Ports::default(),
         };
         for _ in 0..NODE_COUNT {
             cluster.prepare_node(run, hosts)?;
         }
-        let addresses = cluster.nodes.iter().map(|it| it.url.authority().to_owned());
+        let addresses = cluster.nodes.iter().map(|it| it.peer_address.clone());
         let addresses: Vec<String> = addresses.collect();
-        let etcd_members = cluster.nodes.iter().map(|it| format!("{}={}", it.name, it.peer_url));
+        let etcd_members =
+            cluster.nodes.iter().map(|it| format!("{}=http://{}", it.name, it.peer_address));
         let etcd_members = Vec::from_iter(etcd_members).join(",");
         for (i, node) in cluster.nodes.iter_mut().enumerate() {
             let peers = [&addresses[..i], &addresses[i + 1..]].concat().join(",");
@@ -126,12 +147,30 @@ impl Cluster {
             add_etcd_member_flags(&mut command, &name, &url, &peer_url);
             command.arg("--quota-backend-bytes=8589934592");
         }
+        let is_ours = self.system == System::RaftKv;
+        let mut peer_address = format!("{host}:{}", if is_ours { port } else { peer_port });
+        if !self.delay.is_zero() {
+            let relay = Relay::start(peer_address, self.delay / 2)?;
+            peer_address = relay.address.to_string();
+            self.relays.push(relay);
+            command.arg(match is_ours {
+                true => format!("--advertise={peer_address}"),
+                false => format!("--initial-advertise-peer-urls=http://{peer_address}"),
+            });
+        }
         if self.system == System::EtcdWithOurTimeouts {
             command.args(["--heartbeat-interval=75", "--election-timeout=400"]);
         }
         let log = Log::open(&self.dir.path().join(format!("{name}.log")))?;
         command.stdout(log.stdio()).stderr(log.stdio());
-        self.nodes.push(Node { name, url: url.parse()?, peer_url, command, log, process: None });
+        self.nodes.push(Node {
+            name,
+            url: url.parse()?,
+            peer_address,
+            command,
+            log,
+            process: None,
+        });
         Ok(&mut self.nodes[i])
     }
 
@@ -216,6 +255,11 @@ impl Cluster {
     pub fn disk_bytes(&self) -> u64 {
         let bytes_of = |node: &Node| machine::dir_bytes(&self.dir.path().join(&node.name));
         self.nodes.iter().map(bytes_of).max().unwrap_or(0)
+    }
+
+    /// What all nodes together have sent to the disk.
+    pub fn written_bytes(&self) -> Option<f64> {
+        self.nodes.iter().map(|node| machine::written_bytes(node.process.as_ref()?.pid())).sum()
     }
 
     /// The processor time of all nodes together.

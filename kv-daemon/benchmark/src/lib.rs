@@ -7,6 +7,7 @@
 //! runtime.
 
 mod cluster;
+mod delay;
 pub mod hosts;
 mod kv_bench;
 mod load;

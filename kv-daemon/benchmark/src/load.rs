@@ -136,6 +136,58 @@ pub async fn wait_until_served(cluster: &Cluster, i: usize) -> Result {
     cluster.wait_for("a node to serve all keys", read_last_key).await
 }
 
+/// The latency in milliseconds or the error of each request of a closed loop.
+pub struct Answers {
+    results: Vec<std::result::Result<f64, String>>,
+    seconds: f64,
+}
+
+/// One closed loop. Only successful requests count; a value that is unknown is NaN.
+pub struct Speed {
+    pub requests: f64,
+    pub per_second: f64,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+}
+
+/// Each client sends its next request when the last one is answered, for `span`.
+pub async fn closed_loop<'a>(
+    clients: impl Iterator<Item = &'a Channel>,
+    span: Duration,
+    request: impl AsyncFn(&'a Channel) -> std::result::Result<(), String>,
+) -> Answers {
+    let started_at = Instant::now();
+    let run_client = async |channel| {
+        let mut results = Vec::new();
+        loop {
+            let sent_at = Instant::now();
+            results.push(request(channel).await.map(|()| 1e3 * sent_at.elapsed().as_secs_f64()));
+            if results.last().is_some_and(|it| it.is_err()) {
+                // A closed connection fails at once, and would keep the other clients waiting.
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            if span <= started_at.elapsed() {
+                return results;
+            }
+        }
+    };
+    let results = FuturesUnordered::from_iter(clients.map(run_client)).concat().await;
+    Answers { results, seconds: started_at.elapsed().as_secs_f64() }
+}
+
+impl Answers {
+    /// Adds the errors to `failures`.
+    pub fn counted(self, who: &str, failures: &mut Failures) -> Speed {
+        let results = self.results.into_iter();
+        let latencies_ms = Vec::from_iter(
+            results.filter_map(|it| it.map_err(|why| failures.add(who, &why, 1)).ok()),
+        );
+        let (requests, latencies_ms) = (latencies_ms.len() as f64, Series::from_iter(latencies_ms));
+        let [p50_ms, p99_ms] = [0.5, 0.99].map(|it| latencies_ms.quantile(it).unwrap_or(f64::NAN));
+        Speed { requests, per_second: requests / self.seconds, p50_ms, p99_ms }
+    }
+}
+
 /// Yields the times of a fixed schedule as they arrive, until the receiver is dropped. It has its
 /// own thread, because tokio's timers are up to a millisecond late.
 pub fn schedule(per_second: u32) -> mpsc::Receiver<Instant> {

@@ -2,7 +2,7 @@
 //! `None` or "unknown" on systems without it.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Instant;
 
@@ -42,6 +42,17 @@ pub fn sync_times_ms(dir: &Path) -> Result<Series> {
     (0..BLOCK_COUNT).map(sync_block).collect()
 }
 
+/// The bytes per second at which a new file of about this size is written in `dir`, with a sync after
+/// each 8 MiB.
+pub fn write_speed(dir: &Path, bytes: usize) -> Result<f64> {
+    let (file, block, started_at) = (tempfile::tempfile_in(dir)?, vec![1; 8 << 20], Instant::now());
+    for offset in (0..bytes as u64).step_by(block.len()) {
+        file.write_all_at(&block, offset)?;
+        file.sync_data()?;
+    }
+    Ok(file.metadata()?.len() as f64 / started_at.elapsed().as_secs_f64())
+}
+
 pub fn resident_bytes(pid: u32) -> Option<f64> {
     bytes_field(&format!("/proc/{pid}/status"), "VmRSS")
 }
@@ -58,11 +69,16 @@ pub fn read_bytes(pid: u32) -> Option<f64> {
     field(&format!("/proc/{pid}/io"), "rchar")?.parse().ok()
 }
 
-/// The size of all files below `dir`.
+/// What the process has sent to the disk.
+pub fn written_bytes(pid: u32) -> Option<f64> {
+    field(&format!("/proc/{pid}/io"), "write_bytes")?.parse().ok()
+}
+
+/// The size of all files below `dir`, which must have all their names.
 pub fn dir_bytes(dir: &Path) -> u64 {
     let bytes_of = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => dir_bytes(&entry.path()),
-        metadata => metadata.map_or(0, |it| it.len()),
+        metadata => metadata.map_or(0, |it| it.len() / it.nlink().max(1)),
     };
     fs::read_dir(dir).into_iter().flatten().flatten().map(bytes_of).sum()
 }

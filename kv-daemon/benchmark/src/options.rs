@@ -46,6 +46,8 @@ pub struct Options {
 pub(crate) enum Part {
     /// PUT and linearizable GET with 1, 16, 64 and 256 clients
     Throughput,
+    /// Sustained writes, reads and lists of values from 4 KiB to 1 MB
+    Sizes,
     /// The gap in writes after the leader is killed, and after its machine vanishes
     Failover,
     /// Loading many keys, their memory, and the restart of a node that has them
@@ -76,9 +78,9 @@ pub(crate) enum ValueRows {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// A million keys; about twenty minutes on two cores
+    /// A million keys; about half an hour on two cores
     Full,
-    /// Fewer keys and rounds; about five minutes
+    /// Fewer keys and rounds; about seven minutes
     Short,
     /// Only shows that the benchmark works
     Tiny,
@@ -90,6 +92,9 @@ pub(crate) struct Sizes {
     pub rounds: usize,
     /// The length of one measurement of throughput. Other waits are multiples of it.
     pub span: Duration,
+    /// How often `sizes` is measured, and on how much data.
+    pub long_rounds: usize,
+    pub live_bytes: usize,
     /// The number of keys that the clients of `throughput` choose from.
     pub hot_keys: u64,
     /// The number of keys in a large store.
@@ -114,6 +119,8 @@ impl Options {
         let full = Sizes {
             rounds: 5,
             span: Duration::from_secs(1),
+            long_rounds: 3,
+            live_bytes: 200_000_000,
             hot_keys: 10_000,
             keys: 1_000_000,
             failures: 7,
@@ -131,6 +138,7 @@ impl Options {
             Form::Short => Sizes {
                 rounds: 3,
                 span: full.span / 2,
+                long_rounds: 1,
                 keys: 100_000,
                 failures: 3,
                 overwrite_time: full.span,
@@ -140,6 +148,8 @@ impl Options {
             Form::Tiny => Sizes {
                 rounds: 1,
                 span: full.span / 10,
+                long_rounds: 1,
+                live_bytes: 1_000_000,
                 hot_keys: 200,
                 keys: 2000,
                 failures: 1,
@@ -162,6 +172,7 @@ impl Part {
     pub fn name(self) -> &'static str {
         match self {
             Part::Throughput => "throughput",
+            Part::Sizes => "sizes",
             Part::Failover => "failover",
             Part::Restart => "restart",
             Part::Memory => "memory",

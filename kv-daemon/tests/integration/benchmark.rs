@@ -50,6 +50,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
     assert!(setup.contains(concat!("raft-kv ", env!("CARGO_PKG_VERSION"))), "{setup}");
     for (part, row_count) in [
         ("throughput", 2 * 4 * (2 + etcd)),
+        ("sizes", 2 * 5 * (1 + etcd)),
         ("failover", 2 * (1 + 2 * etcd)),
         ("restart", 1 + etcd),
         ("memory", 4),

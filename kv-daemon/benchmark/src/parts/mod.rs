@@ -6,6 +6,7 @@ mod maintenance;
 mod memory;
 mod moves;
 mod restart;
+mod sizes;
 mod throughput;
 mod values;
 mod watches;
@@ -16,6 +17,7 @@ use crate::{Result, Run};
 pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
     match part {
         Part::Throughput => throughput::measure(run).await,
+        Part::Sizes => sizes::measure(run).await,
         Part::Failover => failover::measure(run).await,
         Part::Restart => restart::measure(run).await,
         Part::Memory => memory::measure(run).await,

@@ -1,11 +1,10 @@
 //! Closed loops of PUTs and linearizable GETs at the leader.
 
-use std::time::{Duration, Instant};
-
-use tokio::task::JoinSet;
+use std::cell::Cell;
+use std::time::Duration;
 
 use crate::cluster::{Cluster, Node, System};
-use crate::load::{self, CONNECTIONS_MAX, VALUE_BYTES};
+use crate::load::{self, CONNECTIONS_MAX, Speed, VALUE_BYTES};
 use crate::report::{Failures, Series, count, table};
 use crate::{Result, Run, kv_bench, machine};
 
@@ -38,12 +37,9 @@ struct Case {
     clients: usize,
 }
 
-/// One closed loop. Only successful requests count; a value that is unknown is NaN.
 struct Outcome {
-    requests: f64,
-    per_second: f64,
-    p50_ms: f64,
-    p99_ms: f64,
+    speed: Speed,
+    /// NaN if it is unknown.
     cpu_us_per_request: f64,
 }
 
@@ -81,12 +77,12 @@ async fn measure_round(
     let mut closed_loop = async |case: Case, span: Duration| -> Result<Outcome> {
         let leader = &cluster.nodes[cluster.leader().await?];
         let cpu_before = cluster.cpu_seconds().unwrap_or(f64::NAN);
-        let outcome = match target.is_http {
+        let speed = match target.is_http {
             true => http_loop(run, leader, case, span, failures).await?,
             false => grpc_loop(run, leader, case, span, failures).await?,
         };
         let cpu = cluster.cpu_seconds().unwrap_or(f64::NAN) - cpu_before;
-        Ok(Outcome { cpu_us_per_request: 1e6 * cpu / outcome.requests, ..outcome })
+        Ok(Outcome { cpu_us_per_request: 1e6 * cpu / speed.requests, speed })
     };
     let mut outcomes = Vec::new();
     for operation in [Operation::Get, Operation::Put] {
@@ -106,44 +102,17 @@ async fn grpc_loop(
     case: Case,
     span: Duration,
     failures: &mut Failures,
-) -> Result<Outcome> {
+) -> Result<Speed> {
     let channels = leader.channels(case.clients.min(CONNECTIONS_MAX)).await?;
-    let (key_count, started_at, mut clients) = (run.sizes.hot_keys, Instant::now(), JoinSet::new());
-    for (client, channel) in (0..case.clients as u64).zip(channels.into_iter().cycle()) {
-        clients.spawn(async move {
-            let mut results = Vec::new();
-            loop {
-                let key = load::scattered_key(client << 32 | results.len() as u64, key_count);
-                let sent_at = Instant::now();
-                let result = match case.operation {
-                    Operation::Put => load::put(&channel, key).await,
-                    Operation::Get => load::get(&channel, key).await,
-                };
-                let has_failed = result.is_err();
-                results.push(result.map(|()| 1e3 * sent_at.elapsed().as_secs_f64()));
-                if has_failed {
-                    // A closed connection fails at once, and would keep the other clients waiting.
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                if span <= started_at.elapsed() {
-                    return results;
-                }
-            }
-        });
-    }
-    let results = clients.join_all().await;
-    let seconds = started_at.elapsed().as_secs_f64();
-    let mut latencies_ms = Vec::new();
-    for result in results.into_iter().flatten() {
-        match result {
-            Ok(latency_ms) => latencies_ms.push(latency_ms),
-            Err(why) => failures.add(case.target.name, &why, 1),
+    let (clients, count) = (channels.iter().cycle().take(case.clients), Cell::new(0));
+    let answers = load::closed_loop(clients, span, async |channel| {
+        let key = load::scattered_key(count.replace(count.get() + 1), run.sizes.hot_keys);
+        match case.operation {
+            Operation::Put => load::put(channel, key).await,
+            Operation::Get => load::get(channel, key).await,
         }
-    }
-    let (requests, latencies_ms) = (latencies_ms.len() as f64, Series::from_iter(latencies_ms));
-    let [p50_ms, p99_ms] = [0.5, 0.99].map(|it| latencies_ms.quantile(it).unwrap_or(f64::NAN));
-    let per_second = requests / seconds;
-    Ok(Outcome { requests, per_second, p50_ms, p99_ms, cpu_us_per_request: f64::NAN })
+    });
+    Ok(answers.await.counted(case.target.name, failures))
 }
 
 async fn http_loop(
@@ -152,17 +121,16 @@ async fn http_loop(
     case: Case,
     span: Duration,
     failures: &mut Failures,
-) -> Result<Outcome> {
+) -> Result<Speed> {
     let flags =
         format!("--clients={} --size={VALUE_BYTES} --keys={}", case.clients, run.sizes.hot_keys);
     let report = kv_bench::run(run, leader, case.operation == Operation::Get, span, &flags).await?;
     report.count_failures(case.target.name, failures)?;
-    Ok(Outcome {
+    Ok(Speed {
         requests: report.number("requests"),
         per_second: report.number("per_second"),
         p50_ms: report.number("p50_us") / 1e3,
         p99_ms: report.number("p99_us") / 1e3,
-        cpu_us_per_request: f64::NAN,
     })
 }
 
@@ -182,14 +150,15 @@ fn operation_table(
             let series =
                 |value: fn(&Outcome) -> f64| Series::from_iter(rounds_of(target).map(value));
             let pairs = rounds_of(target).zip(rounds_of(ETCD));
-            let ratios: Series = pairs.map(|(it, etcd)| it.per_second / etcd.per_second).collect();
+            let ratios: Series =
+                pairs.map(|(it, etcd)| it.speed.per_second / etcd.speed.per_second).collect();
             rows.push(vec![
                 clients.to_string(),
                 target.name.to_owned(),
-                series(|it| it.per_second).to_string(),
+                series(|it| it.speed.per_second).to_string(),
                 if target == ETCD { "1".to_owned() } else { ratios.to_string() },
-                series(|it| it.p50_ms).quantile_cell(0.5),
-                series(|it| it.p99_ms).quantile_cell(0.5),
+                series(|it| it.speed.p50_ms).quantile_cell(0.5),
+                series(|it| it.speed.p99_ms).quantile_cell(0.5),
                 series(|it| it.cpu_us_per_request).quantile_cell(0.5),
             ]);
         }

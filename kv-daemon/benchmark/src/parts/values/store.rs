@@ -101,8 +101,11 @@ impl Store {
 
     async fn miss_writes(&mut self) -> Result {
         self.cluster.finish_snapshots().await?;
-        let follower = (self.cluster.leader().await? + 1) % NODE_COUNT;
+        let leader = self.cluster.leader().await?;
+        let follower = (leader + 1) % NODE_COUNT;
         self.cluster.nodes[follower].kill();
+        // The old client may have connections to that node.
+        self.client = self.cluster.client(leader);
         let keys = (0..self.expected.len()).step_by(100);
         for_each(keys.clone(), |key| self.put(key)).await?;
         // Repeating a value lengthens the log, but adds nothing to fetch.
@@ -126,6 +129,7 @@ impl Store {
         let leader = self.cluster.leader().await?;
         let [wiped, successor] = [1, 2].map(|offset| (leader + offset) % NODE_COUNT);
         self.cluster.wipe(wiped)?;
+        self.client = self.cluster.client(leader);
         let (started_at, writes_before) = (Instant::now(), self.write_count.get());
         self.cluster.nodes[wiped].start()?;
         let (cluster, is_done) = (&self.cluster, Cell::new(false));
