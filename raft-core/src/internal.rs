@@ -123,6 +123,11 @@ pub fn allow_linked_segments(store: &ValueStore) {
     store.allow_links();
 }
 
+/// Whether [`allow_linked_segments`] was called.
+pub fn may_link_segments(store: &ValueStore) -> bool {
+    store.may_link()
+}
+
 /// Whether a value is known to be damaged or missing. Reads no file.
 pub fn is_value_wanted(store: &ValueStore, id: ValueId) -> bool {
     store.table().wanted.contains(&id)

@@ -250,6 +250,10 @@ impl MachineDisk {
         true
     }
 
+    pub(crate) fn is_intact_index(&self, path: &str) -> bool {
+        path.ends_with(".index") && !self.extras().rotted_packs.contains(path)
+    }
+
     pub(crate) fn note_rot_in_log(&self) {
         self.extras().has_rot_in_log = true;
     }

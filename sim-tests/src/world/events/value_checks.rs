@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raft_core::internal::may_link_segments;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::types::LogPosition;
@@ -38,7 +39,9 @@ impl<A: App> World<A> {
             Phase::Faults if self.rng.below(ROUNDS_PER_CHECK) == 0 => {
                 let machine = Machine(self.rng.below(self.plan.machine_count().into()) as u8);
                 self.hosts[machine].disk.forget_healed_values();
-                self.check_views(machine).and(self.check_kept_snapshots(machine, Rule::I14))
+                self.check_views(machine)
+                    .and(self.check_links(machine))
+                    .and(self.check_kept_snapshots(machine, Rule::I14))
             }
             Phase::Faults => self.plan.machines().try_for_each(|it| self.check_nothing_missing(it)),
             Phase::SettlingValues(deadline) if self.rng.below(5) == 0 => {
@@ -70,19 +73,30 @@ impl<A: App> World<A> {
         let is_linking = self.is_linking(machine, writes);
         if is_linking {
             self.marks.hit_added(AddedMark::SegmentBecamePack);
-            let running = self.hosts[machine].running().expect("the node has written");
-            if running.dir.level_mark().report().prepared() < LINK_LEVEL {
-                self.record_violation(
-                    Rule::I20,
-                    format!("{machine} links before level {LINK_LEVEL}"),
-                );
-            }
         }
         if (is_due || is_linking)
             && let Err(violation) = self.check_kept_snapshots(machine, Rule::I9)
         {
             self.violation.get_or_insert(violation);
         }
+    }
+
+    /// The log keeps its own names, and links wait for their level.
+    pub(super) fn check_links(&self, machine: Machine) -> CheckResult {
+        let host = &self.hosts[machine];
+        let Some(running) = host.running() else { return Ok(()) };
+        let state = running.replica.state();
+        if !state.value_store().is_some_and(may_link_segments) {
+            return Ok(());
+        }
+        ensure(LINK_LEVEL <= state.inner().cluster_level(), Rule::I20, || {
+            format!("{machine} may link segments below level {LINK_LEVEL}")
+        })?;
+        let count = host.disk.paths().iter().filter(|it| it.ends_with(".log")).count();
+        let is_whole = running.log_writer.storage().stats().segments <= count;
+        ensure(is_whole || host.is_disk_damaged, Rule::I14, || {
+            format!("{machine} has removed a segment that its log needs")
+        })
     }
 
     /// Whether the writes mark a snapshot whose newest pack is a segment, or the one before that.
@@ -129,13 +143,21 @@ impl<A: App> World<A> {
         ensure(lost.is_none(), Rule::I14, || format!("a view of {machine} has lost {lost:?}"))
     }
 
-    /// If the power failed now, every snapshot would have its values.
+    /// If the power failed now, every snapshot would have its values, also with a bad bit in each index.
     fn check_kept_snapshots(&self, machine: Machine, rule: Rule) -> CheckResult {
         let host = &self.hosts[machine];
         let Some(running) = host.running() else { return Ok(()) };
         let (owner, store) =
             (FileOwner { cluster: running.cluster, node: host.id }, ValueStore::default());
-        let opened = host.disk.handle_for_copy(&host.disk.durable_image()).and_then(|disk| {
+        let image = host.disk.durable_image();
+        for path in image.paths().into_iter().filter(|it| host.disk.is_intact_index(it)) {
+            let length = image.contents(&path).map_or(0, |it| it.len() as u64);
+            let offset = host.disk.header_bytes() + self.now.0 % 100;
+            if offset < length {
+                image.flip_bit(&path, 8 * offset);
+            }
+        }
+        let opened = host.disk.handle_for_copy(&image).and_then(|disk| {
             let snapshots = SnapshotStore::open(disk, owner)?;
             Ok((snapshots.open_values_read_only(&store)?, snapshots.list()?, snapshots))
         });

@@ -53,6 +53,9 @@ impl<A: App> World<A> {
         if !thread.jobs.is_empty() {
             self.schedule_value_step(machine, event);
         }
+        if matches!(event, ProcessEvent::PacksChanged) {
+            self.violation = self.violation.take().or(self.check_links(machine).err());
+        }
         self.wake_raft_thread(machine);
     }
 
