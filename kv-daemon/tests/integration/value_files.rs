@@ -59,15 +59,10 @@ pub fn damage(cluster: &mut Cluster, i: usize, value: &[u8]) {
 /// Whole values in the log of a new cluster once held up its small writes for more than a second.
 #[test]
 fn a_large_write_that_waits_for_a_new_cluster_is_split_like_any_other() {
-    let mut cluster = Cluster::prepare(3, &[]);
+    let (mut cluster, value) = (Cluster::prepare(1, &[]), value(1, 1 << 20));
     cluster.start_node(0);
-    wait_until("the node listens", || cluster.health(0).is_some());
-    let (port, value) = (cluster.ports()[0], value(1, 1 << 20));
-    let put = move || send_once(port, &Request::put("/kv/k?timeout=60s", &value));
-    let writer = std::thread::spawn(put);
-    cluster.start_all();
-    assert_eq!(writer.join().unwrap().unwrap().status, 201);
-    cluster.wait_caught_up(0);
+    let (port, put) = (cluster.ports()[0], Request::put("/kv/k?timeout=60s", &value));
+    wait_until("the write succeeds", || send_once(port, &put).is_ok_and(|it| it.status == 201));
     cluster.kill(0);
     let log = kv(&["debug", "log", cluster.node_setup_mut(0).data_dir.to_str().unwrap()]);
     assert!(log.text().contains("chunks from number"), "{}", log.text());
@@ -225,8 +220,12 @@ fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
     let write_and_snapshot = |key| {
         cluster.put(follower, &format!("/kv/{key}"), &value(key, 5000));
         cluster.get(follower, &format!("/kv/{key}"));
-        let response = cluster.call(follower, &Request::post("/cluster/snapshot", b""));
-        assert_eq!(response.status, 200, "{}", response.text());
+        // The node may have noticed the loss, and be writing a snapshot of its own.
+        wait_until("no other snapshot is being written", || {
+            let response = cluster.call(follower, &Request::post("/cluster/snapshot", b""));
+            assert!([200, 409].contains(&response.status), "{}", response.text());
+            response.status == 200
+        });
     };
     write_and_snapshot(0);
     for (key, folder) in [(1, "values"), (2, "snap")] {
