@@ -237,8 +237,13 @@ fn old_and_new_nodes_form_a_cluster_that_stays_at_the_old_level() {
         })
     });
     restart_with(&mut cluster, 2, use_new_program);
-    let advice = if has_new_level() { "; all members support" } else { "" };
-    kv_until(&cluster, 2, &["upgrade", "status"], 0, &format!("at level {}{advice}", old_level()));
+    // A new cluster rises to the highest level of its members, or not at all.
+    let expected = if has_new_level() {
+        "at level 0; all members support".to_owned()
+    } else {
+        format!("at level {LEVEL_MAX}")
+    };
+    kv_until(&cluster, 2, &["upgrade", "status"], 0, &expected);
 }
 
 #[test]
