@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
-use raft_core::storage::format::PAGE;
+use raft_core::storage::format::{PAGE, SECTOR};
 use raft_core::storage::packs::PACK_DIR;
 pub use raft_core::storage::simulated_disk::{
     BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,
@@ -48,8 +48,8 @@ struct DiskExtras {
     /// The values that damage may have hit, until they are healed.
     rotted_values: BTreeSet<ValueId>,
     rotted_packs: BTreeSet<String>,
-    /// Such damage also hits the packs that are, or will be, made of its segments.
-    has_rot_in_log: bool,
+    /// Damaged bytes of segments, by sequence. They also hit the packs that are, or will be, made of them.
+    rotted_segments: Vec<(u64, Range<u64>)>,
     had_read_error: bool,
     was_full: bool,
 }
@@ -86,6 +86,10 @@ const RECORD_HEAD_BYTES: u64 = 8;
 /// The secret of all encrypted disks.
 const SECRET: &[u8] = b"the secret of all simulated disks";
 
+fn read_u32(bytes: &[u8]) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.first_chunk()?))
+}
+
 impl MachineDisk {
     /// An empty disk whose random decisions all come from this seed.
     pub fn new(seed: u64, is_encrypted: bool) -> MachineDisk {
@@ -96,7 +100,7 @@ impl MachineDisk {
             salt_rng: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
             replaced_file: None,
             rotted_values: BTreeSet::new(),
-            has_rot_in_log: false,
+            rotted_segments: Vec::new(),
             had_read_error: false,
             rotted_packs: BTreeSet::new(),
             was_full: false,
@@ -194,7 +198,7 @@ impl MachineDisk {
         self.extras().rotted_values.clear();
         self.extras().replaced_file = None;
         self.extras().rotted_packs.clear();
-        self.extras().has_rot_in_log = false;
+        self.extras().rotted_segments.clear();
     }
 
     pub(crate) fn note_full(&self) {
@@ -218,11 +222,22 @@ impl MachineDisk {
         if rot == BitRot::Misdirected {
             // The write may have been meant for a pack.
             self.pack_paths().iter().for_each(|path| self.note_rot_in_pack(path, 0..u64::MAX));
+            self.paths().iter().for_each(|path| self.note_rot_in_segment(path, 0..u64::MAX));
         }
-        if rot == BitRot::Misdirected || kind == FileKind::Wal {
-            self.note_rot_in_log();
+        if self.wrong_file().is_some() {
+            return None;
         }
-        if self.wrong_file().is_some() { None } else { self.disk.damage_random_file(rot, kind) }
+        let damaged = self.disk.damage_random_file(rot, kind)?;
+        let DamagedFile { path, offset, .. } = &damaged;
+        match rot {
+            BitRot::Flip => self.note_rot_in_segment(path, *offset..offset + 1),
+            BitRot::Zero | BitRot::Stale => {
+                self.note_rot_in_segment(path, *offset..offset + SECTOR as u64)
+            }
+            BitRot::Truncated => self.note_rot_in_segment(path, *offset..u64::MAX),
+            BitRot::Misdirected | BitRot::Deleted => {}
+        }
+        Some(damaged)
     }
 
     /// Damages one pack, and returns whether there was one.
@@ -254,15 +269,30 @@ impl MachineDisk {
         path.ends_with(".index") && !self.extras().rotted_packs.contains(path)
     }
 
-    pub(crate) fn note_rot_in_log(&self) {
-        self.extras().has_rot_in_log = true;
+    /// Notes damage to these bytes, as they are stored, if the file is a segment of the log.
+    pub(crate) fn note_rot_in_segment(&self, path: &str, bytes: Range<u64>) {
+        let name = path.strip_prefix("wal/").and_then(|it| it.strip_suffix(".log"));
+        let Some(sequence) = name.and_then(|it| it.parse().ok()) else { return };
+        let bytes = match bytes.start.checked_sub(self.header_bytes()) {
+            Some(start) => start..bytes.end - self.header_bytes(),
+            None => 0..u64::MAX,
+        };
+        self.extras().rotted_segments.push((sequence, bytes));
     }
 
     /// Call this before [`MachineDisk::may_have_rotted`].
     pub(crate) fn note_rot_in_linked_segments(&self) {
-        if self.extras().has_rot_in_log {
-            let links = self.pack_paths().into_iter().filter(|it| it.ends_with(".segment"));
-            links.for_each(|path| self.note_rot_in_pack(&path, 0..u64::MAX));
+        let rotted = self.extras().rotted_segments.clone();
+        if rotted.is_empty() {
+            return;
+        }
+        for path in self.pack_paths().iter().filter(|it| it.ends_with(".segment")) {
+            let Some(index) = self.intact_index(&path.replace(".segment", ".index")) else {
+                continue;
+            };
+            let hits =
+                rotted.iter().filter(|(sequence, _)| index[32..40] == sequence.to_le_bytes());
+            hits.for_each(|(_, bytes)| self.note_rot_in_pack(path, bytes.clone()));
         }
     }
 
@@ -283,7 +313,7 @@ impl MachineDisk {
         if path.ends_with(".index") {
             records = self.records_in_pack(&path.replace(".index", ".segment"));
         } else if PACK_HEADER_BYTES <= bytes.start
-            && records.last().is_some_and(|it| bytes.end <= it.1.end)
+            && (path.contains(".segment") || records.last().is_some_and(|it| bytes.end <= it.1.end))
         {
             records.retain(|(_, record)| record.start < bytes.end && bytes.start < record.end);
         }
@@ -325,16 +355,20 @@ impl MachineDisk {
     }
 
     /// An index has two copies of a header, a sequence, a count, ids with offsets, and a checksum.
-    fn records_in_index(&self, path: &str) -> Vec<(ValueId, Range<u64>)> {
-        let index = self.contents(path).unwrap_or_default();
-        let number = |bytes: &[u8]| Some(u32::from_le_bytes(*bytes.first_chunk()?));
-        let intact = [&index[..], &index[index.len() / 2..]].into_iter().find_map(|copy| {
+    /// Returns an intact one, without the checksum.
+    fn intact_index(&self, path: &str) -> Option<Vec<u8>> {
+        let index = self.contents(path)?;
+        [&index[..], &index[index.len() / 2..]].into_iter().find_map(|copy| {
             let (checked, rest) =
-                copy.split_at_checked(44 + 40 * number(copy.get(40..)?)? as usize)?;
-            (crc32fast::hash(checked) == number(rest)?).then(|| &checked[44..])
-        });
-        let records = intact.unwrap_or_default().chunks(40).filter_map(|entry| {
-            let (id, start) = (ValueId::list(entry).next()?, u64::from(number(&entry[36..])?));
+                copy.split_at_checked(44 + 40 * read_u32(copy.get(40..)?)? as usize)?;
+            (crc32fast::hash(checked) == read_u32(rest)?).then(|| checked.to_vec())
+        })
+    }
+
+    fn records_in_index(&self, path: &str) -> Vec<(ValueId, Range<u64>)> {
+        let index = self.intact_index(path).unwrap_or_default();
+        let records = index.get(44..).unwrap_or_default().chunks(40).filter_map(|entry| {
+            let (id, start) = (ValueId::list(entry).next()?, u64::from(read_u32(&entry[36..])?));
             Some((id, start..start + id.length() as u64))
         });
         records.collect()
@@ -366,7 +400,7 @@ impl MachineDisk {
         extras.rotted_values.is_empty()
             && extras.rotted_packs.is_empty()
             && !extras.had_read_error
-            && !extras.has_rot_in_log
+            && extras.rotted_segments.is_empty()
     }
 
     /// A snapshot may come without the values that its sender cannot read.

@@ -312,6 +312,8 @@ pub(super) struct LogThread {
     pub(super) queued_writes: Vec<Write>,
     /// The writes of the storage call in progress; `None` if the thread is idle.
     pub(super) writes_in_progress: Option<Vec<Write>>,
+    /// The size of the entries that the log writer has got, but not yet written.
+    pub(super) unwritten_bytes: u64,
     /// Whether an attempt to create a segment (a log file) has ended since the log thread last ran.
     pub(super) has_segment_job_ended: bool,
     /// The earliest scheduled wake-up.

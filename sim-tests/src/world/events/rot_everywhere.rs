@@ -88,13 +88,23 @@ impl<A: App> World<A> {
                 .iter()
                 .for_each(|it| _ = copy_counts.entry(*it).and_modify(|count| *count -= 1));
             let disk = &self.hosts[machine].disk;
-            disk.note_rot_in_log();
             let offset = disk.header_bytes() + self.rng.range(bytes);
-            match self.rng.below(3) {
-                0 => disk.flip_bit(&path, 8 * offset + self.rng.below(8)),
-                1 => disk.overwrite(&path, offset - offset % SECTOR as u64, &[0; SECTOR]),
-                _ => set_unreadable_pages(disk, &path, [offset / PAGE as u64]),
-            }
+            let unit = match self.rng.below(3) {
+                0 => {
+                    disk.flip_bit(&path, 8 * offset + self.rng.below(8));
+                    1
+                }
+                1 => {
+                    disk.overwrite(&path, offset - offset % SECTOR as u64, &[0; SECTOR]);
+                    SECTOR as u64
+                }
+                _ => {
+                    set_unreadable_pages(disk, &path, [offset / PAGE as u64]);
+                    PAGE as u64
+                }
+            };
+            let start = offset - offset % unit;
+            disk.note_rot_in_segment(&path, start..start + unit);
         }
         true
     }

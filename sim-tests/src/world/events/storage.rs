@@ -99,9 +99,15 @@ impl<A: App> World<A> {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local_time = host.clock.read(now);
-        let segment_bytes = self.plan.settings.segment_bytes_max;
-        if host.lacks_room() || host.disk.free_bytes().is_some_and(|free| free < 2 * segment_bytes)
-        {
+        let Some(running) = host.running_mut() else { return };
+        let writes =
+            running.log_thread.writes_in_progress.take().expect("a log write is in progress");
+        let entries = writes.iter().flat_map(|it| &it.entries);
+        running.log_thread.unwritten_bytes += entries.map(|it| it.size()).sum::<u64>();
+        // A batch that is larger than a segment gets a segment of its own size.
+        let needed_bytes =
+            2 * self.plan.settings.segment_bytes_max + running.log_thread.unwritten_bytes;
+        if host.lacks_room() || host.disk.free_bytes().is_some_and(|free| free < needed_bytes) {
             host.log_last_full_at = Some(now);
         }
         // After a full disk, the log writer may wait before it tries again. So expect a write to
@@ -110,8 +116,6 @@ impl<A: App> World<A> {
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
         let Some(running) = host.running_mut() else { return };
-        let writes =
-            running.log_thread.writes_in_progress.take().expect("a log write is in progress");
         let has_writes = !writes.is_empty();
         let result = match running.log_writer.run_due_writes(local_time, writes, false) {
             Ok(result) => result,
@@ -121,7 +125,10 @@ impl<A: App> World<A> {
             self.marks.hit(CoverageMark::LogSyncedWithoutSnapshotSpace);
         }
         if log_has_room && has_writes && result.written.is_none() {
-            let message = format!("{machine} waits for disk space although its log has room");
+            let free = host.disk.free_bytes();
+            let message = format!(
+                "{machine} waits for disk space although its log has room: {free:?} bytes are free"
+            );
             return self.record_violation(Rule::I22, message);
         }
         for input in &result.inputs {
@@ -135,6 +142,7 @@ impl<A: App> World<A> {
         let has_inputs = !result.inputs.is_empty();
         running.inbox.io_results.extend(result.inputs);
         if let Some((_, mut writes)) = result.written {
+            running.log_thread.unwritten_bytes = 0;
             if 1 < writes.len() {
                 self.marks.hit(CoverageMark::GroupCommit);
             }

@@ -249,7 +249,7 @@ impl<A: App> World<A> {
         let batches = batches_with_data(&host.disk).into_iter().rev().skip(1);
         let batch = batches.filter(|it| !it.entries.is_empty()).nth(self.rng.below(6) as usize)?;
         let bit = 8 * (host.disk.header_bytes() + self.rng.range(batch.bytes)) + self.rng.below(8);
-        host.disk.note_rot_in_log();
+        host.disk.note_rot_in_segment(&batch.path, bit / 8..bit / 8 + 1);
         host.disk.flip_bit(&batch.path, bit);
         host.must_repair = true;
         self.invariants.note_damage(machine);
