@@ -256,7 +256,8 @@ impl<S: StateMachine> Replica<S> {
 
     fn ask(&mut self, peer: NodeId) {
         let guard = &mut self.rollback;
-        let is_open = !guard.answered.contains(&peer) || !guard.is_table_whole();
+        // A peer that has answered may lead by now, and be the only one that this node can ask.
+        let is_open = !guard.answered.contains(&peer) || guard.quarantine.is_some();
         if guard.may_ask && is_open && guard.asked.insert(peer) {
             self.send_notice(peer, self.rollback.question_id, &Notice::Question);
         }
