@@ -51,6 +51,7 @@ struct DiskExtras {
     /// Damaged bytes of segments, by sequence. They also hit the packs that are, or will be, made of them.
     rotted_segments: Vec<(u64, Range<u64>)>,
     had_read_error: bool,
+    has_lost_file: bool,
     was_full: bool,
 }
 
@@ -102,6 +103,7 @@ impl MachineDisk {
             rotted_values: BTreeSet::new(),
             rotted_segments: Vec::new(),
             had_read_error: false,
+            has_lost_file: false,
             rotted_packs: BTreeSet::new(),
             was_full: false,
         };
@@ -199,6 +201,7 @@ impl MachineDisk {
         self.extras().replaced_file = None;
         self.extras().rotted_packs.clear();
         self.extras().rotted_segments.clear();
+        self.extras().has_lost_file = false;
     }
 
     pub(crate) fn note_full(&self) {
@@ -473,7 +476,13 @@ impl MachineDisk {
             let collected = &replaced_file.packed_values - &self.packed_values();
             self.extras().rotted_values.extend(collected);
         }
+        self.extras().has_lost_file |= !is_unchanged;
         is_unchanged
+    }
+
+    /// Whether a node has removed or changed a wrong file, so that the original did not come back.
+    pub(crate) fn has_lost_file(&self) -> bool {
+        self.extras().has_lost_file
     }
 
     fn extras(&self) -> MutexGuard<'_, DiskExtras> {

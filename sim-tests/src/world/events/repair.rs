@@ -156,8 +156,10 @@ impl<A: App> World<A> {
 
     pub(in crate::world) fn step_scrubber(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        let is_faultless =
-            !host.is_disk_damaged && !host.must_repair && host.disk.has_reliable_packs();
+        let is_faultless = !host.is_disk_damaged
+            && !host.must_repair
+            && !host.disk.has_lost_file()
+            && host.disk.has_reliable_packs();
         let Some(running) = host.running_mut() else { return };
         check_presence(&running.snapshot_store, running.dir.level_mark(), false);
         let pause = running.scrubber.as_mut().expect("the step was scheduled").step();
